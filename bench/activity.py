@@ -15,15 +15,15 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from raftq.base.env.disk import RealFile
+from raftq.base.env.disk_threads import DiskThreads
+from raftq.broker.server.events import NodeEvent
+from raftq.broker.server.listener import ClientConnection
 from raftq.client.transport.connection import Connection
-from raftq.env.disk import RealFile
-from raftq.env.disk_threads import DiskThreads
-from raftq.host.group import Group
-from raftq.host.snapshots.kept_files import KeptFileMaintainer
-from raftq.host.snapshots.retention import ReplicaRetention
-from raftq.host.transport.connection import PeerConnection
-from raftq.server.events import NodeEvent
-from raftq.server.listener import ClientConnection
+from raftq.log.host.group import Group
+from raftq.log.host.snapshots.kept_files import KeptFileMaintainer
+from raftq.log.host.snapshots.retention import ReplicaRetention
+from raftq.log.host.transport.connection import PeerConnection
 
 IDLE: Final = "idle"
 NO_CORE: Final = "waiting for a core"

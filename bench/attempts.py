@@ -18,22 +18,22 @@ from importlib import import_module
 from pathlib import Path
 from typing import cast
 
-from raftq import batch
 from raftq.archive.format import CatalogUpdated, GroupListing
 from raftq.archive.journal import Journal, JournalPace
 from raftq.archive.reader import read_chain
 from raftq.archive.repository import ArchiveRepository
 from raftq.archive.writer import GroupWriter, IntervalSizes
-from raftq.env.clock import RealClock
-from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId, SessionId
+from raftq.base import batch
+from raftq.base.env.clock import RealClock
+from raftq.base.ids import GroupId, Index, Micros, Offset, Partition, QueueId, SessionId
+from raftq.broker.queue import commands
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.state.sessions import session_id
+from raftq.copies.stores.directory_store import DirectoryStore
+from raftq.log.raft.entry import COMMANDS, Command, Entry, build
 from raftq.past.cluster import LiveLog
 from raftq.past.record import BEGINNING, ReplayableRange, Start
-from raftq.queue import commands
-from raftq.queue.machine import QueueMachine
-from raftq.queue.state.sessions import session_id
-from raftq.raft.entry import COMMANDS, Command, Entry, build
 from raftq.sim.backups.store import MemoryStore
-from raftq.stores.directory_store import DirectoryStore
 
 ROOT = Path(__file__).resolve().parent.parent
 GROUP = GroupId(1)

@@ -20,12 +20,12 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, TextIO
 
+from raftq.base.limits import SEGMENT_BYTES_MAX, SNAPSHOT_EVERY_ENTRIES
 from raftq.bench.brokers.processes import has_ended
 from raftq.client.ledger import digest_of, header_line
-from raftq.limits import SEGMENT_BYTES_MAX, SNAPSHOT_EVERY_ENTRIES
-from raftq.log_replay import Replay
-from raftq.raft.entry import COMMANDS, Command, Entry, build
-from raftq.raft.ready import SnapshotMeta
+from raftq.log.log_replay import Replay
+from raftq.log.raft.entry import COMMANDS, Command, Entry, build
+from raftq.log.raft.ready import SnapshotMeta
 
 ROOT = Path(__file__).resolve().parent.parent
 BODY = bytes(100)

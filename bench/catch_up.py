@@ -31,8 +31,8 @@ from raftq.bench.clusters import cluster
 from raftq.bench.results import append_rows, percentile
 from raftq.bench.tasks import background
 from raftq.client.client import AsyncClient
+from raftq.embedded.launcher.processes import Processes
 from raftq.errors import RaftqError
-from raftq.launcher.processes import Processes
 
 QUEUE = "catch-up"
 BATCH_MESSAGES = 2_000

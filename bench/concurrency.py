@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from raftq import AsyncClient, Message
-from raftq.launcher.processes import Processes
+from raftq.embedded.launcher.processes import Processes
 
 KINDS: Final = (
     "first-send", "send", "send_many", "receive", "waiting-receive", "ack", "append", "transaction",

@@ -12,17 +12,17 @@ import sys
 import time
 from typing import Any
 
-from raftq import levels
-from raftq.batch import encode, encode_stamp
-from raftq.env.loop import SERVER_GC_THRESHOLDS
-from raftq.ids import Index, Micros, Offset, Partition, QueueId, Term
-from raftq.limits import SECOND
-from raftq.machine import Meta
-from raftq.queue import commands
-from raftq.queue.commands.activate import encode_activate_level
-from raftq.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
-from raftq.queue.machine import QueueMachine
-from raftq.queue.replies import Delivery
+from raftq.base import levels
+from raftq.base.batch import encode, encode_stamp
+from raftq.base.env.loop import SERVER_GC_THRESHOLDS
+from raftq.base.ids import Index, Micros, Offset, Partition, QueueId, Term
+from raftq.base.limits import SECOND
+from raftq.broker.queue import commands
+from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.replies import Delivery
+from raftq.log.machine import Meta
 
 SITUATIONS = ("scheduled", "retrying", "hot-keys", "urgent")
 QUEUE = QueueId(1)

@@ -10,9 +10,9 @@ import time
 from statistics import median
 
 from raftq import AsyncClient, AsyncFederatedClient
+from raftq.base.env import loop
 from raftq.bench.brokers.ours import Raftq
 from raftq.bench.clusters import cluster
-from raftq.env import loop
 
 BODIES = [bytes(100)] * 5_000
 ROUNDS = 9

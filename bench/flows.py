@@ -25,13 +25,13 @@ from bench.flow_systems.on_celery import OnCelery
 from bench.flow_systems.on_raftq import OnRaftq
 from bench.redis_server import redis_server
 from bench.task_rounds import libraries
+from raftq.base.limits import MIB
 from raftq.bench.brokers.driver import find_program
 from raftq.bench.brokers.ours import Raftq
 from raftq.bench.brokers.processes import BrokerProcesses, costs_of
 from raftq.bench.clusters import blocking_cluster
 from raftq.bench.results import Row, provenance
-from raftq.calls.log_names import FLOWS_QUEUE
-from raftq.limits import MIB
+from raftq.jobs.calls.log_names import FLOWS_QUEUE
 
 _CHAIN_STEPS: Final = 20
 """Celery sends the rest of a chain with each step, so long chains would be unfair to it."""

@@ -17,14 +17,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing, suppress
 
 from raftq import AsyncClient
+from raftq.base.env import loop
+from raftq.base.env.descriptors import raise_open_file_limit
 from raftq.bench.brokers.links import HOST
 from raftq.bench.brokers.ours import Raftq
 from raftq.bench.brokers.processes import memory_of
 from raftq.bench.brokers.sqs_client import SqsConnection
 from raftq.bench.clusters import cluster
 from raftq.bench.results import percentile
-from raftq.env import loop
-from raftq.env.descriptors import raise_open_file_limit
 
 BODY = "x" * 100
 POLLS = 1000

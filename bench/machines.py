@@ -9,9 +9,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Self
 
+from raftq.base.process_names import process_name
 from raftq.embedded.address import Address
-from raftq.launcher.local_data import in_use
-from raftq.process_names import process_name
+from raftq.embedded.launcher.local_data import in_use
 
 CLIENT_PORT = 17400
 PEER_PORT = 17500

@@ -21,9 +21,9 @@ from contextlib import AsyncExitStack, ExitStack, contextmanager
 from pathlib import Path
 
 from raftq import AsyncClient
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.env.network import RealNetwork
 from raftq.embedded.address import free_addresses
-from raftq.env.entropy import RealEntropy
-from raftq.env.network import RealNetwork
 
 NAMES = ("n1", "n2", "n3")
 MESSAGE_BYTES = 200_000

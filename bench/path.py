@@ -21,14 +21,14 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any, Final
 
+from raftq.base.env.loop import run
+from raftq.broker.server.listener import ClientConnection
 from raftq.cli import main as command_line
-from raftq.env.loop import run
-from raftq.host.group import Group
-from raftq.host.transport.connection import PeerConnection
-from raftq.host.transport.link import Link
-from raftq.launcher.processes import Processes
-from raftq.server.listener import ClientConnection
-from raftq.storage.group_log import GroupLog
+from raftq.embedded.launcher.processes import Processes
+from raftq.log.host.group import Group
+from raftq.log.host.transport.connection import PeerConnection
+from raftq.log.host.transport.link import Link
+from raftq.log.storage.group_log import GroupLog
 
 STEPS: Final = (
     (ClientConnection, "buffer_updated", "reads the request"),

@@ -29,20 +29,20 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from raftq.base.env import loop
+from raftq.base.task_groups import together
 from raftq.bench.brokers.kafka import Kafka
 from raftq.bench.brokers.ours import Raftq
 from raftq.bench.brokers.processes import costs_of, memory_of
 from raftq.bench.clusters import blocking_cluster
 from raftq.bench.warm_up import warm_up
 from raftq.client.partitions import Columns, PartitionClient
-from raftq.env import loop
 from raftq.spark.connection import Connection
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.live import SCHEMA, LiveReader
 from raftq.spark.pipeline.replay import replay
 from raftq.spark.session import session
 from raftq.spark.source import register
-from raftq.task_groups import together
 
 PARTITIONS = 2
 BATCH = 5_000

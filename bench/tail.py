@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from bench.activity import Recorder, Span
+from raftq.base.env.loop import run
 from raftq.bench.brokers.job_queue import QueueFeatures, job_body, job_numbers
 from raftq.bench.brokers.ours_jobs import RaftqQueue
 from raftq.bench.child import ParentHandle, child
@@ -33,10 +34,9 @@ from raftq.bench.jobs import JOBS_PER_SECOND
 from raftq.bench.many_queues import CREATORS
 from raftq.bench.results import percentile
 from raftq.bench.tasks import background
+from raftq.broker.server.node import Node
 from raftq.cli import main as command_line
-from raftq.env.loop import run
-from raftq.launcher.processes import Processes
-from raftq.server.node import Node
+from raftq.embedded.launcher.processes import Processes
 
 SPANS_VARIABLE: Final = "BENCH_TAIL_SPANS"
 """Names the directory where each node writes its spans at exit."""

@@ -21,13 +21,13 @@ from itertools import cycle, islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from raftq.base.env import loop
 from raftq.bench.brokers.driver import ConsumerLink, WorkloadParameters, queue_name
 from raftq.bench.brokers.load import publishing
 from raftq.bench.brokers.ours import Raftq, RaftqConsumer, RaftqPublisher
 from raftq.bench.brokers.rabbitmq import NewRabbitMQ
 from raftq.bench.brokers.rabbitmq_client import QUORUM, RabbitLink
 from raftq.client.client import AsyncClient
-from raftq.env import loop
 
 TOPICS: Final = range(10)
 MESSAGE_BYTES: Final = 100

@@ -7,11 +7,13 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from raftq.compat import find_moved
 from raftq.version import VERSION as __version__  # noqa: N811 - the name that Python gives it.
 
 if TYPE_CHECKING:
     from importlib.machinery import ModuleSpec
 
+    from raftq.base.security.permissions import Grant, User
     from raftq.client.administration.stats import QueueStats, SubscriptionStats
     from raftq.client.administration.users import AccessKey, Quota, SigningKey, Token
     from raftq.client.api import QueueClient, QueueConsumer, QueueProducer
@@ -101,7 +103,6 @@ if TYPE_CHECKING:
     from raftq.federation.producer import FederatedProducer
     from raftq.federation.queues import FederatedDeadLetter, FederatedDescription, FederatedQueue
     from raftq.federation.sending import FederatedReceipt, FederatedReceipts
-    from raftq.security.permissions import Grant, User
     from raftq.worker import Schedule, Worker
 
 __all__ = [
@@ -236,24 +237,21 @@ _MODULES = {
     "federation.producer": "FederatedProducer",
     "federation.queues": "FederatedDeadLetter FederatedDescription FederatedQueue",
     "federation.sending": "FederatedReceipt FederatedReceipts",
-    "security.permissions": "Grant User",
+    "base.security.permissions": "Grant User",
     "worker": "Schedule Worker",
 }
 _MODULE_OF = {name: module for module, names in _MODULES.items() for name in names.split()}
 
 
 class _ReleasedPaths:
-    """The last import finder that Python asks. It resolves the old paths of moved modules (`raftq.compat`)."""
+    """The import finder for the old paths of moved modules (`raftq.compat`)."""
 
     def find_spec(self, name: str, _path: object, _target: object = None) -> "ModuleSpec | None":
-        if not name.startswith("raftq."):
-            return None
-        from raftq.compat import find_moved  # noqa: PLC0415 - few programs need it.
-
-        return find_moved(name)
+        return find_moved(name) if name.startswith("raftq.") else None
 
 
-sys.meta_path.append(_ReleasedPaths())
+# It goes first, or Python would load a module of a moved package a second time under its old name.
+sys.meta_path.insert(0, _ReleasedPaths())
 
 if not TYPE_CHECKING:  # A type checker that saw this would accept any misspelt name.
 

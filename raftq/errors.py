@@ -19,7 +19,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, ClassVar, Literal
 
-from raftq.redaction import redact
+from raftq.base.redaction import redact
 
 Outcome = Literal["not_applied", "unknown"]
 

@@ -17,7 +17,7 @@ import typer.testing
 from support import clean_start, collecting, default_run, scenarios, seeds, spark_workers, timings
 from support.affected.plugin import AffectedOnly
 
-from raftq.env.loop import loop_factory
+from raftq.base.env.loop import loop_factory
 from raftq.spark.java import SparkUnavailableError
 from raftq.spark.session import session
 
@@ -27,7 +27,10 @@ UNLISTED = timings.Time(cpu=0.01, wall=0.02)
 
 def pytest_addoption(parser):
     parser.addoption(
-        "--half", type=int, choices=(0, 1), help="run this half of the tests, and all in tests/env"
+        "--half",
+        type=int,
+        choices=(0, 1),
+        help="run this half of the tests, and all in tests/base/env",
     )
     for name in RUNS:
         parser.addoption(
@@ -267,9 +270,9 @@ def _run_on_the_chosen_loop():
 def _keep_shared_structures_empty():
     """Idle partitions share them, so a change that lacks its `touch` would reach them all."""
     yield
-    if origins := sys.modules.get("raftq.queue.state.origins"):
+    if origins := sys.modules.get("raftq.broker.queue.state.origins"):
         assert not origins.NO_ORIGINS.encoded()
-    if empties := sys.modules.get("raftq.queue.state.empties"):
+    if empties := sys.modules.get("raftq.broker.queue.state.empties"):
         assert empties.SCHEDULE.is_unused
         dead = empties.DEAD_LETTERS
         sized = (empties.DEDUP, empties.RETRIES, empties.DELIVERIES, dead, empties.LEASE_REQUESTS)

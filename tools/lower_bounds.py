@@ -32,13 +32,13 @@ TEST_TOOLS = (
     "hypothesis",
 )
 FORMAT_TESTS = (
-    "tests/django_backend/test_django_backend.py",
-    "tests/env/test_env_dependencies.py",
-    "tests/stores/test_stores_s3.py",
-    "tests/stores/test_stores_s3_replies.py",
-    "tests/metadata",
-    "tests/queue/test_queue_commands.py",
-    "tests/wire",
+    "tests/contrib/django_backend/test_django_backend.py",
+    "tests/base/env/test_env_dependencies.py",
+    "tests/copies/stores/test_stores_s3.py",
+    "tests/copies/stores/test_stores_s3_replies.py",
+    "tests/broker/metadata",
+    "tests/broker/queue/test_queue_commands.py",
+    "tests/base/wire",
 )
 """The tests that depend most on what msgspec, cbor2, botocore, urllib3 and Django return and raise."""
 

@@ -34,19 +34,19 @@ TEST_PACKAGES = {
 """The part of the extra `dev` that these tests need."""
 
 LOOP_TESTS = (
-    "tests/env/test_env_loop.py",
-    "tests/env/test_env_network.py",
-    "tests/env/test_env_streams.py",
+    "tests/base/env/test_env_loop.py",
+    "tests/base/env/test_env_network.py",
+    "tests/base/env/test_env_streams.py",
 )
 TESTS = (
     "tests/client",
     "tests/embedded",
     "tests/worker",
     "tests/jobs",
-    "tests/security/test_tls.py",
-    "tests/django_backend/test_django_backend.py",  # Django 6 needs Python 3.12.
-    "tests/django_backend/test_django_command.py",
-    "tests/django_backend/test_django_outbox.py",
+    "tests/base/security/test_tls.py",
+    "tests/contrib/django_backend/test_django_backend.py",  # Django 6 needs Python 3.12.
+    "tests/contrib/django_backend/test_django_command.py",
+    "tests/contrib/django_backend/test_django_outbox.py",
 )
 TYPE_CHECKS = ("tests/client/test_client_types.py", "tests/jobs/test_jobs_types.py")
 """These run mypy, whose result does not depend on the interpreter."""

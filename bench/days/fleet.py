@@ -18,10 +18,10 @@ from itertools import count
 from typing import Any, Final
 
 from bench.days.plans import Incident, Job, QueuePlan
-from raftq.backoff import Backoff
-from raftq.limits import SECOND
+from raftq.base.backoff import Backoff
+from raftq.base.limits import SECOND
+from raftq.broker.queue.journal import WAITING
 from raftq.past.events import LogEvent
-from raftq.queue.journal import WAITING
 
 EPOCH: Final = 1_700_000_000
 """When the first day starts, in seconds since 1970."""

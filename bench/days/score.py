@@ -21,7 +21,7 @@ import pyarrow as pa
 
 from bench.days.fleet import EPOCH, Fleet, micros
 from bench.days.plans import DAY, INCIDENTS, MAIN_QUEUE, SLO, Incident, QueuePlan, plan
-from raftq.limits import SECOND
+from raftq.base.limits import SECOND
 from raftq.past.events import LogEvent
 from raftq.spark.analysis import event_tables, pairing, queries
 from raftq.spark.analysis.aggregates import Aggregates, Stretch

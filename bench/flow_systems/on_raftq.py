@@ -5,8 +5,8 @@ import os
 import sys
 from typing import Any, Final
 
+from raftq.base.task_groups import at_most
 from raftq.jobs import Job, Jobs
-from raftq.task_groups import at_most
 
 _WAIT_SECONDS: Final = 120
 _STORED_AT_ONCE: Final = 256

@@ -28,7 +28,7 @@ from bench.incidents.sender import Sender
 from bench.incidents.sqs import gateway
 from bench.incidents.stage import Stage
 from bench.incidents.truth import truth_of
-from raftq.launcher.processes import Processes
+from raftq.embedded.launcher.processes import Processes
 
 
 async def play(name: str, destination: Path, *, scale: float = 1.0) -> None:

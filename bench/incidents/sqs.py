@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager
 from importlib import import_module
 from typing import Any, Final
 
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.env.network import RealNetwork
 from raftq.embedded.address import format_address, free_addresses
-from raftq.env.entropy import RealEntropy
-from raftq.env.network import RealNetwork
 
 _START_SECONDS: Final = 120.0
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from raftq.batch import (
+from raftq.base.batch import (
     Batch,
     Headers,
     encode,
@@ -18,7 +18,7 @@ from raftq.batch import (
     verify,
     verify_checksum,
 )
-from raftq.ids import Offset, Partition, QueueId
+from raftq.base.ids import Offset, Partition, QueueId
 
 MESSAGES = 630
 QUEUE = QueueId(1)

@@ -11,7 +11,10 @@ from typing import Any, cast
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from raftq import batch
+from raftq.base import batch
+from raftq.base.ids import GroupId, Index, Micros, Offset, Partition, QueueId, SessionId, Term
+from raftq.base.wire import reading, requests
+from raftq.base.wire.frames import Frame, FrameReader, encode_frame
 from raftq.client.client import AsyncClient
 from raftq.client.consuming.settle import runs_of
 from raftq.client.hybrid_clock import HybridClock
@@ -19,9 +22,6 @@ from raftq.client.message import Message, Target, delivered_messages
 from raftq.client.producing.outgoing import OutgoingBatch
 from raftq.client.producing.producer import Producer
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId, SessionId, Term
-from raftq.wire import reading, requests
-from raftq.wire.frames import Frame, FrameReader, encode_frame
 
 QUEUE, PARTITION = QueueId(1), Partition(0)
 BODY = bytes(100)

@@ -6,15 +6,15 @@ from typing import Any
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from raftq.batch import encode
-from raftq.host import LogPosition
-from raftq.ids import GroupId, Index, Micros, Partition, ProducerId, QueueId, Term
-from raftq.machine import Meta
-from raftq.queue import commands
-from raftq.queue.config import QueueConfig
-from raftq.queue.machine import QueueMachine
-from raftq.server.handlers.coalesce import CoalescedPublishes, PublishCoalescer
-from raftq.wire import requests
+from raftq.base.batch import encode
+from raftq.base.ids import GroupId, Index, Micros, Partition, ProducerId, QueueId, Term
+from raftq.base.wire import requests
+from raftq.broker.queue import commands
+from raftq.broker.queue.config import QueueConfig
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.server.handlers.coalesce import CoalescedPublishes, PublishCoalescer
+from raftq.log.host import LogPosition
+from raftq.log.machine import Meta
 
 QUEUE, PARTITION, GROUP = QueueId(1), Partition(0), GroupId(1)
 NOON = Micros(1_760_000_000_000_000)

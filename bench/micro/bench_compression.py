@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from raftq.batch import CODECS, Batch, encode, key_hash
-from raftq.ids import Partition, QueueId
+from raftq.base.batch import CODECS, Batch, encode, key_hash
+from raftq.base.ids import Partition, QueueId
 
 DOCUMENTS = Path(__file__).parents[2] / "docs"
 BATCH_BYTES = 64 * 1024

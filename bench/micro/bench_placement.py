@@ -6,8 +6,8 @@ from itertools import cycle, islice
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from raftq.ids import GroupId, Partition, QueueId
-from raftq.placement import Candidate, Ring, choose_nodes, partition_for
+from raftq.base.ids import GroupId, Partition, QueueId
+from raftq.base.placement import Candidate, Ring, choose_nodes, partition_for
 
 KEYS = 1_000
 REPEATED = [f"customer-{number}".encode() for number in range(KEYS)]

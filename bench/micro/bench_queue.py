@@ -10,13 +10,13 @@ from collections.abc import Callable
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from raftq.batch import encode
-from raftq.ids import Index, Micros, Partition, ProducerId, QueueId, SessionId, Term
-from raftq.machine import Admitted, Applied, Meta
-from raftq.queue import commands
-from raftq.queue.config import QueueConfig
-from raftq.queue.machine import QueueMachine
-from raftq.queue.replies import Delivered, SessionOpened, Settled
+from raftq.base.batch import encode
+from raftq.base.ids import Index, Micros, Partition, ProducerId, QueueId, SessionId, Term
+from raftq.broker.queue import commands
+from raftq.broker.queue.config import QueueConfig
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.replies import Delivered, SessionOpened, Settled
+from raftq.log.machine import Admitted, Applied, Meta
 
 QUEUE, PARTITION, PRODUCER = QueueId(1), Partition(0), ProducerId(7)
 NOON = Micros(1_760_000_000_000_000)

@@ -9,10 +9,10 @@ from collections.abc import Callable
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from raftq.ids import Index, Micros, ReplicaId, Term, WriteSeq
-from raftq.raft import Command, Entry, HardState, Membership, Message, Raft, Role, SnapshotMeta
-from raftq.raft.entry import GENESIS
-from raftq.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply, VoteReply
+from raftq.base.ids import Index, Micros, ReplicaId, Term, WriteSeq
+from raftq.log.raft import Command, Entry, HardState, Membership, Message, Raft, Role, SnapshotMeta
+from raftq.log.raft.entry import GENESIS
+from raftq.log.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply, VoteReply
 
 LEADER, FIRST, SECOND = ReplicaId(1), ReplicaId(2), ReplicaId(3)
 MEMBERSHIP = Membership((LEADER, FIRST, SECOND))

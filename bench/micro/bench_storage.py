@@ -13,18 +13,18 @@ from pathlib import Path
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from raftq import batch
+from raftq.base import batch
+from raftq.base.env import Buffer
+from raftq.base.env.clock import RealClock
+from raftq.base.env.disk import RealDisk
+from raftq.base.ids import Index, Micros, Offset, Partition, QueueId, ReplicaId, Term, WriteSeq
 from raftq.bench.results import percentile
-from raftq.env import Buffer
-from raftq.env.clock import RealClock
-from raftq.env.disk import RealDisk
-from raftq.ids import Index, Micros, Offset, Partition, QueueId, ReplicaId, Term, WriteSeq
-from raftq.raft.entry import COMMANDS, GENESIS, Command, Entry, build
-from raftq.raft.membership import Membership
-from raftq.raft.ready import Write
-from raftq.storage.append import Appender
-from raftq.storage.group_log import GroupLog
-from raftq.storage.spare import SpareSegment
+from raftq.log.raft.entry import COMMANDS, GENESIS, Command, Entry, build
+from raftq.log.raft.membership import Membership
+from raftq.log.raft.ready import Write
+from raftq.log.storage.append import Appender
+from raftq.log.storage.group_log import GroupLog
+from raftq.log.storage.spare import SpareSegment
 
 MEMBERS = Membership((ReplicaId(1), ReplicaId(2), ReplicaId(3)))
 QUEUE, PARTITION = QueueId(1), Partition(0)

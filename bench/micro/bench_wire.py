@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from raftq import batch
-from raftq.ids import (
+from raftq.base import batch
+from raftq.base.ids import (
     GroupId,
     Index,
     Micros,
@@ -21,10 +21,11 @@ from raftq.ids import (
     SessionId,
     Term,
 )
-from raftq.raft.entry import COMMANDS, GENESIS, Command, build
-from raftq.raft.messages import Append, AppendReply, Heartbeat
-from raftq.wire import raft_messages, reading, requests
-from raftq.wire.frames import FrameKind, FrameReader, encode_frame
+from raftq.base.wire import reading, requests
+from raftq.base.wire.frames import FrameKind, FrameReader, encode_frame
+from raftq.log.host.transport import raft_messages
+from raftq.log.raft.entry import COMMANDS, GENESIS, Command, build
+from raftq.log.raft.messages import Append, AppendReply, Heartbeat
 
 GROUP, QUEUE, PARTITION = GroupId(1), QueueId(1), Partition(0)
 LEADER, FOLLOWER, TERM = ReplicaId(1), ReplicaId(2), Term(1)

@@ -26,7 +26,7 @@ from bench.plateau.observed import ACCOUNT_SIGNAL, account_path
 from bench.plateau.tasks import jobs
 from raftq.bench.brokers.processes import BrokerProcesses, free_ports
 from raftq.bench.brokers.sqs_client import serves_sqs
-from raftq.launcher.processes import Processes
+from raftq.embedded.launcher.processes import Processes
 
 MINUTE: Final = 60
 HOUR: Final = 60 * MINUTE

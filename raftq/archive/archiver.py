@@ -34,12 +34,14 @@ from raftq.archive.retries import ArchiverRetries, FinalRefusal, refusals_are_fi
 from raftq.archive.rounds import ArchiverOptions, ArchiverRounds, describe_refusal
 from raftq.archive.stats import ArchiveStats
 from raftq.archive.strays import describe_strays, find_strays
-from raftq.backup.locks import StoreLock
-from raftq.backup.repository import BackupRepository
-from raftq.backup.store import Store, delete_or_replace
-from raftq.env import Clock
-from raftq.env.offload import offload
-from raftq.env.process import is_alive
+from raftq.base.env import Clock
+from raftq.base.env.offload import offload
+from raftq.base.env.process import is_alive
+from raftq.base.limits import SECOND
+from raftq.base.wire.operations import ARCHIVER_HOLDER
+from raftq.copies.backup.locks import StoreLock
+from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.backup.store import Store, delete_or_replace
 from raftq.errors import (
     AuthenticationFailed,
     Busy,
@@ -48,11 +50,9 @@ from raftq.errors import (
     InvalidArgument,
     RaftqError,
 )
-from raftq.limits import SECOND
 from raftq.past.cluster import Cluster, Identity
 from raftq.past.lease import LogLease
 from raftq.past.record import utc
-from raftq.wire.operations import ARCHIVER_HOLDER
 
 ROUND_SECONDS: Final = 5
 LEASE_SECONDS: Final = 600

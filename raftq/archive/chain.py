@@ -20,9 +20,9 @@ from raftq.archive.contents import ArchiveContents, GroupLog
 from raftq.archive.damage import RecordDamage
 from raftq.archive.format import NEWEST_PRUNE, ArchiveRecord, PruneNotice, record_name
 from raftq.archive.repository import ArchiveRepository, read_file, read_or_none
-from raftq.backup.store import Store
+from raftq.base.ids import GroupId
+from raftq.copies.backup.store import Store
 from raftq.errors import Corrupted
-from raftq.ids import GroupId
 
 
 class ChainTip(NamedTuple):

@@ -38,12 +38,12 @@ from raftq.archive.format import (
     IntervalsPruned,
 )
 from raftq.archive.repository import VERSION_1_CATALOG, read_file
-from raftq.backup.store import Store
+from raftq.base.ids import GroupId, Micros, QueueId
+from raftq.base.limits import MIB
+from raftq.broker.metadata.history import KnownQueue
+from raftq.broker.metadata.records import Group
+from raftq.copies.backup.store import Store
 from raftq.errors import Corrupted
-from raftq.ids import GroupId, Micros, QueueId
-from raftq.limits import MIB
-from raftq.metadata.history import KnownQueue
-from raftq.metadata.records import Group
 
 BARRIER: Final = "locks/archiver-must-be-0.6-or-newer"
 _BARRIER_RENEWED_AT: Final = 2**62

@@ -37,10 +37,10 @@ from raftq.archive.format import (
     IntervalsPruned,
     draft_name,
 )
+from raftq.base.ids import METADATA_GROUP, GroupId, Micros, QueueId
+from raftq.broker.metadata.history import KnownQueue
+from raftq.broker.metadata.records import Group
 from raftq.errors import Corrupted
-from raftq.ids import METADATA_GROUP, GroupId, Micros, QueueId
-from raftq.metadata.history import KnownQueue
-from raftq.metadata.records import Group
 
 
 class GroupLog(Struct):

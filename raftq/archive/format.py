@@ -27,11 +27,11 @@ from typing import Final, Literal, NamedTuple, TypeVar
 import msgspec
 from msgspec import Struct
 
+from raftq.base.ids import GroupId, Index, Micros, QueueId
+from raftq.base.limits import FEATURE_LEVEL
+from raftq.broker.metadata.history import KnownQueue
+from raftq.broker.metadata.records import Group
 from raftq.errors import Corrupted, UnsupportedVersion
-from raftq.ids import GroupId, Index, Micros, QueueId
-from raftq.limits import FEATURE_LEVEL
-from raftq.metadata.history import KnownQueue
-from raftq.metadata.records import Group
 from raftq.past.record import Start
 
 VERSION: Final = 2

@@ -47,11 +47,11 @@ from raftq.archive.format import (
 )
 from raftq.archive.merging import merge_steps
 from raftq.archive.repository import ArchiveRepository
-from raftq.env import Clock
-from raftq.env.offload import offload
+from raftq.base.env import Clock
+from raftq.base.env.offload import offload
+from raftq.base.ids import GroupId, Index
+from raftq.base.limits import KIB, MIB, SECOND
 from raftq.errors import AccessDenied, Busy, InvalidArgument
-from raftq.ids import GroupId, Index
-from raftq.limits import KIB, MIB, SECOND
 
 REFUSALS: Final = (AccessDenied, InvalidArgument, PermissionError)
 """What a store raises if it may not delete or replace a file."""

@@ -15,11 +15,11 @@ import msgspec
 from msgspec.structs import replace
 
 from raftq.archive.format import ArchiveOrigin, CatalogUpdated
+from raftq.base.ids import ClusterId, Micros, NodeIncarnation, QueueId
+from raftq.broker.metadata import MetadataMachine, history
+from raftq.broker.metadata.records import Group
 from raftq.errors import Corrupted, MomentOutOfRange
-from raftq.ids import ClusterId, Micros, NodeIncarnation, QueueId
-from raftq.log_replay import Replay
-from raftq.metadata import MetadataMachine, history
-from raftq.metadata.records import Group
+from raftq.log.log_replay import Replay
 from raftq.past.record import BEGINNING, RecordedLog, ReplayableRange, Start, begin
 
 

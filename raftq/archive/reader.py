@@ -34,8 +34,8 @@ from raftq.archive.repository import (
     read_file,
     read_or_none,
 )
-from raftq.backup.store import Store
-from raftq.env.offload import map_on_threads
+from raftq.base.env.offload import map_on_threads
+from raftq.copies.backup.store import Store
 from raftq.errors import Corrupted
 
 _THREADS: Final = 16

@@ -29,13 +29,13 @@ from raftq.archive.format import (
     FileKind,
     IntervalOffsets,
 )
-from raftq.backup import credentials
-from raftq.backup.store import Store, read_checked
+from raftq.base.ids import METADATA_GROUP, GroupId
+from raftq.copies.backup import credentials
+from raftq.copies.backup.store import Store, read_checked
+from raftq.copies.stores.opening import is_s3, open_store
 from raftq.errors import AuthenticationFailed, Corrupted, InvalidArgument
-from raftq.ids import METADATA_GROUP, GroupId
+from raftq.log.raft.entry import Entry, verify
 from raftq.past.cluster import parse_entries
-from raftq.raft.entry import Entry, verify
-from raftq.stores.opening import is_s3, open_store
 
 VERSION_1_CATALOG: Final = "archive/catalog"
 _CONTEXT: Final = b"raftq log archive"

@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
+from raftq.base.limits import SECOND
 from raftq.errors import (
     AccessDenied,
     AuthenticationFailed,
@@ -28,7 +29,6 @@ from raftq.errors import (
     Timeout,
     UnsupportedVersion,
 )
-from raftq.limits import SECOND
 
 REFUSED: Final = (AccessDenied, AuthenticationFailed, InvalidArgument)
 """From the cluster these are final, and from a store they are retried for a while."""

@@ -25,17 +25,17 @@ from raftq.archive.repository import ArchiveRepository
 from raftq.archive.retries import REFUSED, UNSUPPORTED, refusals_are_final
 from raftq.archive.stats import ArchiveStats
 from raftq.archive.writer import GroupWriter, IntervalSizes, describe_break
-from raftq.backup.credentials import CredentialProtector
-from raftq.env import Clock
+from raftq.base.env import Clock
+from raftq.base.ids import METADATA_GROUP, GroupId, Micros
+from raftq.base.limits import SECOND
+from raftq.base.task_groups import at_most
+from raftq.broker.metadata.records import Group
+from raftq.broker.queue.machine import QueueMachine
+from raftq.copies.backup.credentials import CredentialProtector
 from raftq.errors import MomentOutOfRange, RaftqError
-from raftq.ids import METADATA_GROUP, GroupId, Micros
-from raftq.limits import SECOND
-from raftq.metadata.records import Group
 from raftq.past.cluster import Cluster
 from raftq.past.lease import LogLease
 from raftq.past.record import ReplayableRange
-from raftq.queue.machine import QueueMachine
-from raftq.task_groups import at_most
 
 _GROUPS_AT_ONCE: Final = 8
 _ATTEMPTS: Final = 3

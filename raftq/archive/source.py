@@ -19,15 +19,15 @@ from pathlib import Path
 from raftq.archive.format import ArchivedInterval, IntervalOffsets
 from raftq.archive.reader import read_chain
 from raftq.archive.repository import ArchiveRepository
-from raftq.backup.store import Store
+from raftq.base.ids import GroupId, Index, Micros, Offset, Partition, QueueId
+from raftq.broker.metadata.records import PastMove
 from raftq.client.transport.queue_info import QueueInfo
+from raftq.copies.backup.store import Store
+from raftq.copies.stores.opening import open_store
 from raftq.errors import Corrupted, InvalidArgument, MomentOutOfRange
-from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId
-from raftq.metadata.records import PastMove
+from raftq.log.raft.entry import Entry
 from raftq.past.files import find_batch, named_queue
 from raftq.past.record import RecordedLog, ReplayableRange, Start, utc
-from raftq.raft.entry import Entry
-from raftq.stores.opening import open_store
 
 
 class Archive:

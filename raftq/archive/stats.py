@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from raftq.limits import SECOND
+from raftq.base.limits import SECOND
 
 
 @dataclass

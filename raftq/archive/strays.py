@@ -12,7 +12,7 @@ from raftq.archive import compat
 from raftq.archive.contents import ArchiveContents
 from raftq.archive.format import DRAFT_NAME, HEAD, NEWEST_PRUNE, RECORD_NAME
 from raftq.archive.repository import VERSION_1_CATALOG
-from raftq.text.plurals import abridged
+from raftq.base.text.plurals import abridged
 
 _AUDIT_RESULT_OR_LOCK: Final = re.compile(r"audits/\d+-\d+|locks/archive-[\w-]+")
 _EXAMPLES: Final = 3

@@ -32,16 +32,16 @@ from raftq.archive.format import (
 from raftq.archive.journal import Journal
 from raftq.archive.pruning import is_worth_closing
 from raftq.archive.repository import ArchiveRepository
-from raftq.env.offload import offload
+from raftq.base.env.offload import offload
+from raftq.base.ids import METADATA_GROUP, GroupId, Index, Micros
+from raftq.base.limits import MIB, SECOND
 from raftq.errors import Corrupted, MomentOutOfRange
-from raftq.ids import METADATA_GROUP, GroupId, Index, Micros
-from raftq.limits import MIB, SECOND
-from raftq.log_replay import Replay
-from raftq.machine import Machine
+from raftq.log.log_replay import Replay
+from raftq.log.machine import Machine
+from raftq.log.raft.entry import COMMANDS, Entry, commands
+from raftq.log.storage.batch_index import stamped
 from raftq.past.cluster import LiveLog
 from raftq.past.record import ReplayableRange, Start, begin, replay_to, utc
-from raftq.raft.entry import COMMANDS, Entry, commands
-from raftq.storage.batch_index import stamped
 
 _COMPARE_IDLE_MICROS: Final = 60 * SECOND
 """How often the last entry of an idle group is fetched, to compare it with the archive's."""

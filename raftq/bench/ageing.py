@@ -19,7 +19,11 @@ from pathlib import Path
 from statistics import fmean
 from typing import Final, NamedTuple, Unpack
 
-from raftq.batch import read_header
+from raftq.base.batch import read_header
+from raftq.base.ids import Offset, Partition
+from raftq.base.limits import PRODUCER_WINDOW
+from raftq.base.task_groups import together
+from raftq.base.wire.reading import encode_batches
 from raftq.bench.brokers.driver import NotMeasured, queue_name
 from raftq.bench.brokers.job_queue import QueueFeatures, SingleSender
 from raftq.bench.brokers.ours_wire import WireLink, WireRaftq
@@ -33,10 +37,6 @@ from raftq.client.client import AsyncClient
 from raftq.client.message import Message
 from raftq.client.options import QueueOptions
 from raftq.client.partitions import PartitionClient
-from raftq.ids import Offset, Partition
-from raftq.limits import PRODUCER_WINDOW
-from raftq.task_groups import together
-from raftq.wire.reading import encode_batches
 
 GROWTH: Final = 10
 JOB_BYTES: Final = 1_000

@@ -12,8 +12,8 @@ from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 from typing import Any, Generic, TypeVar
 
-from raftq.env import loop
-from raftq.env.descriptors import raise_open_file_limit
+from raftq.base.env import loop
+from raftq.base.env.descriptors import raise_open_file_limit
 from raftq.errors import ConnectionFailed
 
 Result = TypeVar("Result")

@@ -7,8 +7,8 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import TypeVar
 
+from raftq.base.env.loop import loop_factory
 from raftq.bench.brokers.driver import Driver
-from raftq.env.loop import loop_factory
 
 AnyDriver = TypeVar("AnyDriver", bound=Driver)
 

@@ -14,9 +14,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
+from raftq.base.env.disk import sync_data
+from raftq.base.limits import MIB
 from raftq.bench.results import NODES
-from raftq.env.disk import sync_data
-from raftq.limits import MIB
 
 _STEP_BYTES: Final = MIB
 _SYNC_BYTES: Final = 2 * MIB

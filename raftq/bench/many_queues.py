@@ -16,6 +16,8 @@ from itertools import takewhile
 from statistics import median
 from typing import Final, NamedTuple
 
+from raftq.base.env import loop
+from raftq.base.env.descriptors import raise_open_file_limit
 from raftq.bench.brokers.driver import Driver, NotMeasured, PublisherLink, QueueCatalogLink
 from raftq.bench.brokers.job_queue import JOB_BYTES, WAIT_SECONDS
 from raftq.bench.brokers.processes import ResourceUsage
@@ -24,8 +26,6 @@ from raftq.bench.jobs import idle_share
 from raftq.bench.neighbours import quiet_sends, sends_for
 from raftq.bench.results import Row, Stopwatch, percentile
 from raftq.bench.tasks import background
-from raftq.env import loop
-from raftq.env.descriptors import raise_open_file_limit
 from raftq.errors import RaftqError, Timeout
 
 CASE: Final = "queues"

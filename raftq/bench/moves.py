@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
+from raftq.base.ids import METADATA_GROUP
 from raftq.bench.brokers.job_queue import WAIT_SECONDS
 from raftq.bench.brokers.ours import Raftq
 from raftq.bench.brokers.processes import ExtraMemory
@@ -21,7 +22,6 @@ from raftq.bench.results import Row, errors_row
 from raftq.bench.tasks import create_filled
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
-from raftq.ids import METADATA_GROUP
 
 _QUEUE: Final = "moved"
 _PAUSE_SECONDS: Final = 0.005

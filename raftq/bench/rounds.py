@@ -15,6 +15,7 @@ from contextlib import AsyncExitStack
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Final
 
+from raftq.base.env.descriptors import raise_open_file_limit
 from raftq.bench.brokers.driver import Driver
 from raftq.bench.brokers.ours import Raftq
 from raftq.bench.brokers.processes import costs_of
@@ -24,7 +25,6 @@ from raftq.bench.disk import flush, synced_per_second
 from raftq.bench.results import NODES, Row, Stopwatch
 from raftq.bench.singles import backlog_of
 from raftq.bench.summary import add_ratios
-from raftq.env.descriptors import raise_open_file_limit
 
 _DISK_SECONDS_MAX: Final = 1.0
 _STALL_SECONDS: Final = 150.0

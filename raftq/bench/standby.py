@@ -10,15 +10,15 @@ import time
 from functools import partial
 from typing import Final
 
+from raftq.base.limits import SECOND
 from raftq.bench.brokers.ours import Raftq
 from raftq.bench.child import ParentHandle, child
 from raftq.bench.clusters import cluster
 from raftq.bench.results import Row, percentile
 from raftq.bench.tasks import in_batches
 from raftq.client.client import AsyncClient
+from raftq.copies.standby.mirror import StandbyMirror
 from raftq.federation.receiving import race
-from raftq.limits import SECOND
-from raftq.standby.mirror import StandbyMirror
 
 _QUEUE: Final = "followed"
 _PARTITIONS: Final = 3

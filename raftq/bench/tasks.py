@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
+from raftq.base.limits import MIB
+from raftq.base.task_groups import cancel_all
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
-from raftq.limits import MIB
-from raftq.task_groups import cancel_all
 
 _RECEIVE_SECONDS: Final = 30.0
 

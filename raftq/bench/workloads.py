@@ -7,12 +7,12 @@ connecting.
 import asyncio
 from typing import Final
 
+from raftq.base.env.threads import run_on_thread
 from raftq.bench.brokers import load
 from raftq.bench.brokers.driver import ConsumerLink, Driver, NotMeasured, WorkloadParameters
 from raftq.bench.metering import CaseResult, metered
 from raftq.bench.results import Measurement
 from raftq.bench.tasks import background
-from raftq.env.threads import run_on_thread
 
 WARM_UP_SHARE: Final = 0.1
 """The first part of a timed case is not measured."""

@@ -37,7 +37,7 @@ def main() -> None:
         signal.signal(signal.SIGINT, lambda *_: os._exit(_INTERRUPTED))
     if os.getpid() == 1:  # A container's first process gets only the signals that it handles.
         signal.signal(signal.SIGTERM, lambda *_: os._exit(_TERMINATED))
-    from raftq.platforms import exit_unless_posix  # noqa: PLC0415 - after the signal handlers.
+    from raftq.base.platforms import exit_unless_posix  # noqa: PLC0415 - after the signal handlers.
 
     exit_unless_posix("the raftq command")
     # The image's entry point blocks both, so that they wait for these handlers instead of being dropped.

@@ -9,13 +9,13 @@ import typer
 from typer.core import TyperCommand
 
 from raftq import __version__
+from raftq.base.env.stdio import finish_output, prepare_streams
+from raftq.base.journal import is_journal
+from raftq.base.redaction import redact
 from raftq.cli.framework.conversion import CommandGroup
 from raftq.cli.framework.output import print_error, print_failure, wants_json
 from raftq.cli.registry import COMMANDS, HELP_SECTIONS, LazyCommands, load
-from raftq.env.stdio import finish_output, prepare_streams
 from raftq.errors import RaftqError
-from raftq.journal import is_journal
-from raftq.redaction import redact
 
 FAILED = 1
 INTERRUPTED = 130

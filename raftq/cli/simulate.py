@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
+from raftq.base.queue_options import OPTIONS
 from raftq.cli.framework.options import DURATION, JsonOption, canonical
 from raftq.cli.framework.output import print_error, print_json, print_note, print_text
 from raftq.cli.framework.parent import exit_with_pool
 from raftq.cli.framework.tables import print_table
 from raftq.errors import InvalidArgument
-from raftq.queue_options import OPTIONS
 
 if TYPE_CHECKING:
     from raftq.sim.checks.coverage import Coverage

@@ -9,7 +9,9 @@ from ssl import SSLContext
 from types import TracebackType
 from typing import Protocol, Self, TypedDict, Unpack
 
-from raftq.batch import Headers
+from raftq.base.batch import Headers
+from raftq.base.filters import Filter
+from raftq.base.text.parsing import Duration, Size
 from raftq.client.consuming.leases import Lease, LeaseResult
 from raftq.client.encryption import Keys
 from raftq.client.message import BaseMessage, Message_co
@@ -25,8 +27,6 @@ from raftq.client.results import (
 )
 from raftq.client.transport.credentials import Credentials
 from raftq.client.transport.tls import Trust
-from raftq.filters import Filter
-from raftq.text.parsing import Duration, Size
 
 Messages = Iterable[BaseMessage] | BaseMessage
 

@@ -10,7 +10,14 @@ from pathlib import Path
 from ssl import SSLContext
 from typing import Final, Generic, Literal, Self, Unpack
 
-from raftq.batch import Headers, decode_headers, encode_headers
+from raftq.base.batch import Headers, decode_headers, encode_headers
+from raftq.base.filters import Filter, copy_filter, encode_filter
+from raftq.base.ids import DEFAULT_SUBSCRIPTION, QueueId
+from raftq.base.outcomes import combined
+from raftq.base.placement.partitioner import partition_for
+from raftq.base.reserved_names import DEAD_QUEUE_HEADER, DEAD_REASON_HEADER
+from raftq.base.text.parsing import Duration, Size, parse_duration
+from raftq.base.wire.control import check_subscription
 from raftq.client import tracing
 from raftq.client.administration.filter_changes import changed_filter
 from raftq.client.administration.queues import Administration
@@ -57,13 +64,6 @@ from raftq.client.transport.sweeper import CacheSweeper
 from raftq.client.transport.tls import Trust, network_for
 from raftq.client.transport.url import parse_url
 from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound, RaftqError
-from raftq.filters import Filter, copy_filter, encode_filter
-from raftq.ids import DEFAULT_SUBSCRIPTION, QueueId
-from raftq.outcomes import combined
-from raftq.placement.partitioner import partition_for
-from raftq.reserved_names import DEAD_QUEUE_HEADER, DEAD_REASON_HEADER
-from raftq.text.parsing import Duration, Size, parse_duration
-from raftq.wire.control import check_subscription
 
 DEFAULT_TIMEOUT: Final = 30.0
 

@@ -29,10 +29,10 @@ from hashlib import sha256
 from importlib import import_module
 from typing import Any, Final, Protocol
 
-from raftq.env import Entropy
-from raftq.env.entropy import secure_bytes
+from raftq.base.env import Entropy
+from raftq.base.env.entropy import secure_bytes
+from raftq.base.wire import operations as ops
 from raftq.errors import AccessDenied, InvalidArgument, NotInstalled, ProtocolError
-from raftq.wire import operations as ops
 
 KEYS_VARIABLE: Final = "RAFTQ_ENCRYPTION_KEYS"
 """`Jobs` reads this variable, but a client does not. No flag takes keys: other users can read flags."""

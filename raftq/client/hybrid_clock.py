@@ -17,8 +17,8 @@ Rules:
 
 from typing import Final
 
-from raftq.env import Clock
-from raftq.limits import SECOND
+from raftq.base.env import Clock
+from raftq.base.limits import SECOND
 
 AHEAD_MICROS_MAX: Final = 10 * SECOND
 """Synchronized clocks differ by less than this; see rule 2."""

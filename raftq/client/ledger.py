@@ -13,11 +13,11 @@ from typing import Any, BinaryIO, Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from raftq import batch
+from raftq.base import batch
+from raftq.base.observability.logs import logger
+from raftq.base.text.parsing import detect_encoding, parse_path
+from raftq.base.wire.requests import ACKS_QUORUM, Published
 from raftq.errors import Corrupted, InvalidArgument
-from raftq.observability.logs import logger
-from raftq.text.parsing import detect_encoding, parse_path
-from raftq.wire.requests import ACKS_QUORUM, Published
 
 FORMAT: Final = "raftq-ledger"
 VERSION: Final = 1

@@ -14,15 +14,15 @@ from functools import partial
 from types import TracebackType
 from typing import Final, Protocol, Self
 
+from raftq.base.env.process import after_fork, never_finalize
+from raftq.base.redaction import printable
+from raftq.base.task_groups import finish_all
 from raftq.client.consuming.settle import is_failure
 from raftq.client.open_objects import OpenObjects
 from raftq.client.transport.misuse import ended_loop_error, forked_error
 from raftq.client.transport.routing import Router
 from raftq.client.transport.session import Sessions
-from raftq.env.process import after_fork, never_finalize
 from raftq.errors import ConnectionFailed, NoQuorum, RaftqError
-from raftq.redaction import printable
-from raftq.task_groups import finish_all
 
 _log = logging.getLogger("raftq.client")
 

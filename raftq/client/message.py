@@ -21,17 +21,17 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypedDict, T
 
 import msgspec
 
-from raftq.batch import Batch, HeaderValue, SinglesRun, decode_headers, read_singles, verify
+from raftq.base.batch import Batch, HeaderValue, SinglesRun, decode_headers, read_singles, verify
+from raftq.base.ids import GroupId, Micros, Offset, Partition, QueueId, SessionId
+from raftq.base.text.parsing import Duration
+from raftq.base.wire.reading import BatchFields, fields_of
+from raftq.base.wire.requests import Delivered, SettleItem
 from raftq.client import tracing
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.loss_scope import LossScope
 from raftq.client.losses import DeliveryOwner, DeliveryState
 from raftq.client.ports import SECOND_US
 from raftq.errors import ProtocolError, StaleReceipt
-from raftq.ids import GroupId, Micros, Offset, Partition, QueueId, SessionId
-from raftq.text.parsing import Duration
-from raftq.wire.reading import BatchFields, fields_of
-from raftq.wire.requests import Delivered, SettleItem
 
 _SHARED_BYTES_MAX = 4_096
 """A message keeps its batch if the rest of that is no larger."""

@@ -1,6 +1,6 @@
 """Pages through a subscription's messages, with their states and errors, without delivering any.
 
-The job tools (`raftq.calls`), the dashboard's search (`browse`) and the return of dead letters all read
+The job tools (`raftq.jobs.calls`), the dashboard's search (`browse`) and the return of dead letters all read
 through `MessageWalker`. A walk has two stages:
 
 1. The partition's leader lists the unfinished messages as ranges of offsets, called rows. Unfinished means
@@ -19,8 +19,13 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, Self
 
-from raftq.batch import Batch, read_header
-from raftq.batch.returned import addressee_of
+from raftq.base.batch import Batch, read_header
+from raftq.base.batch.returned import addressee_of
+from raftq.base.ids import DEFAULT_SUBSCRIPTION, Micros, Offset, Partition
+from raftq.base.limits import KIB, MIB
+from raftq.base.task_groups import together
+from raftq.base.wire import operations as ops
+from raftq.base.wire.reading import StoredBatch
 from raftq.client.client import BaseClient
 from raftq.client.compat import older_nodes
 from raftq.client.encryption import Open
@@ -35,11 +40,6 @@ from raftq.client.reading.requests import QueueReads
 from raftq.client.results import Attempt
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import AccessDenied, ProtocolError, QueueNotFound, UnsupportedVersion
-from raftq.ids import DEFAULT_SUBSCRIPTION, Micros, Offset, Partition
-from raftq.limits import KIB, MIB
-from raftq.task_groups import together
-from raftq.wire import operations as ops
-from raftq.wire.reading import StoredBatch
 
 _READ_BYTES: Final = 256 * KIB
 _STEP_BYTES: Final = 2 * MIB

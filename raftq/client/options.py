@@ -11,12 +11,10 @@ from inspect import cleandoc
 from math import isfinite
 from typing import Any, Final, Literal, NamedTuple, TypedDict, cast
 
-from raftq.client.ports import SECOND_US
-from raftq.env.clock import mocked_offset
-from raftq.errors import InvalidArgument
-from raftq.limits import DELAY_MICROS_MAX, OFFSET_MAX, VISIBILITY_MICROS_MAX
-from raftq.queue_options import OPTIONS, options_of
-from raftq.text.parsing import (
+from raftq.base.env.clock import mocked_offset
+from raftq.base.limits import DELAY_MICROS_MAX, OFFSET_MAX, VISIBILITY_MICROS_MAX
+from raftq.base.queue_options import OPTIONS, options_of
+from raftq.base.text.parsing import (
     Duration,
     Moment,
     Size,
@@ -30,10 +28,12 @@ from raftq.text.parsing import (
     shown,
     text_bytes,
 )
-from raftq.text.plurals import counted
-from raftq.text.rates import Rate, parse_rate
-from raftq.wire import operations as ops
-from raftq.wire.requests import ACKS_NAMES, ACKS_QUEUE
+from raftq.base.text.plurals import counted
+from raftq.base.text.rates import Rate, parse_rate
+from raftq.base.wire import operations as ops
+from raftq.base.wire.requests import ACKS_NAMES, ACKS_QUEUE
+from raftq.client.ports import SECOND_US
+from raftq.errors import InvalidArgument
 
 Start = Literal["earliest", "latest"] | int | float | datetime
 """A start position: an int is an offset; a datetime, or a float of seconds since 1970, is a time."""

@@ -15,7 +15,14 @@ from functools import partial
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from raftq.batch import EncodedHeaders, encode, read_header
+from raftq.base.batch import EncodedHeaders, encode, read_header
+from raftq.base.ids import Offset, Partition, QueueId
+from raftq.base.limits import OFFSET_MAX, PRODUCER_WINDOW
+from raftq.base.placement.partitioner import partition_for
+from raftq.base.task_groups import cancel_all, together
+from raftq.base.wire import operations as ops
+from raftq.base.wire.reading import BatchFields, StoredBatch, fields_of
+from raftq.base.wire.requests import ACKS_QUORUM
 from raftq.client.client import AsyncClient
 from raftq.client.encryption import Keyring
 from raftq.client.options import SharedOptions
@@ -31,13 +38,6 @@ from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
 from raftq.client.transport.url import Address
 from raftq.errors import InvalidArgument, RaftqError, SequenceGap
-from raftq.ids import Offset, Partition, QueueId
-from raftq.limits import OFFSET_MAX, PRODUCER_WINDOW
-from raftq.placement.partitioner import partition_for
-from raftq.task_groups import cancel_all, together
-from raftq.wire import operations as ops
-from raftq.wire.reading import BatchFields, StoredBatch, fields_of
-from raftq.wire.requests import ACKS_QUORUM
 
 __all__ = [
     "BatchFields",

@@ -3,11 +3,11 @@
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from raftq.env import Clock, Entropy, Network, ProcessInfo, ambient
-from raftq.env.clock import RealClock
-from raftq.env.entropy import RealEntropy
-from raftq.env.network import RealNetwork
-from raftq.env.process import RealProcessInfo
+from raftq.base.env import Clock, Entropy, Network, ProcessInfo, ambient
+from raftq.base.env.clock import RealClock
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.env.network import RealNetwork
+from raftq.base.env.process import RealProcessInfo
 
 SECOND_US = 1_000_000
 

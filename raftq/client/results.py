@@ -4,13 +4,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, TypeVar
 
-from raftq.batch import HeaderValue
+from raftq.base.batch import HeaderValue
+from raftq.base.filters import FilterValue
+from raftq.base.wire.operations import Freshness, StoredConfig
 from raftq.client.compat.pickles import added_fields
 from raftq.client.options import QueueOptions, public_options
 from raftq.client.ports import SECOND_US
 from raftq.errors import NoQuorum
-from raftq.filters import FilterValue
-from raftq.wire.operations import Freshness, StoredConfig
 
 POSSIBLY_INCOMPLETE: Final = (
     "the list of queues is possibly incomplete, because the node cannot reach a quorum of the "

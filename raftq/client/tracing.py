@@ -14,9 +14,9 @@ from contextvars import ContextVar
 from functools import lru_cache
 from typing import Any, Final, Protocol, TypeVar
 
-from raftq.batch import encode_headers
+from raftq.base.batch import encode_headers
+from raftq.base.redaction import redact
 from raftq.errors import InvalidArgument, NotInstalled
-from raftq.redaction import redact
 from raftq.version import VERSION
 
 Result = TypeVar("Result")

@@ -10,12 +10,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
-from raftq.calls.format import MalformedTask, call_id, decode
+from raftq.base.reserved_names import SENTRY_BAGGAGE_HEADER, SENTRY_TRACE_HEADER
 from raftq.client.internal.messages import BaseMessage
 from raftq.errors import InvalidArgument, RaftqError
+from raftq.jobs.calls.format import MalformedTask, call_id, decode
 from raftq.jobs.context import Retry, current
 from raftq.jobs.core import trace_headers
-from raftq.reserved_names import SENTRY_BAGGAGE_HEADER, SENTRY_TRACE_HEADER
 from raftq.worker.failures import JobLabel, trackers
 from raftq.worker.jobs import Postponed
 from raftq.worker.logs import FIELDS

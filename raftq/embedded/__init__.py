@@ -11,13 +11,14 @@ Embedding changes nothing global in the process: no logging setup, signal handle
     leaving, stop_warning          a node's removal, and the check before its stop
     questions                      what an application asks its node, wherever that runs
     admin                          the admin port: health checks, `metrics` and the other `*_metrics`
+    launcher                       runs nodes as `raftq node` processes, for commands and benchmarks
     recovery, relocation, ledger   offline tools for data directories and ledger files
 """
 
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from raftq.platforms import require_posix
+from raftq.base.platforms import require_posix
 
 require_posix("a raftq node")
 

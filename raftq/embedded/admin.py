@@ -2,13 +2,13 @@
 
 from typing import TYPE_CHECKING
 
+from raftq.base.env.service_output import dropped_lines
+from raftq.base.observability.admin_port import AdminPort, health_pages
+from raftq.base.observability.dropped_lines import DroppedLinesCollector
+from raftq.broker.server import Node
 from raftq.embedded.metrics import metrics_page
 from raftq.embedded.readiness import not_ready
 from raftq.embedded.security_metrics import SecurityCollector
-from raftq.env.service_output import dropped_lines
-from raftq.observability.admin_port import AdminPort, health_pages
-from raftq.observability.dropped_lines import DroppedLinesCollector
-from raftq.server import Node
 
 if TYPE_CHECKING:
     from raftq.embedded.tls import NodeTls

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 
-from raftq.server.buffers import BufferBudget
+from raftq.broker.server.buffers import BufferBudget
 
 
 def buffer_metrics(buffers: BufferBudget) -> Iterator[Metric]:

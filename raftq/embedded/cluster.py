@@ -4,15 +4,15 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
+from raftq.base.env import Clock
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.env.network import RealNetwork
+from raftq.base.text.parsing import Duration, parse_path
 from raftq.client.transport.url import default_admin_password
 from raftq.embedded.address import format_address, free_addresses, reserve_given_port
 from raftq.embedded.lifecycle import READY_SECONDS, Lifecycle, wait_until_ready
 from raftq.embedded.node import BlockingNode, Node, RunIn
-from raftq.env import Clock
-from raftq.env.entropy import RealEntropy
-from raftq.env.network import RealNetwork
 from raftq.errors import InvalidArgument
-from raftq.text.parsing import Duration, parse_path
 
 if TYPE_CHECKING:
     from raftq.client.blocking import Client

@@ -3,11 +3,11 @@
 A federation's registry of queues can be split over several clusters, whose nodes then call each other.
 """
 
+from raftq.base.ids import ClusterId
 from raftq.client.ports import Outside, real_outside
 from raftq.client.transport.routing import Router
 from raftq.client.transport.tls import Trust, network_for
 from raftq.client.transport.url import parse_url
-from raftq.ids import ClusterId
 
 
 async def dial(

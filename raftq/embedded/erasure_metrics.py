@@ -8,8 +8,8 @@ from collections.abc import Iterable
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 
-from raftq.limits import SECOND
-from raftq.server.erasure import ReplicaErasure
+from raftq.base.limits import SECOND
+from raftq.broker.server.erasure import ReplicaErasure
 
 
 def erasure_metrics(replicas: Iterable[ReplicaErasure]) -> list[Metric]:

@@ -8,6 +8,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, NoReturn
 
+from raftq.base.task_groups import together
+from raftq.broker.server import is_removal
 from raftq.embedded.runtime import NodeRuntime
 from raftq.errors import (
     ClusterMismatch,
@@ -17,8 +19,6 @@ from raftq.errors import (
     RaftqError,
     Timeout,
 )
-from raftq.server import is_removal
-from raftq.task_groups import together
 
 REFUSAL_SECONDS: Final = 5.0
 """How long a refusal that may pass is retried: enough for an election, or for links to come up."""

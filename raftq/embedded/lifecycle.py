@@ -6,10 +6,10 @@ from collections.abc import Callable
 from functools import wraps
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Self, TypeVar, cast
 
+from raftq.base.env.process import is_exiting
+from raftq.base.text.parsing import Duration, parse_duration
 from raftq.embedded.thread import blocking
-from raftq.env.process import is_exiting
 from raftq.errors import NoQuorum
-from raftq.text.parsing import Duration, parse_duration
 
 if TYPE_CHECKING:
     from raftq.client.client import AsyncClient

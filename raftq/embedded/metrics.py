@@ -9,18 +9,18 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
+from raftq.base.env.container import memory_limit
+from raftq.base.ids import METADATA_GROUP
+from raftq.base.limits import SECOND
+from raftq.base.observability.admin_port import METRICS_TYPE, HttpResponse, PageHandler
+from raftq.base.observability.histogram import BOUNDS_MICROS, Histogram
+from raftq.broker.server import Node
+from raftq.broker.server.replicas.manifest import moved_aside
+from raftq.broker.server.stats.queue_metrics import QueueMetrics
+from raftq.broker.server.stats.replication import is_under_replicated
 from raftq.embedded.buffer_metrics import buffer_metrics
 from raftq.embedded.erasure_metrics import erasure_metrics
 from raftq.embedded.readiness import not_ready
-from raftq.env.container import memory_limit
-from raftq.ids import METADATA_GROUP
-from raftq.limits import SECOND
-from raftq.observability.admin_port import METRICS_TYPE, HttpResponse, PageHandler
-from raftq.observability.histogram import BOUNDS_MICROS, Histogram
-from raftq.server import Node
-from raftq.server.replicas.manifest import moved_aside
-from raftq.server.stats.queue_metrics import QueueMetrics
-from raftq.server.stats.replication import is_under_replicated
 from raftq.version import VERSION
 
 __all__ = ["NodeCollector", "metrics_page", "not_ready"]

@@ -3,10 +3,10 @@
 import asyncio
 from typing import Final
 
+from raftq.base.limits import SECOND
+from raftq.base.observability.logs import logger
+from raftq.broker.server import Node
 from raftq.embedded.readiness import not_ready
-from raftq.limits import SECOND
-from raftq.observability.logs import logger
-from raftq.server import Node
 
 _log = logger("raftq.server")
 

@@ -5,6 +5,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Protocol, get_args
 
+from raftq.base.env import Clock
+from raftq.base.env.process import process_id
+from raftq.base.env.reloading import wait_for_previous_worker
+from raftq.base.text.parsing import Duration, Size, parse_choice, parse_duration, parse_path
+from raftq.broker.server import Node as ServerNode
 from raftq.client.transport.url import default_admin_password
 from raftq.embedded.leaving import NodeDeparture
 from raftq.embedded.lifecycle import LEAVE_SECONDS, READY_SECONDS, Lifecycle, wait_until_ready
@@ -18,12 +23,7 @@ from raftq.embedded.runtime import (
 )
 from raftq.embedded.thread import ThreadRuntime
 from raftq.embedded.wording import ArgumentWording, FlagWording
-from raftq.env import Clock
-from raftq.env.process import process_id
-from raftq.env.reloading import wait_for_previous_worker
 from raftq.errors import InvalidArgument
-from raftq.server import Node as ServerNode
-from raftq.text.parsing import Duration, Size, parse_choice, parse_duration, parse_path
 
 if TYPE_CHECKING:
     from raftq.client.blocking import Client

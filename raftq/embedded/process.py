@@ -1,6 +1,6 @@
 """Runs an embedded node in a child process, for `Node(run_in="process")` and `Node(shared=True)`.
 
-Several processes of one user can share the node. They connect to it through `raftq.env.child_sockets`.
+Several processes of one user can share the node. They connect to it through `raftq.base.env.child_sockets`.
 A connection sends one line and gets JSON lines:
 
     hold      keeps the node running until the connection ends; gets `addresses` or `error`,
@@ -25,7 +25,23 @@ from functools import partial
 from typing import Any, Final
 
 from raftq import errors
+from raftq.base.env.child_sockets import (
+    ChildEndpoint,
+    Inherited,
+    PrivateEndpoint,
+    SharedEndpoint,
+    network_namespace,
+)
+from raftq.base.env.disk import RealDisk
+from raftq.base.env.loop import run
+from raftq.base.env.service_output import buffer_output, exit_at_once
+from raftq.base.env.signals import exit_after, stop_on_signal, survive_hangup
+from raftq.base.env.stdio import prepare_streams
+from raftq.base.env.threads import Promise, RealThread, unpatched_popen
+from raftq.base.observability.logs import configure, logger
+from raftq.broker.server import is_removal
 from raftq.embedded.address import format_address, parse_address
+from raftq.embedded.child_pickles import pickled_for_child
 from raftq.embedded.runtime import (
     ASK_SECONDS,
     NOT_RUNNING,
@@ -37,21 +53,6 @@ from raftq.embedded.runtime import (
 )
 from raftq.embedded.stop_warning import warn_of
 from raftq.embedded.wording import ArgumentWording
-from raftq.env.child_sockets import (
-    ChildEndpoint,
-    Inherited,
-    PrivateEndpoint,
-    SharedEndpoint,
-    network_namespace,
-)
-from raftq.env.disk import RealDisk
-from raftq.env.loop import run
-from raftq.env.service_output import buffer_output, exit_at_once
-from raftq.env.signals import exit_after, stop_on_signal, survive_hangup
-from raftq.env.stdio import prepare_streams
-from raftq.env.threads import Promise, RealThread, unpatched_popen
-from raftq.observability.logs import configure, logger
-from raftq.server import is_removal
 
 _log = logger("raftq.embedded")
 
@@ -145,7 +146,7 @@ class ProcessRuntime:
             start_new_session=True,  # After Ctrl-C the application still needs it to flush.
         )
         level = logging.getLogger("raftq").getEffectiveLevel()
-        arguments = pickle.dumps((self._options, inherited, level))
+        arguments = pickled_for_child((self._options, inherited, level))
         try:
             RealThread(partial(child.communicate, arguments), name="raftq-node-reaper")
         except RuntimeError:  # The interpreter is exiting, and its last handlers need the node.

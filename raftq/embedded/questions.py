@@ -7,10 +7,10 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from raftq.base.wire import operations as ops
+from raftq.broker.server import Node
 from raftq.embedded.readiness import unavailable_queues
 from raftq.errors import Busy, InvalidArgument, NoQuorum, UnsupportedVersion
-from raftq.server import Node
-from raftq.wire import operations as ops
 
 ANSWER_SECONDS: Final = 10.0
 """A node that stops never completes its requests, so each answer needs a limit."""

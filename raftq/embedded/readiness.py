@@ -8,13 +8,13 @@ the nodes whose replicas of it cannot vote, and never against all nodes.
 from collections.abc import Iterator
 from typing import Final
 
-from raftq import levels
+from raftq.base import levels
+from raftq.base.ids import METADATA_GROUP, GroupId
+from raftq.base.limits import SECOND
+from raftq.base.security.permissions import SYSTEM_QUEUES
+from raftq.broker.server import Node
+from raftq.broker.server.stats.replication import replica_problem
 from raftq.errors import NoQuorum
-from raftq.ids import METADATA_GROUP, GroupId
-from raftq.limits import SECOND
-from raftq.security.permissions import SYSTEM_QUEUES
-from raftq.server import Node
-from raftq.server.stats.replication import replica_problem
 
 REFUSAL_MICROS: Final = 30 * SECOND
 """A refused peer retries sooner than this, so an older refusal no longer applies."""

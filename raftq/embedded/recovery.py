@@ -13,17 +13,17 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Self
 
+from raftq.base.env.disk import RealDisk
+from raftq.base.ids import METADATA_GROUP, GroupId
+from raftq.base.limits import READ_RETRY_MICROS, SECOND
+from raftq.base.text.commands import raftq_command
+from raftq.base.text.parsing import parse_path
+from raftq.broker.server.replicas import manifest, recover, rejoin
+from raftq.broker.server.replicas.inspection import ReplicaReport
+from raftq.broker.server.replicas.recover import RecoveryDecision, whole_node
+from raftq.broker.server.replicas.survivors import SurvivorReport, share_of, survivor
 from raftq.embedded.real_environment import environment_of
-from raftq.env.disk import RealDisk
 from raftq.errors import InvalidArgument
-from raftq.ids import METADATA_GROUP, GroupId
-from raftq.limits import READ_RETRY_MICROS, SECOND
-from raftq.server.replicas import manifest, recover, rejoin
-from raftq.server.replicas.inspection import ReplicaReport
-from raftq.server.replicas.recover import RecoveryDecision, whole_node
-from raftq.server.replicas.survivors import SurvivorReport, share_of, survivor
-from raftq.text.commands import raftq_command
-from raftq.text.parsing import parse_path
 
 __all__ = [
     "METADATA_GROUP",

@@ -3,13 +3,13 @@
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from raftq.base.env.disk import RealDisk
+from raftq.broker.server import Member
+from raftq.broker.server.replicas import relocation
+from raftq.broker.server.replicas.relocation import Identity
 from raftq.embedded.address import Address, parse_advertised
 from raftq.embedded.real_environment import environment_of
-from raftq.env.disk import RealDisk
 from raftq.errors import InvalidArgument
-from raftq.server import Member
-from raftq.server.replicas import relocation
-from raftq.server.replicas.relocation import Identity
 
 __all__ = ["Identity", "relocate"]
 

@@ -14,7 +14,30 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from raftq import levels
+from raftq.base import levels
+from raftq.base.env import Clock, Environment, Listener
+from raftq.base.env.container import memory_limit
+from raftq.base.env.descriptors import open_file_limit
+from raftq.base.env.disk import RealDisk
+from raftq.base.env.entropy import RealEntropy, secure_bytes
+from raftq.base.env.network import RealNetwork, is_wildcard, own_host, parse_ip
+from raftq.base.env.offload import offload
+from raftq.base.limits import (
+    BALLAST_BYTES,
+    FEATURE_LEVEL,
+    MAX_NODE_NAME,
+    MIB,
+    READ_RETRY_MICROS,
+    SECOND,
+)
+from raftq.base.observability.logs import logger
+from raftq.base.security import scram
+from raftq.base.security.pending_connections import small_port_limit
+from raftq.base.text.parsing import Duration, Size, parse_path
+from raftq.base.wire import operations as ops
+from raftq.broker.server import Address, Member, NodeConfig, read_buffer_memory, read_tuning
+from raftq.broker.server import Node as ServerNode
+from raftq.broker.server.given_settings import GivenSettings
 from raftq.client.transport import own_loop
 from raftq.client.transport.url import parse_url
 from raftq.embedded.address import (
@@ -33,28 +56,12 @@ from raftq.embedded.real_environment import environment_of
 from raftq.embedded.seeds import PEER_PORT, parse_seeds
 from raftq.embedded.stop_warning import LostMajorities, find_lost_majorities, warn_of
 from raftq.embedded.wording import FlagWording
-from raftq.env import Clock, Environment, Listener
-from raftq.env.container import memory_limit
-from raftq.env.descriptors import open_file_limit
-from raftq.env.disk import RealDisk
-from raftq.env.entropy import RealEntropy, secure_bytes
-from raftq.env.network import RealNetwork, is_wildcard, own_host, parse_ip
-from raftq.env.offload import offload
 from raftq.errors import AuthenticationFailed, ConnectionFailed, InvalidArgument, RaftqError
-from raftq.limits import BALLAST_BYTES, FEATURE_LEVEL, MAX_NODE_NAME, MIB, READ_RETRY_MICROS, SECOND
-from raftq.observability.logs import logger
-from raftq.security import scram
-from raftq.security.pending_connections import small_port_limit
-from raftq.server import Address, Member, NodeConfig, read_buffer_memory, read_tuning
-from raftq.server import Node as ServerNode
-from raftq.server.given_settings import GivenSettings
-from raftq.text.parsing import Duration, Size, parse_path
-from raftq.wire import operations as ops
 
 if TYPE_CHECKING:
+    from raftq.base.observability.admin_port import AdminPort
     from raftq.client.client import AsyncClient
     from raftq.client.transport.routing import Router
-    from raftq.observability.admin_port import AdminPort
 
 _log = logger("raftq.server")
 
@@ -508,7 +515,7 @@ def _preload(options: NodeOptions) -> None:
         import_module("raftq.client.client")
     if options.admin_listen is not None:
         import_module("raftq.embedded.admin")
-    if "raftq.jobs" in sys.modules:  # `Jobs.worker` would import these.
+    if "raftq.jobs.app" in sys.modules:  # `Jobs.worker` would import these.
         import_module("raftq.jobs.handler")
         import_module("raftq.worker.worker")
 

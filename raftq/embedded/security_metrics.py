@@ -7,12 +7,12 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from raftq.limits import SECOND
-from raftq.observability.admin_port import AdminPort
-from raftq.observability.certificates import CertificateCollector
-from raftq.security.expiry import earliest_expiry
-from raftq.security.scram import is_session_token
-from raftq.server import Node
+from raftq.base.limits import SECOND
+from raftq.base.observability.admin_port import AdminPort
+from raftq.base.observability.certificates import CertificateCollector
+from raftq.base.security.expiry import earliest_expiry
+from raftq.base.security.scram import is_session_token
+from raftq.broker.server import Node
 
 if TYPE_CHECKING:
     from raftq.embedded.tls import NodeTls

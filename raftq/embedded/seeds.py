@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from typing import Final
 
+from raftq.base.env.network import parse_ip
 from raftq.embedded.address import Address, format_address, parse_advertised
-from raftq.env.network import parse_ip
 from raftq.errors import InvalidArgument
 
 PEER_PORT: Final = 7500

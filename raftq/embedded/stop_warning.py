@@ -4,11 +4,11 @@ import asyncio
 from contextlib import suppress
 from typing import Final, TypedDict
 
-from raftq.observability.logs import logger
-from raftq.server import Node
-from raftq.server.stats.quorums import QuorumReport
-from raftq.task_groups import together
-from raftq.wire import operations as ops
+from raftq.base.observability.logs import logger
+from raftq.base.task_groups import together
+from raftq.base.wire import operations as ops
+from raftq.broker.server import Node
+from raftq.broker.server.stats.quorums import QuorumReport
 
 _log = logger("raftq.server")
 

@@ -5,18 +5,18 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final, Self
 
+from raftq.base.env.clock import RealClock, mocked_offset
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.env.network import RealNetwork
+from raftq.base.ids import GroupId, Micros
+from raftq.base.limits import SECOND
+from raftq.base.text.parsing import Duration, parse_duration
 from raftq.client.blocking import Client
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.ports import RealOutside
 from raftq.embedded.cluster import Cluster
 from raftq.embedded.lifecycle import READY_SECONDS, wait_until_ready
-from raftq.env.clock import RealClock, mocked_offset
-from raftq.env.entropy import RealEntropy
-from raftq.env.network import RealNetwork
 from raftq.errors import InvalidArgument
-from raftq.ids import GroupId, Micros
-from raftq.limits import SECOND
-from raftq.text.parsing import Duration, parse_duration
 
 _MAX_ADVANCE_SECONDS: Final = 100 * 365 * 86_400
 

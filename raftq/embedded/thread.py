@@ -6,12 +6,12 @@ from contextlib import closing, suppress
 from functools import partial, wraps
 from typing import Any, Final, TypeVar
 
+from raftq.base.env.loop import StandardLoop
+from raftq.base.env.process import after_fork, never_finalize, process_id
+from raftq.base.env.threads import Promise, RealThread, current_hub
+from raftq.base.task_groups import cancel_all, start_task
 from raftq.embedded.runtime import ASK_SECONDS, NOT_RUNNING, BoundAddresses, LoopRuntime
-from raftq.env.loop import StandardLoop
-from raftq.env.process import after_fork, never_finalize, process_id
-from raftq.env.threads import Promise, RealThread, current_hub
 from raftq.errors import ConnectionFailed, InvalidArgument, Timeout
-from raftq.task_groups import cancel_all, start_task
 
 Result = TypeVar("Result")
 

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
+from raftq.base.observability.logs import reworded
 from raftq.errors import RaftqError
-from raftq.observability.logs import reworded
 
 _SAME_NAME: Final = (
     *("name", "data", "listen", "advertise", "admin_listen", "peer_listen", "peer_advertise"),

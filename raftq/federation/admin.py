@@ -14,7 +14,11 @@ from typing import Self, cast
 
 import msgspec
 
-from raftq import levels
+from raftq.base import levels
+from raftq.base.placement.federation import NAME_PATTERN, ClusterRecord, Move, QueueRecord
+from raftq.base.task_groups import cancel_all, together
+from raftq.base.text.commands import raftq_command
+from raftq.base.wire import operations as ops
 from raftq.client.results import require_complete
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.url import parse_url
@@ -48,10 +52,6 @@ from raftq.federation.moves.republishing import Progress, RepublishingMove, adop
 from raftq.federation.moves.stalled import is_paused
 from raftq.federation.queues import extend_dead_letter_queue, holds_messages
 from raftq.federation.sending import moving_error
-from raftq.placement.federation import NAME_PATTERN, ClusterRecord, Move, QueueRecord
-from raftq.task_groups import cancel_all, together
-from raftq.text.commands import raftq_command
-from raftq.wire import operations as ops
 
 
 class MovedMessages(int):

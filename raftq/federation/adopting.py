@@ -11,6 +11,10 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Final, TypedDict
 
+from raftq.base.placement.federation import QueueRecord
+from raftq.base.redaction import printable
+from raftq.base.task_groups import at_most, together
+from raftq.base.wire import operations as ops
 from raftq.client.results import QueueSummary, require_complete
 from raftq.errors import QueueNotFound, RaftqError
 from raftq.federation.clusters.health import ConflictRow
@@ -21,10 +25,6 @@ from raftq.federation.member import MemberClient, log
 from raftq.federation.moves import ending
 from raftq.federation.rebuilding import FoundQueue, end_move, inspect, layout_of, may_be_part
 from raftq.federation.subscriptions import specs_of, subscribe_like
-from raftq.placement.federation import QueueRecord
-from raftq.redaction import printable
-from raftq.task_groups import at_most, together
-from raftq.wire import operations as ops
 
 _AT_ONCE: Final = 32
 _FENCE_SECONDS: Final = 5.0

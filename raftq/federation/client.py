@@ -10,7 +10,12 @@ from functools import partial
 from typing import Any, Generic, Self, Unpack
 from zlib import crc32
 
-from raftq.batch import Headers
+from raftq.base.batch import Headers
+from raftq.base.filters import Filter
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.outcomes import combined
+from raftq.base.partial_effects import errors_in
+from raftq.base.text.parsing import Duration, Size, text_bytes
 from raftq.client import tracing
 from raftq.client.api import ClientOptions, Messages
 from raftq.client.consuming.leases import Lease, LeaseResult
@@ -40,11 +45,6 @@ from raftq.federation.sending import FederatedReceipt, FederatedReceipts, Federa
 from raftq.federation.sharding import ShardAdministration
 from raftq.federation.single_messages import SingleMessages
 from raftq.federation.subscriptions import refuse_filter
-from raftq.filters import Filter
-from raftq.ids import DEFAULT_SUBSCRIPTION
-from raftq.outcomes import combined
-from raftq.partial_effects import errors_in
-from raftq.text.parsing import Duration, Size, text_bytes
 
 
 class BaseFederatedClient(

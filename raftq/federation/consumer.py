@@ -11,6 +11,9 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Final, Generic, Self
 
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.placement.federation import Layout
+from raftq.base.task_groups import cancel_all, together
 from raftq.client import tracing
 from raftq.client.consuming.consumer import Consumer
 from raftq.client.consuming.scheduler import share_readers
@@ -21,9 +24,6 @@ from raftq.federation.member import MemberClient
 from raftq.federation.message import AnyFederated
 from raftq.federation.receiving import race, rotated
 from raftq.federation.subscriptions import PartSubscriptions
-from raftq.ids import DEFAULT_SUBSCRIPTION
-from raftq.placement.federation import Layout
-from raftq.task_groups import cancel_all, together
 
 _FOLLOW_SECONDS: Final = 0.2
 

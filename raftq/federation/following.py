@@ -10,6 +10,11 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final
 
+from raftq.base.ids import QueueId
+from raftq.base.partial_effects import after_effect
+from raftq.base.task_groups import cancel_all
+from raftq.base.wire import operations as ops
+from raftq.base.wire.requests import NACK, SettleItem
 from raftq.client.consuming.settle import (
     RangesByTarget,
     SettleAction,
@@ -23,11 +28,6 @@ from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
 from raftq.client.transport.session import ANY_SESSION, REQUEUE_SECONDS, Sessions
 from raftq.errors import QueueNotFound, RaftqError
-from raftq.ids import QueueId
-from raftq.partial_effects import after_effect
-from raftq.task_groups import cancel_all
-from raftq.wire import operations as ops
-from raftq.wire.requests import NACK, SettleItem
 
 _ASK_SECONDS: Final = 2.0
 """After a stale receipt, how long to spend finding out whether its queue has moved."""

@@ -15,7 +15,14 @@ from typing import Any, Final, NamedTuple, TypeVar, Unpack
 
 import msgspec
 
-from raftq import levels
+from raftq.base import levels
+from raftq.base.ids import ClusterId, QueueId
+from raftq.base.placement.federation import ClusterRecord, Destination
+from raftq.base.redaction import printable
+from raftq.base.single_flight import SingleFlight
+from raftq.base.task_groups import cancel_all
+from raftq.base.text.parsing import Duration
+from raftq.base.wire import operations as ops
 from raftq.client.consuming.leases import Lease
 from raftq.client.consuming.receive import Receiver
 from raftq.client.consuming.settle import runs_of
@@ -41,13 +48,6 @@ from raftq.errors import (
 from raftq.federation.following import FollowingSettling, queue_with_id
 from raftq.federation.message import on_cluster
 from raftq.federation.part_producer import PartProducer, QueueLocation
-from raftq.ids import ClusterId, QueueId
-from raftq.placement.federation import ClusterRecord, Destination
-from raftq.redaction import printable
-from raftq.single_flight import SingleFlight
-from raftq.task_groups import cancel_all
-from raftq.text.parsing import Duration
-from raftq.wire import operations as ops
 
 log = logging.getLogger("raftq.federation")
 

@@ -13,7 +13,8 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, NamedTuple
 
-from raftq.batch import read_header, with_queue
+from raftq.base.batch import read_header, with_queue
+from raftq.base.ids import Partition, QueueId
 from raftq.client.encryption import OVERHEAD_BYTES
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.ports import SECOND_US
@@ -28,7 +29,6 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.errors import ProducerFenced, QueueNotFound, RaftqError, SequenceGap
 from raftq.federation.single_messages import EncodedMessages, SingleMessages
-from raftq.ids import Partition, QueueId
 
 
 class QueueLocation(NamedTuple):

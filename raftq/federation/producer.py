@@ -12,7 +12,10 @@ from functools import partial
 from types import TracebackType
 from typing import Final, NamedTuple, Self, Unpack
 
-from raftq.batch import Headers
+from raftq.base.batch import Headers
+from raftq.base.env.process import thread_id
+from raftq.base.outcomes import own_copy
+from raftq.base.single_flight import SingleFlight
 from raftq.client import tracing
 from raftq.client.options import ManyOptions, MessageOptions
 from raftq.client.producing.encoding import (
@@ -24,15 +27,12 @@ from raftq.client.producing.encoding import (
 from raftq.client.producing.failures import SubmitFailures
 from raftq.client.producing.producer import BUFFER_BYTES, too_large_error
 from raftq.client.transport.retry import final_error
-from raftq.env.process import thread_id
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient
 from raftq.federation.receiving import race
 from raftq.federation.sending import FederatedReceipt, FederatedReceipts, FederatedSender, SendCall
 from raftq.federation.single_messages import EncodedMessages, SingleMessages
-from raftq.outcomes import own_copy
-from raftq.single_flight import SingleFlight
 
 _MESSAGE_OVERHEAD: Final = 512
 _LIMIT_SECONDS: Final = 1.0

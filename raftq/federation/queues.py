@@ -12,6 +12,15 @@ from dataclasses import dataclass, fields, replace
 from functools import cached_property
 from typing import Any, TypeVar, Unpack, cast, get_args
 
+from raftq.base.filters import Filter
+from raftq.base.ids import DEFAULT_SUBSCRIPTION, QueueId
+from raftq.base.outcomes import combined
+from raftq.base.partial_effects import after_effect, apply_all
+from raftq.base.placement.federation import Layout, Preference, QueueRecord
+from raftq.base.queue_options import FILTERS_KEY, exported_options
+from raftq.base.task_groups import together
+from raftq.base.text.parsing import Duration, parse_choice
+from raftq.base.wire import operations as ops
 from raftq.client.administration.existing import (
     check_encryption,
     check_exist_ok,
@@ -51,15 +60,6 @@ from raftq.federation.subscriptions import (
     copy_subscriptions,
     refuse_filter,
 )
-from raftq.filters import Filter
-from raftq.ids import DEFAULT_SUBSCRIPTION, QueueId
-from raftq.outcomes import combined
-from raftq.partial_effects import after_effect, apply_all
-from raftq.placement.federation import Layout, Preference, QueueRecord
-from raftq.queue_options import FILTERS_KEY, exported_options
-from raftq.task_groups import together
-from raftq.text.parsing import Duration, parse_choice
-from raftq.wire import operations as ops
 
 Result = TypeVar("Result")
 

@@ -14,6 +14,14 @@ from typing import Final, Literal, NamedTuple, TypedDict
 
 import msgspec
 
+from raftq.base.placement.federation import Layout, Move, QueueRecord
+from raftq.base.placement.shards import ShardMap, pages
+from raftq.base.reserved_names import MOVE_LABEL, UPSTREAM_CURSOR_PREFIX
+from raftq.base.security.permissions import SYSTEM_QUEUES
+from raftq.base.task_groups import at_most, together
+from raftq.base.text.commands import raftq_command
+from raftq.base.text.plurals import abridged
+from raftq.base.wire import operations as ops
 from raftq.client.results import QueueSummary, require_complete
 from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, RaftqError
 from raftq.federation.clusters.registry import Registry
@@ -26,14 +34,6 @@ from raftq.federation.clusters.slot_markers import (
 from raftq.federation.member import DepartureStatus, MemberClient
 from raftq.federation.moves import compat, ending
 from raftq.federation.moves.republishing import adopt_copy, is_unfinished_copy
-from raftq.placement.federation import Layout, Move, QueueRecord
-from raftq.placement.shards import ShardMap, pages
-from raftq.reserved_names import MOVE_LABEL, UPSTREAM_CURSOR_PREFIX
-from raftq.security.permissions import SYSTEM_QUEUES
-from raftq.task_groups import at_most, together
-from raftq.text.commands import raftq_command
-from raftq.text.plurals import abridged
-from raftq.wire import operations as ops
 
 _AT_ONCE: Final = 32
 _NAMES_SHOWN: Final = 20

@@ -9,6 +9,10 @@ from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple, overload
 
+from raftq.base.outcomes import combined
+from raftq.base.placement.federation import Layout
+from raftq.base.task_groups import finish_all
+from raftq.base.text.commands import raftq_command
 from raftq.client.producing.many import Results
 from raftq.client.producing.producer import DEFAULT_WINDOW
 from raftq.client.producing.receipts import Receipt
@@ -24,10 +28,6 @@ from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient, ProducerKey
 from raftq.federation.part_producer import MovedReceipts
 from raftq.federation.single_messages import EncodedMessages, SingleMessages, first_envelope
-from raftq.outcomes import combined
-from raftq.placement.federation import Layout
-from raftq.task_groups import finish_all
-from raftq.text.commands import raftq_command
 
 _TURNS_MAX: Final = 1_000
 """The queues whose round-robin position is remembered. Others begin with a random part."""

@@ -7,7 +7,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, get_args
 
-from raftq import levels
+from raftq.base import levels
+from raftq.base.placement.shards import ShardMap
+from raftq.base.task_groups import at_most
+from raftq.base.text.parsing import parse_choice
+from raftq.base.wire import operations as ops
 from raftq.client.compat.older_nodes import lacks_operation, too_old
 from raftq.client.transport.retry import once_activated
 from raftq.client.transport.url import parse_url
@@ -17,10 +21,6 @@ from raftq.federation.clusters.health import ShardRow, probe_shards
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.moves.republishing import Progress
 from raftq.federation.rebuilding import RebuiltQueue, Unnoted, rebuild
-from raftq.placement.shards import ShardMap
-from raftq.task_groups import at_most
-from raftq.text.parsing import parse_choice
-from raftq.wire import operations as ops
 
 _POLL_SECONDS: Final = 0.1
 _NOTES_AT_ONCE: Final = 16

@@ -13,13 +13,13 @@ from typing import Final
 
 from xxhash import xxh3_64_hexdigest
 
+from raftq.base.placement.federation import Layout, subscription_note_prefix
+from raftq.base.security.permissions import names_subscription
+from raftq.base.task_groups import together
+from raftq.base.wire import operations as ops
 from raftq.client.transport.paging import fetch_pages
 from raftq.errors import AccessDenied, RaftqError
 from raftq.federation.member import MemberClient
-from raftq.placement.federation import Layout, subscription_note_prefix
-from raftq.security.permissions import names_subscription
-from raftq.task_groups import together
-from raftq.wire import operations as ops
 
 _CURSORS_MAX: Final = 120
 """A part with this many cursors gets no more markers, because older nodes never evict them for a reader's."""

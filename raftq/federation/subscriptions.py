@@ -8,20 +8,20 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from raftq.base.filters import Filter
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.partial_effects import after_effect, apply_all
+from raftq.base.placement.federation import Layout
+from raftq.base.queue_options import SubscriptionSpec
+from raftq.base.reserved_names import is_copied
+from raftq.base.single_flight import SingleFlight
+from raftq.base.task_groups import together
+from raftq.base.wire import operations as ops
 from raftq.client.ports import SECOND_US
 from raftq.errors import ConnectionFailed, InvalidArgument, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import PROBE_SECONDS, MemberClient, log
 from raftq.federation.subscription_markers import SubscriptionMarker
-from raftq.filters import Filter
-from raftq.ids import DEFAULT_SUBSCRIPTION
-from raftq.partial_effects import after_effect, apply_all
-from raftq.placement.federation import Layout
-from raftq.queue_options import SubscriptionSpec
-from raftq.reserved_names import is_copied
-from raftq.single_flight import SingleFlight
-from raftq.task_groups import together
-from raftq.wire import operations as ops
 
 _CHECK_SECONDS: Final = 30.0
 

@@ -13,12 +13,12 @@ from typing import Any, Final
 from async_lru import alru_cache
 
 from raftq import AsyncClient, SigningKey
+from raftq.base.wire import operations as ops
 from raftq.client.internal.requests import CacheSweeper, router_of
 from raftq.client.internal.settings import ScopedKeys
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError
 from raftq.gateway.federation import GatewayClient, GatewayFederatedClient
 from raftq.gateway.settings import Settings
-from raftq.wire import operations as ops
 
 _PROBE_SECONDS: Final = 2.0
 _CACHE_SECONDS: Final = 1.0

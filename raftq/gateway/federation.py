@@ -9,7 +9,9 @@ from functools import partial
 from typing import Final, Protocol
 
 from raftq import AsyncClient, Lease, Message, QueueClient
-from raftq.backoff import Backoff
+from raftq.base.backoff import Backoff
+from raftq.base.security.permissions import User
+from raftq.base.text.parsing import Duration
 from raftq.client.internal.deliveries import LeaseResult, LeaseSource, shared_request_id
 from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
 from raftq.federation.client import AsyncFederatedClient
@@ -18,8 +20,6 @@ from raftq.federation.member import MemberClient
 from raftq.federation.receiving import race
 from raftq.federation.sending import moving_error
 from raftq.gateway.originals import OriginalPosition, find_original
-from raftq.security.permissions import User
-from raftq.text.parsing import Duration
 
 _BACKOFF: Final = Backoff(first=0.05, limit=0.5)
 _WATCH_SECONDS: Final = 2 * REFRESH_SECONDS

@@ -9,6 +9,8 @@ from itertools import chain, compress
 from typing import Final
 
 from raftq import AsyncClient
+from raftq.base.task_groups import together
+from raftq.base.wire import operations as ops
 from raftq.client.internal.requests import lacks_operation
 from raftq.client.internal.results import Listing, is_possibly_incomplete
 from raftq.errors import (
@@ -23,8 +25,6 @@ from raftq.federation.client import AsyncFederatedClient
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient
 from raftq.gateway.federation import GatewayClient
-from raftq.task_groups import together
-from raftq.wire import operations as ops
 
 _ALL: Final = 1 << 32
 _LOOKUPS_AT_ONCE: Final = 32

@@ -19,8 +19,8 @@ from typing import Final, NamedTuple
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
+from raftq.base.limits import KIB, MIB
 from raftq.errors import Busy
-from raftq.limits import KIB, MIB
 
 REQUEST_BYTES_MAX: Final = 88 * MIB
 """The bodies of open requests. Each has several copies, which the Helm chart's request for memory covers."""

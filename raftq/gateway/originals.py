@@ -6,11 +6,11 @@ The SQS gateway uses it to tell whether a send to a FIFO queue repeats an earlie
 from typing import NamedTuple
 
 from raftq import AsyncClient
-from raftq.batch import dedup_hash
+from raftq.base.batch import dedup_hash
+from raftq.base.placement.partitioner import partition_for
+from raftq.base.wire import operations as ops
 from raftq.client.internal.requests import older_nodes, router_of
 from raftq.errors import InvalidArgument, ProtocolError, UnsupportedVersion
-from raftq.placement.partitioner import partition_for
-from raftq.wire import operations as ops
 
 
 class OriginalPosition(NamedTuple):

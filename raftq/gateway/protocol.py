@@ -10,13 +10,13 @@ from typing import Any, Final, cast
 import httptools
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
-from raftq.env.descriptors import open_file_limit
-from raftq.env.tls.stream import TlsAcceptor, TlsPolicy
+from raftq.base.env.descriptors import open_file_limit
+from raftq.base.env.tls.stream import TlsAcceptor, TlsPolicy
+from raftq.base.limits import CLIENT_BYTES_PER_SECOND_MIN, KIB, MIB
+from raftq.base.observability.admin_port import encode_response, json_response
+from raftq.base.security.pending_connections import PendingConnections, Stage
 from raftq.errors import TlsError
 from raftq.gateway.sqs import replies
-from raftq.limits import CLIENT_BYTES_PER_SECOND_MIN, KIB, MIB
-from raftq.observability.admin_port import encode_response, json_response
-from raftq.security.pending_connections import PendingConnections, Stage
 
 MAX_URL_BYTES: Final = 8 * KIB
 MAX_HEADER_BYTES: Final = 16 * KIB

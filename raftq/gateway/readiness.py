@@ -7,6 +7,8 @@ files and addresses, and goes only to the log.
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from raftq.base.observability.logs import logger
+from raftq.base.redaction import redact
 from raftq.errors import (
     AccessDenied,
     AuthenticationFailed,
@@ -17,8 +19,6 @@ from raftq.errors import (
     Timeout,
     TlsError,
 )
-from raftq.observability.logs import logger
-from raftq.redaction import redact
 
 _log = logger("raftq.gateway")
 

@@ -18,14 +18,15 @@ from typing import Final, cast
 import uvicorn
 from starlette.applications import Starlette
 
-from raftq.env import loop
-from raftq.env.descriptors import raise_open_file_limit
-from raftq.env.network import Address, listening_socket
-from raftq.env.service_manager import ServiceManager
-from raftq.env.service_output import buffer_output
-from raftq.env.signals import exit_after, stop_on_signal
-from raftq.env.stdio import prepare_streams
-from raftq.env.tls.reloads import reload_on_hangup
+from raftq.base.env import loop
+from raftq.base.env.descriptors import raise_open_file_limit
+from raftq.base.env.network import Address, listening_socket
+from raftq.base.env.service_manager import ServiceManager
+from raftq.base.env.service_output import buffer_output
+from raftq.base.env.signals import exit_after, stop_on_signal
+from raftq.base.env.stdio import prepare_streams
+from raftq.base.env.tls.reloads import reload_on_hangup
+from raftq.base.observability import logs
 from raftq.errors import InvalidArgument
 from raftq.gateway.app import create_app
 from raftq.gateway.clients import GatewayClients
@@ -33,7 +34,6 @@ from raftq.gateway.protocol import RESPONSE_SECONDS, Port
 from raftq.gateway.settings import Settings
 from raftq.gateway.supervisor import GatewaySupervisor, heartbeat_pipe, send_heartbeats
 from raftq.gateway.tls import load_identity
-from raftq.observability import logs
 
 _KEEP_ALIVE_SECONDS: Final = 65
 """Longer than the usual idle timeout of a load balancer, so that the balancer closes first."""

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from raftq.env.secret_files import decode_lines, read_file
+from raftq.base.env.secret_files import decode_lines, read_file
 from raftq.errors import InvalidArgument
 
 DEFAULT_PORT: Final = 9324

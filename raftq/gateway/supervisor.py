@@ -1,7 +1,7 @@
 """Keeps the processes of `raftq gateway --workers N` running, and restarts those that freeze.
 
 uvicorn's own check is answered by a thread, even if the event loop is stuck, and blocks the supervisor
-meanwhile. So each worker's loop sends heartbeats instead, which `raftq/env/freezes.py` judges.
+meanwhile. So each worker's loop sends heartbeats instead, which `raftq/base/env/freezes.py` judges.
 
 They go through a named pipe in the workers' shared directory. After an upgrade or a rollback in place, a
 supervisor starts workers of another release, so it cannot pass them a further argument.
@@ -24,10 +24,10 @@ from prometheus_client.multiprocess import mark_process_dead
 from uvicorn.config import STARTUP_FAILURE
 from uvicorn.supervisors.multiprocess import Multiprocess, Process
 
-from raftq.env.freezes import HEARTBEAT_SECONDS, FreezeDetector, ThreadProbe
-from raftq.env.service_manager import ServiceManager, repeat_on_loop
-from raftq.env.signals import STOP_SIGNALS
-from raftq.observability import logs
+from raftq.base.env.freezes import HEARTBEAT_SECONDS, FreezeDetector, ThreadProbe
+from raftq.base.env.service_manager import ServiceManager, repeat_on_loop
+from raftq.base.env.signals import STOP_SIGNALS
+from raftq.base.observability import logs
 
 _log = logs.logger("raftq.gateway")
 

@@ -3,12 +3,12 @@
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from raftq.env.network import is_wildcard
+from raftq.base.env.network import is_wildcard
+from raftq.base.observability.logs import logger
 from raftq.gateway.settings import Settings
-from raftq.observability.logs import logger
 
 if TYPE_CHECKING:
-    from raftq.env.tls.identity import TlsIdentity
+    from raftq.base.env.tls.identity import TlsIdentity
 
 _log = logger("raftq.gateway")
 
@@ -17,7 +17,7 @@ def load_identity(settings: Settings) -> "TlsIdentity | None":
     """Load the certificate and its key, or return None for plain HTTP. Raises: InvalidArgument."""
     if settings.tls_cert is None or settings.tls_key is None:
         return None
-    from raftq.env.tls.identity import TlsIdentity  # noqa: PLC0415 - needs cryptography.
+    from raftq.base.env.tls.identity import TlsIdentity  # noqa: PLC0415 - needs cryptography.
 
     return TlsIdentity(settings.tls_cert, settings.tls_key, None, for_peers=False, log=_log)
 

@@ -8,8 +8,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
-from raftq.observability.logs import logger
-from raftq.task_groups import cancel_all
+from raftq.base.observability.logs import logger
+from raftq.base.task_groups import cancel_all
 
 FLUSH_SECONDS: Final = 10.0
 _PIPE_WAIT_SECONDS: Final = 2.0

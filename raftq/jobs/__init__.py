@@ -23,23 +23,28 @@ A *task* is a declared function, and a *job* is one call of it that has been enq
     deployment   describes a worker to the pre-deploy check
     checking     tells before a deploy whether the code fits the cluster
     draining     stands in for a worker in the testing mode
+    calls        calls as messages, and the tools' operations on them, without the application's code
     core         the code that this package shares with the Django backend
     values       writes typed values as JSON, and reads them by annotations
 """
 
-from raftq.calls.progress import Progress
-from raftq.errors import InvalidCall, JobFailed, JobNotFound, Timeout
-from raftq.jobs.app import Jobs
-from raftq.jobs.batch import Batch
-from raftq.jobs.checking.report import CheckReport
-from raftq.jobs.context import Context, Retry, current
-from raftq.jobs.core.findings import Finding
-from raftq.jobs.failure import Failure
-from raftq.jobs.flows.flow import Flow
-from raftq.jobs.job import Job
-from raftq.jobs.task import AsyncTask, Task
-from raftq.jobs.testing import Recorded, RecordedCall
-from raftq.worker.control import Aborted, Superseded
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from raftq.errors import InvalidCall, JobFailed, JobNotFound, Timeout
+    from raftq.jobs.app import Jobs
+    from raftq.jobs.batch import Batch
+    from raftq.jobs.calls.progress import Progress
+    from raftq.jobs.checking.report import CheckReport
+    from raftq.jobs.context import Context, Retry, current
+    from raftq.jobs.core.findings import Finding
+    from raftq.jobs.failure import Failure
+    from raftq.jobs.flows.flow import Flow
+    from raftq.jobs.job import Job
+    from raftq.jobs.task import AsyncTask, Task
+    from raftq.jobs.testing import Recorded, RecordedCall
+    from raftq.worker.control import Aborted, Superseded
 
 __all__ = [
     "Aborted",
@@ -64,3 +69,34 @@ __all__ = [
     "Timeout",
     "current",
 ]
+
+_MODULES = {
+    "jobs.calls.progress": "Progress",
+    "errors": "InvalidCall JobFailed JobNotFound Timeout",
+    "jobs.app": "Jobs",
+    "jobs.batch": "Batch",
+    "jobs.checking.report": "CheckReport",
+    "jobs.context": "Context Retry current",
+    "jobs.core.findings": "Finding",
+    "jobs.failure": "Failure",
+    "jobs.flows.flow": "Flow",
+    "jobs.job": "Job",
+    "jobs.task": "AsyncTask Task",
+    "jobs.testing": "Recorded RecordedCall",
+    "worker.control": "Aborted Superseded",
+}
+
+if not TYPE_CHECKING:  # A type checker that saw this would accept any misspelt name.
+
+    def __getattr__(name: str) -> object:
+        """Import all public names at the first use of one. The tools that need only `calls` then load no tasks."""
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        for path, names in _MODULES.items():
+            module = import_module(f"raftq.{path}")
+            globals().update({each: getattr(module, each) for each in names.split()})
+        return globals()[name]
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

@@ -10,19 +10,19 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from raftq import QueueDescription, QueueSummary
-from raftq.calls.log_names import FLOWS_QUEUE
-from raftq.calls.ownership import belongs_to, by_name
-from raftq.calls.reading import call_in
-from raftq.calls.stored import read_stored
+from raftq.base.task_groups import at_most
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.results import require_complete
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError
+from raftq.jobs.calls.log_names import FLOWS_QUEUE
+from raftq.jobs.calls.ownership import belongs_to, by_name
+from raftq.jobs.calls.reading import call_in
+from raftq.jobs.calls.stored import read_stored
 from raftq.jobs.core.findings import warn_of
 from raftq.jobs.core.queue_rules import abandoned_queue
 from raftq.jobs.core.queues import application_of
 from raftq.jobs.core.settings import RESULTS_LOG, Settings
 from raftq.jobs.definitions import TaskRegistry
-from raftq.task_groups import at_most
 
 _SEARCH_SECONDS: Final = 5.0
 """An outage of queues that the worker does not consume must not hold up its start for long."""

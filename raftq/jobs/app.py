@@ -24,14 +24,15 @@ from uuid import UUID
 from weakref import WeakSet
 
 import raftq.worker
-from raftq.calls.log_names import FLOWS_QUEUE
+from raftq.base.env.offload import offload
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.text.parsing import Duration, parse_duration
 from raftq.client.internal.settings import KEYS_VARIABLE, ClientOptions, read_keys
 from raftq.client.internal.settings import VARIABLE as URL_VARIABLE
 from raftq.client.internal.threads import process_lock
-from raftq.env.offload import offload
 from raftq.errors import InvalidArgument, InvalidQueueName
-from raftq.ids import DEFAULT_SUBSCRIPTION
 from raftq.jobs.batch import Batch
+from raftq.jobs.calls.log_names import FLOWS_QUEUE
 from raftq.jobs.checking.report import CheckReport
 from raftq.jobs.cluster import ClusterBackend
 from raftq.jobs.core.client_thread import ClientThread
@@ -54,7 +55,6 @@ from raftq.jobs.on_failure import check_signatures
 from raftq.jobs.task import AsyncTask, Task, read_on_failure
 from raftq.jobs.testing import Recorded, RecordingBackend
 from raftq.jobs.worker_plan import Reduction, WorkerPlan
-from raftq.text.parsing import Duration, parse_duration
 from raftq.worker.hooks import Hook, Hooks, Middleware
 from raftq.worker.loading import is_async
 

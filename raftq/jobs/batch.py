@@ -3,13 +3,13 @@
 from collections.abc import Callable, Sequence
 from typing import Any, Final, ParamSpec, Self
 
+from raftq.base.outcomes import combined
+from raftq.base.text.parsing import shown
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.definitions import TaskRegistry
 from raftq.jobs.job import Job, JobBackend, JobTracker
 from raftq.jobs.task import Task
-from raftq.outcomes import combined
-from raftq.text.parsing import shown
 
 Arguments = ParamSpec("Arguments")
 

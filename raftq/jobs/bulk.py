@@ -16,15 +16,15 @@ from itertools import dropwhile
 from typing import Final
 
 from raftq import QueueSummary
+from raftq.base.env import ambient
+from raftq.base.limits import SECOND
+from raftq.base.task_groups import at_most, together
 from raftq.client.internal.settings import read_options
-from raftq.env import ambient
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 from raftq.jobs.absorbing import originals_in_batch
 from raftq.jobs.core.queues import OutgoingCall, TaskQueues, check_delay
 from raftq.jobs.sizes import check_call_size
 from raftq.jobs.unique import SentCall, UniqueSender, rules_of
-from raftq.limits import SECOND
-from raftq.task_groups import at_most, together
 
 _CALLS_AT_ONCE: Final = 5_000
 """Each chunk of this size gets the client's whole timeout, and blocks the client's thread only briefly."""

@@ -4,15 +4,15 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from raftq import BlockingMessage
-from raftq.calls.progress import Progress
+from raftq.base.limits import SECOND
+from raftq.base.text.parsing import Duration, duration_us
+from raftq.base.variables import ContextAssignment
 from raftq.errors import InvalidArgument
+from raftq.jobs.calls.progress import Progress
 from raftq.jobs.failure import Failure
 from raftq.jobs.job import Job, PreviousStep
 from raftq.jobs.reporting import ProgressReporter
 from raftq.jobs.running import running_job
-from raftq.limits import SECOND
-from raftq.text.parsing import Duration, duration_us
-from raftq.variables import ContextAssignment
 from raftq.worker.logs import describe
 
 

@@ -15,10 +15,13 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from raftq import MessageStatus
-from raftq.calls.format import PRIORITY_MAX, Call, encode, scoped_dedup_id
-from raftq.calls.log_names import APPLICATION_LOGS, FLOWS_QUEUE
-from raftq.endings import REJECTED
+from raftq.base.endings import REJECTED
+from raftq.base.limits import SECOND
+from raftq.base.reserved_names import APPLICATION_LABEL
+from raftq.base.text.parsing import Duration, duration_us, shown
 from raftq.errors import InvalidArgument, InvalidCall
+from raftq.jobs.calls.format import PRIORITY_MAX, Call, encode, scoped_dedup_id
+from raftq.jobs.calls.log_names import APPLICATION_LOGS, FLOWS_QUEUE
 from raftq.jobs.core.arguments import CallVerdict, judge_call, misfit_before_call
 from raftq.jobs.core.attempts import EXPIRES
 from raftq.jobs.core.binding import SentParameters, result_hint
@@ -30,9 +33,6 @@ from raftq.jobs.core.typed_calls import fill_template, types_digest, write_argum
 from raftq.jobs.core.workload import TaskSchedule
 from raftq.jobs.values.hints import ANY, TypeHint
 from raftq.jobs.values.value_free import with_value_free
-from raftq.limits import SECOND
-from raftq.reserved_names import APPLICATION_LABEL
-from raftq.text.parsing import Duration, duration_us, shown
 from raftq.worker import Schedule
 from raftq.worker.loading import signature_of
 

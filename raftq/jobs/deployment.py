@@ -9,11 +9,11 @@ from functools import cached_property
 from typing import Any, Final
 
 from raftq import QueueDescription, QueueSummary
-from raftq.calls.format import Call
 from raftq.client.internal.requests import BaseClient
 from raftq.errors import JobFailed
 from raftq.jobs.abandoned import QueueOwnership, find_abandoned_queues, jobs_application, package_of
 from raftq.jobs.absorbing import own_queue_advice
+from raftq.jobs.calls.format import Call
 from raftq.jobs.checking.deployment import (
     Deployment,
     Incompatibility,

@@ -11,13 +11,21 @@ from contextlib import AsyncExitStack, ExitStack
 from typing import Any, TypeVar
 
 from raftq import BlockingMessage
+from raftq.base.env import ambient
+from raftq.base.env.threads import Promise
+from raftq.base.ids import (
+    DEFAULT_SUBSCRIPTION,
+    GroupId,
+    Micros,
+    Offset,
+    Partition,
+    QueueId,
+    SessionId,
+)
+from raftq.base.limits import SECOND
+from raftq.base.text.parsing import Duration
 from raftq.client.internal.deliveries import check_nack
 from raftq.client.internal.messages import BatchSource, NackOptions, Target
-from raftq.env import ambient
-from raftq.env.threads import Promise
-from raftq.ids import DEFAULT_SUBSCRIPTION, GroupId, Micros, Offset, Partition, QueueId, SessionId
-from raftq.limits import SECOND
-from raftq.text.parsing import Duration
 from raftq.worker.async_steps import AsyncSteps
 from raftq.worker.control import JobControl, Report
 from raftq.worker.hooks import Hooks

@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftq.calls.format import Call, FailedJob, encode
+from raftq.jobs.calls.format import Call, FailedJob, encode
 from raftq.jobs.core.queues import OutgoingCall
 
 _ERROR_LENGTH_MAX: Final = 1_000

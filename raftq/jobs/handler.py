@@ -12,14 +12,14 @@ from functools import cache, partial
 from typing import Any, Final
 
 from raftq import BlockingMessage, QueueClient
-from raftq.calls.format import Call, MalformedTask, UnknownTask, decode
-from raftq.calls.ids import JobId
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient, router_of
 from raftq.client.internal.threads import Settlement, refuse_deadlock, watching_settlement
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs.abandoned import warn_of_abandoned_queues
 from raftq.jobs.absorbing import advise_own_queue
+from raftq.jobs.calls.format import Call, MalformedTask, UnknownTask, decode
+from raftq.jobs.calls.ids import JobId
 from raftq.jobs.cluster import ClusterBackend, ClusterJobs
 from raftq.jobs.context import Context, Retry, running
 from raftq.jobs.core.arguments import misfit_behind

@@ -8,18 +8,18 @@ from dataclasses import replace
 from typing import Any, Generic, Protocol, TypeVar
 
 from raftq import MessageStatus
-from raftq.calls.aborts import WAIT_SECONDS
-from raftq.calls.flows.plan import FlowPlan
-from raftq.calls.format import InFlow
-from raftq.calls.progress import Progress
+from raftq.base.limits import SECOND
+from raftq.base.text.parsing import Duration, duration_us
 from raftq.errors import RaftqError
+from raftq.jobs.calls.aborts import WAIT_SECONDS
+from raftq.jobs.calls.flows.plan import FlowPlan
+from raftq.jobs.calls.format import InFlow
+from raftq.jobs.calls.progress import Progress
 from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.definitions import TaskRegistry
 from raftq.jobs.outcomes import FinishedJob, result_of
 from raftq.jobs.running import warn_if_waiting_in_task
 from raftq.jobs.values.hints import ANY
-from raftq.limits import SECOND
-from raftq.text.parsing import Duration, duration_us
 from raftq.worker.error_texts import without_given_up
 
 Result = TypeVar("Result")

@@ -19,14 +19,17 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from raftq import QueueSummary
-from raftq.backoff import Backoff
-from raftq.calls.format import Call, encode, other_parameters
-from raftq.calls.seen import argument_names
+from raftq.base.backoff import Backoff
+from raftq.base.env import ambient
+from raftq.base.limits import DEFAULT_MESSAGE_BYTES
+from raftq.base.text.commands import queue_command
+from raftq.base.text.parsing import parse_size
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.settings import OVERHEAD_BYTES
-from raftq.env import ambient
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
+from raftq.jobs.calls.format import Call, encode, other_parameters
+from raftq.jobs.calls.seen import argument_names
 from raftq.jobs.core.arguments import misfit_before_call, misfit_of_order
 from raftq.jobs.core.queues import OutgoingCall, TaskQueues
 from raftq.jobs.core.startup import through_outage
@@ -34,9 +37,6 @@ from raftq.jobs.definitions import OnFailure, TaskDefinition, TaskRegistry
 from raftq.jobs.failure import Failure, with_failure
 from raftq.jobs.unique import SentCall
 from raftq.jobs.values.value_free import describe_without_values
-from raftq.limits import DEFAULT_MESSAGE_BYTES
-from raftq.text.commands import queue_command
-from raftq.text.parsing import parse_size
 from raftq.worker.grants import check_may_send
 from raftq.worker.loading import signature_of
 from raftq.worker.logs import describe, escape, log

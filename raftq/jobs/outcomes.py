@@ -1,6 +1,6 @@
 """The record that a worker stores in the result log when a job ends, and what `Job` makes of it.
 
-A job can have several records, as after a redelivery. `raftq.calls.job_state` decides between them and the
+A job can have several records, as after a redelivery. `raftq.jobs.calls.job_state` decides between them and the
 job's status.
 """
 
@@ -13,13 +13,13 @@ from typing import Any, ClassVar, Final, NamedTuple
 import msgspec
 
 from raftq import MessageStatus
-from raftq.calls.ids import not_found
-from raftq.calls.job_state import job_state, latest_record, state_of
-from raftq.calls.reading import ATTEMPTS_SPENT
-from raftq.calls.value_limits import NestedTooDeeply, check_values
+from raftq.base.endings import CANCELLED, DELIVERY_LIMIT
 from raftq.client.internal.results import UNFINISHED as UNFINISHED  # noqa: PLC0414
-from raftq.endings import CANCELLED, DELIVERY_LIMIT
 from raftq.errors import JobFailed, JobNotFound, MessageTooLarge, RaftqError
+from raftq.jobs.calls.ids import not_found
+from raftq.jobs.calls.job_state import job_state, latest_record, state_of
+from raftq.jobs.calls.reading import ATTEMPTS_SPENT
+from raftq.jobs.calls.value_limits import NestedTooDeeply, check_values
 from raftq.jobs.values.hints import ANY, TypeHint
 from raftq.jobs.values.results import may_name_class, read_result, write_result
 from raftq.jobs.values.value_free import class_names, describe_without_values

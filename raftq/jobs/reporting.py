@@ -12,11 +12,11 @@ from decimal import Decimal
 from numbers import Integral, Real
 from typing import Any, Final
 
-from raftq.calls.progress import Progress
-from raftq.calls.value_limits import NestedTooDeeply, check_values
+from raftq.base.limits import KIB
 from raftq.client.internal.messages import BaseMessage
 from raftq.errors import InvalidArgument, MessageTooLarge
-from raftq.limits import KIB
+from raftq.jobs.calls.progress import Progress
+from raftq.jobs.calls.value_limits import NestedTooDeeply, check_values
 from raftq.worker.control import JobControl, Report
 
 CURSOR_BYTES_MAX: Final = 64 * KIB

@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from typing import Any, Final
 
-from raftq.calls.format import shortest_body
 from raftq.client.internal.settings import OVERHEAD_BYTES
+from raftq.jobs.calls.format import shortest_body
 from raftq.jobs.core.queues import OutgoingCall, check_size
 from raftq.jobs.on_failure import check_failure_size
 

@@ -8,11 +8,13 @@ from uuid import UUID
 
 from msgspec.structs import replace
 
-from raftq.calls.format import Call, encode, shortest_body, with_arguments_of
-from raftq.calls.value_limits import NestedTooDeeply, check_values
+from raftq.base.env import ambient
+from raftq.base.limits import MAX_KEY_BYTES, SECOND
+from raftq.base.text.parsing import Duration, Moment, duration_us, parse_timestamp_us, shown
 from raftq.client.internal.settings import checked_key
-from raftq.env import ambient
 from raftq.errors import InvalidArgument, InvalidCall
+from raftq.jobs.calls.format import Call, encode, shortest_body, with_arguments_of
+from raftq.jobs.calls.value_limits import NestedTooDeeply, check_values
 from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.core.task_options import key_bytes
 from raftq.jobs.core.trace_headers import trace_headers
@@ -20,8 +22,6 @@ from raftq.jobs.definitions import OnFailure, TaskDefinition, TaskRegistry, chec
 from raftq.jobs.job import Job, JobBackend
 from raftq.jobs.values.refusals import FLATTEN
 from raftq.jobs.values.value_free import hiding_values, value_free_text, with_value_free
-from raftq.limits import MAX_KEY_BYTES, SECOND
-from raftq.text.parsing import Duration, Moment, duration_us, parse_timestamp_us, shown
 
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")

@@ -14,16 +14,13 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftq import MessageStatus
-from raftq.calls.flows.plan import FlowPlan
-from raftq.calls.format import InFlow, decode
-from raftq.calls.ids import JobId, not_found
-from raftq.calls.log_names import FLOWS_QUEUE
-from raftq.calls.progress import Progress
+from raftq.base.env import ambient
+from raftq.base.ids import Offset
+from raftq.base.limits import SECOND
+from raftq.base.text.parsing import duration_us
 from raftq.client.internal.messages import NackOptions
 from raftq.client.internal.results import MessageState
-from raftq.env import ambient
 from raftq.errors import InvalidArgument, InvalidCall, Timeout
-from raftq.ids import Offset
 from raftq.jobs.absorbing import (
     JOBS_COMPARED_MAX,
     QueueRules,
@@ -33,6 +30,11 @@ from raftq.jobs.absorbing import (
     may_be_overtaking,
     originals_in_batch,
 )
+from raftq.jobs.calls.flows.plan import FlowPlan
+from raftq.jobs.calls.format import InFlow, decode
+from raftq.jobs.calls.ids import JobId, not_found
+from raftq.jobs.calls.log_names import FLOWS_QUEUE
+from raftq.jobs.calls.progress import Progress
 from raftq.jobs.context import Context, Retry, running
 from raftq.jobs.core.attempts import refuse_generator
 from raftq.jobs.core.queues import OutgoingCall
@@ -60,8 +62,6 @@ from raftq.jobs.outcomes import (
 )
 from raftq.jobs.reporting import ProgressReporter, progress_in
 from raftq.jobs.sizes import check_call_size
-from raftq.limits import SECOND
-from raftq.text.parsing import duration_us
 from raftq.worker.control import is_abort
 from raftq.worker.error_texts import as_given_up, is_given_up
 from raftq.worker.hooks import Hooks

@@ -14,20 +14,20 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from raftq.calls.format import Call
-from raftq.client.internal.messages import BaseMessage
-from raftq.client.internal.requests import BaseClient
-from raftq.errors import Conflict
-from raftq.jobs.absorbing import UniqueCallProperties
-from raftq.jobs.core.arguments import judge_call
-from raftq.jobs.definitions import TaskDefinition
-from raftq.reserved_names import (
+from raftq.base.reserved_names import (
     UNIQUE_NAMES_HEADER,
     UNIQUE_PARAMETERS_HEADER,
     UNIQUE_TERMS_HEADER,
     UNIQUE_TYPES_HEADER,
 )
-from raftq.task_groups import together
+from raftq.base.task_groups import together
+from raftq.client.internal.messages import BaseMessage
+from raftq.client.internal.requests import BaseClient
+from raftq.errors import Conflict
+from raftq.jobs.absorbing import UniqueCallProperties
+from raftq.jobs.calls.format import Call
+from raftq.jobs.core.arguments import judge_call
+from raftq.jobs.definitions import TaskDefinition
 
 _LAYOUT_BYTES_MAX: Final = 4_096
 

@@ -31,12 +31,11 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from raftq import MessageStatus, QueueSummary, Receipt
-from raftq.calls.aborts import abort_log
-from raftq.calls.format import MalformedTask, decode, encode, scoped_dedup_id
-from raftq.calls.seen import MessageLocation
-from raftq.calls.stored import StoredBodies
+from raftq.base.env import ambient
+from raftq.base.limits import SECOND
+from raftq.base.partial_effects import after_effect
+from raftq.base.task_groups import together
 from raftq.client.internal.requests import BaseClient
-from raftq.env import ambient
 from raftq.errors import AccessDenied, Conflict, InvalidArgument, QueueNotFound, RaftqError
 from raftq.jobs.absorbing import (
     JOBS_COMPARED_MAX,
@@ -47,15 +46,16 @@ from raftq.jobs.absorbing import (
     is_in_time,
     may_be_overtaking,
 )
+from raftq.jobs.calls.aborts import abort_log
+from raftq.jobs.calls.format import MalformedTask, decode, encode, scoped_dedup_id
+from raftq.jobs.calls.seen import MessageLocation
+from raftq.jobs.calls.stored import StoredBodies
 from raftq.jobs.core.log_access import may_read
 from raftq.jobs.core.monitor import application_with
 from raftq.jobs.core.queues import OutgoingCall, TaskQueues, is_ordered_by_key
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.definitions import TaskDefinition, TaskRegistry
 from raftq.jobs.tokens import TokenHistory, TokenLog, UniqueToken, new_token
-from raftq.limits import SECOND
-from raftq.partial_effects import after_effect
-from raftq.task_groups import together
 from raftq.worker.error_texts import UNKNOWN_TASK
 from raftq.worker.grants import CheckedGrants, NeededGrant
 

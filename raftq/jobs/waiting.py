@@ -18,6 +18,12 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raftq import MessageStatus, Receipt
+from raftq.base.ids import DEFAULT_SUBSCRIPTION, QueueId
+from raftq.base.limits import SECOND
+from raftq.base.wire import cbor
+from raftq.base.wire import operations as ops
+from raftq.base.wire.errors import WIRE_ERRORS
+from raftq.base.wire.frames import Frame, FrameKind
 from raftq.client.internal.requests import (
     BaseClient,
     MessageReference,
@@ -36,12 +42,6 @@ from raftq.client.internal.requests import (
 )
 from raftq.client.internal.results import UNFINISHED, UNKNOWN
 from raftq.errors import InvalidArgument, ProtocolError, QueueNotFound, RaftqError, Timeout
-from raftq.ids import DEFAULT_SUBSCRIPTION, QueueId
-from raftq.limits import SECOND
-from raftq.wire import cbor
-from raftq.wire import operations as ops
-from raftq.wire.errors import WIRE_ERRORS
-from raftq.wire.frames import Frame, FrameKind
 
 WAIT_SECONDS: Final = 30
 """How long a long poll lasts, and how long a group polls before it tries an old node again."""

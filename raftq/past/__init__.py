@@ -16,7 +16,7 @@ Questions about the past
     waits            adds due times and backlogs to those events, for Spark's table `attempts`
     moves            the steps of a partition's move between Raft groups, and the groups that it has been in
 
-Logs to replay, with `raftq.log_replay`
+Logs to replay, with `raftq.log.log_replay`
 
     record           the interface to one group's log, and the range that can be replayed
     cluster          logs fetched from the leaders of a running cluster

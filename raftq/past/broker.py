@@ -1,4 +1,4 @@
-"""Reads a queue state machine's state in the form of the books that `raftq.accounting` keeps.
+"""Reads a queue state machine's state in the form of the books that `raftq.past.accounting` keeps.
 
 It only translates, and judges nothing.
 """
@@ -6,7 +6,16 @@ It only translates, and judges nothing.
 from array import array
 from collections.abc import Collection, Iterable, Iterator
 
-from raftq.accounting.books import (
+from raftq.base.endings import SETTLED_BEFORE
+from raftq.base.ids import Partition as PartitionNumber
+from raftq.base.ids import QueueId
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.state import sweeps
+from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.state.subscription import Subscription
+from raftq.broker.queue.structures.ranges import RangeSet, union
+from raftq.log.machine import NO_LEAD, ClockLead
+from raftq.past.accounting.books import (
     EXPIRED_ALREADY,
     Account,
     Death,
@@ -16,22 +25,13 @@ from raftq.accounting.books import (
     PartitionKey,
     uses_keys,
 )
-from raftq.accounting.duplicates import Original
-from raftq.accounting.sizes import SizedRun, sized_runs, uses_sizes
-from raftq.accounting.times import NEVER
-from raftq.endings import SETTLED_BEFORE
-from raftq.ids import Partition as PartitionNumber
-from raftq.ids import QueueId
-from raftq.machine import NO_LEAD, ClockLead
-from raftq.queue.machine import QueueMachine
-from raftq.queue.state import sweeps
-from raftq.queue.state.partition import Partition
-from raftq.queue.state.subscription import Subscription
-from raftq.queue.structures.ranges import RangeSet, union
+from raftq.past.accounting.duplicates import Original
+from raftq.past.accounting.sizes import SizedRun, sized_runs, uses_sizes
+from raftq.past.accounting.times import NEVER
 
 
 class MachineBroker:
-    """Implements `raftq.accounting.books.Broker`."""
+    """Implements `raftq.past.accounting.books.Broker`."""
 
     def __init__(self, machine: QueueMachine) -> None:
         self._machine = machine

@@ -12,10 +12,10 @@ its snapshot holds those deleted queues.
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
+from raftq.base.ids import METADATA_GROUP, Index, QueueId
+from raftq.broker.metadata import MetadataMachine, history
+from raftq.broker.metadata.records import Group, PastMove, Queue
 from raftq.errors import Busy, ClusterMismatch, Corrupted, QueueNotFound
-from raftq.ids import METADATA_GROUP, Index, QueueId
-from raftq.metadata import MetadataMachine, history
-from raftq.metadata.records import Group, PastMove, Queue
 from raftq.past import directory as directories
 from raftq.past.inventory import ReplicaFiles, scan
 

@@ -11,6 +11,10 @@ from collections.abc import AsyncGenerator, Iterator, Sequence
 from types import TracebackType
 from typing import Any, Protocol, Self
 
+from raftq.base.ids import METADATA_GROUP, GroupId, Index, Micros, Offset, Partition, QueueId
+from raftq.base.limits import FEATURE_LEVEL, SNAPSHOT_CHUNK_BYTES
+from raftq.base.wire import operations as ops
+from raftq.broker.metadata.records import PastMove
 from raftq.client.client import DEFAULT_TIMEOUT
 from raftq.client.compat import older_nodes
 from raftq.client.ports import Outside, real_outside
@@ -19,18 +23,14 @@ from raftq.client.transport.routing import Router
 from raftq.client.transport.tls import Trust, network_for
 from raftq.client.transport.url import parse_url
 from raftq.errors import Corrupted, InvalidArgument, ProtocolError, UnsupportedVersion
-from raftq.host import identity as identities
-from raftq.host.identity import Identity
-from raftq.ids import METADATA_GROUP, GroupId, Index, Micros, Offset, Partition, QueueId
-from raftq.limits import FEATURE_LEVEL, SNAPSHOT_CHUNK_BYTES
-from raftq.metadata.records import PastMove
+from raftq.log.host import identity as identities
+from raftq.log.host.identity import Identity
+from raftq.log.raft.entry import Entry, parse, verify
+from raftq.log.storage import small_file
+from raftq.log.storage.snapshots import body_slices
 from raftq.past.lease import LogLease
 from raftq.past.location import MemoryFile
 from raftq.past.record import RecordedLog, ReplayableRange, Start
-from raftq.raft.entry import Entry, parse, verify
-from raftq.storage import small_file
-from raftq.storage.snapshots import body_slices
-from raftq.wire import operations as ops
 
 __all__ = ["Cluster", "Identity", "LiveLog", "parse_entries"]
 

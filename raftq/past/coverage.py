@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final, Literal, NamedTuple
 
-from raftq.ids import METADATA_GROUP
+from raftq.base.ids import METADATA_GROUP
 from raftq.past.catalog import Catalog, read_catalog
 from raftq.past.inventory import NodeFiles, ReplicaFiles
 

@@ -17,10 +17,10 @@ the rest.
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple, TypeVar
 
-from raftq.endings import FORWARDED
-from raftq.ids import Index, Micros, Term
-from raftq.limits import SECOND
-from raftq.queue.administration.queries import (
+from raftq.base.endings import FORWARDED
+from raftq.base.ids import Index, Micros, Term
+from raftq.base.limits import SECOND
+from raftq.broker.queue.administration.queries import (
     DEAD,
     DELAYED,
     DISCARDED,
@@ -29,8 +29,8 @@ from raftq.queue.administration.queries import (
     RELEASED,
     Standing,
 )
-from raftq.queue.state.subscription import SETTLED
-from raftq.queue.structures.spans import Attempt
+from raftq.broker.queue.state.subscription import SETTLED
+from raftq.broker.queue.structures.spans import Attempt
 
 PUBLISHED: Final = "published"
 DELIVERED: Final = "delivered"

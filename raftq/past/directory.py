@@ -11,13 +11,13 @@ from contextlib import closing
 from itertools import chain, islice
 
 from raftq.errors import Corrupted
-from raftq.log_replay import AnyMachine, Replay
+from raftq.log.log_replay import AnyMachine, Replay
+from raftq.log.raft.entry import Entry
+from raftq.log.raft.ready import SnapshotMeta
+from raftq.log.storage.reader import Replica, entries_in
+from raftq.log.storage.snapshots import body_slices, read_header, snapshot_name
 from raftq.past.location import Location, open_file
 from raftq.past.record import BEGINNING, Start
-from raftq.raft.entry import Entry
-from raftq.raft.ready import SnapshotMeta
-from raftq.storage.reader import Replica, entries_in
-from raftq.storage.snapshots import body_slices, read_header, snapshot_name
 
 
 def starts(directory: Location, replica: Replica) -> list[Start]:

@@ -21,19 +21,19 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Final, NamedTuple
 
-from raftq.batch import PUBLISH, read_stamp
-from raftq.log_replay import AppliedCommand, Replay
+from raftq.base.batch import PUBLISH, read_stamp
+from raftq.broker.queue.administration.queries import DELAYED, IN_FLIGHT, READY, Standing, standings
+from raftq.broker.queue.commands import layout
+from raftq.broker.queue.commands.commit import Commit
+from raftq.broker.queue.commands.move import FENCE
+from raftq.broker.queue.commands.reader import decode
+from raftq.broker.queue.journal import DEPARTED, GIVEN_BACK, REMOVED, WAITING, MessageChange
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.replies import Published
+from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.log.log_replay import AppliedCommand, Replay
+from raftq.log.storage.batch_index import stamped
 from raftq.past.moves import Guests, Transitions, state_of
-from raftq.queue.administration.queries import DELAYED, IN_FLIGHT, READY, Standing, standings
-from raftq.queue.commands import layout
-from raftq.queue.commands.commit import Commit
-from raftq.queue.commands.move import FENCE
-from raftq.queue.commands.reader import decode
-from raftq.queue.journal import DEPARTED, GIVEN_BACK, REMOVED, WAITING, MessageChange
-from raftq.queue.machine import QueueMachine
-from raftq.queue.replies import Published
-from raftq.queue.state.partition import Partition as PartitionState
-from raftq.storage.batch_index import stamped
 
 KINDS: Final = frozenset(
     (

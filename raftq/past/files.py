@@ -14,13 +14,20 @@ from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping, Sequenc
 from pathlib import Path
 from typing import NamedTuple, cast
 
-from raftq.batch import read_stamp
+from raftq.base.batch import read_stamp
+from raftq.base.env.clock import RealClock
+from raftq.base.ids import METADATA_GROUP, GroupId, Index, Micros, Offset, Partition, QueueId
+from raftq.base.text.parsing import parse_path
+from raftq.base.wire import operations as ops
+from raftq.broker.metadata.history import KnownQueue
+from raftq.broker.metadata.records import PastMove
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.env.clock import RealClock
 from raftq.errors import Corrupted, InvalidArgument, QueueNotFound
-from raftq.ids import METADATA_GROUP, GroupId, Index, Micros, Offset, Partition, QueueId
-from raftq.metadata.history import KnownQueue
-from raftq.metadata.records import PastMove
+from raftq.log.raft.entry import Entry, commands, replaced
+from raftq.log.storage.kept.entries import as_entry
+from raftq.log.storage.kept.format import PlacementKey
+from raftq.log.storage.offline import GROUP_PREFIX, find_replicas, open_directory
+from raftq.log.storage.reader import Replica, read_replica
 from raftq.past import directory as directories
 from raftq.past.catalog import read_metadata
 from raftq.past.inventory import scan_directory
@@ -28,13 +35,6 @@ from raftq.past.kept import open_kept, read_piece
 from raftq.past.location import list_names
 from raftq.past.log_batches import stores_message
 from raftq.past.record import ReplayableRange, Start
-from raftq.raft.entry import Entry, commands, replaced
-from raftq.storage.kept.entries import as_entry
-from raftq.storage.kept.format import PlacementKey
-from raftq.storage.offline import GROUP_PREFIX, find_replicas, open_directory
-from raftq.storage.reader import Replica, read_replica
-from raftq.text.parsing import parse_path
-from raftq.wire import operations as ops
 
 
 class Files:

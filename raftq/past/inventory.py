@@ -24,11 +24,35 @@ from typing import Final, NamedTuple
 
 import cbor2
 
-from raftq.env.process import is_alive
+from raftq.base.env.process import is_alive
+from raftq.base.ids import METADATA_GROUP
+from raftq.base.limits import MIB
+from raftq.base.process_names import process_name, process_of_directory
+from raftq.base.text.parsing import LOST_AND_FOUND
 from raftq.errors import Busy, Corrupted, InvalidArgument
-from raftq.host import identity as identities
-from raftq.ids import METADATA_GROUP
-from raftq.limits import MIB
+from raftq.log.host import identity as identities
+from raftq.log.storage.file_cache import FileCache
+from raftq.log.storage.kept.files import KeptFiles
+from raftq.log.storage.kept.format import file_name
+from raftq.log.storage.offline import GROUP_PREFIX
+from raftq.log.storage.reader import (
+    OPEN_FILES,
+    FileScan,
+    FileSummary,
+    Replica,
+    ScanPlan,
+    join_scan,
+    plan_scan,
+)
+from raftq.log.storage.segment import (
+    is_index,
+    is_segment,
+    is_spare,
+    read_segment_header,
+    sequence_of,
+)
+from raftq.log.storage.snapshots import index_of
+from raftq.log.storage.walk import Condition
 from raftq.past.kept import open_kept
 from raftq.past.kept_checks import KeptBatches, KeptCheck, KeptListing, check_kept
 from raftq.past.location import CachedDirectory, Location, list_names, open_file, read_small_file
@@ -43,24 +67,6 @@ from raftq.past.steps import (
     run_here,
     then,
 )
-from raftq.process_names import process_name, process_of_directory
-from raftq.storage.file_cache import FileCache
-from raftq.storage.kept.files import KeptFiles
-from raftq.storage.kept.format import file_name
-from raftq.storage.offline import GROUP_PREFIX
-from raftq.storage.reader import (
-    OPEN_FILES,
-    FileScan,
-    FileSummary,
-    Replica,
-    ScanPlan,
-    join_scan,
-    plan_scan,
-)
-from raftq.storage.segment import is_index, is_segment, is_spare, read_segment_header, sequence_of
-from raftq.storage.snapshots import index_of
-from raftq.storage.walk import Condition
-from raftq.text.parsing import LOST_AND_FOUND
 
 _SEARCH_DEPTH: Final = 2
 """Levels of subdirectories searched for data directories."""
@@ -100,7 +106,7 @@ class ReplicaFiles(NamedTuple):
 
 
 class _ManifestRow(NamedTuple):
-    """A row of a node's manifest, as `server/replicas/manifest.py` writes it."""
+    """A row of a node's manifest, as `broker/server/replicas/manifest.py` writes it."""
 
     group: int
     replica: int

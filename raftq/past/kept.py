@@ -21,20 +21,20 @@ from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from raftq.batch import Batch, Buffer
+from raftq.base.batch import Batch, Buffer
+from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.errors import Corrupted, ProtocolError
-from raftq.past.location import Location, open_file
-from raftq.queue.structures.ranges import RangeSet, union
-from raftq.storage.kept.files import DamagedBatches, KeptFiles
-from raftq.storage.kept.format import (
+from raftq.log.storage.kept.files import DamagedBatches, KeptFiles
+from raftq.log.storage.kept.format import (
     TABLE_ROW_BYTES,
     KeptPiece,
     PlacementKey,
     decode_table,
     file_name,
 )
-from raftq.storage.offline import OfflineFile
-from raftq.storage.reading import StoredBatch
+from raftq.log.storage.offline import OfflineFile
+from raftq.log.storage.reading import StoredBatch
+from raftq.past.location import Location, open_file
 
 
 class PieceContents(NamedTuple):

@@ -31,21 +31,21 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
 
+from raftq.base.ids import Offset
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.state.transit import FENCED, GONE
+from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.errors import Busy, Corrupted, UnsupportedVersion
-from raftq.ids import Offset
+from raftq.log.storage.kept.files import KeptFiles
+from raftq.log.storage.kept.format import KeptManifest, KeptPiece, PlacementKey
+from raftq.log.storage.reader import Replica
+from raftq.log.storage.snapshots import snapshot_name
 from raftq.past import directory as directories
 from raftq.past.kept import KeptRange, cores_of, distinct, offsets_by_key, offsets_of, read_piece
 from raftq.past.location import Location, open_file
 from raftq.past.log_batches import LogOffsets, log_parts, offset_tasks
 from raftq.past.record import Start
 from raftq.past.steps import Divided, JobStep, Load, portions
-from raftq.queue.machine import QueueMachine
-from raftq.queue.state.transit import FENCED, GONE
-from raftq.queue.structures.ranges import RangeSet
-from raftq.storage.kept.files import KeptFiles
-from raftq.storage.kept.format import KeptManifest, KeptPiece, PlacementKey
-from raftq.storage.reader import Replica
-from raftq.storage.snapshots import snapshot_name
 
 _UNCHECKED: Final = "the kept files cannot be checked against the log"
 

@@ -30,16 +30,16 @@ from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
+from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.errors import Corrupted
+from raftq.log.storage.kept.format import PlacementKey
+from raftq.log.storage.reader import Replica
+from raftq.log.storage.reading import StoredBatch
 from raftq.past.kept import KeptRange, singles_at
 from raftq.past.kept_checks import KeptBatches, piece_load
 from raftq.past.location import Location
 from raftq.past.log_batches import LogOffsets, LogPart, OffsetSpan, log_parts, offset_tasks
 from raftq.past.steps import Divided, JobStep, Load, RunTasks, finish_all, portions, run_here
-from raftq.queue.structures.ranges import RangeSet, union
-from raftq.storage.kept.format import PlacementKey
-from raftq.storage.reader import Replica
-from raftq.storage.reading import StoredBatch
 
 
 class ComparedReplica(NamedTuple):

@@ -15,13 +15,13 @@ from collections.abc import Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from typing import Any, Final, Protocol, Self, runtime_checkable
 
+from raftq.base.ids import GroupId, Index
+from raftq.base.task_groups import cancel_all, together
+from raftq.base.wire import operations as ops
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.routing import Router
 from raftq.client.transport.url import Address
 from raftq.errors import RaftqError
-from raftq.ids import GroupId, Index
-from raftq.task_groups import cancel_all, together
-from raftq.wire import operations as ops
 
 _RENEW_SECONDS: Final = 5.0
 """This is short, because a node that restarts has no log lease until the next renewal."""

@@ -15,10 +15,13 @@ route lists those (see `moves`). They are replayed in order.
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
+from raftq.base.ids import Offset, Partition
+from raftq.base.text.plurals import counted
+from raftq.broker.queue.machine import QueueMachine
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument
-from raftq.ids import Offset, Partition
-from raftq.log_replay import Replay
+from raftq.log.log_replay import Replay
+from raftq.log.raft.entry import Entry
 from raftq.past.difference import Event
 from raftq.past.lease import holding
 from raftq.past.moves import Stay, state_of, stays
@@ -33,9 +36,6 @@ from raftq.past.record import (
     replay_to,
 )
 from raftq.past.tracker import MessageTracker
-from raftq.queue.machine import QueueMachine
-from raftq.raft.entry import Entry
-from raftq.text.plurals import counted
 
 
 async def history(

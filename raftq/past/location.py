@@ -8,8 +8,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-from raftq.storage import small_file
-from raftq.storage.offline import OfflineFile, PlainFile
+from raftq.log.storage import small_file
+from raftq.log.storage.offline import OfflineFile, PlainFile
 
 
 class RemoteDirectory(Protocol):

@@ -13,18 +13,18 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from raftq.batch import read_stamp
+from raftq.base.batch import read_stamp
+from raftq.base.ids import Index
 from raftq.errors import Corrupted
-from raftq.ids import Index
+from raftq.log.raft.entry import COMMANDS, commands, replaced
+from raftq.log.storage.batch_index import stamped
+from raftq.log.storage.kept.format import PlacementKey
+from raftq.log.storage.reader import Replica
+from raftq.log.storage.reading import StoredBatch, published_at
 from raftq.past import directory as directories
 from raftq.past.location import Location
 from raftq.past.record import BEGINNING
 from raftq.past.steps import Load, portions
-from raftq.raft.entry import COMMANDS, commands, replaced
-from raftq.storage.batch_index import stamped
-from raftq.storage.kept.format import PlacementKey
-from raftq.storage.reader import Replica
-from raftq.storage.reading import StoredBatch, published_at
 
 
 def stores_message(header: bytes, queue: int, partition: int, offset: int) -> bool:

@@ -20,19 +20,19 @@ consumer's own. Results name the consumer's session, or one delivery would seem 
 from collections.abc import Iterator, Sequence
 from typing import Final, Literal, NamedTuple
 
-from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId, SessionId
-from raftq.log_replay import AppliedCommand
-from raftq.metadata.records import PastMove
-from raftq.queue.administration.queries import Standing
-from raftq.queue.administration.skipped import range_of
-from raftq.queue.commands import layout, move
-from raftq.queue.commands.move import Move, read_move
-from raftq.queue.commands.offsets import SetCursor
-from raftq.queue.commands.reader import decode
-from raftq.queue.machine import QueueMachine
-from raftq.queue.moving.guests import is_guest_id
-from raftq.queue.state.partition import Partition as PartitionState
-from raftq.raft.entry import COMMANDS, Entry, commands
+from raftq.base.ids import GroupId, Index, Micros, Offset, Partition, QueueId, SessionId
+from raftq.broker.metadata.records import PastMove
+from raftq.broker.queue.administration.queries import Standing
+from raftq.broker.queue.administration.skipped import range_of
+from raftq.broker.queue.commands import layout, move
+from raftq.broker.queue.commands.move import Move, read_move
+from raftq.broker.queue.commands.offsets import SetCursor
+from raftq.broker.queue.commands.reader import decode
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.moving.guests import is_guest_id
+from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.log.log_replay import AppliedCommand
+from raftq.log.raft.entry import COMMANDS, Entry, commands
 
 EVERYTHING: Final = Offset(1 << 62)
 """A number above every offset, so that the range from 0 up to it is a whole partition."""

@@ -19,13 +19,13 @@ from contextlib import aclosing
 from datetime import UTC, datetime
 from typing import Final, NamedTuple, Protocol
 
+from raftq.base.ids import GroupId, Index, Micros, Offset, Partition, QueueId
+from raftq.base.limits import SECOND
+from raftq.broker.metadata.records import PastMove
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import MomentOutOfRange
-from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId
-from raftq.limits import SECOND
-from raftq.log_replay import AnyMachine, Replay
-from raftq.metadata.records import PastMove
-from raftq.raft.entry import Entry
+from raftq.log.log_replay import AnyMachine, Replay
+from raftq.log.raft.entry import Entry
 
 Told = Callable[[int, int], None]
 """A progress callback. It gets the number of entries replayed, and their maximum total."""

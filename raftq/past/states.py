@@ -14,23 +14,23 @@ fenced, which means out of service and unchanged, until the next group activates
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from raftq.errors import InvalidArgument, MomentOutOfRange
-from raftq.ids import GroupId, Index, Micros, Partition, QueueId
-from raftq.limits import SECOND
-from raftq.log_replay import Replay
-from raftq.metadata.history import MOVES_KEPT
-from raftq.past.lease import holding
-from raftq.past.lives import partition_of
-from raftq.past.moves import Guests, Stay, begun_by, state_of, stays
-from raftq.past.record import Source, Told, replay_to, utc
-from raftq.queue.administration.queries import (
+from raftq.base.ids import GroupId, Index, Micros, Partition, QueueId
+from raftq.base.limits import SECOND
+from raftq.base.text.parsing import Moment, parse_timestamp_us
+from raftq.broker.metadata.history import MOVES_KEPT
+from raftq.broker.queue.administration.queries import (
     Standing,
     SubscriptionStats,
     describe_partition,
     standings,
 )
-from raftq.queue.machine import QueueMachine
-from raftq.text.parsing import Moment, parse_timestamp_us
+from raftq.broker.queue.machine import QueueMachine
+from raftq.errors import InvalidArgument, MomentOutOfRange
+from raftq.log.log_replay import Replay
+from raftq.past.lease import holding
+from raftq.past.lives import partition_of
+from raftq.past.moves import Guests, Stay, begun_by, state_of, stays
+from raftq.past.record import Source, Told, replay_to, utc
 
 __all__ = ["STATES", "PartitionThen", "Standing", "queue_at"]
 

@@ -17,8 +17,8 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
 
+from raftq.base.limits import MIB
 from raftq.errors import Busy
-from raftq.limits import MIB
 
 TASK_BYTES: Final = 256 * MIB
 TASK_ROWS: Final = 200_000

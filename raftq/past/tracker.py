@@ -18,13 +18,31 @@ copy of that state, or when it is cancelled and the same group reopens the parti
 
 from typing import Final
 
-from raftq.batch import PUBLISH, read_header, read_stamp
+from raftq.base.batch import PUBLISH, read_header, read_stamp
+from raftq.base.endings import FILTERED
+from raftq.base.ids import Index, Micros, Offset, Partition, Term
+from raftq.broker.queue.administration.queries import (
+    DISCARDED,
+    READY,
+    RELEASED,
+    Standing,
+    standings,
+)
+from raftq.broker.queue.commands import layout
+from raftq.broker.queue.commands.core import Ack, Extend, Nack
+from raftq.broker.queue.commands.move import FENCE
+from raftq.broker.queue.commands.reader import decode
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.moving.guests import is_guest_id
+from raftq.broker.queue.replies import Delivered
+from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.broker.queue.state.subscription import SETTLED
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.endings import FILTERED
 from raftq.errors import OffsetOutOfRange
-from raftq.ids import Index, Micros, Offset, Partition, Term
-from raftq.log_replay import AppliedCommand
-from raftq.machine import Buffer, Meta
+from raftq.log.log_replay import AppliedCommand
+from raftq.log.machine import Buffer, Meta
+from raftq.log.raft.entry import Entry, commands
+from raftq.log.storage.batch_index import stamped
 from raftq.past.difference import (
     EXPORTED,
     FOUND,
@@ -39,18 +57,6 @@ from raftq.past.difference import (
 from raftq.past.log_batches import stores_message
 from raftq.past.moves import Guests, Stay, Transition, Transitions, state_of
 from raftq.past.record import ReplayableRange, Start, utc
-from raftq.queue.administration.queries import DISCARDED, READY, RELEASED, Standing, standings
-from raftq.queue.commands import layout
-from raftq.queue.commands.core import Ack, Extend, Nack
-from raftq.queue.commands.move import FENCE
-from raftq.queue.commands.reader import decode
-from raftq.queue.machine import QueueMachine
-from raftq.queue.moving.guests import is_guest_id
-from raftq.queue.replies import Delivered
-from raftq.queue.state.partition import Partition as PartitionState
-from raftq.queue.state.subscription import SETTLED
-from raftq.raft.entry import Entry, commands
-from raftq.storage.batch_index import stamped
 
 _UNRELATED_COMMANDS: Final = frozenset(
     (

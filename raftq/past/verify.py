@@ -18,6 +18,9 @@ from itertools import combinations
 from pathlib import Path
 from typing import NamedTuple
 
+from raftq.log.storage.offline import GROUP_PREFIX, OpenFile, open_directory
+from raftq.log.storage.reader import FoundEntry, Replica, entries_in
+from raftq.log.storage.walk import Condition
 from raftq.past import kept_comparison
 from raftq.past.coverage import Coverage, Verdict, assess, lost_tails, one_cluster
 from raftq.past.inventory import (
@@ -30,9 +33,6 @@ from raftq.past.inventory import (
 )
 from raftq.past.kept_checks import KeptBatches
 from raftq.past.kept_comparison import ComparedReplica
-from raftq.storage.offline import GROUP_PREFIX, OpenFile, open_directory
-from raftq.storage.reader import FoundEntry, Replica, entries_in
-from raftq.storage.walk import Condition
 
 _SEARCH_DEPTH = 8
 

@@ -15,14 +15,14 @@ The events that `with_due_times` takes must be lazy, because it reads the state 
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from raftq.ids import Partition, QueueId
-from raftq.log_replay import Replay
+from raftq.base.ids import Partition, QueueId
+from raftq.broker.queue.administration.queries import DELAYED, READY, standings
+from raftq.broker.queue.journal import DEPARTED, REMOVED, WAITING, MessageChange
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.log.log_replay import Replay
 from raftq.past.events import HELD, LogEvent, partition_event, partitions_in_service
 from raftq.past.moves import state_of
-from raftq.queue.administration.queries import DELAYED, READY, standings
-from raftq.queue.journal import DEPARTED, REMOVED, WAITING, MessageChange
-from raftq.queue.machine import QueueMachine
-from raftq.queue.state.partition import Partition as PartitionState
 
 BACKLOG: Final = "backlog"
 """The messages were already waiting. A state does not say since when a message has been ready."""

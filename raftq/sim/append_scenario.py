@@ -8,16 +8,16 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
+from raftq.base.ids import GroupId
+from raftq.base.task_groups import together
 from raftq.client.client import AsyncClient
 from raftq.errors import SessionExpired
-from raftq.ids import GroupId
 from raftq.sim.checks.appends import KeyRead
 from raftq.sim.deployment.cluster import CLIENT_PORT
 from raftq.sim.scenario import ScenarioDriver
 from raftq.sim.workloads.appending import AppendLoad
 from raftq.sim.workloads.workload import EXPECTED
 from raftq.sim.workloads.writers import BOOKINGS, JOBS, KEYS, place_of
-from raftq.task_groups import together
 
 _BURST_SECONDS: Final = 0.05
 _ELECTION_SECONDS: Final = 5.0

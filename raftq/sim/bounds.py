@@ -7,6 +7,7 @@ an SQS FIFO queue, keep their values.
 """
 
 import importlib
+import re
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -22,37 +23,37 @@ BEYOND_BOUNDS: Final = 40
 """This many messages exceed every small bound."""
 
 _SMALL_VALUES: Final[Mapping[str, tuple[int, ...]]] = {
-    "limits.MAX_SUBSCRIBE_RANGES": (8, 16),
-    "queue.state.join_capacity._MEASURED_SPANS": (4, 16),
-    "queue.administration.operations.SORTED_AT_ONCE": (2, 32),
-    "queue.administration.operations._JOINED_AT_ONCE": (3, 8),
-    "queue.administration.tick.STEP_WORK": (16, 32),
-    "queue.administration.tick._RETRIES_SEARCHED": (4, 16),
-    "queue.consuming.bulk_expiry.ACTIVATING_ENTRIES": (8, 16),
-    "queue.consuming.eviction.EVICTED_SPANS": (8, 32),
-    "queue.consuming.fairness.CONVERTED_BACK": (4, 32),
-    "queue.consuming.overdue.EXPIRED_SPANS_MAX": (2, 8),
-    "queue.consuming.overdue._LOOK_AHEAD": (2, 8),
-    "queue.consuming.receive_limit.DEAD_SPANS_MAX": (2, 8),
-    "queue.consuming.session_commands.REQUEUE_WORK": (8, 32),
-    "queue.ordering.fair._BACKLOG": (4, 16),
-    "queue.ordering.fair._MANY_KEYS": (4, 16),
-    "queue.ordering.key_fifos.LOOSE_MAX": (8, 32),
-    "queue.ordering.key_fifos.LOOSE_MESSAGES": (2, 8),
-    "queue.ordering.key_fifos._LOADED_TOGETHER": (2, 8),
-    "queue.ordering.message_groups.FILL_WINDOW": (8, 32),
-    "queue.ordering.message_groups._SCAN_MESSAGES": (4, 8),
-    "queue.ordering.outstanding_keys.LOOSE_KEYS": (2, 16),
-    "queue.ordering.per_key.DEEP": (4, 8),
-    "queue.ordering.per_key.WINDOW": (8, 16),
-    "queue.ordering.per_key._LOOK_AHEAD": (3, 8),
-    "queue.ordering.scan_budget.SCAN_WORK": (4, 16),
-    "queue.ordering.stored_fifos._PAGE_OFFSETS": (4, 16),
-    "queue.ordering.turns.LOOSE_TURNS": (2, 8),
-    "queue.state.retries.BEHIND_SPANS": (2, 16),
-    "queue.state.sweeps.STEP_SPANS": (8, 16),
-    "queue.structures.offset_index.BLOCK_OFFSETS": (2, 16),
-    "queue.structures.packed_rows.CHUNK_ROWS": (8, 32),
+    "base.limits.MAX_SUBSCRIBE_RANGES": (8, 16),
+    "broker.queue.state.join_capacity._MEASURED_SPANS": (4, 16),
+    "broker.queue.administration.operations.SORTED_AT_ONCE": (2, 32),
+    "broker.queue.administration.operations._JOINED_AT_ONCE": (3, 8),
+    "broker.queue.administration.tick.STEP_WORK": (16, 32),
+    "broker.queue.administration.tick._RETRIES_SEARCHED": (4, 16),
+    "broker.queue.consuming.bulk_expiry.ACTIVATING_ENTRIES": (8, 16),
+    "broker.queue.consuming.eviction.EVICTED_SPANS": (8, 32),
+    "broker.queue.consuming.fairness.CONVERTED_BACK": (4, 32),
+    "broker.queue.consuming.overdue.EXPIRED_SPANS_MAX": (2, 8),
+    "broker.queue.consuming.overdue._LOOK_AHEAD": (2, 8),
+    "broker.queue.consuming.receive_limit.DEAD_SPANS_MAX": (2, 8),
+    "broker.queue.consuming.session_commands.REQUEUE_WORK": (8, 32),
+    "broker.queue.ordering.fair._BACKLOG": (4, 16),
+    "broker.queue.ordering.fair._MANY_KEYS": (4, 16),
+    "broker.queue.ordering.key_fifos.LOOSE_MAX": (8, 32),
+    "broker.queue.ordering.key_fifos.LOOSE_MESSAGES": (2, 8),
+    "broker.queue.ordering.key_fifos._LOADED_TOGETHER": (2, 8),
+    "broker.queue.ordering.message_groups.FILL_WINDOW": (8, 32),
+    "broker.queue.ordering.message_groups._SCAN_MESSAGES": (4, 8),
+    "broker.queue.ordering.outstanding_keys.LOOSE_KEYS": (2, 16),
+    "broker.queue.ordering.per_key.DEEP": (4, 8),
+    "broker.queue.ordering.per_key.WINDOW": (8, 16),
+    "broker.queue.ordering.per_key._LOOK_AHEAD": (3, 8),
+    "broker.queue.ordering.scan_budget.SCAN_WORK": (4, 16),
+    "broker.queue.ordering.stored_fifos._PAGE_OFFSETS": (4, 16),
+    "broker.queue.ordering.turns.LOOSE_TURNS": (2, 8),
+    "broker.queue.state.retries.BEHIND_SPANS": (2, 16),
+    "broker.queue.state.sweeps.STEP_SPANS": (8, 16),
+    "broker.queue.structures.offset_index.BLOCK_OFFSETS": (2, 16),
+    "broker.queue.structures.packed_rows.CHUNK_ROWS": (8, 32),
 }
 """By its path below `raftq`, the values that a run chooses from."""
 
@@ -62,10 +63,14 @@ def is_deep(seed: int) -> bool:
     return DEEP_TURNS[seed % len(DEEP_TURNS)]
 
 
+_PART: Final = re.compile(r"^(base|broker|log)\.")
+"""The name of a bound's random stream omits this, so that known seeds keep their values."""
+
+
 def draw_small_bounds(seed: int) -> dict[str, int]:
     """Choose a small value for each bound, as the argument of `replaced`."""
     return {
-        path: generator(seed, "bounds", path).choice(values)
+        path: generator(seed, "bounds", _PART.sub("", path)).choice(values)
         for path, values in _SMALL_VALUES.items()
     }
 

@@ -16,10 +16,11 @@ from functools import partial
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from raftq.host.identity import group_directory
-from raftq.host.tuning import Tuning
-from raftq.ids import METADATA_GROUP, GroupId
-from raftq.limits import KIB, SECOND
+from raftq.base.ids import METADATA_GROUP, GroupId
+from raftq.base.limits import KIB, SECOND
+from raftq.log.host.identity import group_directory
+from raftq.log.host.tuning import Tuning
+from raftq.log.storage.sizes import Sizes
 from raftq.sim.ageing.run import AgeingPlan, run_ageing
 from raftq.sim.append_scenario import (
     key_changes_beside_old_leader,
@@ -53,7 +54,6 @@ from raftq.sim.removal_scenario import keys_are_removed, keys_are_removed_under_
 from raftq.sim.run import SimPlan, SimResult, run_plan
 from raftq.sim.scenario import Scenario, ScenarioDriver
 from raftq.sim.workloads.hogs import SLOW, STALLED, UPLOADING, HogLoad
-from raftq.storage.sizes import Sizes
 
 SMALL_SEGMENTS = Tuning(sizes=Sizes(segment_bytes_first=64 * KIB, segment_bytes_max=64 * KIB))
 QUICK_ERASURE = replace(SMALL_SEGMENTS, erase_within_micros=2 * SECOND)
@@ -79,7 +79,7 @@ BugRun = SimPlan | Conditions | BusyBackups | FleetPlan | FailoverPlan | AgeingP
 """The type selects the mode. `Conditions` is slow hardware, `FleetPlan` job workers, `AgeingPlan` a leak check."""
 
 _UNRELATED: Final = (
-    "at 1.000000 s: a callback raised: KeyError(1) (raftq/host/group.py:1)",
+    "at 1.000000 s: a callback raised: KeyError(1) (raftq/log/host/group.py:1)",
     "timed out after 60 s waiting for enough operations",
 )
 """How a run reports a crash and a hang, which nearly any mistake can cause."""

@@ -11,8 +11,9 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from typing import Final
 
-from raftq.host.tuning import Tuning
-from raftq.limits import KIB, MIB
+from raftq.base.limits import KIB, MIB
+from raftq.log.host.tuning import Tuning
+from raftq.log.storage.sizes import Sizes
 from raftq.sim.copies.application import NAMES, RecordedApplication
 from raftq.sim.copies.archive import BackupArchive
 from raftq.sim.copies.primary import SickPrimary
@@ -23,7 +24,6 @@ from raftq.sim.environment.loop import SimLoop
 from raftq.sim.operators.site import SimSite
 from raftq.sim.run import SimResult, simulation, violations_of, wait_until
 from raftq.sim.workloads.side_load import watched
-from raftq.storage.sizes import Sizes
 
 _PRIMARY_NODES: Final = ("n1", "n2", "n3")
 _PRIMARY_GROUPS: Final = (1, 1, 2)

@@ -7,8 +7,8 @@ checkers find its planted bugs.
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
+from raftq.base.ids import GroupId
 from raftq.client.client import AsyncClient
-from raftq.ids import GroupId
 from raftq.sim.scenario import ScenarioDriver
 
 _QUEUE: Final = "staged"

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from raftq.ids import Micros
+from raftq.base.ids import Micros
 from raftq.sim.checks.majority import PARTIAL_CUT_SECONDS, RECOVERY_SECONDS
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.deployment.setup import draw_setup

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from raftq.client.encryption import Keyring
-from raftq.host.tuning import Tuning
+from raftq.log.host.tuning import Tuning
 from raftq.sim.backups.operations import FURTHER_MISHAPS, MISHAPS, BackupOperator
 from raftq.sim.backups.sites import SiteFactory
 from raftq.sim.backups.verification import CopyVerifier, VerifiedQueues

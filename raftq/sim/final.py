@@ -5,11 +5,11 @@ These checks inspect the nodes directly. They compare the logs with what clients
 
 from collections.abc import Iterable, Iterator
 
-from raftq.batch import Batch, read_header
+from raftq.base.batch import Batch, read_header
+from raftq.base.ids import GroupId, Offset, Partition, QueueId
+from raftq.broker.queue.machine import QueueMachine
 from raftq.errors import Corrupted
-from raftq.host import Group
-from raftq.ids import GroupId, Offset, Partition, QueueId
-from raftq.queue.machine import QueueMachine
+from raftq.log.host import Group
 from raftq.sim.checks.kept import check_bodies
 from raftq.sim.checks.ledger import Ledger
 from raftq.sim.checks.partition_model import PartitionKey

@@ -4,9 +4,9 @@ Those files store old messages that are still needed after the Raft log has been
 `bugs.py` uses the scenarios to show that the checkers find its planted bugs.
 """
 
+from raftq.log.storage.kept.format import MANIFEST
 from raftq.sim.operators.kept_faults import KeptFaults
 from raftq.sim.scenario import ScenarioDriver
-from raftq.storage.kept.format import MANIFEST
 
 
 async def power_fails_after_copy(driver: ScenarioDriver) -> None:

@@ -10,12 +10,13 @@ from functools import partial
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, TypeVar
 
-from raftq import levels
+from raftq.base import levels
+from raftq.base.ids import METADATA_GROUP, GroupId
+from raftq.base.limits import KIB, SECOND
+from raftq.broker.metadata import MetadataMachine
 from raftq.client.client import AsyncClient
-from raftq.host.tuning import Tuning
-from raftq.ids import METADATA_GROUP, GroupId
-from raftq.limits import KIB, SECOND
-from raftq.metadata import MetadataMachine
+from raftq.log.host.tuning import Tuning
+from raftq.log.storage.sizes import Sizes
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.checks.stored import check_stored
 from raftq.sim.deployment.cluster import RESERVE_BYTES, SimCluster
@@ -26,7 +27,6 @@ from raftq.sim.operators.scaling import retry_change
 from raftq.sim.run import SimResult, simulation, violations_of, wait_until
 from raftq.sim.scenario import ScenarioDriver
 from raftq.sim.workloads.side_load import watched
-from raftq.storage.sizes import Sizes
 
 BACKLOG: Final = "backlog"
 BUSY: Final = "busy"

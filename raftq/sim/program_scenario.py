@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, NamedTuple
 
+from raftq.base.task_groups import together
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.deployment.setup import ClusterSetup
 from raftq.sim.environment.entropy import generator
@@ -20,7 +21,6 @@ from raftq.sim.programs.program import BURST_SECONDS, BURSTS, HANG_SECONDS, Acti
 from raftq.sim.run import SimResult, simulation, violations_of, wait_until
 from raftq.sim.scenario import ScenarioDriver
 from raftq.sim.workloads.side_load import watched
-from raftq.task_groups import together
 
 RoundFault = Callable[[ScenarioDriver, ProgramLoad], Awaitable[None]]
 

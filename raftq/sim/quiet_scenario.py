@@ -7,9 +7,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from raftq.host import Group
-from raftq.ids import NOBODY
-from raftq.limits import SECOND
+from raftq.base.ids import NOBODY
+from raftq.base.limits import SECOND
+from raftq.log.host import Group
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.scenario import ScenarioDriver
 

@@ -6,9 +6,9 @@ Reading to the end of the log, it must still get every message that was acknowle
 from functools import partial
 from typing import Final
 
+from raftq.base.env import Environment
+from raftq.base.ids import GroupId
 from raftq.client.client import AsyncClient
-from raftq.env import Environment
-from raftq.ids import GroupId
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import CLIENT_PORT
 from raftq.sim.scenario import ScenarioDriver

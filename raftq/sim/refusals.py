@@ -12,13 +12,13 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Final
 
-from raftq.calls.waking import MessageWaker
+from raftq.base.limits import FEATURE_LEVEL
+from raftq.base.queue_options import OPTIONS
 from raftq.client.client import AsyncClient
 from raftq.client.encryption import KEY_BYTES, Keyring
 from raftq.errors import InvalidArgument, NotInstalled, UnsupportedVersion
-from raftq.host.tuning import DEFAULT_TUNING
-from raftq.limits import FEATURE_LEVEL
-from raftq.queue_options import OPTIONS
+from raftq.jobs.calls.waking import MessageWaker
+from raftq.log.host.tuning import DEFAULT_TUNING
 from raftq.sim.backups.sites import OPERATOR, OperatorCommand
 from raftq.sim.checks.coverage import MOVE, UPGRADE, WAKING, CoveragePair
 from raftq.sim.deployment.setup import ClusterSetup

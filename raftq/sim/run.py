@@ -18,12 +18,13 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Self
 from unittest.mock import patch
 
-from raftq import levels
+from raftq.base import levels
+from raftq.base.env import Environment
+from raftq.base.ids import Micros, QueueId
+from raftq.base.limits import FEATURE_LEVEL
+from raftq.base.task_groups import together
 from raftq.client.client import AsyncClient
-from raftq.env import Environment
-from raftq.host.tuning import Tuning
-from raftq.ids import Micros, QueueId
-from raftq.limits import FEATURE_LEVEL
+from raftq.log.host.tuning import Tuning
 from raftq.sim import bounds
 from raftq.sim.checks import coverage
 from raftq.sim.checks.ledger import AvailabilityCheck
@@ -76,7 +77,6 @@ from raftq.sim.workloads.probes import Probes
 from raftq.sim.workloads.queues import THROTTLES
 from raftq.sim.workloads.side_load import watched
 from raftq.sim.workloads.workload import Workload
-from raftq.task_groups import together
 
 SECONDS = 30
 OPERATIONS = 2_000
@@ -248,10 +248,14 @@ def run_plan(seed: int, plan: SimPlan, *, table: bool = False) -> SimResult:
             return SimResult.of(loop, seed, mistakes.initial_nodes, violations, mistakes.counters())
         run, choose = _SimulationRun(loop, seed, plan), generator(seed, "key index")
         with (
-            patch("raftq.storage.keys.index.TAIL_ROWS", choose.choice(INDEX_ROWS)),
-            patch("raftq.server.keys.read.PAGE_MESSAGES", choose.choice(PAGE_MESSAGES)),
-            patch("raftq.queue.producing.filtering.KEPT_RANGES", choose.choice(FILTERED_RANGES)),
-            patch("raftq.queue.consuming.preview.COPY_COST_MAX", choose.choice(PREVIEW_COSTS)),
+            patch("raftq.log.storage.keys.index.TAIL_ROWS", choose.choice(INDEX_ROWS)),
+            patch("raftq.broker.server.keys.read.PAGE_MESSAGES", choose.choice(PAGE_MESSAGES)),
+            patch(
+                "raftq.broker.queue.producing.filtering.KEPT_RANGES", choose.choice(FILTERED_RANGES)
+            ),
+            patch(
+                "raftq.broker.queue.consuming.preview.COPY_COST_MAX", choose.choice(PREVIEW_COSTS)
+            ),
             bounds.replaced(bounds.draw_small_bounds(seed) if _is_deep(seed, plan) else {}),
             collecting_warnings() if plan.programs else contextlib.nullcontext(),
         ):
@@ -718,12 +722,12 @@ def simulation(
     # The type stubs declare socket and thread methods abstract; SimLoop omits them on purpose.
     loop = SimLoop(seed=seed, timer_slack=TIMER_SLACK, trace=trace)  # type: ignore[abstract]
     cache = (
-        patch("raftq.raft.log.CACHED_LOG_BYTES", SMALL_CACHE_BYTES)
+        patch("raftq.log.raft.log.CACHED_LOG_BYTES", SMALL_CACHE_BYTES)
         if small_cache
         else contextlib.nullcontext()
     )
     pins = (
-        patch("raftq.host.snapshots.transfers.SNAPSHOT_KEPT_MICROS", SHORT_PIN_MICROS)
+        patch("raftq.log.host.snapshots.transfers.SNAPSHOT_KEPT_MICROS", SHORT_PIN_MICROS)
         if short_pins
         else contextlib.nullcontext()
     )

@@ -11,12 +11,12 @@ from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from typing import Any
 
-from raftq.ids import METADATA_GROUP, GroupId, Micros
-from raftq.raft import Role
+from raftq.base.ids import METADATA_GROUP, GroupId, Micros
+from raftq.log.raft import Role
+from raftq.log.storage.group_log import Condition
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.environment.loop import MICROS
-from raftq.storage.group_log import Condition
 
 LEADER_SECONDS_MAX = 10
 POLL_SECONDS = 0.01

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, Final
 from unittest.mock import patch
 
+from raftq.base.task_groups import together
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.loop import SimLoop
@@ -35,7 +36,6 @@ from raftq.sim.tasks.model.judge import judge
 from raftq.sim.tasks.operations import Operations
 from raftq.sim.tasks.users import Users
 from raftq.sim.workloads.side_load import watched
-from raftq.task_groups import together
 
 _USERS_HOST: Final = "users"
 _EPISODES_PER_RUN: Final = 3

@@ -1,6 +1,6 @@
 """Decodes many stored message batches at once into numpy and Arrow arrays, without Python work for each batch.
 
-The data source's tables, the live source and the analysis use it. It reads the format of `raftq.batch`
+The data source's tables, the live source and the analysis use it. It reads the format of `raftq.base.batch`
 directly, which already stores a batch column by column.
 """
 
@@ -13,10 +13,9 @@ import numpy as np
 import pyarrow as pa
 from xxhash import xxh3_64_intdigest
 
-from raftq import batch
-from raftq.batch import HEADER_BYTES, HEADERS, KEYS, TIMES, Buffer, Header
-from raftq.errors import ProtocolError
-from raftq.limits import (
+from raftq.base import batch
+from raftq.base.batch import HEADER_BYTES, HEADERS, KEYS, TIMES, Buffer, Header
+from raftq.base.limits import (
     DELAY_MICROS_MAX,
     FORMAT_VERSION,
     KIB,
@@ -24,6 +23,7 @@ from raftq.limits import (
     MAX_BATCH_MESSAGES,
     TIMESTAMP_MICROS_MAX,
 )
+from raftq.errors import ProtocolError
 
 _HEADER: Final = np.dtype(
     list(zip(Header._fields, ["S4", *"BBHIIIIQIIQ", *"Q" * 8, *"IBQ"], strict=True)), align=True

@@ -10,12 +10,12 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
+from raftq.base.ids import ProducerId
+from raftq.base.wire import operations as ops
 from raftq.client.encryption import Keyring, Open, QueueFacts
 from raftq.client.partitions import PartitionClient
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.federation.copying.paging import PagedRanges
-from raftq.ids import ProducerId
-from raftq.wire import operations as ops
 
 _COUNTER_OPENER: Final = 1
 _PAGE_DEAD_LETTERS: Final = 500

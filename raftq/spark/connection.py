@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
+from raftq.base.text.parsing import Duration, parse_duration, parse_path
 from raftq.client.blocking.bridge import Bridge, loop_thread, on_thread
 from raftq.client.client import DEFAULT_TIMEOUT
 from raftq.client.encryption import Keys, read_keys
@@ -20,7 +21,6 @@ from raftq.client.transport.url import VARIABLE, default_tls_ca, parse_url
 from raftq.errors import InvalidArgument
 from raftq.spark.client import PipelineClient
 from raftq.spark.options import DataSourceOptions
-from raftq.text.parsing import Duration, parse_duration, parse_path
 
 Result = TypeVar("Result")
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import pyarrow as pa
 
-from raftq.limits import MIB
+from raftq.base.limits import MIB
 from raftq.spark.routing import route_of, routed
 from raftq.spark.task_errors import task_errors
 

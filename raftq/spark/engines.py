@@ -6,9 +6,9 @@ logs.
 
 from typing import TYPE_CHECKING, Final, Literal, cast
 
+from raftq.base.text.parsing import parse_choice
 from raftq.errors import InvalidArgument
 from raftq.spark.session import names_local, submitted_master
-from raftq.text.parsing import parse_choice
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession

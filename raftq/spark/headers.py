@@ -10,11 +10,11 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from raftq import batch
-from raftq.batch.returned import addressee_of
+from raftq.base import batch
+from raftq.base.batch.returned import addressee_of
+from raftq.base.filters.near_misses import header_text
+from raftq.base.reserved_names import RETURNED_HEADER
 from raftq.errors import ProtocolError
-from raftq.filters.near_misses import header_text
-from raftq.reserved_names import RETURNED_HEADER
 
 HEADERS: Final = pa.map_(pa.string(), pa.string())
 

@@ -15,9 +15,9 @@ from typing import IO, Any, Final, NamedTuple
 import pyarrow as pa
 from pyarrow import parquet
 
+from raftq.base.limits import MIB
 from raftq.client.ledger import LedgerReader
 from raftq.errors import Corrupted, InvalidArgument, RaftqError
-from raftq.limits import MIB
 from raftq.past.coverage import Coverage
 from raftq.spark.ledger_files import LedgerFile, find_files, pinned
 

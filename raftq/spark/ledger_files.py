@@ -11,11 +11,11 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import IO, Any, Final, NamedTuple
 
-from raftq.env.lookups import files_below
-from raftq.limits import MIB
-from raftq.stores.opening import is_s3, open_s3
-from raftq.stores.s3_store import ObjectReader, S3Store
-from raftq.text.parsing import detect_encoding, parse_path
+from raftq.base.env.lookups import files_below
+from raftq.base.limits import MIB
+from raftq.base.text.parsing import detect_encoding, parse_path
+from raftq.copies.stores.opening import is_s3, open_s3
+from raftq.copies.stores.s3_store import ObjectReader, S3Store
 
 _SAMPLE_BYTES: Final = 256
 _HEADER_BYTES: Final = 4096

@@ -2,9 +2,9 @@
 
 from urllib.parse import unquote, urlsplit
 
+from raftq.base.text.parsing import parse_path
+from raftq.copies.stores.opening import is_s3
 from raftq.errors import InvalidArgument
-from raftq.stores.opening import is_s3
-from raftq.text.parsing import parse_path
 
 
 def source_path(text: str) -> str:

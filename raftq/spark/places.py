@@ -4,8 +4,8 @@ import re
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
+from raftq.base.text.parsing import parse_path
 from raftq.errors import InvalidArgument
-from raftq.text.parsing import parse_path
 
 
 def local_path(given: str | Path) -> Path:

@@ -6,8 +6,8 @@
 import hashlib
 from typing import Final
 
+from raftq.base.limits import MAX_QUEUE_NAME
 from raftq.errors import InvalidArgument
-from raftq.limits import MAX_QUEUE_NAME
 
 TARGET_PLACEHOLDER: Final = "TEST_CLUSTER_URL"
 """A printed command has this for `--to`. It is a plain word, so a shell neither expands nor redirects it."""

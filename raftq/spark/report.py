@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-from raftq.accounting.balance import Balance
+from raftq.base.text.plurals import counted
+from raftq.past.accounting.balance import Balance
 from raftq.past.coverage import Coverage, Verdict
 from raftq.past.record import utc
 from raftq.spark.timeline import Timeline
-from raftq.text.plurals import counted
 from raftq.version import VERSION
 
 FINDINGS_MAX: Final = 100

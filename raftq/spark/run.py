@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftq.archive.repository import ArchiveRepository
+from raftq.base.text.parsing import Duration, normalize_choice
 from raftq.errors import InvalidArgument
 from raftq.spark.audits.archives.expectations import Expectations
 from raftq.spark.audits.scanned_logs import ScannedLogs
@@ -27,7 +28,6 @@ from raftq.spark.report import AUDITS, AuditReport, AuditSummary, Finding
 from raftq.spark.session import is_local, session
 from raftq.spark.tasks import IN_PROCESS, TaskRunner, no_progress
 from raftq.spark.time_span import Moment
-from raftq.text.parsing import Duration, normalize_choice
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession

@@ -13,7 +13,7 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from raftq.env.loop import loop_factory
+from raftq.base.env.loop import loop_factory
 from raftq.errors import InvalidArgument, RaftqError, from_code
 from raftq.spark.session import is_local, session
 from raftq.spark.task_errors import outcome_of, results_of

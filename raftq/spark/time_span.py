@@ -9,10 +9,10 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple, Self
 
-from raftq.env.clock import RealClock
+from raftq.base.env.clock import RealClock
+from raftq.base.limits import SECOND
+from raftq.base.text.parsing import Duration, parse_duration, parse_timestamp
 from raftq.errors import InvalidArgument
-from raftq.limits import SECOND
-from raftq.text.parsing import Duration, parse_duration, parse_timestamp
 
 Moment = datetime | float | str
 """Seconds since 1970, ISO 8601 text, or a duration before now such as "24h". UTC is the default zone."""

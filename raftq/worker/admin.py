@@ -16,16 +16,16 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
+from raftq.base.env.descriptors import open_file_limit
+from raftq.base.env.network import Address, RealNetwork
+from raftq.base.env.service_output import dropped_lines
+from raftq.base.limits import SECOND
+from raftq.base.observability.admin_port import METRICS_TYPE, AdminPort, HttpResponse, health_pages
+from raftq.base.observability.dropped_lines import DroppedLinesCollector
+from raftq.base.observability.histogram import BOUNDS_MICROS
+from raftq.base.security.pending_connections import small_port_limit
 from raftq.client.internal.threads import Bridge
-from raftq.env.descriptors import open_file_limit
-from raftq.env.network import Address, RealNetwork
-from raftq.env.service_output import dropped_lines
 from raftq.errors import InvalidArgument
-from raftq.limits import SECOND
-from raftq.observability.admin_port import METRICS_TYPE, AdminPort, HttpResponse, health_pages
-from raftq.observability.dropped_lines import DroppedLinesCollector
-from raftq.observability.histogram import BOUNDS_MICROS
-from raftq.security.pending_connections import small_port_limit
 from raftq.worker.health import EndedJobs, WorkerHealth
 from raftq.worker.logs import log
 

@@ -17,9 +17,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, Self, cast
 
+from raftq.base.env.threads import RealRLock
+from raftq.base.ids import Micros, Offset, Partition
 from raftq.client.internal.messages import BaseMessage, Target
-from raftq.env.threads import RealRLock
-from raftq.ids import Micros, Offset, Partition
 from raftq.worker.control import Report
 from raftq.worker.jobs import JobReport
 from raftq.worker.recycling import ProcessLimits

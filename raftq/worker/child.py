@@ -21,19 +21,19 @@ from multiprocessing import spawn
 from typing import Any, Final, Unpack
 
 from raftq import BlockingMessage, Message
+from raftq.base.env.process import never_finalize, resident_bytes
+from raftq.base.env.service_output import buffer_output, drain_output, dropped_lines
+from raftq.base.env.signals import survive_hangup
+from raftq.base.env.stdio import prepare_streams
+from raftq.base.env.threads import RealThread
+from raftq.base.ids import Offset
+from raftq.base.text.parsing import Duration
 from raftq.client import tracing
 from raftq.client.internal.deliveries import ENDED, SettleAttempt, record_losses
 from raftq.client.internal.messages import BaseMessage, BatchSource, NackOptions, Settler
 from raftq.client.internal.threads import Bridge, BridgedSettler
-from raftq.env.process import never_finalize, resident_bytes
-from raftq.env.service_output import buffer_output, drain_output, dropped_lines
-from raftq.env.signals import survive_hangup
-from raftq.env.stdio import prepare_streams
-from raftq.env.threads import RealThread
 from raftq.errors import RaftqError, StaleReceipt
 from raftq.federation.message import BlockingFederatedMessage, FederatedMessage, on_cluster
-from raftq.ids import Offset
-from raftq.text.parsing import Duration
 from raftq.worker import channel
 from raftq.worker.dispatch import DispatchedJob, Outcome, settle_span
 from raftq.worker.forks import default_signals_in_forks

@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Protocol, TypeVar
 
+from raftq.base.env.threads import Promise
 from raftq.client.internal.messages import BaseMessage
-from raftq.env.threads import Promise
 
 Result = TypeVar("Result")
 

@@ -14,18 +14,18 @@ from functools import partial
 from typing import Any, Final, Protocol, runtime_checkable
 
 from raftq import Consumer
-from raftq.backoff import Backoff
+from raftq.base.backoff import Backoff
+from raftq.base.env import ambient
+from raftq.base.failures import OVERDUE
+from raftq.base.limits import BACKOFF_MICROS_MAX, SECOND
+from raftq.base.queue_options import OPTIONS
+from raftq.base.task_groups import cancel_all
+from raftq.base.text.parsing import duration_us
 from raftq.client import tracing
 from raftq.client.internal.deliveries import MessageScheduler, check_nack, record_losses
 from raftq.client.internal.messages import BaseMessage, NackOptions
-from raftq.env import ambient
 from raftq.errors import RaftqError
-from raftq.failures import OVERDUE
 from raftq.federation.polled import PolledParts
-from raftq.limits import BACKOFF_MICROS_MAX, SECOND
-from raftq.queue_options import OPTIONS
-from raftq.task_groups import cancel_all
-from raftq.text.parsing import duration_us
 from raftq.worker import failures
 from raftq.worker.burst import BurstWaiter
 from raftq.worker.control import JobControl

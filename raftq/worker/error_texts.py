@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from raftq.limits import MAX_REASON_BYTES
-from raftq.reserved_names import NO_HANDLER_ERROR_PREFIX
+from raftq.base.limits import MAX_REASON_BYTES
+from raftq.base.reserved_names import NO_HANDLER_ERROR_PREFIX
 
 UNKNOWN_TASK: Final = NO_HANDLER_ERROR_PREFIX
 """Begins the error of a job that waits for a worker that knows its task. Waiting uses up no attempt."""

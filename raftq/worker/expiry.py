@@ -9,9 +9,9 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
+from raftq.base.env.clock import mocked_offset
+from raftq.base.limits import SECOND
 from raftq.client.internal.messages import BaseMessage
-from raftq.env.clock import mocked_offset
-from raftq.limits import SECOND
 from raftq.worker.jobs import JobOptions
 
 

@@ -9,11 +9,11 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any, NamedTuple
 
+from raftq.base.security.permissions import UNRESTRICTED, User
+from raftq.base.single_flight import SingleFlight
+from raftq.base.text.commands import raftq_command
 from raftq.client.internal.requests import BaseClient, lacks_operation
 from raftq.errors import AccessDenied, RaftqError
-from raftq.security.permissions import UNRESTRICTED, User
-from raftq.single_flight import SingleFlight
-from raftq.text.commands import raftq_command
 
 
 class NeededGrant(NamedTuple):

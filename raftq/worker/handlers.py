@@ -16,13 +16,13 @@ from functools import partial
 from typing import Any, Final, TypeVar, Unpack
 
 from raftq import BlockingMessage, Message
+from raftq.base.env import ambient
+from raftq.base.env.process import never_finalize
+from raftq.base.env.threads import is_patched
+from raftq.base.text.parsing import Duration
 from raftq.client import tracing
 from raftq.client.internal.messages import BaseMessage, NackOptions, Settler
 from raftq.client.internal.threads import nack_async
-from raftq.env import ambient
-from raftq.env.process import never_finalize
-from raftq.env.threads import is_patched
-from raftq.text.parsing import Duration
 from raftq.worker.async_steps import AsyncSteps
 from raftq.worker.control import is_abort
 from raftq.worker.dispatch import NOT_STARTED, DispatchedJob, Outcome

@@ -9,9 +9,9 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
-from raftq.env import ambient
+from raftq.base.env import ambient
+from raftq.base.observability.histogram import Histogram
 from raftq.errors import RaftqError
-from raftq.observability.histogram import Histogram
 from raftq.worker.shutdown import ShutdownDeadline
 
 OUTCOMES: Final = ("succeeded", "failed", "abandoned")

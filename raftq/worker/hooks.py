@@ -16,7 +16,7 @@ from functools import partial
 from queue import Queue, SimpleQueue
 from typing import Any, Final
 
-from raftq.env.threads import is_patched
+from raftq.base.env.threads import is_patched
 from raftq.errors import InvalidArgument
 from raftq.worker.loading import check_call, is_async, loaded
 from raftq.worker.logs import describe, escape, log

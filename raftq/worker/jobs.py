@@ -11,9 +11,9 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from raftq import QueueClient
+from raftq.base.env.threads import run_on_thread
 from raftq.client.internal.deliveries import must_run_alone
 from raftq.client.internal.messages import BaseMessage, NackOptions
-from raftq.env.threads import run_on_thread
 from raftq.worker.control import JobControl
 from raftq.worker.hooks import Hooks
 from raftq.worker.loading import Handler, NamedHandler, is_async

@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Final
 
-from raftq.journal import StandardErrorHandler
+from raftq.base.journal import StandardErrorHandler
 
 log: Final = logging.getLogger("raftq.worker")
 

@@ -6,8 +6,8 @@ a loss by its own clock even if the worker is frozen.
 
 from collections.abc import Callable
 
+from raftq.base.env.clock import RealClock
 from raftq.client.internal.deliveries import DeliveryOwner, DeliveryState
-from raftq.env.clock import RealClock
 from raftq.worker.channel import DeliveryStatus
 
 

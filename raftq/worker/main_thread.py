@@ -14,7 +14,7 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any, Final, TypeVar
 
-from raftq.env.threads import Promise, is_patched
+from raftq.base.env.threads import Promise, is_patched
 from raftq.worker.handlers import run_loop
 from raftq.worker.hooks import Hooks
 from raftq.worker.loading import Handler, is_async

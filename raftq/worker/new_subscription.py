@@ -6,8 +6,8 @@ from contextlib import suppress
 from typing import Final
 
 from raftq import QueueDescription
+from raftq.base.text.commands import raftq_command
 from raftq.errors import RaftqError
-from raftq.text.commands import raftq_command
 
 _LOOK_SECONDS: Final = 2.0
 """Describing a queue needs every partition. Receiving does not, so it must not wait for long."""

@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager, suppress
 from typing import Final
 
-from raftq.env.service_manager import ServiceManager
-from raftq.task_groups import cancel_all
+from raftq.base.env.service_manager import ServiceManager
+from raftq.base.task_groups import cancel_all
 from raftq.worker.health import WorkerHealth
 from raftq.worker.watchdog import ProcessWatchdog
 

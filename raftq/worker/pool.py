@@ -26,10 +26,10 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, Protocol
 
-from raftq.backoff import Backoff
+from raftq.base.backoff import Backoff
+from raftq.base.env.service_output import count_dropped_by_child
 from raftq.client.internal.deliveries import ISOLATION_SECONDS, must_run_alone, record_losses
 from raftq.client.internal.messages import BaseMessage
-from raftq.env.service_output import count_dropped_by_child
 from raftq.errors import InvalidArgument, StaleReceipt
 from raftq.worker import channel
 from raftq.worker.control import Report

@@ -17,10 +17,10 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final
 
+from raftq.base.env import freezes
+from raftq.base.env.freezes import Activity, ThreadProbe
+from raftq.base.env.threads import is_patched
 from raftq.client import tracing
-from raftq.env import freezes
-from raftq.env.freezes import Activity, ThreadProbe
-from raftq.env.threads import is_patched
 from raftq.errors import InvalidArgument
 from raftq.worker.channel import Done, HandlerLoaded, ProcessChannel, RunHandler, Setup, Started
 from raftq.worker.hooks import Hooks

@@ -9,8 +9,8 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Any, Final, Protocol
 
-from raftq.env import ambient
-from raftq.env.threads import Promise
+from raftq.base.env import ambient
+from raftq.base.env.threads import Promise
 from raftq.errors import RaftqError, StaleReceipt
 from raftq.worker.control import JobControl, Report
 

@@ -14,21 +14,21 @@ from datetime import UTC
 from typing import Any, Final
 
 from raftq import AsyncClient, QueueSummary, Receipt
-from raftq.backoff import Backoff
+from raftq.base.backoff import Backoff
+from raftq.base.env.clock import mocked_offset
+from raftq.base.filters import FilterValue
+from raftq.base.limits import DEFAULT_MESSAGE_BYTES, SECOND
+from raftq.base.reserved_names import SCHEDULE_HEADER, SCHEDULED_AT_HEADER
+from raftq.base.task_groups import together
+from raftq.base.text.commands import queue_command
+from raftq.base.wire import operations as ops
 from raftq.client.internal.deliveries import Reconnector
 from raftq.client.internal.requests import BaseClient, Outside, default_outside
 from raftq.client.internal.settings import ClientOptions
-from raftq.env.clock import mocked_offset
 from raftq.errors import InvalidArgument, QueueFull, RaftqError
 from raftq.federation.client import AsyncFederatedClient
 from raftq.federation.clusters.registry import ClusterOptions
 from raftq.federation.queues import FederatedQueue
-from raftq.filters import FilterValue
-from raftq.limits import DEFAULT_MESSAGE_BYTES, SECOND
-from raftq.reserved_names import SCHEDULE_HEADER, SCHEDULED_AT_HEADER
-from raftq.task_groups import together
-from raftq.text.commands import queue_command
-from raftq.wire import operations as ops
 from raftq.worker.grants import check_may_send
 from raftq.worker.logs import escape, log
 from raftq.worker.schedule import Schedule

@@ -2,8 +2,8 @@
 
 from typing import Final, NamedTuple, Self
 
+from raftq.base.text.parsing import Size, parse_size, shown
 from raftq.errors import InvalidArgument
-from raftq.text.parsing import Size, parse_size, shown
 
 _MIB: Final = 2**20
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import ClassVar, Final
 
-from raftq.env.threads import Promise, RealRLock, is_patched
+from raftq.base.env.threads import Promise, RealRLock, is_patched
 from raftq.errors import StaleReceipt
 from raftq.worker import channel
 from raftq.worker.control import Aborted, JobControl, Report, Result

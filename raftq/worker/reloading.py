@@ -14,8 +14,8 @@ from importlib.util import cache_from_source
 from pathlib import Path
 from typing import Final
 
-from raftq.env.threads import RealThread
-from raftq.text.plurals import abridged
+from raftq.base.env.threads import RealThread
+from raftq.base.text.plurals import abridged
 from raftq.worker.logs import escape
 
 _PARENT: Final = "RAFTQ_RELOADER_PID"

@@ -5,11 +5,11 @@ from datetime import datetime, tzinfo
 from typing import Any, Final
 
 from raftq import QueueSummary, Receipt
+from raftq.base.limits import DEDUP_MICROS_MAX, SECOND
+from raftq.base.text.parsing import Duration, duration_us, shown
+from raftq.base.wire.control import check_queue_name
 from raftq.client.internal.settings import checked_headers, checked_key, read_options
 from raftq.errors import InvalidArgument
-from raftq.limits import DEDUP_MICROS_MAX, SECOND
-from raftq.text.parsing import Duration, duration_us, shown
-from raftq.wire.control import check_queue_name
 from raftq.worker.timing import Timing, micros_of
 
 TOLERANCE_US: Final = 300 * SECOND

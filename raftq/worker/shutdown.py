@@ -22,10 +22,10 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Final, NoReturn
 
-from raftq.env import ambient
-from raftq.env.log_buffer import is_writable
-from raftq.env.service_output import STANDARD_ERROR, exit_at_once
-from raftq.env.threads import Promise, RealThread
+from raftq.base.env import ambient
+from raftq.base.env.log_buffer import is_writable
+from raftq.base.env.service_output import STANDARD_ERROR, exit_at_once
+from raftq.base.env.threads import Promise, RealThread
 from raftq.worker.logs import log
 from raftq.worker.watchdog import STOP_SIGNALS, ProcessWatchdog, descendants, kill
 

@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Any, Final, TypeVar
 
-from raftq.env.threads import is_patched
+from raftq.base.env.threads import is_patched
 from raftq.worker.logs import escape, log
 
 Result = TypeVar("Result")

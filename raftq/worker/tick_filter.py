@@ -5,7 +5,7 @@ Such a message is called a tick. `recurring.py` runs the check before each send.
 
 from collections.abc import Mapping, Sequence
 
-from raftq.filters import FilterValue, Matcher, describe_filter
+from raftq.base.filters import FilterValue, Matcher, describe_filter
 from raftq.worker.logs import log
 from raftq.worker.schedule import Schedule
 

@@ -6,7 +6,7 @@ This is pure logic; `recurring.py` sends. Times are microseconds since 1970.
 from bisect import bisect_left
 from typing import Final
 
-from raftq.limits import SECOND
+from raftq.base.limits import SECOND
 from raftq.worker.schedule import Schedule
 
 _RETRY_US_MIN: Final = 60 * SECOND

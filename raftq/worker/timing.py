@@ -9,9 +9,9 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSim
 
+from raftq.base.limits import SECOND
+from raftq.base.text.parsing import Duration, duration_us, shown
 from raftq.errors import InvalidArgument
-from raftq.limits import SECOND
-from raftq.text.parsing import Duration, duration_us, shown
 
 _EVERY_US_MIN: Final = SECOND // 10
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)

@@ -8,23 +8,23 @@ from functools import partial
 from typing import Any, Final, Unpack
 
 from raftq import BlockingMessage, Message, QueueClient
+from raftq.base.env.network import parse_address
+from raftq.base.env.service_manager import ServiceManager
+from raftq.base.filters import Filter, encode_filter
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.limits import BACKOFF_MICROS_MAX, SECOND
+from raftq.base.platforms import require_posix
+from raftq.base.task_groups import cancel_all, together
+from raftq.base.text.parsing import Duration, Size, duration_us, shown
 from raftq.client.internal.deliveries import DEFAULT_PREFETCH, Receiver
 from raftq.client.internal.messages import Settler, WrapSettler
 from raftq.client.internal.requests import BaseClient, QueueInfo, announce_outages
 from raftq.client.internal.settings import ClientOptions
 from raftq.client.internal.threads import Bridge, BridgedSettler, new_bridge
-from raftq.env.network import parse_address
-from raftq.env.service_manager import ServiceManager
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.federation.clusters.registry import ClusterOptions
 from raftq.federation.message import BlockingFederatedMessage, FederatedMessage
 from raftq.federation.polled import WorkerClient
-from raftq.filters import Filter, encode_filter
-from raftq.ids import DEFAULT_SUBSCRIPTION
-from raftq.limits import BACKOFF_MICROS_MAX, SECOND
-from raftq.platforms import require_posix
-from raftq.task_groups import cancel_all, together
-from raftq.text.parsing import Duration, Size, duration_us, shown
 from raftq.worker.burst import BurstWaiter
 from raftq.worker.dispatch import (
     DispatchOptions,

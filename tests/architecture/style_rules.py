@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import NamedTuple
 
-from raftq.reserved_names import DECLARED
+from raftq.base.reserved_names import DECLARED
 
 MAX_FUNCTION_LINES = 80
 
@@ -36,46 +36,46 @@ RESERVED_LITERAL = re.compile(
 )
 
 BANNED_CALLS = {
-    "time": "the clock port (raftq.env)",
-    "datetime.datetime.now": "the clock port (raftq.env)",
-    "datetime.datetime.utcnow": "the clock port (raftq.env)",
-    "datetime.datetime.today": "the clock port (raftq.env)",
-    "datetime.date.today": "the clock port (raftq.env)",
-    "random": "the entropy port (raftq.env)",
-    "secrets": "the entropy port (raftq.env)",
-    "uuid": "the entropy port (raftq.env)",
-    "os": "the disk port (raftq.env), or the entropy port for urandom",
-    "tempfile": "the disk port (raftq.env)",
-    "shutil": "the disk port (raftq.env)",
-    "open": "the disk port (raftq.env)",
-    "io.open": "the disk port (raftq.env)",
-    "socket": "the network port (raftq.env)",
-    "threading": "the event loop; threads live in raftq.env",
-    "concurrent": "the event loop; threads live in raftq.env",
+    "time": "the clock port (raftq.base.env)",
+    "datetime.datetime.now": "the clock port (raftq.base.env)",
+    "datetime.datetime.utcnow": "the clock port (raftq.base.env)",
+    "datetime.datetime.today": "the clock port (raftq.base.env)",
+    "datetime.date.today": "the clock port (raftq.base.env)",
+    "random": "the entropy port (raftq.base.env)",
+    "secrets": "the entropy port (raftq.base.env)",
+    "uuid": "the entropy port (raftq.base.env)",
+    "os": "the disk port (raftq.base.env), or the entropy port for urandom",
+    "tempfile": "the disk port (raftq.base.env)",
+    "shutil": "the disk port (raftq.base.env)",
+    "open": "the disk port (raftq.base.env)",
+    "io.open": "the disk port (raftq.base.env)",
+    "socket": "the network port (raftq.base.env)",
+    "threading": "the event loop; threads live in raftq.base.env",
+    "concurrent": "the event loop; threads live in raftq.base.env",
     "multiprocessing": "the event loop; processes are started by raftq.cli",
     "subprocess": "the event loop; processes are started by raftq.cli",
     "signal": "a stop method that the command line calls",
     "asyncio.wait_for": "`async with asyncio.timeout(...)`",
     "asyncio.wait": "asyncio.gather, or futures that are awaited in order: it iterates a set",
-    "asyncio.TaskGroup": "raftq.task_groups.together: a TaskGroup cancels in the order of a set",
+    "asyncio.TaskGroup": "raftq.base.task_groups.together: a TaskGroup cancels in the order of a set",
     "asyncio.as_completed": "futures that are awaited in order: it iterates a set",
-    "asyncio.open_connection": "the network port (raftq.env)",
-    "asyncio.start_server": "the network port (raftq.env)",
-    "asyncio.open_unix_connection": "the network port (raftq.env)",
-    "asyncio.start_unix_server": "the network port (raftq.env)",
+    "asyncio.open_connection": "the network port (raftq.base.env)",
+    "asyncio.start_server": "the network port (raftq.base.env)",
+    "asyncio.open_unix_connection": "the network port (raftq.base.env)",
+    "asyncio.start_unix_server": "the network port (raftq.base.env)",
     "asyncio.create_subprocess_exec": "the event loop; processes are started by raftq.cli",
     "asyncio.create_subprocess_shell": "the event loop; processes are started by raftq.cli",
-    "asyncio.to_thread": "the disk port (raftq.env), which owns the only threads",
+    "asyncio.to_thread": "the disk port (raftq.base.env), which owns the only threads",
 }
-"""Dotted names that are refused outside raftq/env, with everything below them, and what to use."""
+"""Dotted names that are refused outside raftq/base/env, with everything below them, and what to use."""
 
 BANNED_METHODS = {
-    "create_connection": "the network port (raftq.env)",
-    "create_server": "the network port (raftq.env)",
-    "create_unix_connection": "the network port (raftq.env)",
-    "create_unix_server": "the network port (raftq.env)",
-    "create_datagram_endpoint": "the network port (raftq.env)",
-    "run_in_executor": "the disk port (raftq.env), which owns the only threads",
+    "create_connection": "the network port (raftq.base.env)",
+    "create_server": "the network port (raftq.base.env)",
+    "create_unix_connection": "the network port (raftq.base.env)",
+    "create_unix_server": "the network port (raftq.base.env)",
+    "create_datagram_endpoint": "the network port (raftq.base.env)",
+    "run_in_executor": "the disk port (raftq.base.env), which owns the only threads",
     "add_signal_handler": "a stop method that the command line calls",
 }
 """Methods of the event loop: refused by name, whatever they are called on."""
@@ -148,7 +148,9 @@ def no_bare_levels(source: str) -> Iterator[Finding]:
         if isinstance(node, ast.Compare):
             operands = [node.left, *node.comparators]
             if any(map(is_level, operands)) and any(map(is_constant, operands)):
-                yield Finding(node.lineno, f"{ast.unparse(node)}: test a rule of raftq/levels.py")
+                yield Finding(
+                    node.lineno, f"{ast.unparse(node)}: test a rule of raftq/base/levels.py"
+                )
 
 
 def has_docstring(source: str) -> Iterator[Finding]:
@@ -171,7 +173,7 @@ def no_own_reserved_names(source: str) -> Iterator[Finding]:
     """Spark's temporary files and the names of threads and clients begin with `raftq-` too, hence the list."""
     for number, line in lines_with(source, *RESERVED_STARTS):
         if found := RESERVED_LITERAL.search(line):
-            yield Finding(number, f"import {found[1]} from raftq.reserved_names")
+            yield Finding(number, f"import {found[1]} from raftq.base.reserved_names")
 
 
 def no_left_over_marks(source: str) -> Iterator[Finding]:
@@ -254,7 +256,7 @@ def replacement(name: str) -> str:
 
 
 def no_outside_world(source: str) -> Iterator[Finding]:
-    """Uses and imports of what only raftq/env may touch."""
+    """Uses and imports of what only raftq/base/env may touch."""
     names = imported_names(nodes_of(source))
     seen: set[tuple[int, str]] = set()  # `time.monotonic` is a use of `time` too: one is enough.
     for node in nodes_of(source):
@@ -400,7 +402,9 @@ def no_own_backoff(source: str) -> Iterator[Finding]:
             own = re.escape(name)
             multiple = rf"\b\d \* {own}\b|\b{own} (\*|<<)=? \d\b"
             if pause.search(name) and re.search(multiple, ast.unparse(node)):
-                yield Finding(node.lineno, f"{name} grows by itself: use raftq.backoff.Backoff")
+                yield Finding(
+                    node.lineno, f"{name} grows by itself: use raftq.base.backoff.Backoff"
+                )
 
 
 def no_own_requests(source: str) -> Iterator[Finding]:

@@ -7,7 +7,7 @@ from pathlib import Path
 import raftq
 
 ROOT = Path(raftq.__file__).parent
-USERS = ("jobs", "calls", "worker", "gateway", "contrib")
+USERS = ("jobs", "worker", "gateway", "contrib")
 NAMES_MAX = 112
 
 

@@ -11,22 +11,18 @@ import raftq
 
 REMOVED = (
     "jobs",
-    "calls",
     "worker",
     "gateway",
     "contrib",
-    "fitness",
+    "checks",
     "federation",
-    "backup",
-    "standby",
-    "stores",
+    "copies",
     "archive",
     "past",
-    "accounting",
     "spark",
     "bench",
     "sim",
-    "launcher",
+    "embedded/launcher",
     "cli",
 )
 """Folders, relative to the package."""
@@ -63,7 +59,12 @@ def test_a_message_is_sent_received_and_acked_without_the_optional_packages(tmp_
     program.write_text(PROGRAM)
 
     result = subprocess.run(
-        [sys.executable, program], cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False
+        [sys.executable, program],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
     )
 
     assert result.returncode == 0, result.stderr

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from raftq.queue.state.offset_bounds import OffsetBounds
+from raftq.broker.queue.state.offset_bounds import OffsetBounds
 
 SOURCE = Path(__file__).resolve().parents[2] / "raftq"
 EXEMPT = {
-    "queue/state/offset_bounds.py",
-    "queue/snapshots/encoding.py",  # It stores and restores every field of the state.
+    "broker/queue/state/offset_bounds.py",
+    "broker/queue/snapshots/encoding.py",  # It stores and restores every field of the state.
     "sim/faults/mutations.py",  # It plants bugs.
 }
 INLINED = "partition.sizes.end_offset - partition.bounds.needed_from"

@@ -1,42 +1,33 @@
-"""Goal: the five parts of docs/ARCHITECTURE.md are those of the import contract, with their real sizes."""
+"""Goal: docs/ARCHITECTURE.md lists the folders of raftq/ with their real sizes, and the base holds only shared code."""
 
 import re
-import tomllib
 from pathlib import Path
 
 import grimp
+import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-GENERIC_HELPERS = {"sharing", "single_flight", "variables"}
-"""They know nothing of queues, so no package owns them, although their users are all in one part."""
-
-
-def contract_layers():
-    """From the top: the command, parts 5 to 1, and what they share."""
-    contract = tomllib.loads((ROOT / "importlinter.toml").read_text())["contracts"][0]
-    return [{name.strip() for name in layer.split(":")} for layer in contract["layers"]]
 
 
 def lines_of(name):
-    path = ROOT / "raftq" / name
-    files = path.rglob("*.py") if path.is_dir() else [path.with_suffix(".py")]
-    return sum(each.read_bytes().count(b"\n") for each in files)
+    return sum(each.read_bytes().count(b"\n") for each in (ROOT / "raftq" / name).rglob("*.py"))
 
 
-def test_the_page_lists_each_parts_packages_and_size():
+def test_the_page_lists_each_folder_and_its_size():
     page = (ROOT / "docs" / "ARCHITECTURE.md").read_text().partition("## How they fit")[0]
-    rows = re.findall(r"^\| \d \| [^|]+ \| (\d+) \| ([^|]+) \|", page, re.MULTILINE)
-    for (thousands, cell), layer in zip(rows, reversed(contract_layers()[1:-1]), strict=True):
-        assert set(re.findall(r"`(\w+)", cell)) == layer
-        assert 0.85 < sum(map(lines_of, layer)) / (int(thousands) * 1000) < 1.15, cell
+    rows = dict(re.findall(r"^\|[^|]*\| `(\w+)/` \| (\d+) \|", page, re.MULTILINE))
+    assert set(rows) == {path.parent.name for path in (ROOT / "raftq").glob("*/__init__.py")}
+    for name, thousands in rows.items():
+        assert lines_of(name) == pytest.approx(int(thousands) * 1000, rel=0.15, abs=1000), name
 
 
-def test_a_module_at_the_top_serves_several_parts():
-    graph = grimp.build_graph("raftq", cache_dir=None)
-    part_of = {name: part for part, layer in enumerate(contract_layers()[1:-1]) for name in layer}
+def test_the_top_holds_only_the_public_modules():
     names = {path.stem for path in (ROOT / "raftq").glob("*.py")}
-    for name in names - {"__init__", "__main__", "compat"}:
-        importers = graph.find_modules_that_directly_import(f"raftq.{name}")
-        packages = {each.split(".")[1] for each in importers - {"raftq"}}
-        users = packages if name in GENERIC_HELPERS else {part_of.get(each) for each in packages}
-        assert len(users) > 1, name
+    assert names == {"__init__", "__main__", "compat", "errors", "version"}
+
+
+def test_a_module_of_the_base_serves_several_packages():
+    graph = grimp.build_graph("raftq", cache_dir=None)
+    for path in (ROOT / "raftq" / "base").glob("[a-z]*.py"):
+        importers = graph.find_modules_that_directly_import(f"raftq.base.{path.stem}")
+        assert len({each.split(".")[1] for each in importers - {"raftq"}}) > 1, path.stem

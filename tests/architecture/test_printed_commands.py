@@ -1,4 +1,4 @@
-"""A command in a message gets its names from `raftq.text.commands`, never from a format string."""
+"""A command in a message gets its names from `raftq.base.text.commands`, never from a format string."""
 
 import ast
 import re
@@ -8,7 +8,14 @@ SOURCE = Path(__file__).parents[2] / "raftq"
 _BEFORE_NAME = re.compile(
     r"raftq (mirror|(queue|dead|job|user|cluster|federation) [a-z-]+( create| remove)?) $"
 )
-_OWN_NAMES_ONLY = ("text/", "bench/", "spark/java.py", "spark/session.py", "fitness/", "launcher/")
+_OWN_NAMES_ONLY = (
+    "base/text/",
+    "bench/",
+    "spark/java.py",
+    "spark/session.py",
+    "checks/",
+    "embedded/launcher/",
+)
 """These may use `shlex`, which leaves line breaks and backticks in a word. They print no tenant's names."""
 
 

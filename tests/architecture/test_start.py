@@ -13,11 +13,13 @@ from raftq.embedded import Node
 
 pytestmark = pytest.mark.cluster
 
-TOOLS = "raftq.cli raftq.gateway raftq.sim raftq.spark raftq.bench raftq.backup raftq.federation"
+TOOLS = (
+    "raftq.cli raftq.gateway raftq.sim raftq.spark raftq.bench raftq.copies.backup raftq.federation"
+)
 LIBRARIES = "structlog prometheus_client h11 typer rich scramp pydantic opentelemetry"
-SERVER = "raftq.server raftq.host raftq.storage raftq.raft raftq.queue raftq.metadata cryptography"
+SERVER = "raftq.broker.server raftq.log.host raftq.log.storage raftq.log.raft raftq.broker.queue raftq.broker.metadata cryptography"
 WORKER = "raftq.worker.worker raftq.worker.dispatch raftq.jobs.handler raftq.jobs.checking.gather"
-TASKS = "raftq.jobs raftq.calls raftq.worker"
+TASKS = "raftq.jobs raftq.jobs.calls raftq.worker"
 
 FORBID_IMPORTS = """
 class Forbidding:

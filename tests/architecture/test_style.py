@@ -14,15 +14,15 @@ ROOT = Path(__file__).resolve().parents[2]
 SKIPPED = frozenset({"__pycache__", "build", "dist", "site", "node_modules", "results"})
 TEXT_SUFFIXES = frozenset({".py", ".md", ".toml", ".yml", ".yaml", ".cfg", ".sh", ""})
 
-# raftq.env and raftq.stores are the outside world, and the simulator imitates it. Command line and
+# raftq.base.env and raftq.copies.stores are the outside world, and the simulator imitates it. Command line and
 # Spark jobs are programs of their own, outside any simulation.
 OUTSIDE = (
-    "raftq/env/",
-    "raftq/stores/",
+    "raftq/base/env/",
+    "raftq/copies/stores/",
     "raftq/sim/",
     "raftq/cli/",
     "raftq/bench/",
-    "raftq/launcher/",
+    "raftq/embedded/launcher/",
     "raftq/gateway/",
     "raftq/spark/",
     "raftq/worker/",
@@ -36,10 +36,10 @@ EXCEPTIONS: dict[str, dict[str, str]] = {
     "raftq/embedded/runtime.py": {
         "asyncio.wait": "it runs on real disks and sockets, never in the simulator",
     },
-    "raftq/observability/logs.py": {
+    "raftq/base/observability/logs.py": {
         "datetime.datetime.now": "nothing depends on the timestamp of a log line",
     },
-    "raftq/journal.py": {
+    "raftq/base/journal.py": {
         "os": "nothing depends on the priority of a log line",
         "threading": "it starts no thread, and only prints their uncaught exceptions",
     },
@@ -71,9 +71,12 @@ def name_of(path: Path) -> str:
 PYTHON = {name_of(path): path.read_text("utf-8") for path in files(".py")}
 TEXTS = {name_of(path): path.read_text("utf-8", "replace") for path in files(*TEXT_SUFFIXES)}
 INSIDE = [name for name in PYTHON if name.startswith("raftq/") and not name.startswith(OUTSIDE)]
-MACHINES = [name for name in PYTHON if name.startswith(("raftq/queue/", "raftq/metadata/"))]
+INSIDE += [name for name in PYTHON if name.startswith("raftq/jobs/calls/")]
+MACHINES = [
+    name for name in PYTHON if name.startswith(("raftq/broker/queue/", "raftq/broker/metadata/"))
+]
 SOURCE = [name for name in PYTHON if name.startswith("raftq/")]
-SERVER = [name for name in SOURCE if name.startswith("raftq/server/")]
+SERVER = [name for name in SOURCE if name.startswith("raftq/broker/server/")]
 # The listener makes the requests of clients, and a shutdown runs in a task.
 CALLERS = [name for name in SERVER if "/routing/" not in name and not name.endswith("/listener.py")]
 HANDLERS = [name for name in SERVER if not name.endswith("/shutdown.py")]
@@ -90,7 +93,7 @@ TESTS = [name for name in PYTHON if name.startswith("tests/") and name not in SE
 OWN_NAMES = [
     name
     for name in SOURCE
-    if name.startswith(("raftq/reserved_names.py", "raftq/sim/", "raftq/stores/"))
+    if name.startswith(("raftq/base/reserved_names.py", "raftq/sim/", "raftq/copies/stores/"))
 ]
 
 Rule = Callable[[str], Iterator[rules.Finding]]
@@ -245,7 +248,10 @@ GOOD_SAMPLES = [
         rules.no_outside_world,
         "import asyncio\nasync def f():\n    async with asyncio.timeout(1): ...\n",
     ),
-    (rules.no_outside_world, "from raftq.env import Clock\ndef f(time: Clock):\n    time.now()\n"),
+    (
+        rules.no_outside_world,
+        "from raftq.base.env import Clock\ndef f(time: Clock):\n    time.now()\n",
+    ),
     (rules.no_outside_world, "self.disk.open('x')\nmessage.time.now\nself.random\n"),
     (rules.no_outside_world, "from datetime import timedelta\n"),
     (rules.no_set_iteration, "def f(y: set[int]):\n    return sorted(y), len(y), 3 in y\n"),

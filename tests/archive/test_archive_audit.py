@@ -16,7 +16,7 @@ from support.small_segments import SMALL
 from raftq.archive.format import HEAD, NEWEST_PRUNE
 from raftq.archive.source import Archive
 from raftq.archive.writer import IntervalSizes
-from raftq.backup import credentials
+from raftq.copies.backup import credentials
 from raftq.errors import AuthenticationFailed
 from raftq.past.lives import history
 from raftq.sim.backups.store import MemoryStore

@@ -43,10 +43,10 @@ from raftq.archive.format import (
 from raftq.archive.journal import JournalPace
 from raftq.archive.source import Archive
 from raftq.archive.writer import IntervalSizes
+from raftq.broker.server.replicas.relocation import relocated
 from raftq.errors import AccessDenied, Busy, ConnectionFailed, Corrupted, InvalidArgument
-from raftq.host.identity import Identity, Member
+from raftq.log.host.identity import Identity, Member
 from raftq.past.lives import history
-from raftq.server.replicas.relocation import relocated
 from raftq.spark.audits.archives import results
 from raftq.spark.audits.archives.expectations import Expectations
 from raftq.spark.ledger import read_ledgers

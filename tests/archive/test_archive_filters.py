@@ -9,13 +9,13 @@ from support.archive_world import archive, catch_up, connector, contents, finish
 from support.server_moves import groups_of, move
 from support.server_world import ServerCluster
 
-from raftq import levels
 from raftq.archive import format as formats
 from raftq.archive.source import Archive
 from raftq.archive.writer import IntervalSizes
+from raftq.base import levels
+from raftq.broker.queue.producing import filtering
 from raftq.errors import UnsupportedVersion
 from raftq.past.lives import history
-from raftq.queue.producing import filtering
 from raftq.sim.backups.store import MemoryStore
 
 ROUNDS = 4

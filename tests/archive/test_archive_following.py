@@ -28,7 +28,8 @@ from raftq.archive.reader import verify_chain
 from raftq.archive.repository import ArchiveRepository
 from raftq.archive.source import Archive
 from raftq.archive.writer import IntervalSizes
-from raftq.backup import credentials
+from raftq.broker.queue.machine import QueueMachine
+from raftq.copies.backup import credentials
 from raftq.errors import (
     AccessDenied,
     AuthenticationFailed,
@@ -40,7 +41,6 @@ from raftq.errors import (
 from raftq.past.lives import history
 from raftq.past.record import replay_to
 from raftq.past.states import queue_at
-from raftq.queue.machine import QueueMachine
 from raftq.sim.backups.store import MemoryStore
 
 LIFE = ["published", "delivered", "acknowledged"]

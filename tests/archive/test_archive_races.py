@@ -12,10 +12,10 @@ from support.server_world import CLIENT_PORT, SECOND, ServerCluster
 from raftq.archive import journal
 from raftq.archive.rounds import ArchiverRounds
 from raftq.archive.writer import IntervalSizes
+from raftq.base.wire import operations as ops
 from raftq.client.client import AsyncClient
 from raftq.errors import Busy
 from raftq.sim.backups.store import MemoryStore
-from raftq.wire import operations as ops
 
 HOUR = 3_600
 

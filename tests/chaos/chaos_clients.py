@@ -24,10 +24,10 @@ from pathlib import Path
 from typing import Any
 
 import raftq
+from raftq.base.env import loop
 from raftq.client.client import AsyncClient
 from raftq.client.message import Message
 from raftq.client.producing.receipts import Receipt
-from raftq.env import loop
 from raftq.errors import RaftqError, StaleReceipt
 from raftq.sim.workloads.consuming import Prefetcher, ReceivingWorker
 from raftq.sim.workloads.producing import (

@@ -13,7 +13,7 @@ from chaos_network import between
 from chaos_power import lose_power
 from chaos_stage import NANO, RECOVER_SECONDS, Stage, ViolationError
 
-from raftq.storage.segment import SEGMENT_HEADER_BYTES, is_segment
+from raftq.log.storage.segment import SEGMENT_HEADER_BYTES, is_segment
 
 START_SECONDS = STOP_SECONDS = 10.0
 FAILED = 1

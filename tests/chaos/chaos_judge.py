@@ -26,8 +26,8 @@ from chaos_clients import PROBES, QUEUES
 from chaos_history import read_history
 from chaos_nodes import Nodes, environment
 
+from raftq.base.ids import Offset, Partition
 from raftq.client.client import AsyncClient
-from raftq.ids import Offset, Partition
 from raftq.sim.checks.ledger import Delivery, Ledger, Position
 from raftq.sim.checks.replication import ViolationError as LedgerViolationError
 from raftq.sim.workloads.workload import SUBSCRIPTION, payload_of

@@ -32,7 +32,7 @@ from chaos_nodes import Nodes
 from chaos_report import as_object, as_text
 from chaos_run import Run
 
-from raftq.env import loop
+from raftq.base.env import loop
 from raftq.errors import InvalidArgument
 from raftq.sim.progress.conditions import Conditions
 

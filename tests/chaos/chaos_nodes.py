@@ -2,7 +2,7 @@
 
 Rules
 
-1. What starts, kills, pauses and asks nodes is `raftq.launcher.processes`; here they only live elsewhere.
+1. What starts, kills, pauses and asks nodes is `raftq.embedded.launcher.processes`; here they only live elsewhere.
 2. The fault layer is a file that the harness and the node map: a fault takes effect at once, and is
    in no way visible to the node but by what its disk and clock do.
 3. The observer asks nodes one by one and never routes through another.
@@ -23,8 +23,8 @@ import raftq
 from raftq.client.ports import real_outside
 from raftq.client.transport.routing import Router
 from raftq.client.transport.url import parse_url
+from raftq.embedded.launcher.processes import NodeAddresses, Processes
 from raftq.errors import RaftqError
-from raftq.launcher.processes import NodeAddresses, Processes
 
 ASK_SECONDS = 1.0
 _PORT_CLIENTS, _PORT_PEERS, _PORT_ADMIN = 7400, 7500, 7600

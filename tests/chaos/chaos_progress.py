@@ -14,9 +14,9 @@ from chaos_judge import Verdict, judge_replicas, verify_files
 from chaos_report import table_lines
 from chaos_testbed import RealTestbed, build_network
 
+from raftq.base.limits import MAX_MESSAGE_BYTES
 from raftq.client.client import DEFAULT_TIMEOUT, AsyncClient
 from raftq.errors import RaftqError
-from raftq.limits import MAX_MESSAGE_BYTES
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.environment.entropy import generator
 from raftq.sim.progress.calls import CallHistory

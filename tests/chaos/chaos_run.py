@@ -37,9 +37,9 @@ from chaos_network import CLIENTS, Network
 from chaos_nodes import Nodes, environment
 from chaos_stage import Stage, ViolationError
 
+from raftq.base.placement import partition_for
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
-from raftq.placement import partition_for
 
 PROBE_PARTITIONS_PER_GROUP = 4
 CALM_SECONDS = 1.0

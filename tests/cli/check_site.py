@@ -12,11 +12,11 @@ from support.server_world import CLIENT_PORT, PEER_PORT
 from typer.testing import CliRunner
 
 from raftq import AsyncClient
+from raftq.broker.server import Address
 from raftq.cli.framework import connect
 from raftq.cli.main import app
 from raftq.errors import RaftqError
-from raftq.host import Member
-from raftq.server import Address
+from raftq.log.host import Member
 from raftq.sim.environment.hardware import Hardware
 
 RECORDERS = """

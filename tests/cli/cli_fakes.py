@@ -2,7 +2,8 @@
 
 import logging
 
-from raftq.batch import Batch, encode
+from raftq.base.batch import Batch, encode
+from raftq.base.wire.reading import StoredBatch
 from raftq.client.message import BatchSource, Message, Target, messages_of
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import (
@@ -16,7 +17,6 @@ from raftq.client.results import (
     SubscriptionCounts,
 )
 from raftq.errors import ProtocolError, QueueFull, QueueNotFound
-from raftq.wire.reading import StoredBatch
 
 SUMMARY = QueueSummary("orders", 3, {"partitions": 2}, 2, "active")
 DESCRIPTION = QueueDescription(

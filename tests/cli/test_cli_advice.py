@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
+from raftq.base.env.entropy import RealEntropy
 from raftq.cli.framework import connect
 from raftq.client.encryption import Keyring
-from raftq.env.entropy import RealEntropy
 from raftq.errors import AccessDenied, ConnectionFailed, QueueNotEmpty
 
 

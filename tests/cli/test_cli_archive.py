@@ -7,8 +7,8 @@ import pytest
 
 from raftq import AsyncClient
 from raftq.cli.backup import archive as archive_command
-from raftq.launcher.processes import Processes
-from raftq.stores.opening import open_store
+from raftq.copies.stores.opening import open_store
+from raftq.embedded.launcher.processes import Processes
 
 
 def check_prunes_are_announced(run, objects, monkeypatch, destination):

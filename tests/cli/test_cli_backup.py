@@ -9,13 +9,13 @@ from hashlib import sha256
 
 import pytest
 
-from raftq.backup import create, manifest, prune, restore
-from raftq.backup.manifest import Manifest, SavedQueue
-from raftq.backup.next_steps import NextStep
-from raftq.backup.repository import BackupRepository
 from raftq.cli.framework.next_steps import step_maps
-from raftq.launcher.processes import Processes
-from raftq.stores.directory_store import DirectoryStore
+from raftq.copies.backup import create, manifest, prune, restore
+from raftq.copies.backup.manifest import Manifest, SavedQueue
+from raftq.copies.backup.next_steps import NextStep
+from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.stores.directory_store import DirectoryStore
+from raftq.embedded.launcher.processes import Processes
 
 
 @pytest.mark.cluster

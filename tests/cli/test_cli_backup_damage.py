@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from raftq.launcher.processes import Processes
+from raftq.embedded.launcher.processes import Processes
 
 
 @pytest.mark.cluster

@@ -14,7 +14,7 @@ import pytest
 from cli_process import raftq
 
 from raftq.cli.bench import reporter
-from raftq.launcher.processes import Processes
+from raftq.embedded.launcher.processes import Processes
 
 pytestmark = pytest.mark.cluster
 

@@ -18,12 +18,12 @@ from raftq.bench.load.meter import Strain
 from raftq.bench.load.rate_search import Attempt, highest_held, next_rate
 from raftq.bench.load.report import Report
 from raftq.cli.bench import load
-from raftq.launcher.processes import Processes
+from raftq.embedded.launcher.processes import Processes
 
 GUIDE = Path(__file__).parents[2] / "docs" / "operating" / "capacity.md"
 SLOW_SYNCS = """
 import os, runpy, time
-from raftq.env import disk
+from raftq.base.env import disk
 disk._probed_aio = lambda _root: None  # So that threads sync, with this function.
 sync = os.fdatasync
 os.fdatasync = lambda file: (time.sleep(0.03), sync(file))

@@ -10,14 +10,14 @@ from typing import NamedTuple
 import pytest
 from fake_broker import FakeBroker
 
+from raftq.base.env import loop
 from raftq.bench import jobs
 from raftq.bench.brokers.job_queue import RaftCounters, job_body, job_numbers
 from raftq.bench.brokers.ours import BALANCING_LOG
 from raftq.bench.cases import CASES
 from raftq.bench.child import child
-from raftq.env import loop
+from raftq.broker.server.controller import leader_balance
 from raftq.errors import ConnectionFailed
-from raftq.server.controller import leader_balance
 
 
 class FaultyQueue(NamedTuple):

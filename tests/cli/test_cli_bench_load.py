@@ -13,6 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftq.base.task_groups import cancel_all
 from raftq.bench.load import generator
 from raftq.bench.load.bodies import read_stamp
 from raftq.bench.load.processes import local_processes
@@ -21,9 +22,8 @@ from raftq.bench.load.queues import count_messages
 from raftq.bench.load.receiving import receive
 from raftq.bench.load.run import run_load
 from raftq.bench.load.workload import Workload
+from raftq.embedded.launcher.processes import Processes
 from raftq.errors import ConnectionFailed
-from raftq.launcher.processes import Processes
-from raftq.task_groups import cancel_all
 
 pytestmark = pytest.mark.cluster
 

@@ -2,13 +2,13 @@
 
 import pytest
 
-from raftq import batch
+from raftq.base import batch
+from raftq.base.env import loop
 from raftq.bench.brokers.ours import Raftq
 from raftq.bench.cases import CASES
 from raftq.bench.clusters import cluster
-from raftq.env import loop
+from raftq.log.raft.entry import commands
 from raftq.past.verify import entries_of, verify_logs
-from raftq.raft.entry import commands
 
 FIGURES = {"appends-1": "plain_share", "key-read": "length_factor", "key-memory": "bytes_per_key"}
 

@@ -10,17 +10,17 @@ import pytest
 from check_site import commands_in, sites
 from support.secured_world import verifier
 
+from raftq.base.limits import MIB, SECOND
+from raftq.base.reserved_names import MOVE_GUARD_PREFIX
+from raftq.base.wire import operations as ops
+from raftq.broker.server.access.recent_logins import LOGINS_MAX, RecentLogins
+from raftq.broker.server.stats import queues as queue_stats
+from raftq.broker.server.stats.group_health import GroupHealth
+from raftq.checks import gather
+from raftq.checks.assess import RULES
+from raftq.checks.remedies import Remedies
 from raftq.client.administration import users
 from raftq.errors import AuthenticationFailed, StorageFull
-from raftq.fitness import gather
-from raftq.fitness.assess import RULES
-from raftq.fitness.remedies import Remedies
-from raftq.limits import MIB, SECOND
-from raftq.reserved_names import MOVE_GUARD_PREFIX
-from raftq.server.access.recent_logins import LOGINS_MAX, RecentLogins
-from raftq.server.stats import queues as queue_stats
-from raftq.server.stats.group_health import GroupHealth
-from raftq.wire import operations as ops
 
 
 @pytest.fixture
@@ -241,7 +241,7 @@ def test_an_expired_token_outlasts_the_new_ones_of_others_but_blocks_none(start,
     create("a", "shop")
     create("0", "admin")  # This is the id of a dashboard login.
     assert locked_out() == ["shop"]
-    monkeypatch.setattr("raftq.metadata.users.MAX_CREDENTIALS_PER_USER", 1)
+    monkeypatch.setattr("raftq.broker.metadata.users.MAX_CREDENTIALS_PER_USER", 1)
     create("b", "admin")
     assert locked_out() == ["admin", "shop"]
     create("c", "admin")

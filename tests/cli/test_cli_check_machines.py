@@ -6,12 +6,12 @@ import pytest
 from check_site import sites
 from support.secured_world import verifier
 
-from raftq.env import FileSystem
-from raftq.fitness.gather import gather
-from raftq.fitness.machines import wrong_clock
-from raftq.fitness.remedies import Remedies
-from raftq.limits import SECOND
-from raftq.server.admin.cluster_facts import FactsOperation
+from raftq.base.env import FileSystem
+from raftq.base.limits import SECOND
+from raftq.broker.server.admin.cluster_facts import FactsOperation
+from raftq.checks.gather import gather
+from raftq.checks.machines import wrong_clock
+from raftq.checks.remedies import Remedies
 
 HOUR = 3_600 * SECOND
 SUBJECTS = [

@@ -6,10 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftq.host import steady_clock
-from raftq.launcher import clock_wait
-from raftq.limits import SECOND
-from raftq.storage import small_file
+from raftq.base.limits import SECOND
+from raftq.embedded.launcher import clock_wait
+from raftq.log.host import steady_clock
+from raftq.log.storage import small_file
 
 HOUR = 3_600
 DAY = 24 * HOUR

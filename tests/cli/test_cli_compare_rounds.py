@@ -8,6 +8,7 @@ from contextlib import suppress
 import pytest
 from fake_broker import FakeBroker
 
+from raftq.base.env import loop
 from raftq.bench import failover
 from raftq.bench.brokers.driver import NotMeasured, WorkloadParameters
 from raftq.bench.cases import CASES, BenchCase
@@ -15,7 +16,6 @@ from raftq.bench.metering import CaseResult
 from raftq.bench.results import Measurement
 from raftq.bench.rounds import ComparisonRounds
 from raftq.cli.bench import reporter
-from raftq.env import loop
 from raftq.errors import ConnectionFailed
 
 

@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 
+from raftq.broker.server.routing.server_call import ServerCall
 from raftq.cli.queues import depths
 from raftq.client.results import QueueSummary
 from raftq.embedded import Cluster
 from raftq.errors import UnsupportedVersion
-from raftq.server.routing.server_call import ServerCall
 
 
 @pytest.mark.cluster

@@ -8,20 +8,20 @@ import pytest
 import typer
 from support import seaweed
 
-from raftq.backup import credentials
-from raftq.backup.credentials import CredentialProtector, read_users
-from raftq.backup.manifest import Manifest
-from raftq.backup.repository import BackupRepository
+from raftq.base.env.tls.contexts import client_context, with_certificate
 from raftq.cli.backup.passphrases import new_passphrase, possible_passphrases
 from raftq.cli.demo.command import _directory
 from raftq.cli.framework.passwords import read_password
 from raftq.client.transport.credentials import TokenFile
-from raftq.env.tls.contexts import client_context, with_certificate
+from raftq.copies.backup import credentials
+from raftq.copies.backup.credentials import CredentialProtector, read_users
+from raftq.copies.backup.manifest import Manifest
+from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.stores.directory_store import DirectoryStore
+from raftq.copies.stores.s3_settings import read_settings
 from raftq.errors import AuthenticationFailed, InvalidArgument
 from raftq.gateway.settings import read_key_file
-from raftq.storage.offline import find_replicas
-from raftq.stores.directory_store import DirectoryStore
-from raftq.stores.s3_settings import read_settings
+from raftq.log.storage.offline import find_replicas
 
 WORDS = "corrèct horse"
 FORMS = {
@@ -55,7 +55,7 @@ def test_a_file_means_the_text_in_it(tmp_path, form):
 @pytest.mark.parametrize("form", FORMS.values(), ids=FORMS)
 def test_pem_files_mean_the_text_in_them(tmp_path, form):
     pytest.importorskip("cryptography", reason="needs the extra security")
-    from raftq.env.tls import certificates
+    from raftq.base.env.tls import certificates
 
     certificates.create(tmp_path, ["127.0.0.1"], 30)
     authority, node = tmp_path / "ca.pem", tmp_path / "node.pem"

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 from cli_fakes import make_messages
 
+from raftq.base.limits import MAX_MESSAGE_BYTES
+from raftq.base.text.parsing import parse_duration, parse_path, parse_size, parse_timestamp
 from raftq.cli.framework.output import print_body
 from raftq.cli.servers.node_settings import load_settings
 from raftq.client.options import read_queue_options
 from raftq.errors import InvalidArgument
-from raftq.limits import MAX_MESSAGE_BYTES
-from raftq.text.parsing import parse_duration, parse_path, parse_size, parse_timestamp
 
 NODE = 'name = "n1"\ndata = "d"\n{above}\n[cluster]\nn1 = "127.0.0.1:7500"\n{below}\n'
 

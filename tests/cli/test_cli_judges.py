@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import pytest
 
-from raftq.accounting.balance import Balance
+from raftq.base.queue_options import OPTIONS
+from raftq.past.accounting.balance import Balance
 from raftq.past.coverage import Coverage
-from raftq.queue_options import OPTIONS
 from raftq.sim import reexec
 from raftq.sim import run as sim_run
 from raftq.sim.checks import coverage

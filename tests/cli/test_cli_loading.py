@@ -21,8 +21,8 @@ signal.signal(signal.SIGUSR1, report)
 COMMAND = [sys.executable, "-c", f"{REPORTING}import raftq.cli; raftq.cli.main()"]
 
 OPTIONAL = "raftq.federation raftq.bench raftq.spark raftq.sim raftq.worker pydantic"
-SERVER = "raftq.server raftq.embedded structlog prometheus_client h11 pysyncobj"
-CLIENT = "raftq.client raftq.wire asyncio ssl msgspec"
+SERVER = "raftq.broker.server raftq.embedded structlog prometheus_client h11 pysyncobj"
+CLIENT = "raftq.client raftq.base.wire asyncio ssl msgspec"
 RICH = "rich pygments markdown_it"
 
 
@@ -37,7 +37,10 @@ def modules_of(command):
 
 def test_importing_the_package_loads_only_its_version():
     modules = modules_of([sys.executable, "-c", f"{REPORTING}import raftq"])
-    assert [name for name in modules if name.startswith("raftq.")] == ["raftq.version"]
+    assert {name for name in modules if name.startswith("raftq.")} == {
+        "raftq.compat",
+        "raftq.version",
+    }
     assert not loaded(modules, "importlib.metadata")
 
 

@@ -2,13 +2,13 @@
 
 import pytest
 
+from raftq.base.env.disk import RealDisk
+from raftq.base.ids import ClusterId, NodeIncarnation
 from raftq.cli.servers.node import make_node
 from raftq.cli.servers.node_settings import load_settings, parse_cluster
 from raftq.embedded.seeds import parse_seeds
-from raftq.env.disk import RealDisk
 from raftq.errors import InvalidArgument
-from raftq.host.identity import Identity, Member, save
-from raftq.ids import ClusterId, NodeIncarnation
+from raftq.log.host.identity import Identity, Member, save
 
 FILE = """
 name = "n1"

@@ -13,10 +13,10 @@ from threading import Thread
 import pytest
 from support.replication import replicated
 
+from raftq.base.text.parsing import parse_timestamp
 from raftq.embedded import Cluster
 from raftq.errors import InvalidArgument
 from raftq.past import record
-from raftq.text.parsing import parse_timestamp
 
 
 async def live(client):

@@ -4,8 +4,8 @@ import subprocess
 
 import pytest
 
+from raftq.base.text.commands import queue_command, quoted, raftq_command, with_options
 from raftq.cli.framework.output import escape_controls
-from raftq.text.commands import queue_command, quoted, raftq_command, with_options
 
 WORDS = [
     *(

@@ -8,11 +8,11 @@ import asyncio
 import pytest
 from fake_broker import Written
 
-from raftq import batch
+from raftq.base import batch
+from raftq.base.wire import errors, requests
+from raftq.base.wire.frames import HEADER_BYTES, FrameKind, encode_frame
 from raftq.bench.brokers import ours, ours_wire, redis, syncobj
 from raftq.errors import QueueFull
-from raftq.wire import errors, requests
-from raftq.wire.frames import HEADER_BYTES, FrameKind, encode_frame
 
 
 def in_pieces(link, data, piece):

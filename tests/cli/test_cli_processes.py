@@ -19,10 +19,10 @@ import pytest
 from cli_process import raftq
 from support.waiting import until
 
+from raftq.embedded.launcher.local_data import in_use
+from raftq.embedded.launcher.processes import Processes
 from raftq.embedded.ledger import read_ledger
 from raftq.errors import ConnectionFailed, InvalidArgument
-from raftq.launcher.local_data import in_use
-from raftq.launcher.processes import Processes
 
 pytestmark = pytest.mark.cluster
 
@@ -75,7 +75,7 @@ def test_no_stopped_node_outlives_its_parent(tmp_path):
     """The parent is killed without a chance to do anything, and its node cannot react either."""
     program = textwrap.dedent(f"""
         import asyncio
-        from raftq.launcher.processes import Processes
+        from raftq.embedded.launcher.processes import Processes
 
         async def main():
             async with Processes(1, data={str(tmp_path)!r}) as processes:
@@ -377,7 +377,7 @@ def test_an_unreachable_cluster_is_a_one_line_error(tmp_path):
 @pytest.mark.spark
 def test_the_demo_proves_a_small_input(tmp_path):
     """Its audit and its replay also show that a process can start one Spark after another."""
-    source = Path(__file__).resolve().parents[2] / "raftq" / "raft"
+    source = Path(__file__).resolve().parents[2] / "raftq" / "log" / "raft"
     done = raftq("demo", "--input", source, "--keep", tmp_path / "kept", "--json", timeout=570)
     verdict = json.loads(done.stdout.splitlines()[-1])
     assert done.returncode == 0, (verdict["faults"], done.stderr)

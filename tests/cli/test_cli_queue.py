@@ -9,8 +9,8 @@ import cli_fakes
 import pytest
 from cli_fakes import STATUS
 
+from raftq.base.endings import DEAD_LETTER_REASONS
 from raftq.cli.framework import connect
-from raftq.endings import DEAD_LETTER_REASONS
 from raftq.errors import Timeout
 
 

@@ -120,9 +120,9 @@ def test_the_simulator_leaves_no_workers():
 
 def test_a_node_ends_while_its_disk_hangs(tmp_path):
     program = """if True:
-        import threading, raftq.cli, raftq.cli.servers.node, raftq.env.disk
+        import threading, raftq.cli, raftq.cli.servers.node, raftq.base.env.disk
         raftq.cli.servers.node.SHUTDOWN_SECONDS = 0.2
-        raftq.env.disk.RealDisk.unlock = lambda _: threading.Event().wait()
+        raftq.base.env.disk.RealDisk.unlock = lambda _: threading.Event().wait()
         raftq.cli.main()
     """
     ports = " ".join(f"--{each}listen 127.0.0.1:0" for each in ("", "peer-", "admin-"))

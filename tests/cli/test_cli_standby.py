@@ -17,8 +17,8 @@ import pytest
 
 from raftq import Client
 from raftq.client.administration.standbys import Promotion
-from raftq.launcher.processes import Processes
-from raftq.standby.resending import ResentQueue
+from raftq.copies.standby.resending import ResentQueue
+from raftq.embedded.launcher.processes import Processes
 
 PAGES = Path(__file__).parents[2] / "docs/operating"
 RUNBOOKS = "".join((PAGES / name).read_text() for name in ("standby.md", "switch-sites.md"))
@@ -244,7 +244,7 @@ def test_a_resend_says_how_to_keep_the_dead_letters(tmp_path, run, monkeypatch):
             sides = "--from", processes.url, "--to", processes.url
             return await asyncio.to_thread(run, "mirror", "q", "--resend", *sides)
 
-    monkeypatch.setattr("raftq.standby.resending.resend", resend)
+    monkeypatch.setattr("raftq.copies.standby.resending.resend", resend)
     result = asyncio.run(main())
     assert result.exit_code == 0
     assert "q has 2 dead letters that only the source has" in " ".join(result.stderr.split())

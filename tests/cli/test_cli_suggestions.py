@@ -3,11 +3,11 @@
 import pytest
 from typer.testing import CliRunner
 
-from raftq.backup.next_steps import NextStep
 from raftq.cli.framework.declared import App
 from raftq.cli.framework.next_steps import step_maps
 from raftq.cli.framework.options import DEFAULT_SERVERS, DEFAULT_URL, ServerOptions
 from raftq.cli.framework.suggestions import suggested
+from raftq.copies.backup.next_steps import NextStep
 
 app = App()
 

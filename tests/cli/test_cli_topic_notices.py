@@ -9,13 +9,13 @@ from support.waiting import until
 from typer.testing import CliRunner
 
 import raftq
-from raftq.batch import encode_headers
+from raftq.base.batch import encode_headers
+from raftq.base.filters import Exact, Matcher, encode_filter
+from raftq.base.filters.near_misses import NearMissFinder, explain_miss
+from raftq.broker.queue.state.batch_matcher import BatchMatcher
+from raftq.broker.server.stats.near_misses import RecentNearMisses
 from raftq.cli.main import app
 from raftq.embedded.testing import ControlledCluster
-from raftq.filters import Exact, Matcher, encode_filter
-from raftq.filters.near_misses import NearMissFinder, explain_miss
-from raftq.queue.state.batch_matcher import BatchMatcher
-from raftq.server.stats.near_misses import RecentNearMisses
 from raftq.worker import Worker
 
 pytestmark = pytest.mark.cluster

@@ -12,21 +12,21 @@ import pytest
 from support.growing_world import Growing
 
 from raftq import AsyncClient
+from raftq.base.env.tls import certificates
+from raftq.base.env.tls.contexts import client_context, server_context, with_certificate
+from raftq.base.env.tls.stream import TlsNetwork, TlsPolicy
+from raftq.base.limits import SECOND
+from raftq.base.wire import operations as ops
+from raftq.broker.server import Address
+from raftq.broker.server.admin import trial
+from raftq.checks.assess import assess
+from raftq.checks.gather import gather
+from raftq.checks.impact import tried_impact
+from raftq.checks.remedies import Remedies
 from raftq.cli.cluster.stopping import until_spared
-from raftq.env.tls import certificates
-from raftq.env.tls.contexts import client_context, server_context, with_certificate
-from raftq.env.tls.stream import TlsNetwork, TlsPolicy
 from raftq.errors import RaftqError
-from raftq.fitness.assess import assess
-from raftq.fitness.gather import gather
-from raftq.fitness.impact import tried_impact
-from raftq.fitness.remedies import Remedies
-from raftq.limits import SECOND
-from raftq.server import Address
-from raftq.server.admin import trial
 from raftq.sim.environment.disk import TRIAL_PATH
 from raftq.sim.environment.slow_link import SimSlowLink
-from raftq.wire import operations as ops
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")
 DISKS = {
@@ -230,7 +230,7 @@ def test_without_the_trial_an_approved_stop_ends_the_service(contexts, monkeypat
         return None
 
     monkeypatch.setattr(trial.TrialOperations, "_write", passes)
-    monkeypatch.setattr("raftq.host.transport.links.Links.try_connect", passes)
+    monkeypatch.setattr("raftq.log.host.transport.links.Links.try_connect", passes)
     seeds = range(9, 49)  # The first one finds it, unless a change has redrawn the runs.
     found = (each for seed in seeds for each in violations(contexts, seed))
     assert any("ended the service" in each for each in found)

@@ -2,15 +2,15 @@
 
 from functools import partial
 
-from raftq import batch
+from raftq.base import batch
+from raftq.base.wire import transactions
+from raftq.base.wire.frames import FrameKind
+from raftq.broker.queue import commands
+from raftq.broker.queue.commands import SESSIONLESS
+from raftq.broker.queue.commands.commit import encode_commit
+from raftq.broker.queue.commands.offsets import encode_cancel, encode_set_cursor
+from raftq.broker.queue.config import QueueConfig
 from raftq.errors import CrossGroupTransaction, InvalidArgument
-from raftq.queue import commands
-from raftq.queue.commands import SESSIONLESS
-from raftq.queue.commands.commit import encode_commit
-from raftq.queue.commands.offsets import encode_cancel, encode_set_cursor
-from raftq.queue.config import QueueConfig
-from raftq.wire import transactions
-from raftq.wire.frames import FrameKind
 
 SECOND = 1_000_000
 PORT = 7400

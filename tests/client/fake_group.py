@@ -3,14 +3,14 @@
 from collections import defaultdict
 from dataclasses import dataclass
 
-from raftq import batch
-from raftq.machine import Admitted, DuplicateOf, Meta
-from raftq.queue import commands
-from raftq.queue.commands.activate import encode_activate_level
-from raftq.queue.config import QueueConfig
-from raftq.queue.machine import QueueMachine
-from raftq.wire import reading
-from raftq.wire.frames import FrameKind
+from raftq.base import batch
+from raftq.base.wire import reading
+from raftq.base.wire.frames import FrameKind
+from raftq.broker.queue import commands
+from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.config import QueueConfig
+from raftq.broker.queue.machine import QueueMachine
+from raftq.log.machine import Admitted, DuplicateOf, Meta
 
 K = FrameKind
 

@@ -12,21 +12,21 @@ from dataclasses import dataclass
 from fake_controls import PORT, SECOND, Controls
 from fake_group import FakeGroup, FakeQueue
 
-from raftq import batch
+from raftq.base import batch
+from raftq.base.wire import cbor, errors, handshake, reading, requests
+from raftq.base.wire import operations as ops
+from raftq.base.wire.connection import PONG, ServerConnection
+from raftq.base.wire.frames import FrameKind, encode_frame
+from raftq.broker.queue import commands
+from raftq.broker.queue.config import QueueConfig
+from raftq.broker.queue.replies import Delivered
 from raftq.client.client import AsyncClient
 from raftq.errors import QueueNotFound, RaftqError
-from raftq.queue import commands
-from raftq.queue.config import QueueConfig
-from raftq.queue.replies import Delivered
 from raftq.sim.environment.clock import SimClock
 from raftq.sim.environment.entropy import SimEntropy
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.network import Fabric
 from raftq.sim.environment.process import Process
-from raftq.wire import cbor, errors, handshake, reading, requests
-from raftq.wire import operations as ops
-from raftq.wire.connection import PONG, ServerConnection
-from raftq.wire.frames import FrameKind, encode_frame
 
 K = FrameKind
 

@@ -24,8 +24,8 @@ from pathlib import Path  # noqa: E402
 import gevent  # noqa: E402
 
 import raftq  # noqa: E402
+from raftq.base.env.tls import certificates  # noqa: E402
 from raftq.embedded import Node  # noqa: E402
-from raftq.env.tls import certificates  # noqa: E402
 
 if WHEN == "imported":
     monkey.patch_all()

@@ -7,12 +7,12 @@ from contextlib import AsyncExitStack, ExitStack, suppress
 import pytest
 
 import raftq
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.env.network import RealNetwork
 from raftq.cli.servers.node import make_node
 from raftq.cli.servers.node_settings import load_settings
 from raftq.embedded import Cluster, Node
 from raftq.embedded.address import free_addresses
-from raftq.env.entropy import RealEntropy
-from raftq.env.network import RealNetwork
 
 
 async def free_ports(count):

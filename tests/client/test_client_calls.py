@@ -9,13 +9,13 @@ import pytest
 from support.secured_world import SecuredWorld
 
 from raftq import errors
+from raftq.base.outcomes import combined
 from raftq.client.producing import producer as producing
 from raftq.client.producing.encoding import Envelope, encode_many
 from raftq.client.producing.identity import ProducerIdentity
 from raftq.client.producing.many import cut
 from raftq.client.producing.outgoing import BatchLimits, OutgoingBatch
 from raftq.client.producing.send_queue import SendQueue
-from raftq.outcomes import combined
 
 
 def simulated(test):
@@ -306,7 +306,7 @@ async def test_no_message_of_a_list_overtakes_a_refused_one_of_its_key(client, a
 
 @simulated
 async def test_a_full_key_index_fails_only_the_sends_of_new_keys(client, admin, monkeypatch):
-    monkeypatch.setattr("raftq.queue.producing.admit.MAX_INDEXED_KEYS", 1)
+    monkeypatch.setattr("raftq.broker.queue.producing.admit.MAX_INDEXED_KEYS", 1)
     await admin.create_queue("q", partitions=1, retain="log", index_keys=True)
     await client.send("q", b"", key=b"old")
     first, new, last = await outcomes(
@@ -381,7 +381,7 @@ async def test_close_sends_the_acks_of_a_consumer_whose_close_was_cancelled(clie
 
 @simulated
 async def test_a_full_key_index_fails_only_the_submits_of_new_keys(client, admin, monkeypatch):
-    monkeypatch.setattr("raftq.queue.producing.admit.MAX_INDEXED_KEYS", 2)
+    monkeypatch.setattr("raftq.broker.queue.producing.admit.MAX_INDEXED_KEYS", 2)
     await admin.create_queue("q", partitions=1, retain="log", index_keys=True)
     await client.send("q", b"", key=b"old")
     producer = await client.producer("q", linger=1).open()

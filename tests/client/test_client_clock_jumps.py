@@ -2,8 +2,8 @@
 
 from types import SimpleNamespace
 
+from raftq.base.limits import SECOND
 from raftq.client.hybrid_clock import HybridClock
-from raftq.limits import SECOND
 
 START = 1_800_000_000
 DAY = 86_400

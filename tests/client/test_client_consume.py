@@ -5,8 +5,8 @@ import asyncio
 import pytest
 from fake_server import K, run
 
+from raftq.base.wire import requests
 from raftq.errors import QueueNotFound, StaleReceipt
-from raftq.wire import requests
 
 # --- Consumers -----------------------------------------------------------------------------------
 

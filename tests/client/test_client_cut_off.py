@@ -6,8 +6,8 @@ import re
 import pytest
 from fake_server import K, run
 
+from raftq.base.placement.partitioner import partition_for
 from raftq.errors import Busy, InvalidArgument, NotInstalled, QueueNotFound, RaftqError
-from raftq.placement.partitioner import partition_for
 
 KEYS = [next(b"%d" % k for k in range(99) if partition_for(b"%d" % k, 2, 0) == p) for p in (0, 1)]
 """One for each of two partitions."""

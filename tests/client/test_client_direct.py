@@ -18,6 +18,8 @@ import pytest
 from support.waiting import until
 
 import raftq
+from raftq.base.env.lent_socket import LentSocket
+from raftq.base.env.tls import certificates
 from raftq.client.blocking import lone_sends
 from raftq.client.options import read_options
 from raftq.client.producing import producer
@@ -27,8 +29,6 @@ from raftq.client.producing.encoding import (
 from raftq.client.producing.outgoing import OutgoingBatch
 from raftq.client.transport import borrowed_connection, connection
 from raftq.embedded import Cluster, Node
-from raftq.env.lent_socket import LentSocket
-from raftq.env.tls import certificates
 from raftq.jobs import Jobs
 
 pytestmark = pytest.mark.skipif(os.name != "posix", reason="only POSIX has poll")

@@ -6,9 +6,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from raftq.base.filters import encode_filter
 from raftq.client.consuming.expected_filter import ExpectedFilter
 from raftq.errors import InvalidArgument
-from raftq.filters import encode_filter
 
 
 @pytest.mark.parametrize("other", [{"n": True}, {"n": "1"}, {"n": 2}, {"m": 1}, {}], ids=str)

@@ -2,8 +2,8 @@
 
 import pytest
 
+from raftq.base.filters.text import parse_filter_flags
 from raftq.errors import InvalidArgument
-from raftq.filters.text import parse_filter_flags
 
 
 @pytest.mark.parametrize(

@@ -112,7 +112,7 @@ def test_an_async_client_works_on_both_sides_of_a_fork(run):
 def test_nonces_differ_after_a_fork(run):
     source = """
         from raftq.client.encryption import Keyring
-        from raftq.env.entropy import RealEntropy
+        from raftq.base.env.entropy import RealEntropy
         seal = Keyring({"q": bytes(32)}, RealEntropy()).sealer("q", is_encrypted=True)
         seal(b"")
         reading, writing = os.pipe()

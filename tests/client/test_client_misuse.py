@@ -3,11 +3,11 @@
 import pytest
 from fake_server import run
 
+from raftq.base.text.parsing import check_names
+from raftq.broker.queue.commands import SESSIONLESS
+from raftq.broker.queue.commands.core import encode_subscribe
 from raftq.client.options import MessageOptions
 from raftq.errors import InvalidArgument, InvalidQueueName
-from raftq.queue.commands import SESSIONLESS
-from raftq.queue.commands.core import encode_subscribe
-from raftq.text.parsing import check_names
 
 
 @pytest.mark.parametrize(

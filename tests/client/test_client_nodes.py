@@ -5,8 +5,8 @@ import asyncio
 import pytest
 from fake_server import K, run
 
+from raftq.base.placement import partition_for
 from raftq.errors import ConnectionFailed, NoQuorum, ProtocolError, QueueFull
-from raftq.placement import partition_for
 
 
 def test_a_silent_leader_is_noticed():

@@ -6,14 +6,14 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from fake_server import SECOND, run
 
-from raftq.batch import Batch, dedup_hash
+from raftq.base.batch import Batch, dedup_hash
+from raftq.base.limits import DELAY_MICROS_MAX
+from raftq.base.placement.partitioner import partition_for
+from raftq.base.wire.frames import FrameKind
+from raftq.base.wire.requests import Published
 from raftq.client.hybrid_clock import AHEAD_MICROS_MAX, HybridClock
 from raftq.client.producing.receipts import Receipts, receipt_of
 from raftq.errors import InvalidArgument
-from raftq.limits import DELAY_MICROS_MAX
-from raftq.placement.partitioner import partition_for
-from raftq.wire.frames import FrameKind
-from raftq.wire.requests import Published
 
 YEAR = 365 * 24 * 3_600
 VAST = 10**5_000

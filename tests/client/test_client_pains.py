@@ -9,8 +9,8 @@ import contextlib
 import pytest
 from fake_server import K, run
 
+from raftq.base.wire import requests
 from raftq.errors import InvalidArgument, StaleReceipt
-from raftq.wire import requests
 
 
 async def settled(cluster, count, name="orders"):

@@ -3,12 +3,12 @@
 import pytest
 from fake_server import K, run
 
+from raftq.base.wire import cbor
+from raftq.base.wire.progress import decode_progress
 from raftq.client.transport.timeouts import MEMORY_SECONDS, AdaptiveTimeouts, RecentPeak
 from raftq.client.transport.watchdog import Stopwatch, Watchdog
 from raftq.errors import ProtocolError
 from raftq.sim.environment.slow_link import SimSlowLink
-from raftq.wire import cbor
-from raftq.wire.progress import decode_progress
 
 
 def test_a_slow_commit_is_not_uploaded_again():

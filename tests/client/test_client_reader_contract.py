@@ -7,12 +7,12 @@ import pytest
 from support.secured_world import SecuredWorld
 from support.server_world import ServerCluster
 
+from raftq.base.wire import operations as ops
+from raftq.base.wire.errors import NotLeader
+from raftq.base.wire.reading import LATEST
 from raftq.client.partitions import PartitionClient
 from raftq.client.reading.requests import QueueReads
 from raftq.errors import Busy, InvalidArgument, OffsetOutOfRange, QueueNotFound, RaftqError
-from raftq.wire import operations as ops
-from raftq.wire.errors import NotLeader
-from raftq.wire.reading import LATEST
 
 KEYS = [b"%d" % number for number in range(40)]
 
@@ -372,7 +372,7 @@ def test_a_request_ahead_does_not_prolong_the_timeout(world, monkeypatch):
         reader, now = client.reader("log", follow=False), asyncio.get_running_loop().time
         assert [(await anext(reader)).offset for _ in range(2)] == [0, 1]
         with monkeypatch.context() as patch:
-            patch.setattr("raftq.server.handlers.read.first_readable", refuse)
+            patch.setattr("raftq.broker.server.handlers.read.first_readable", refuse)
             began = now()
             with pytest.raises(RaftqError) as raised:
                 await anext(reader)

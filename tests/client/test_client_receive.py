@@ -5,14 +5,14 @@ import asyncio
 import pytest
 from fake_server import SECOND, K, run
 
+from raftq.base.wire import requests
+from raftq.broker.queue import commands
 from raftq.errors import (
     InvalidArgument,
     QueueNotFound,
     SessionExpired,
     StaleReceipt,
 )
-from raftq.queue import commands
-from raftq.wire import requests
 
 
 def test_receive_and_ack():

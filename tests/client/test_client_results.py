@@ -6,10 +6,10 @@ from dataclasses import fields
 import pytest
 
 from raftq import QueueSummary
+from raftq.base.wire.operations import StoredConfig
+from raftq.broker.queue.config import QueueConfig
 from raftq.client.options import QueueOptions, read_queue_options
 from raftq.client.results import Attempt
-from raftq.queue.config import QueueConfig
-from raftq.wire.operations import StoredConfig
 
 EXAMPLES = [
     {},

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftq.base.sharing import LINGER_SECONDS, MEMBERS_MAX, RequestCoalescer, Resend
 from raftq.errors import InvalidArgument, NoQuorum
-from raftq.sharing import LINGER_SECONDS, MEMBERS_MAX, RequestCoalescer, Resend
 from raftq.sim.environment.loop import SimLoop
 
 ROUND_TRIP = 0.01

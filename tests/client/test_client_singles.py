@@ -10,8 +10,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftq import Client, batch
-from raftq.batch.format import checksum
+from raftq import Client
+from raftq.base import batch
+from raftq.base.batch.format import checksum
+from raftq.base.wire import reading, requests
+from raftq.broker.queue.moving import pieces
 from raftq.client import message
 from raftq.client.consuming.settle import runs_of
 from raftq.client.consuming.unacked import UnackedMessages
@@ -20,8 +23,6 @@ from raftq.client.reading import partition
 from raftq.client.reading.absent import NO_OFFSETS
 from raftq.embedded import Cluster
 from raftq.errors import ProtocolError, RaftqError
-from raftq.queue.moving import pieces
-from raftq.wire import reading, requests
 
 NOW = 1_800_000_000_000_000
 TARGET = message.Target("orders", 7, "default", 1, 1)

@@ -11,6 +11,8 @@ import pytest
 from fake_server import FakeCluster, K, run
 
 import raftq
+from raftq.base.wire.frames import HEADER
+from raftq.base.wire.handshake import Hello
 from raftq.client.ports import real_outside
 from raftq.client.transport.connection import open_connection
 from raftq.client.transport.url import Address, parse_url
@@ -23,8 +25,6 @@ from raftq.errors import (
     QueueNotFound,
     UnsupportedVersion,
 )
-from raftq.wire.frames import HEADER
-from raftq.wire.handshake import Hello
 
 
 @pytest.mark.parametrize(
@@ -388,7 +388,7 @@ def test_the_public_names_load_when_they_are_asked_for():
         "from raftq import *\n"
         "for name in raftq.__all__: assert getattr(raftq, name) is globals()[name]\n"
         "assert set(raftq.__all__) <= set(dir(raftq))\n"
-        "assert 'raftq.server' not in sys.modules\n"
+        "assert 'raftq.broker.server' not in sys.modules\n"
     )
     subprocess.run([sys.executable, "-W", "error", "-c", code], check=True, timeout=30)
 

@@ -6,7 +6,8 @@ import os
 import pytest
 from fake_server import K, run
 
-from raftq import batch
+from raftq.base import batch
+from raftq.broker.queue.state.deliveries import Deliveries
 from raftq.errors import (
     Busy,
     CrossGroupTransaction,
@@ -17,7 +18,6 @@ from raftq.errors import (
     RaftqError,
     TransactionAborted,
 )
-from raftq.queue.state.deliveries import Deliveries
 
 
 def prepare(cluster, *, partitions=1, **options):

@@ -71,7 +71,7 @@ celery.signals.worker_init.send(sender=type("Worker", (), {"app": app}))
 
 FROZEN = """
 import freezegun, time
-from raftq.env.clock import RealClock
+from raftq.base.env.clock import RealClock
 
 clock = RealClock()
 wall, monotonic = clock.wall(), clock.monotonic()

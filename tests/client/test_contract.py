@@ -18,13 +18,13 @@ import pytest
 from support.waiting import until
 
 import raftq
+from raftq.base.env.threads import RealThread
 from raftq.client.administration.cluster import ClusterAdmin
 from raftq.client.administration.users import UserAdministration
 from raftq.client.api import ClientOptions
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.blocking.client import BlockingClusterAdmin
 from raftq.embedded import Node
-from raftq.env.threads import RealThread
 
 CLIENTS = [raftq.AsyncClient, raftq.Client, raftq.AsyncFederatedClient, raftq.FederatedClient]
 

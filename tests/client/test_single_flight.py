@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from raftq.base.single_flight import SingleFlight
 from raftq.errors import QueueNotFound, Timeout
-from raftq.single_flight import SingleFlight
 
 
 class Lookup:

@@ -16,9 +16,9 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import SpanKind
 
 import raftq
+from raftq.base.limits import MAX_HEADERS_BYTES
 from raftq.embedded import Node
 from raftq.jobs import Jobs
-from raftq.limits import MAX_HEADERS_BYTES
 
 CLIENTS = [raftq.AsyncClient, raftq.Client, raftq.AsyncFederatedClient, raftq.FederatedClient]
 OWN = {"traceparent": f"00-{'0' * 31}1-{'0' * 15}2-01"}

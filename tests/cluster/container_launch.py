@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from container_engine import ISOLATE
 
-from raftq.env.tls import certificates
+from raftq.base.env.tls import certificates
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -11,9 +11,9 @@ from container_engine import container_spec
 from container_launch import extract_release, need, play
 from kubernetes_plane import CHART, PROGRAMS, control_plane, image_of, is_ready, until
 
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.env.network import RealNetwork
 from raftq.embedded.address import free_addresses
-from raftq.env.entropy import RealEntropy
-from raftq.env.network import RealNetwork
 from raftq.version import VERSION
 
 

@@ -14,7 +14,7 @@ import pytest
 from deploy_machines import Machine, start_machines
 from support.recipes import ROOT, follow
 
-from raftq.env.service_manager import KILLS_FILE
+from raftq.base.env.service_manager import KILLS_FILE
 
 PROGRAMS = ("ip", "unshare", "curl", "openssl", "systemd-sysusers", "systemd-tmpfiles")
 BALANCER = ("ip", "unshare", "curl", "haproxy", "keepalived")

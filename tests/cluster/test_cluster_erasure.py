@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from support.waiting import until_async
 
-from raftq.launcher.processes import Processes
+from raftq.embedded.launcher.processes import Processes
 
 pytestmark = pytest.mark.cluster
 

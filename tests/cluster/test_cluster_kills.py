@@ -15,7 +15,7 @@ import pytest
 from cluster_load import Load, assert_replicas_equal
 from support.waiting import until_async
 
-from raftq.launcher.processes import Processes
+from raftq.embedded.launcher.processes import Processes
 
 pytestmark = pytest.mark.cluster
 
@@ -156,7 +156,7 @@ def test_two_processes_on_one_directory_are_one_too_many(tmp_path):
 
 PARENT = """
     import asyncio, sys
-    from raftq.launcher.processes import Processes
+    from raftq.embedded.launcher.processes import Processes
 
     async def main():
         async with Processes(3, data=sys.argv[1]) as processes:

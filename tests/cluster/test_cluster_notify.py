@@ -13,8 +13,8 @@ import pytest
 from support.waiting import until
 
 import raftq
+from raftq.base.env.tls import certificates
 from raftq.embedded import Node
-from raftq.env.tls import certificates
 
 pytestmark = [
     pytest.mark.cluster,
@@ -24,7 +24,7 @@ pytestmark = [
 # The command with a short limit for frozen children. SIGUSR1 and SIGUSR2 block its main thread.
 COMMAND = """
 import os, signal, time
-from raftq.env import freezes
+from raftq.base.env import freezes
 from raftq.cli import main
 
 def spin(*_):

@@ -17,9 +17,9 @@ from support.waiting import until_async
 
 import raftq
 from raftq.cli.logs.log import entries_of, find_replicas, read_directory
+from raftq.embedded.launcher.processes import Processes
 from raftq.errors import InvalidArgument
-from raftq.launcher.processes import Processes
-from raftq.storage.recovered import recovered_in
+from raftq.log.storage.recovered import recovered_in
 
 pytestmark = pytest.mark.cluster
 GROUPS = [0, 1, 2, 3]

@@ -11,8 +11,8 @@ import shutil
 import pytest
 from cluster_load import Load
 
+from raftq.embedded.launcher.processes import Processes
 from raftq.errors import InvalidArgument
-from raftq.launcher.processes import Processes
 
 pytestmark = pytest.mark.cluster
 

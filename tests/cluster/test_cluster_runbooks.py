@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 
 import raftq
 from raftq.cli.main import app
-from raftq.launcher.processes import Processes
+from raftq.embedded.launcher.processes import Processes
 
 pytestmark = pytest.mark.cluster
 PAGE = Path(__file__).parents[2] / "docs" / "operating" / "recover.md"

@@ -11,11 +11,11 @@ import pytest
 from cluster_load import Load
 from typer.testing import CliRunner
 
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.env.network import RealNetwork
 from raftq.cli.main import app
 from raftq.embedded import Node
 from raftq.embedded.address import free_addresses
-from raftq.env.entropy import RealEntropy
-from raftq.env.network import RealNetwork
 from raftq.errors import AccessDenied, AuthenticationFailed, ClusterMismatch
 
 PASSWORD = "a-test-password"

@@ -37,10 +37,14 @@ from raftq.embedded import Node
 from raftq.host import identity as identities
 from raftq.limits import FEATURE_LEVEL
 from raftq.metadata import MetadataMachine
-from raftq.past.replay import Replay
 from raftq.past.verify import entries_of, read_directory
 from raftq.queue.machine import QueueMachine
 from raftq.storage import small_file
+
+try:
+    from raftq.log_replay import Replay
+except ImportError:  # Earlier releases run this script too.
+    from raftq.past.replay import Replay
 
 PHASES = ("snapshot", "log")
 

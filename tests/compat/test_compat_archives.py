@@ -49,9 +49,9 @@ from compat_sixth_services import check_removed
 from compat_third_services import check_paused, check_tenant
 
 import raftq
-from raftq.backup import credentials
+from raftq.base.limits import FEATURE_LEVEL, LOG_LEVEL
+from raftq.copies.backup import credentials
 from raftq.embedded import Node
-from raftq.limits import FEATURE_LEVEL, LOG_LEVEL
 
 A_MINUTE_NS = 60 * 10**9
 

@@ -8,9 +8,9 @@ import pytest
 from compat_archive import replayed, unpack
 from compat_processes import FIRST, HERE
 
+from raftq.base.limits import FEATURE_LEVEL
 from raftq.embedded import Node
 from raftq.errors import UnsupportedVersion
-from raftq.limits import FEATURE_LEVEL
 
 
 @pytest.fixture

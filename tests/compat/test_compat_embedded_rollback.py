@@ -10,10 +10,10 @@ import pytest
 from compat_embedder import QUEUES
 from compat_processes import CURRENT, EIGHTH, HERE, SEVENTH, spawn, wait_for
 
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.env.network import RealNetwork
+from raftq.base.limits import SNAPSHOT_EVERY_ENTRIES
 from raftq.embedded.address import free_addresses
-from raftq.env.entropy import RealEntropy
-from raftq.env.network import RealNetwork
-from raftq.limits import SNAPSHOT_EVERY_ENTRIES
 
 pytestmark = pytest.mark.cluster
 needs_hosts = pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.2 and 127.0.0.3")

@@ -6,7 +6,7 @@ import pytest
 from compat_processes import CURRENT, THIRD, WAIT_SECONDS, Nodes, wait_for
 
 from raftq import AsyncFederatedClient
-from raftq.placement.federation import Layout
+from raftq.base.placement.federation import Layout
 
 pytestmark = pytest.mark.cluster
 

@@ -9,8 +9,8 @@ from compat_processes import CURRENT, SEVENTH, SIXTH, WAIT_SECONDS, Nodes, spawn
 from compat_site import PASSWORD
 
 import raftq
+from raftq.base.limits import FEATURE_LEVEL
 from raftq.embedded import Node
-from raftq.limits import FEATURE_LEVEL
 
 pytestmark = pytest.mark.cluster
 

@@ -8,8 +8,8 @@ from compat_processes import CURRENT, SEVENTH, WAIT_SECONDS, Nodes, wait_for
 from compat_site import drain
 
 import raftq
-from raftq.host.tuning import Tuning
-from raftq.limits import SECOND
+from raftq.base.limits import SECOND
+from raftq.log.host.tuning import Tuning
 
 pytestmark = [
     pytest.mark.cluster,

@@ -1,16 +1,18 @@
 """Released paths import, and values that a release pickled load."""
 
 import pickle
+import re
 from importlib import import_module
+from importlib.util import find_spec
 from pkgutil import resolve_name
 from typing import get_type_hints
 
 import pytest
 from compat_pickles import contents
-from compat_processes import CURRENT, HERE, LAST_TWO, RELEASES, SIXTH, run_script, since
+from compat_processes import CURRENT, HERE, LAST_TWO, RELEASES, run_script
 
 import raftq
-from raftq.compat import MOVED, find_moved
+from raftq.compat import NESTED, RENAMED, current_path, released_path
 from raftq.federation.queues import FederatedDescription
 from raftq.past import record
 
@@ -37,35 +39,62 @@ def test_every_path_that_a_release_offered_imports(of_spark):
         assert resolve_name(path) is not None
 
 
-@pytest.mark.parametrize("of_spark", [False, True])
-def test_a_moved_module_is_one_object_under_both_paths(of_spark):
-    for path in chosen(MOVED, of_spark):
-        assert import_module(path) is import_module(MOVED[path])
-        assert import_module(path).__spec__.name == MOVED[path]
+def modules_of(root):
+    paths = (each.relative_to(root).with_suffix("") for each in root.glob("raftq/**/*.py"))
+    return {".".join(path.parts).removesuffix(".__init__") for path in paths}
 
 
-@pytest.mark.parametrize("commit", since(SIXTH))
-def test_released_modules_keep_their_paths(tree_of, commit):
-    def modules(root):
-        paths = (each.relative_to(root).with_suffix("") for each in root.glob("raftq/**/*.py"))
-        return {".".join(path.parts).removesuffix(".__init__") for path in paths}
+def test_a_moved_module_is_one_object_under_both_paths():
+    nested = {
+        released_path(name): name for name in modules_of(CURRENT) if released_path(name) != name
+    }
+    assert set(NESTED) <= set(nested)
+    del nested["raftq.storage"], nested["raftq.storage.reader"]
+    for old, new in (nested | RENAMED).items():
+        assert current_path(old) == new
+        if not old.startswith("raftq.stores.s3"):  # These need an extra.
+            assert import_module(old) is import_module(new)
+            assert import_module(old).__spec__.name == new
 
-    gone = modules(tree_of(commit)) - modules(CURRENT)
-    without_successor = {"raftq.spark.analysis.periods"} if commit == SIXTH else set()
-    assert {name for name in gone if find_moved(name) is None} == without_successor
+
+def test_a_module_that_never_existed_is_missing_under_an_old_path():
+    assert find_spec("raftq.queue.nothing") is None
+    with pytest.raises(ModuleNotFoundError, match=r"raftq\.queue\.nothing"):
+        import_module("raftq.queue.nothing")
 
 
-def test_every_released_client_module_imports(tree):
-    paths = [*(tree / "raftq" / "client").rglob("*.py")]
-    assert len(paths) > 30
-    for path in paths:
+def test_every_package_of_a_release_keeps_its_path(tree):
+    for path in (tree / "raftq").glob("*/__init__.py"):
+        assert find_spec(f"raftq.{path.parent.name}") is not None
+
+
+def test_no_offered_path_is_an_alias():
+    _comment, *paths = (HERE / "offered_paths.txt").read_text().splitlines()
+    assert [path for path in paths if current_path(path)] == []
+
+
+def test_the_offered_reader_has_every_public_name():
+    offered, real = map(import_module, ("raftq.storage.reader", "raftq.log.storage.reader"))
+    own = {
+        name
+        for name, value in vars(real).items()
+        if getattr(value, "__module__", None) == real.__name__
+    }
+    assert {name for name in own if not name.startswith("_")} <= set(offered.__all__)
+
+
+def test_a_released_client_module_keeps_its_public_classes(tree):
+    found = 0
+    for path in (tree / "raftq" / "client").rglob("*.py"):
         name = ".".join(path.relative_to(tree).with_suffix("").parts).removesuffix(".__init__")
-        module, source = import_module(name), path.read_text()
-        for public in raftq.__all__:
+        for public in set(re.findall(r"^class (\w+)", path.read_text(), re.MULTILINE)) & set(
+            raftq.__all__
+        ):
             if (name, public) == ("raftq.client.transport.connection", "Attempt"):
                 continue  # An internal class with the name of a public one.
-            if f"\nclass {public}(" in source or f"\nclass {public}:" in source:
-                assert getattr(module, public) is getattr(raftq, public)
+            assert getattr(import_module(name), public) is getattr(raftq, public)
+            found += 1
+    assert found > 10
 
 
 def test_the_type_of_a_federations_status_keeps_its_import_path():

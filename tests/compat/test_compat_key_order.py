@@ -12,12 +12,12 @@ from compat_site import command, drain, settle, take
 
 import raftq
 from raftq.archive.archiver import LEASE_SECONDS
+from raftq.base.limits import FEATURE_LEVEL, LOG_LEVEL, SECOND
+from raftq.broker.queue.machine import QueueMachine
 from raftq.embedded import Node
-from raftq.limits import FEATURE_LEVEL, LOG_LEVEL, SECOND
 from raftq.past.cluster import Cluster
 from raftq.past.inventory import scan
 from raftq.past.record import replay_to
-from raftq.queue.machine import QueueMachine
 from raftq.spark.connection import Connection
 from raftq.spark.logs.remote import remote_nodes
 

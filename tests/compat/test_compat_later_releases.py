@@ -52,11 +52,11 @@ from compat_sixth_services import SIXTH_SERVICES
 from compat_third_services import THIRD_SERVICES
 
 import raftq
+from raftq.base.limits import FEATURE_LEVEL
 from raftq.embedded import Node
 from raftq.gateway.clients import GatewayClients
 from raftq.gateway.settings import Settings
 from raftq.jobs import Jobs
-from raftq.limits import FEATURE_LEVEL
 
 pytestmark = pytest.mark.cluster
 
@@ -141,7 +141,7 @@ def test_the_tools_of_level_4_accept_a_current_shard(tree_of, tmp_path):
 
 def test_the_released_audit_refuses_nodes_with_more_queues(tree_of, tmp_path, monkeypatch):
     """The history of a message needs only the log of its group, which stays at level 3."""
-    monkeypatch.setattr("raftq.metadata.queues.FORMER_MAX_QUEUES", 1)
+    monkeypatch.setattr("raftq.broker.metadata.queues.FORMER_MAX_QUEUES", 1)
     with with_a_fair_queue(tmp_path) as url, raftq.Client(url) as client:
         client.create_queue("second")
         output = run_python(tree_of(THIRD), "-c", IDENTIFY_NODES, url)

@@ -3,8 +3,9 @@
 import re
 from pathlib import Path
 
-from raftq import levels, queue
-from raftq.limits import FEATURE_LEVEL, LOG_LEVEL
+from raftq.base import levels
+from raftq.base.limits import FEATURE_LEVEL, LOG_LEVEL
+from raftq.broker import queue
 
 RELEASED = {
     1: "BASE",

@@ -9,9 +9,9 @@ from compat_processes import CURRENT, HERE, THIRD, WAIT_SECONDS, Nodes, spawn, w
 from typer.testing import CliRunner
 
 import raftq
+from raftq.base.limits import FEATURE_LEVEL
 from raftq.cli.main import app
 from raftq.embedded import Node
-from raftq.limits import FEATURE_LEVEL
 
 pytestmark = pytest.mark.cluster
 

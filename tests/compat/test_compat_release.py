@@ -9,8 +9,8 @@ import pytest
 from compat_load import check_healthy, levels, restart, under_load, wait_for_level
 from compat_processes import CURRENT, WAIT_SECONDS, Nodes, run_script, wait_for
 
+from raftq.base.limits import FEATURE_LEVEL
 from raftq.embedded import Cluster
-from raftq.limits import FEATURE_LEVEL
 
 pytestmark = pytest.mark.cluster
 

@@ -8,10 +8,10 @@ from compat_load import PASSWORD, released_clusters
 from compat_processes import load_client
 
 from raftq import AsyncClient
-from raftq.backup.create import create
-from raftq.backup.repository import BackupRepository
-from raftq.backup.restore import restore
-from raftq.stores.directory_store import DirectoryStore
+from raftq.copies.backup.create import create
+from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.backup.restore import restore
+from raftq.copies.stores.directory_store import DirectoryStore
 
 RELEASE = "35f4cdef"
 

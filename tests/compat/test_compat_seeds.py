@@ -8,10 +8,10 @@ from contextlib import ExitStack, contextmanager
 import pytest
 from compat_processes import EIGHTH, WAIT_SECONDS, spawn, wait_for
 
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.env.network import RealNetwork
 from raftq.embedded import Node
 from raftq.embedded.address import free_addresses
-from raftq.env.entropy import RealEntropy
-from raftq.env.network import RealNetwork
 
 pytestmark = [
     pytest.mark.cluster,

@@ -2,16 +2,16 @@
 
 import pytest
 
+from raftq.base.placement.federation import Destination
+from raftq.base.wire.operations import check_request
+from raftq.broker.metadata import MetadataMachine
+from raftq.broker.metadata.departures import moved_error
+from raftq.broker.metadata.records import QueueDeparture
+from raftq.broker.queue.config import QueueConfig
+from raftq.broker.queue.state.transit import GONE, TransitRecord
+from raftq.broker.server.metadata_view import MetadataView
 from raftq.client.compat import older_nodes
 from raftq.errors import InvalidArgument, ProtocolError, QueueNotFound
-from raftq.metadata import MetadataMachine
-from raftq.metadata.departures import moved_error
-from raftq.metadata.records import QueueDeparture
-from raftq.placement.federation import Destination
-from raftq.queue.config import QueueConfig
-from raftq.queue.state.transit import GONE, TransitRecord
-from raftq.server.metadata_view import MetadataView
-from raftq.wire.operations import check_request
 
 
 def test_an_unknown_operation():

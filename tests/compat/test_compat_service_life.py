@@ -23,9 +23,9 @@ from compat_processes import CURRENT, RELEASES, WAIT_SECONDS, wait_for
 from support.contrib_processes import kill, running
 
 import raftq
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.env.network import RealNetwork
 from raftq.embedded.address import free_addresses
-from raftq.env.entropy import RealEntropy
-from raftq.env.network import RealNetwork
 
 SERVICE = CURRENT / "examples" / "scaling_service.py"
 QUEUES = ("orders", "invoices", "emails")

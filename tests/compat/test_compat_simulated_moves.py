@@ -12,9 +12,9 @@ from compat_processes import FIRST, SECOND, THIRD, load_client
 from support.server_moves import groups_of
 from support.server_world import CLIENT_PORT, ServerCluster
 
+from raftq.base.wire import operations as ops
+from raftq.broker.partition_copy import PartitionCopy
 from raftq.errors import RaftqError
-from raftq.partition_copy import PartitionCopy
-from raftq.wire import operations as ops
 
 pytestmark = pytest.mark.simulation
 

@@ -6,12 +6,12 @@ import pytest
 from compat_processes import EIGHTH, FIFTH, LEVELS, SECOND, SEVENTH, SIXTH, THIRD, run_script
 from compat_snapshots import saved
 
-from raftq.batch import encode, encode_stamp
-from raftq.machine import Meta
-from raftq.queue import commands
-from raftq.queue.commands.activate import encode_activate_level
-from raftq.queue.config import QueueConfig
-from raftq.queue.machine import QueueMachine
+from raftq.base.batch import encode, encode_stamp
+from raftq.broker.queue import commands
+from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.config import QueueConfig
+from raftq.broker.queue.machine import QueueMachine
+from raftq.log.machine import Meta
 
 BATCH = 500
 BATCHES = 8

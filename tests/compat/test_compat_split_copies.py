@@ -10,7 +10,7 @@ import compat_split as split
 import pytest
 from compat_split_world import SPLIT_JOBS, WHOLE_JOBS, Cluster
 
-from raftq.server.admin import partition_export, partition_import
+from raftq.broker.server.admin import partition_export, partition_import
 
 pytestmark = pytest.mark.simulation
 

@@ -14,7 +14,7 @@ from compat_processes import CURRENT, FIFTH, Nodes, spawn, wait_for
 from compat_singles import run
 
 import raftq
-from raftq.limits import FEATURE_LEVEL
+from raftq.base.limits import FEATURE_LEVEL
 
 pytestmark = [pytest.mark.cluster, pytest.mark.soak]
 

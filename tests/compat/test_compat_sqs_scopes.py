@@ -9,8 +9,8 @@ from compat_load import check_healthy, restart, wait_for_level
 from compat_processes import CURRENT, THIRD, Nodes, spawn, wait_for
 from compat_site import gateway, sqs
 
+from raftq.base.limits import FEATURE_LEVEL
 from raftq.embedded import Node
-from raftq.limits import FEATURE_LEVEL
 
 pytestmark = pytest.mark.cluster
 

@@ -8,7 +8,7 @@ from compat_load import check_healthy, restart, wait_for_level
 from compat_processes import CURRENT, FOURTH, Nodes, spawn, wait_for
 
 import raftq
-from raftq.limits import FEATURE_LEVEL
+from raftq.base.limits import FEATURE_LEVEL
 
 pytestmark = pytest.mark.cluster
 

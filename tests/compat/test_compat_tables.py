@@ -5,9 +5,9 @@ import pytest
 from compat_split_world import SPLIT_JOBS, WHOLE_JOBS, Cluster, table_offsets
 from support.server_world import SECOND
 
+from raftq.base.wire.handshake import REMOVED
 from raftq.errors import Busy
-from raftq.storage.kept import merging
-from raftq.wire.handshake import REMOVED
+from raftq.log.storage.kept import merging
 
 pytestmark = pytest.mark.simulation
 

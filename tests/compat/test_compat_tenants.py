@@ -5,7 +5,7 @@ from compat_processes import CURRENT, WAIT_SECONDS, Nodes, wait_for
 from compat_site import PASSWORD
 
 import raftq
-from raftq.limits import FEATURE_LEVEL
+from raftq.base.limits import FEATURE_LEVEL
 
 pytestmark = pytest.mark.cluster
 

@@ -10,8 +10,8 @@ from compat_archive import clusters
 from compat_load import levels, released_clusters
 from compat_processes import LAST_TWO, LEVELS, run_script, wait_for
 
-from raftq.levels import KEPT_FILES
-from raftq.limits import FEATURE_LEVEL
+from raftq.base.levels import KEPT_FILES
+from raftq.base.limits import FEATURE_LEVEL
 
 pytestmark = pytest.mark.cluster
 

@@ -19,7 +19,7 @@ from support.waiting import until
 import raftq
 from raftq.contrib.kombu import hooks
 from raftq.contrib.kombu.worker import CeleryWorker
-from raftq.launcher.processes import Processes
+from raftq.embedded.launcher.processes import Processes
 
 soak = pytest.mark.soak
 OUTAGES = ["kill", pytest.param("pause", marks=soak)]

@@ -32,7 +32,8 @@ from support.promotion_world import sync_without_commit
 from support.standby_world import sync
 from support.waiting import until, until_async
 
-from raftq import AsyncClient, sharing
+from raftq import AsyncClient
+from raftq.base import sharing
 from raftq.client.client import DEFAULT_TIMEOUT, BaseClient
 from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.session import GroupSession

@@ -9,10 +9,10 @@ import pytest
 import time_machine
 
 import raftq
+from raftq.base.env.clock import RealClock, mocked_offset
+from raftq.base.env.tls import certificates
 from raftq.embedded import Node
 from raftq.embedded.testing import ControlledCluster
-from raftq.env.clock import RealClock, mocked_offset
-from raftq.env.tls import certificates
 
 PAST, FUTURE = datetime(2001, 1, 1, tzinfo=UTC), datetime(2099, 1, 1, tzinfo=UTC)
 FREEZERS = {"freezegun": freezegun.freeze_time, "time-machine": time_machine.travel}

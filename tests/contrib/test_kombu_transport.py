@@ -13,11 +13,11 @@ from kombu.exceptions import OperationalError
 from support.waiting import until
 
 import raftq
+from raftq.base.env.tls import certificates
+from raftq.base.wire.control import check_queue_name
 from raftq.contrib.kombu import lengths, mapping, queues, topology
 from raftq.contrib.kombu.arguments import QueueSettings
 from raftq.embedded import Node
-from raftq.env.tls import certificates
-from raftq.wire.control import check_queue_name
 
 
 @pytest.fixture(scope="module")

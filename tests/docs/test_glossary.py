@@ -9,10 +9,10 @@ from itertools import product
 from pathlib import Path
 from typing import get_args
 
-from raftq.calls.job_state import state_of
-from raftq.client.held import MessageStateRange
+from raftq.base.endings import CANCELLED
+from raftq.client.message_walk import MessageStateRange
 from raftq.client.results import MessageState
-from raftq.endings import CANCELLED
+from raftq.jobs.calls.job_state import state_of
 
 REFERENCE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "job-views.md"
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from raftq.broker.queue.config import QueueConfig
 from raftq.client.options import MessageOptions, QueueOptions
 from raftq.client.producing.producer import DEFAULT_WINDOW, WINDOW_MAX
-from raftq.queue.config import QueueConfig
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs" / "guide" / "queues.md"

@@ -16,9 +16,9 @@ from typing import NamedTuple
 
 import pytest
 
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.env.network import RealNetwork
 from raftq.embedded.address import format_address, free_addresses
-from raftq.env.entropy import RealEntropy
-from raftq.env.network import RealNetwork
 
 ROOT = Path(__file__).resolve().parents[2]
 FENCE = re.compile(

@@ -8,8 +8,8 @@ import pytest
 from support.backup_world import new_repository
 
 import raftq
-from raftq.backup.create import create
-from raftq.backup.restore import restore
+from raftq.copies.backup.create import create
+from raftq.copies.backup.restore import restore
 from raftq.errors import JobNotFound
 from raftq.jobs import Jobs
 

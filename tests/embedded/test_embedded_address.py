@@ -8,6 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.env.network import RealNetwork, reserved_port
 from raftq.embedded import Cluster, Node
 from raftq.embedded import address as addresses
 from raftq.embedded.address import (
@@ -17,8 +19,6 @@ from raftq.embedded.address import (
     parse_address,
     repeatable_address,
 )
-from raftq.env.entropy import RealEntropy
-from raftq.env.network import RealNetwork, reserved_port
 from raftq.errors import InvalidArgument
 
 
@@ -59,7 +59,7 @@ def test_free_addresses_can_be_listened_at():
 PICK_LOWEST = """
 import asyncio, sys, types
 from raftq.embedded import address
-from raftq.env.network import RealNetwork
+from raftq.base.env.network import RealNetwork
 address.process_slot = lambda slots: int(sys.argv[1])
 lowest = types.SimpleNamespace(below=lambda count: 0)
 print(*(each.port for each in asyncio.run(address.free_addresses(RealNetwork(), lowest, 3))))

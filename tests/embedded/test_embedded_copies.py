@@ -9,11 +9,11 @@ import pytest
 from typer.testing import CliRunner
 
 from raftq import AsyncClient
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.env.network import RealNetwork
 from raftq.cli.main import app
 from raftq.embedded import Node
 from raftq.embedded.address import free_addresses
-from raftq.env.entropy import RealEntropy
-from raftq.env.network import RealNetwork
 from raftq.errors import ClusterMismatch, RaftqError
 
 NAMES = ("n1", "n2", "n3")

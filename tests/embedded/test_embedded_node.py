@@ -12,10 +12,10 @@ import pytest
 from support.waiting import until
 
 import raftq
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.env.network import RealNetwork
 from raftq.embedded import Cluster, Node
 from raftq.embedded.address import format_address, free_addresses
-from raftq.env.entropy import RealEntropy
-from raftq.env.network import RealNetwork
 
 
 def addresses(count):

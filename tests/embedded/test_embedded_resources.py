@@ -11,10 +11,10 @@ import pytest
 from support.waiting import until_async
 
 from raftq import AsyncClient
+from raftq.base.env.aio import AioSync
+from raftq.base.env.descriptors import open_file_limit, raise_open_file_limit
+from raftq.base.env.disk import RealDisk
 from raftq.embedded import Node
-from raftq.env.aio import AioSync
-from raftq.env.descriptors import open_file_limit, raise_open_file_limit
-from raftq.env.disk import RealDisk
 
 
 def one_node(path):

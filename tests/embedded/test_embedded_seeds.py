@@ -1,4 +1,4 @@
-"""Embedded nodes that form a cluster on real sockets. `tests/server/test_server_seeds.py` simulates the faults."""
+"""Embedded nodes that form a cluster on real sockets. `tests/broker/server/test_server_seeds.py` simulates the faults."""
 
 import asyncio
 import shutil
@@ -8,11 +8,11 @@ from contextlib import ExitStack
 import pytest
 from support.waiting import until
 
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.env.network import RealNetwork
+from raftq.base.env.tls import certificates
 from raftq.embedded import Node
 from raftq.embedded.address import free_addresses
-from raftq.env.entropy import RealEntropy
-from raftq.env.network import RealNetwork
-from raftq.env.tls import certificates
 from raftq.errors import ClusterMismatch
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.2")

@@ -12,8 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import raftq
+from raftq.base.env import child_sockets
 from raftq.embedded import Node, process
-from raftq.env import child_sockets
 from raftq.past import inventory
 
 pytestmark = pytest.mark.cluster

@@ -20,14 +20,31 @@ from raftq.errors import ClusterMismatch, InvalidArgument
 
 SOURCE = Path(raftq.__file__).parent
 NODE_CODE = (
-    *("embedded", "env", "host", "metadata", "observability", "placement", "queue", "raft"),
-    *("security", "server", "storage", "wire", "levels.py", "errors.py"),
+    *(
+        "embedded",
+        "base/env",
+        "log/host",
+        "broker/metadata",
+        "base/observability",
+        "base/placement",
+        "broker/queue",
+        "log/raft",
+    ),
+    *("base/security", "broker/server", "log/storage", "base/wire", "base/levels.py", "errors.py"),
 )
 ANSWERS_TO_COMMANDS = {
-    *("embedded/recovery.py", "server/replicas/recover.py", "server/replicas/survivors.py"),
-    *("server/admin/abandon.py", "server/admin/move_checks.py", "server/admin/queues.py"),
-    "server/metadata_view.py",
-    "wire/operations/backups.py",
+    *(
+        "embedded/recovery.py",
+        "broker/server/replicas/recover.py",
+        "broker/server/replicas/survivors.py",
+    ),
+    *(
+        "broker/server/admin/abandon.py",
+        "broker/server/admin/move_checks.py",
+        "broker/server/admin/queues.py",
+    ),
+    "broker/server/metadata_view.py",
+    "base/wire/operations/backups.py",
 }
 """These name the flags of other commands, to the client or the offline tool that has asked."""
 
@@ -52,6 +69,8 @@ def sentences_of(path):
 
 def test_no_sentence_of_a_node_keeps_a_flag():
     paths = [p for part in NODE_CODE for p in (SOURCE / part, *(SOURCE / part).rglob("*.py"))]
+    assert all((SOURCE / part).exists() for part in NODE_CODE)
+    paths = [path for path in paths if path.parent.name != "launcher"]  # Only commands use it.
     left_out = {*ANSWERS_TO_COMMANDS, "embedded/wording.py"}
     sentences = [
         (path.name, sentence)

@@ -15,7 +15,7 @@ from support.contrib_processes import kill, running
 from support.waiting import until
 
 import raftq
-from raftq.launcher.processes import Processes
+from raftq.embedded.launcher.processes import Processes
 
 pytestmark = pytest.mark.cluster
 EXAMPLES = Path(__file__).parents[2] / "examples"

@@ -21,7 +21,7 @@ from support.withheld_quorum import CONTENT, check_waits_for_quorum
 
 import raftq
 from raftq.embedded import Cluster
-from raftq.launcher.processes import Processes
+from raftq.embedded.launcher.processes import Processes
 
 pytestmark = [pytest.mark.cluster, pytest.mark.together("postgres")]
 

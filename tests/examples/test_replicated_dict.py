@@ -10,9 +10,9 @@ import pytest
 from support.waiting import until
 
 import raftq
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.env.network import RealNetwork
 from raftq.embedded.address import free_addresses
-from raftq.env.entropy import RealEntropy
-from raftq.env.network import RealNetwork
 
 pytestmark = pytest.mark.cluster
 EXAMPLE = Path(__file__).parents[2] / "examples" / "replicated_dict.py"

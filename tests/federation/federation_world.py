@@ -11,19 +11,19 @@ from support import waiting
 from xxhash import xxh3_64_intdigest
 
 from raftq import AsyncFederatedClient
+from raftq.base.limits import SECOND
+from raftq.broker.server.context import Address, NodeConfig
+from raftq.broker.server.node import Node
 from raftq.embedded.cluster_link import dial
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.comparison import MirrorComparison
 from raftq.federation.mirrors.mirror import producer_name
-from raftq.host.identity import Member
-from raftq.host.tuning import Tuning
-from raftq.limits import SECOND
-from raftq.server.context import Address, NodeConfig
-from raftq.server.node import Node
+from raftq.log.host.identity import Member
+from raftq.log.host.tuning import Tuning
+from raftq.log.storage.sizes import Sizes
 from raftq.sim.environment.hardware import Hardware
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.network import Fabric
-from raftq.storage.sizes import Sizes
 
 FORGETFUL = Tuning(
     snapshot_entries=10,

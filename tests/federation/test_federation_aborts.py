@@ -6,11 +6,11 @@ from contextlib import asynccontextmanager
 import pytest
 from federation_world import simulate, until
 
-from raftq.calls.aborting import abort_job
-from raftq.calls.format import Call, encode
-from raftq.calls.resolving import find_job
 from raftq.federation.message import FederatedMessage
 from raftq.federation.polled import WorkerClient
+from raftq.jobs.calls.aborting import abort_job
+from raftq.jobs.calls.format import Call, encode
+from raftq.jobs.calls.resolving import find_job
 from raftq.jobs.core.federated_monitor import FederatedMonitor
 from raftq.jobs.core.settings import Settings
 from raftq.worker.dispatch import DispatchOptions, JobDispatcher, WorkerStats

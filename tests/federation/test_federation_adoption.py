@@ -7,9 +7,9 @@ import pytest
 from federation_world import bodies, simulate, simulated, take_all
 
 import raftq
+from raftq.base.wire import operations as ops
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.moves import ending
-from raftq.wire import operations as ops
 
 pytestmark = pytest.mark.simulation
 

@@ -9,9 +9,9 @@ import pytest
 from federation_world import simulate, simulated, until
 
 import raftq
+from raftq.base.placement.federation import Layout
+from raftq.base.wire import operations as ops
 from raftq.federation.clusters.registry import REFRESH_SECONDS, STALE_SECONDS
-from raftq.placement.federation import Layout
-from raftq.wire import operations as ops
 
 ADMIN, SHOP = ({"user": name, "password": f"{name}-password"} for name in ("admin", "shop"))
 NAMES = [f"q{number}" for number in range(20)]
@@ -104,7 +104,10 @@ async def test_a_changed_url_arrives_without_a_changed_queue(world, client):
 
 @pytest.mark.parametrize(
     "limit",
-    ["raftq.metadata.registry_index.RECENT_CHANGES", "raftq.server.admin.federation._PAGE_PARTS"],
+    [
+        "raftq.broker.metadata.registry_index.RECENT_CHANGES",
+        "raftq.broker.server.admin.federation._PAGE_PARTS",
+    ],
 )
 def test_after_too_many_changes_a_client_reads_only_the_queues_that_it_uses(limit, monkeypatch):
     monkeypatch.setattr(limit, 8)
@@ -261,7 +264,7 @@ async def test_a_response_that_a_poll_overtakes_is_corrected(world, client):
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(4))
 def test_caches_converge_whatever_the_order_of_responses(seed, monkeypatch):
-    monkeypatch.setattr("raftq.metadata.registry_index.RECENT_CHANGES", 12)
+    monkeypatch.setattr("raftq.broker.metadata.registry_index.RECENT_CHANGES", 12)
     rng, names = random.Random(seed), NAMES[:5]
 
     async def act(client):

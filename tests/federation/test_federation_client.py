@@ -9,8 +9,8 @@ import pytest
 from federation_world import bodies, numbered, simulate, simulated, take_all, under_load, until
 
 import raftq
-from raftq.metadata import MetadataMachine
-from raftq.wire import operations as ops
+from raftq.base.wire import operations as ops
+from raftq.broker.metadata import MetadataMachine
 
 
 @simulated

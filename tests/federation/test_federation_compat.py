@@ -6,14 +6,14 @@ from types import SimpleNamespace
 import pytest
 from federation_world import audit, bodies, simulate, take_all
 
-from raftq.batch import ALWAYS_REPEATED, encode
+from raftq.base.batch import ALWAYS_REPEATED, encode
+from raftq.base.wire import operations as ops
 from raftq.client.partitions import Columns, PartitionClient, StoredBatch
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.federation.copying.compat import forgotten_discards
 from raftq.federation.copying.duplicates import DuplicateFinder
 from raftq.federation.copying.publish_options import OptionHistory, PublishOptions
 from raftq.federation.mirrors.mirror import producer_name
-from raftq.wire import operations as ops
 
 ADDED = ("options", "earlier_options", "lead", "holds", "recorded_from", "repeated")
 

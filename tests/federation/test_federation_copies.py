@@ -17,10 +17,10 @@ from federation_world import (
 )
 
 import raftq
+from raftq.base.wire import operations as ops
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.holds import list_holds
 from raftq.federation.mirrors.mirror import Mirror
-from raftq.wire import operations as ops
 
 SEEDS = [1, 2, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 31))]
 

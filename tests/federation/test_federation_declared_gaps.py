@@ -6,8 +6,10 @@ from unittest.mock import patch
 import pytest
 from support.sparse_world import LOG, SparseWorld, fill, mirrored
 
-from raftq import levels
-from raftq.batch import encode, read_header
+from raftq.base import levels
+from raftq.base.batch import encode, read_header
+from raftq.base.wire import requests
+from raftq.broker.queue.producing.gaps import with_gap
 from raftq.client.partitions import Columns
 from raftq.client.producing.send_queue import SendQueue
 from raftq.errors import (
@@ -21,8 +23,6 @@ from raftq.errors import (
 from raftq.federation.copying.partition import RepublishingCopy
 from raftq.federation.mirrors.comparison import MirrorComparison
 from raftq.federation.mirrors.mirror import producer_name
-from raftq.queue.producing.gaps import with_gap
-from raftq.wire import requests
 
 RUNS = 200
 LEFT = list(range(1, 2 * RUNS, 2))

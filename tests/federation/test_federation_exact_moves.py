@@ -19,6 +19,8 @@ from federation_world import (
 )
 
 import raftq
+from raftq.base.wire import operations as ops
+from raftq.broker.partition_copy import PartitionCopy
 from raftq.client.producing.identity import ProducerIdentity
 from raftq.client.producing.send_queue import SendQueue
 from raftq.client.transport.routing import Router
@@ -27,8 +29,6 @@ from raftq.federation.mirrors.mirror import Mirror
 from raftq.federation.moves import ending
 from raftq.federation.moves.exact import ExactMove
 from raftq.federation.moves.republishing import RepublishingMove
-from raftq.partition_copy import PartitionCopy
-from raftq.wire import operations as ops
 
 SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 61))]
 

@@ -6,7 +6,7 @@ import contextvars
 import pytest
 from federation_world import simulate
 
-from raftq.limits import SECOND
+from raftq.base.limits import SECOND
 from raftq.sim.environment.slow_link import SimSlowLink
 from raftq.sim.faults.mutations import planted
 

@@ -6,9 +6,9 @@ import pytest
 from federation_world import audit, numbered, simulate, take_all
 
 import raftq
+from raftq.broker.queue.administration import unsettled
+from raftq.broker.queue.producing import filtering
 from raftq.federation.mirrors.mirror import Mirror
-from raftq.queue.administration import unsettled
-from raftq.queue.producing import filtering
 
 
 def test_the_cluster_with_the_record_refuses_a_filter_on_its_part():

@@ -5,14 +5,14 @@ import pytest
 from federation_world import bodies, numbered, simulate
 
 import raftq
-from raftq.backup.create import create
-from raftq.backup.repository import BackupRepository
-from raftq.backup.restore import restore
+from raftq.base.placement.partitioner import partition_for
 from raftq.client import partitions
+from raftq.copies.backup.create import create
+from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.backup.restore import restore
+from raftq.copies.standby.mirror import StandbyMirror
 from raftq.federation.mirrors.mirror import Mirror
-from raftq.placement.partitioner import partition_for
 from raftq.sim.backups.store import MemoryStore
-from raftq.standby.mirror import StandbyMirror
 
 
 async def fill(client, a):

@@ -8,9 +8,9 @@ import federation_world
 import pytest
 from federation_world import FORGETFUL, bodies, simulate, take_all
 
+from raftq.broker.queue.moving import source
 from raftq.errors import Busy, OffsetOutOfRange, UnsupportedVersion
 from raftq.federation.mirrors.mirror import Mirror
-from raftq.queue.moving import source
 
 TUNING = replace(FORGETFUL, live_batches=10)
 

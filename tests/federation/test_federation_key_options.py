@@ -6,7 +6,7 @@ import pytest
 from federation_world import bodies, simulate, take_all
 
 import raftq
-from raftq import levels
+from raftq.base import levels
 from raftq.federation.mirrors.mirror import Mirror
 
 OPTIONS = {"keep_last": 2, "forget_keys": True}

@@ -7,11 +7,11 @@ from unittest.mock import Mock, patch
 import pytest
 from federation_world import simulate, simulated
 
+from raftq.base.task_groups import at_most
+from raftq.base.wire import operations as ops
 from raftq.errors import ProtocolError
 from raftq.federation.clusters import load
 from raftq.gateway.listing import queue_names
-from raftq.task_groups import at_most
-from raftq.wire import operations as ops
 
 ADDED = 200
 

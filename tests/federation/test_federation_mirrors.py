@@ -8,7 +8,9 @@ import pytest
 from federation_world import FORGETFUL, audit, bodies, numbered, simulate, take_all, until
 
 import raftq
-from raftq.batch import ALWAYS_REPEATED, Batch
+from raftq.base.batch import ALWAYS_REPEATED, Batch
+from raftq.base.limits import DELAY_MICROS_MAX
+from raftq.broker.server.context import NodeConfig
 from raftq.client.options import QueueOptions
 from raftq.client.partitions import Columns
 from raftq.federation.mirrors.holds import hold_name, list_holds, remove_hold
@@ -19,9 +21,7 @@ from raftq.federation.mirrors.target_config import (
     _NOT_MIRRORED,
     _PARTITIONING,
 )
-from raftq.limits import DELAY_MICROS_MAX
-from raftq.server.context import NodeConfig
-from raftq.storage.group_log import GroupLog
+from raftq.log.storage.group_log import GroupLog
 
 
 def run(scenario, outsiders="ab", **config):

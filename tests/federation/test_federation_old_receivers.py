@@ -7,11 +7,11 @@ from unittest.mock import patch
 import pytest
 from federation_world import bodies, numbered, simulate, simulated, take_all, until
 
+from raftq.base.wire import operations as ops
+from raftq.broker.partition_copy import PartitionCopy
 from raftq.client.transport import pool
 from raftq.federation.member import ClusterClient
 from raftq.federation.moves.exact import ExactMove
-from raftq.partition_copy import PartitionCopy
-from raftq.wire import operations as ops
 
 
 class Killed(Exception):

@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 
 import raftq
 from raftq.cli.main import app
-from raftq.launcher.processes import Processes
+from raftq.embedded.launcher.processes import Processes
 
 pytestmark = pytest.mark.cluster
 DELAY = 0.05

@@ -4,7 +4,7 @@ import pytest
 from federation_world import simulate
 from support.promotion_world import promote_beyond_cut
 
-from raftq.server.admin import group_operations
+from raftq.broker.server.admin import group_operations
 
 
 @pytest.mark.usefixtures("without_admin")

@@ -18,7 +18,7 @@ from support.sparse_world import (
     overwrite,
 )
 
-from raftq import levels
+from raftq.base import levels
 from raftq.client.reading import requests
 from raftq.errors import OffsetOutOfRange, ProducerFenced
 from raftq.federation.copying.partition import RepublishingCopy

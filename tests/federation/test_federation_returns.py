@@ -6,8 +6,8 @@ from functools import partial
 import pytest
 from federation_world import bodies, numbered, simulate, take_all
 
-from raftq.calls.returns import DeadLetterReturner
 from raftq.errors import QueueFull
+from raftq.jobs.calls.returns import DeadLetterReturner
 
 
 def test_a_return_makes_no_part_drop_a_message():

@@ -9,7 +9,7 @@ import pytest
 from federation_world import simulate, take_all
 
 from raftq import AccessDenied, InvalidArgument, QueueNotFound, Schedule
-from raftq.limits import SECOND
+from raftq.base.limits import SECOND
 from raftq.worker.recurring import ScheduleSender
 
 HOUR = 3_600 * SECOND

@@ -7,9 +7,9 @@ import pytest
 from federation_world import simulate, simulated, until
 
 import raftq
-from raftq.host.identity import Member
-from raftq.server.replicas.relocation import relocate
-from raftq.wire import operations as ops
+from raftq.base.wire import operations as ops
+from raftq.broker.server.replicas.relocation import relocate
+from raftq.log.host.identity import Member
 
 pytestmark = pytest.mark.simulation
 

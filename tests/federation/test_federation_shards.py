@@ -10,12 +10,12 @@ import pytest
 from federation_world import bodies, numbered, simulate, simulated, take_all, under_load, until
 
 import raftq
+from raftq.base.placement.federation import Layout, QueueRecord
+from raftq.base.wire import operations as ops
+from raftq.broker.metadata import commands, encode
+from raftq.broker.server.registry.fence import ShardFence
+from raftq.broker.server.registry.links import ShardLinks
 from raftq.federation.moves import ending, republishing
-from raftq.metadata import commands, encode
-from raftq.placement.federation import Layout, QueueRecord
-from raftq.server.registry.fence import ShardFence
-from raftq.server.registry.links import ShardLinks
-from raftq.wire import operations as ops
 
 pytestmark = pytest.mark.simulation
 
@@ -25,8 +25,8 @@ ADMIN = {"user": "admin", "password": "admin-password"}
 
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch):
-    monkeypatch.setattr("raftq.placement.shards.PAGE_PARTS", 8)
-    monkeypatch.setattr("raftq.server.admin.federation._PAGE_PARTS", 10)
+    monkeypatch.setattr("raftq.base.placement.shards.PAGE_PARTS", 8)
+    monkeypatch.setattr("raftq.broker.server.admin.federation._PAGE_PARTS", 10)
 
 
 def layout(part, cluster="a"):

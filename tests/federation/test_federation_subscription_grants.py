@@ -7,8 +7,8 @@ import pytest
 from federation_world import numbered, simulated, take_all
 
 import raftq
-from raftq.placement.federation import subscription_note_prefix
-from raftq.wire import operations as ops
+from raftq.base.placement.federation import subscription_note_prefix
+from raftq.base.wire import operations as ops
 
 ADMIN, BILLING = ({"user": name, "password": f"{name}-password"} for name in ("admin", "billing"))
 

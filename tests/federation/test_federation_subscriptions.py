@@ -6,8 +6,8 @@ import pytest
 from federation_world import bodies, numbered, simulate, simulated, take_all
 
 import raftq
+from raftq.base.limits import MAX_CURSORS
 from raftq.federation.subscriptions import specs_of
-from raftq.limits import MAX_CURSORS
 
 
 @simulated

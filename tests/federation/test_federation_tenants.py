@@ -7,7 +7,7 @@ import pytest
 from federation_world import simulate, simulated
 
 import raftq
-from raftq.wire import operations as ops
+from raftq.base.wire import operations as ops
 
 ADMIN, SHOP = ({"user": name, "password": f"{name}-password"} for name in ("admin", "shop"))
 

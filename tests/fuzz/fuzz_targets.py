@@ -5,23 +5,22 @@ from pathlib import Path
 
 from xxhash import xxh3_64_intdigest
 
-from raftq.batch import Batch, verify
-from raftq.batch.format import CHECKED_BYTES, HEADER_BYTES, HEADER_STRUCT, Header
-from raftq.errors import RaftqError
-from raftq.wire import (
+from raftq.base.batch import Batch, verify
+from raftq.base.batch.format import CHECKED_BYTES, HEADER_BYTES, HEADER_STRUCT, Header
+from raftq.base.wire import (
     cbor,
     errors,
     forwarding,
     handshake,
     presence_messages,
-    raft_messages,
     reading,
-    repair_messages,
     requests,
     transactions,
 )
-from raftq.wire import operations as ops
-from raftq.wire.frames import HEADER, PROTOCOL_VERSION, FrameReader
+from raftq.base.wire import operations as ops
+from raftq.base.wire.frames import HEADER, PROTOCOL_VERSION, FrameReader
+from raftq.errors import RaftqError
+from raftq.log.host.transport import raft_messages, repair_messages
 
 GOLDEN = Path(__file__).parents[1] / "golden"
 MESSAGES = [

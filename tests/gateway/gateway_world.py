@@ -9,9 +9,10 @@ from typing import get_type_hints
 
 import msgspec
 
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.limits import SECOND
 from raftq.client.client import AsyncClient
 from raftq.client.encryption import Keyring
-from raftq.env.entropy import RealEntropy
 from raftq.errors import RaftqError
 from raftq.gateway.memory import GatewayMemory, MemoryClaim, MemoryOwner
 from raftq.gateway.settings import Settings
@@ -21,7 +22,6 @@ from raftq.gateway.sqs.lease_changes import LeaseChanger
 from raftq.gateway.sqs.polling import Pollers
 from raftq.gateway.sqs.publishing import SqsPublisher
 from raftq.gateway.sqs.requests import OPERATIONS
-from raftq.limits import SECOND
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.deployment.setup import ClusterSetup
 from raftq.sim.deployment.users import create_users, seeded_logins

@@ -2,7 +2,7 @@
 
 import json
 
-from raftq.reserved_names import DECLARED
+from raftq.base.reserved_names import DECLARED
 
 NUMBERS = [
     *("0", "-1", "1e18", "-1e18", "1e308", "1e999", "253402300800", "0.0000001", "NaN"),

@@ -16,10 +16,10 @@ import pytest
 from gateway_support import connect, http
 
 import raftq
+from raftq.base.limits import MIB, SEGMENT_BYTES_MAX
 from raftq.bench.ageing import file_sizes
 from raftq.bench.brokers.processes import BrokerProcesses, costs_of, free_ports
-from raftq.launcher.processes import Processes
-from raftq.limits import MIB, SEGMENT_BYTES_MAX
+from raftq.embedded.launcher.processes import Processes
 from raftq.sim.ageing.sizes import ProcessSizes, growing
 
 ROUNDS = int(os.environ.get("RAFTQ_SOAK_ROUNDS", "600"))
@@ -41,7 +41,7 @@ STILL_FILLING = ("RaftLog._window", "KeptFiles._tables", "Producer.window")
 """Two bounded caches, and the producers of departed clients, which expire after a day."""
 
 LIMITS = f"""
-from raftq import limits
+from raftq.base import limits
 limits.SEGMENT_BYTES_MAX //= {SHRINK}
 limits.SNAPSHOT_EVERY_ENTRIES //= {SHRINK}
 """

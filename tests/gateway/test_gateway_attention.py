@@ -14,8 +14,8 @@ from gateway_support import Site, until
 from typer.testing import CliRunner
 
 import raftq
+from raftq.base.wire import operations as ops
 from raftq.cli.main import app
-from raftq.wire import operations as ops
 
 FORKING = """
 import os, sys, raftq

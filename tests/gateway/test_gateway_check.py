@@ -14,10 +14,10 @@ from support.waiting import until
 from typer.testing import CliRunner
 
 import raftq
+from raftq.base.env.clock import RealClock
+from raftq.base.limits import SECOND
 from raftq.cli.main import app
 from raftq.embedded import Node
-from raftq.env.clock import RealClock
-from raftq.limits import SECOND
 
 HOSTS = ["127.0.0.1", "127.0.0.2", "127.0.0.3"]
 TLS = {"tls_cert": "certs/node.pem", "tls_key": "certs/node.key", "tls_ca": "certs/ca.pem"}
@@ -128,7 +128,7 @@ def test_the_page_has_the_viewers_permissions_and_names_a_refused_gateway(stack,
 
 def test_an_expiring_authority_is_replaced(monkeypatch):
     with monkeypatch.context() as short_lived:
-        short_lived.setattr("raftq.env.tls.certificates._CA_DAYS", 2)
+        short_lived.setattr("raftq.base.env.tls.certificates._CA_DAYS", 2)
         run("tls", "init", "certs", "--hosts", HOSTS[0])
     with Node(data="data", run_in="thread", admin_password=LOGIN["password"], **TLS) as node:
         options = ["--url", node.url, "--tls-ca", TLS["tls_ca"]]
@@ -144,7 +144,7 @@ class LaterClock(RealClock):
 
 def test_an_exposed_node_gets_a_login_tls_and_a_new_backup(monkeypatch):
     # The node stays on loopback, and is only told that others can reach it there.
-    monkeypatch.setattr("raftq.server.access.control._is_exposed", lambda _: True)
+    monkeypatch.setattr("raftq.broker.server.access.control._is_exposed", lambda _: True)
     monkeypatch.setenv("CERTS", "certs")
     with monkeypatch.context() as anonymous, Node(data="data", run_in="thread") as node:
         anonymous.delenv("RAFTQ_USER")

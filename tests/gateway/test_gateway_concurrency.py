@@ -13,9 +13,9 @@ from itertools import count
 import pytest
 from gateway_world import Gateway, now, run
 
+from raftq.base.task_groups import together
 from raftq.client.consuming.leases import LeaseSource
 from raftq.gateway.sqs import lease_changes, polling, publishing
-from raftq.task_groups import together
 
 pytestmark = pytest.mark.simulation
 

@@ -13,14 +13,14 @@ from dashboard_support import LOGIN, MARKUP, Visitor, words
 from gateway_support import Site, attributes_of, bodies, create, receive, send, until
 
 import raftq
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.text.parsing import exact_duration, exact_size, parse_duration, parse_size
+from raftq.broker.queue.administration import details
 from raftq.client.encryption import Keyring
-from raftq.env.entropy import RealEntropy
 from raftq.gateway.settings import Settings
 from raftq.gateway.ui import browse, pages, single_redrive
 from raftq.gateway.ui.routes import Dashboard
 from raftq.jobs import Jobs
-from raftq.queue.administration import details
-from raftq.text.parsing import exact_duration, exact_size, parse_duration, parse_size
 
 KEYS = {"*": [bytes(32)]}
 

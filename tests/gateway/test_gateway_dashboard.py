@@ -14,12 +14,12 @@ from gateway_support import Site, until
 from support.browser import chromium_page
 
 import raftq
-from raftq.backup.cluster import ClusterRequests
-from raftq.backup.restore import _side
+from raftq.base.wire import operations as ops
+from raftq.copies.backup.cluster import ClusterRequests
+from raftq.copies.backup.restore import _side
 from raftq.gateway.ui import many_queues, pages
 from raftq.gateway.ui.forms import return_path
 from raftq.gateway.ui.rendering import preview
-from raftq.wire import operations as ops
 
 TABS = ("", "/messages", "/dead", "/history?offset=0")
 

@@ -18,11 +18,11 @@ from support.waiting import until
 from typer.testing import CliRunner
 
 import raftq
-from raftq.calls.flows.overview import FlowOverview, StepOverview
-from raftq.calls.resolving import find_job
-from raftq.calls.situation import read_situation
 from raftq.cli.main import app
 from raftq.jobs import JobFailed, Jobs
+from raftq.jobs.calls.flows.overview import FlowOverview, StepOverview
+from raftq.jobs.calls.resolving import find_job
+from raftq.jobs.calls.situation import read_situation
 
 pytestmark = pytest.mark.cluster
 

@@ -15,7 +15,7 @@ import pytest
 from gateway_support import Site, bodies, create, receive, send, until
 
 import raftq
-from raftq.env.tls import certificates
+from raftq.base.env.tls import certificates
 from raftq.gateway import protocol, usage
 from raftq.gateway.settings import read_key_file
 from raftq.gateway.sqs.publishing import SqsPublisher

@@ -19,12 +19,12 @@ from support.waiting import until
 from typer.testing import CliRunner
 
 import raftq
-from raftq.batch.returned import marker_for
+from raftq.base.batch.returned import marker_for
+from raftq.base.reserved_names import RETURNED_HEADER
 from raftq.cli.main import app
 from raftq.cli.messages import job_list
 from raftq.client.message_walk import MessageWalker
 from raftq.jobs import Jobs, current
-from raftq.reserved_names import RETURNED_HEADER
 
 
 @pytest.fixture(scope="module")
@@ -260,7 +260,7 @@ def test_a_success_after_a_deploy_outlasts_the_queues_record(shop):
 def test_the_page_admits_to_queues_that_it_has_not_searched(shop, monkeypatch):
     shop.admin.create_queue(shop.queue)
     shop.finish(1)
-    monkeypatch.setattr("raftq.calls.census._QUEUES_MAX", 0)
+    monkeypatch.setattr("raftq.jobs.calls.census._QUEUES_MAX", 0)
     assert "Succeeded 0" not in shop.overview()
     assert "Queues that were not searched: 1." in shop.overview()
 
@@ -449,7 +449,7 @@ def test_the_counts_leave_out_an_old_failure_after_an_early_ack(shop, monkeypatc
     async def fail(*_):
         raise raftq.Timeout("the queues cannot be listed")
 
-    monkeypatch.setattr("raftq.calls.records.ResultLogs.may_read", fail)
+    monkeypatch.setattr("raftq.jobs.calls.records.ResultLogs.may_read", fail)
     assert "Counted as succeeded by their acks alone: 202 jobs" in shop.overview()
 
 

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 from gateway_world import run
 
-from raftq.calls.forwarded import DeadLetterOrigin, SubscriptionReturn
 from raftq.errors import InvalidArgument, NoQuorum, QueueExists, QueueFull
+from raftq.jobs.calls.forwarded import DeadLetterOrigin, SubscriptionReturn
 
 BOTH = {"type": ["paid", "refund"]}
 PAID = {"type": "paid"}

@@ -9,7 +9,7 @@ from dashboard_support import Visitor
 from gateway_support import Site
 
 import raftq
-from raftq.limits import MIB
+from raftq.base.limits import MIB
 
 pytestmark = pytest.mark.cluster
 

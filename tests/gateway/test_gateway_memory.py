@@ -6,8 +6,8 @@ import pytest
 from gateway_world import now, run
 from starlette.responses import Response
 
+from raftq.base.limits import KIB, MIB
 from raftq.gateway.memory import MemoryBudget, MemoryClaim, MemoryOwner, counted
-from raftq.limits import KIB, MIB
 
 
 def test_neither_a_user_nor_a_queue_takes_all_the_room():

@@ -16,15 +16,15 @@ import msgspec
 import pytest
 from gateway_model import Queue
 
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.limits import SECOND
 from raftq.client.client import AsyncClient
 from raftq.client.encryption import Keyring
-from raftq.env.entropy import RealEntropy
 from raftq.errors import RaftqError
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.call import QueueCache, SqsCall
 from raftq.gateway.sqs.endpoint import OPERATIONS
 from raftq.gateway.sqs.errors import SqsError, translate
-from raftq.limits import SECOND
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.environment.loop import SimLoop
 

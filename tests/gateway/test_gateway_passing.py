@@ -7,11 +7,11 @@ from collections import Counter
 import pytest
 from gateway_world import run
 
-from raftq.batch.returned import marker_for
-from raftq.queue.consuming import preview
-from raftq.queue.snapshots import encoding
-from raftq.reserved_names import RETURNED_HEADER
-from raftq.server.dead_letters.foreign_runs import ForeignMessageScan
+from raftq.base.batch.returned import marker_for
+from raftq.base.reserved_names import RETURNED_HEADER
+from raftq.broker.queue.consuming import preview
+from raftq.broker.queue.snapshots import encoding
+from raftq.broker.server.dead_letters.foreign_runs import ForeignMessageScan
 
 TIME_US = 1_800_000_005_123_457
 FOR_MAIL = {RETURNED_HEADER: marker_for("mail", queue="q", time_us=TIME_US)}

@@ -9,7 +9,7 @@ import pytest
 from bench.plateau.account import GARBAGE
 from bench.plateau.run import Sample
 from bench.regressions import ROOT
-from raftq.limits import CACHED_LOG_BYTES, KIB, MIB
+from raftq.base.limits import CACHED_LOG_BYTES, KIB, MIB
 
 pytestmark = [
     pytest.mark.cluster,

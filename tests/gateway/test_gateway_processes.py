@@ -31,7 +31,7 @@ from gateway_support import (
 )
 
 import raftq
-from raftq.launcher.processes import Processes
+from raftq.embedded.launcher.processes import Processes
 
 pytestmark = pytest.mark.cluster
 

@@ -186,7 +186,7 @@ def test_a_retry_says_that_a_job_stays_dead(node, client, http, monkeypatch, too
     job_id = "orders:0:1:" + "0" * 32
     client.nack(client.receive("orders"), reject=True)
     until(lambda: client.describe_queue("dead").depth == 2)
-    monkeypatch.setattr("raftq.calls.job_actions.check_removal", unsubscribe_meanwhile)
+    monkeypatch.setattr("raftq.jobs.calls.job_actions.check_removal", unsubscribe_meanwhile)
     text = "left 1 job dead: no filter of orders matches"
     if tool == "command":
         assert text in command(node, f"job retry {job_id}").output

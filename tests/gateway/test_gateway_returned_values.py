@@ -10,8 +10,8 @@ from support.waiting import until
 from typer.testing import CliRunner
 
 import raftq
-from raftq.calls.format import Call, encode
 from raftq.cli.main import app
+from raftq.jobs.calls.format import Call, encode
 
 URGENT = encode(Call(task="charge", id="1" * 32, priority=100))
 ORDINARY = encode(Call(task="charge", id="2" * 32))

@@ -5,13 +5,13 @@ import asyncio
 import pytest
 from gateway_world import now, run
 
-from raftq.batch.returned import marker_for
-from raftq.calls.format import Call, encode
-from raftq.calls.job_actions import RetryOrCancel
-from raftq.calls.returning import copies_of
-from raftq.calls.scan import JobSelection
+from raftq.base.batch.returned import marker_for
+from raftq.base.reserved_names import FOREIGN_HEADER, RETURNED_HEADER
 from raftq.client.consuming.receive import Receiver
-from raftq.reserved_names import FOREIGN_HEADER, RETURNED_HEADER
+from raftq.jobs.calls.format import Call, encode
+from raftq.jobs.calls.job_actions import RetryOrCancel
+from raftq.jobs.calls.returning import copies_of
+from raftq.jobs.calls.scan import JobSelection
 
 TIME_US = 1_800_000_000_123_457
 FIFO = {"semantics": "sqs", "ordering": "key"}

@@ -14,8 +14,8 @@ import pytest
 from gateway_support import Site, bodies, create, delete, receive
 
 import raftq
+from raftq.broker.server.admin.keys import KeyReader
 from raftq.gateway.sqs import call, scopes
-from raftq.server.admin.keys import KeyReader
 
 
 @pytest.fixture(scope="module")

@@ -6,12 +6,12 @@ from functools import wraps
 import pytest
 from gateway_world import TIMEOUT, now, run
 
+from raftq.base.placement.partitioner import partition_for
+from raftq.base.sharing import LINGER_SECONDS
+from raftq.base.task_groups import together
 from raftq.client.consuming.leases import LeaseSource
 from raftq.client.producing.outgoing import OutgoingBatch
 from raftq.errors import AccessDenied, InvalidArgument, Timeout
-from raftq.placement.partitioner import partition_for
-from raftq.sharing import LINGER_SECONDS
-from raftq.task_groups import together
 
 pytestmark = pytest.mark.simulation
 

@@ -6,9 +6,9 @@ import pytest
 from support.waiting import until
 
 import raftq
-from raftq.calls.job_actions import RetryOrCancel
-from raftq.calls.resolving import find_job
 from raftq.jobs import JobFailed, current
+from raftq.jobs.calls.job_actions import RetryOrCancel
+from raftq.jobs.calls.resolving import find_job
 
 
 @pytest.fixture(autouse=True)

@@ -1,6 +1,6 @@
 """Passes a value between two versions of an application, as the bytes of a call or of a result."""
 
-from raftq.calls.format import Call, decode, encode
+from raftq.jobs.calls.format import Call, decode, encode
 from raftq.jobs.core.typed_calls import read_arguments, write_arguments
 from raftq.jobs.outcomes import JobOutcome, decode_outcome
 from raftq.jobs.values.hints import TypeHint

@@ -12,7 +12,7 @@ from jobs_world import working
 from support.waiting import until
 from typer.testing import CliRunner
 
-from raftq.backoff import Backoff
+from raftq.base.backoff import Backoff
 from raftq.cli.main import app as command_line
 from raftq.jobs import Aborted, JobFailed, Jobs, Retry, current
 from raftq.jobs.core.abort_watch import AbortWatch

@@ -8,16 +8,16 @@ from contextlib import suppress
 import pytest
 from support.server_world import CLIENT_PORT, ServerCluster
 
-from raftq.calls.finding import JobFinder
-from raftq.calls.ids import JobId
-from raftq.calls.job_actions import RetryOrCancel
-from raftq.calls.job_logs import JobLog
-from raftq.calls.situation import read_activity
+from raftq.base.reserved_names import FIRST_JOB_HEADER
 from raftq.client.client import AsyncClient
 from raftq.client.consuming.scheduler import ISOLATION_SECONDS
 from raftq.jobs import JobFailed, Jobs, Superseded, current
+from raftq.jobs.calls.finding import JobFinder
+from raftq.jobs.calls.ids import JobId
+from raftq.jobs.calls.job_actions import RetryOrCancel
+from raftq.jobs.calls.job_logs import JobLog
+from raftq.jobs.calls.situation import read_activity
 from raftq.jobs.core.log_tail import ForwardedJobs
-from raftq.reserved_names import FIRST_JOB_HEADER
 from raftq.sim.environment.hardware import Hardware
 
 pytestmark = pytest.mark.simulation

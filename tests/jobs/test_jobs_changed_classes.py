@@ -23,8 +23,8 @@ from jobs_world import working
 from support.waiting import until
 from typing_extensions import TypedDict
 
-from raftq.calls.format import body_with_digest, decode, encode, shortest_body
 from raftq.jobs import InvalidCall, JobFailed
+from raftq.jobs.calls.format import body_with_digest, decode, encode, shortest_body
 from raftq.jobs.outcomes import JobOutcome, without_shape
 from raftq.jobs.values.hints import TypeHint
 from raftq.jobs.values.remote_names import warn_of_other_names

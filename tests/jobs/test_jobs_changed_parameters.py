@@ -15,8 +15,8 @@ from jobs_world import working
 from support.waiting import until
 
 import raftq
-from raftq.calls.flows.plan import decode_plan
 from raftq.jobs import JobFailed, current
+from raftq.jobs.calls.flows.plan import decode_plan
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
 create, jobs = world.create, world.jobs

@@ -17,8 +17,8 @@ from typer.testing import CliRunner
 
 import raftq
 from raftq.cli.main import app as command_line
+from raftq.embedded.launcher.processes import Processes
 from raftq.jobs import Jobs
-from raftq.launcher.processes import Processes
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
 create, jobs = world.create, world.jobs

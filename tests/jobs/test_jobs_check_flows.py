@@ -9,8 +9,8 @@ from jobs_world import working
 from support.waiting import until
 
 import raftq
+from raftq.embedded.launcher.processes import Processes
 from raftq.jobs import JobFailed, Jobs
-from raftq.launcher.processes import Processes
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
 create, jobs = world.create, world.jobs

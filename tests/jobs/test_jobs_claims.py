@@ -12,13 +12,13 @@ from jobs_world import working
 from support.waiting import until
 from typer.testing import CliRunner
 
-from raftq.calls.ids import JobId
-from raftq.calls.ownership import belongs_to, by_name, owner_of
 from raftq.cli.main import app
 from raftq.client.client import BaseClient
 from raftq.client.results import QueueSummary
 from raftq.errors import JobNotFound
 from raftq.jobs import Jobs
+from raftq.jobs.calls.ids import JobId
+from raftq.jobs.calls.ownership import belongs_to, by_name, owner_of
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
 quick_discovery = jobs_album.quick_discovery
@@ -285,7 +285,7 @@ def test_a_reader_without_tasks_does_not_list_the_queues_for_each_job(
         return await list_queues(self, **options)
 
     monkeypatch.setattr(BaseClient, "list_queues", counted)
-    monkeypatch.setattr("raftq.calls.ownership._REUSE_SECONDS", 3_600)
+    monkeypatch.setattr("raftq.jobs.calls.ownership._REUSE_SECONDS", 3_600)
     with closing(Jobs(cluster.url, queue_prefix=prefix)) as jobs:
         assert [jobs.get(site.job_id).status().state for _ in range(3)] == ["ready"] * 3
     assert len(listings) == 1

@@ -13,8 +13,8 @@ from typer.testing import CliRunner
 
 import raftq
 from raftq.cli.main import app
+from raftq.embedded.launcher.processes import Processes
 from raftq.jobs import Jobs, current
-from raftq.launcher.processes import Processes
 
 pytestmark = pytest.mark.cluster
 

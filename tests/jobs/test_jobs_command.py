@@ -16,8 +16,8 @@ from typer.testing import CliRunner
 
 import raftq
 from raftq.cli.main import app as command_line
+from raftq.embedded.launcher.processes import Processes
 from raftq.jobs import JobFailed, Jobs
-from raftq.launcher.processes import Processes
 
 cluster, prefix = world.cluster, world.prefix
 

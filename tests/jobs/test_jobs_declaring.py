@@ -11,8 +11,8 @@ import pytest
 from starlette.background import BackgroundTask
 
 import raftq
-from raftq.calls.format import scoped_dedup_id
 from raftq.jobs import InvalidCall, JobFailed, JobNotFound, Jobs, Retry, current
+from raftq.jobs.calls.format import scoped_dedup_id
 
 
 @pytest.fixture

@@ -16,10 +16,10 @@ from jobs_world import working
 from support.waiting import until
 
 from raftq import AsyncClient
-from raftq.calls.run_now import RunNow
 from raftq.client.results import MessageStatus
 from raftq.errors import InvalidArgument, InvalidCall, JobFailed, MessageTooLarge
 from raftq.jobs import Jobs, Retry, current
+from raftq.jobs.calls.run_now import RunNow
 from raftq.jobs.outcomes import FinishedJob, result_of
 
 cluster, client, prefix = world.cluster, world.client, world.prefix

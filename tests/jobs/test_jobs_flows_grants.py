@@ -14,9 +14,9 @@ from typer.testing import CliRunner
 
 import raftq
 from raftq.cli.main import app as command_line
+from raftq.embedded.launcher.processes import Processes
 from raftq.errors import AccessDenied
 from raftq.jobs import JobFailed, Jobs, current
-from raftq.launcher.processes import Processes
 
 prefix = world.prefix
 

@@ -17,8 +17,8 @@ from support.waiting import until
 
 import raftq
 from raftq.bench.brokers.processes import BrokerProcesses
-from raftq.calls.format import decode
-from raftq.launcher.processes import Processes
+from raftq.embedded.launcher.processes import Processes
+from raftq.jobs.calls.format import decode
 
 pytestmark = [
     pytest.mark.cluster,

@@ -14,9 +14,11 @@ from support.waiting import until
 from typer.testing import CliRunner
 
 import raftq
-from raftq.backoff import Backoff
-from raftq.calls.flows.journal import FlowJournal
-from raftq.calls.flows.state import (
+from raftq.base.backoff import Backoff
+from raftq.cli.main import app
+from raftq.jobs import Progress, current
+from raftq.jobs.calls.flows.journal import FlowJournal
+from raftq.jobs.calls.flows.state import (
     Aborted,
     Blocked,
     Died,
@@ -25,9 +27,7 @@ from raftq.calls.flows.state import (
     Succeeded,
     Unrecorded,
 )
-from raftq.calls.ids import JobId
-from raftq.cli.main import app
-from raftq.jobs import Progress, current
+from raftq.jobs.calls.ids import JobId
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
 create, jobs = world.create, world.jobs

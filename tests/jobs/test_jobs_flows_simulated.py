@@ -11,14 +11,14 @@ from jobs_simulated_worker import dispatcher_of
 from support.server_world import CLIENT_PORT, ServerCluster
 from support.waiting import until_async
 
-from raftq.calls.finding import JobFinder
-from raftq.calls.flows.journal import FlowJournal
-from raftq.calls.flows.state import Aborted, Intent, Sent
-from raftq.calls.format import decode
-from raftq.calls.ids import JobId
-from raftq.calls.job_actions import RetryOrCancel
 from raftq.client.client import AsyncClient, BaseClient
 from raftq.jobs import Jobs, current
+from raftq.jobs.calls.finding import JobFinder
+from raftq.jobs.calls.flows.journal import FlowJournal
+from raftq.jobs.calls.flows.state import Aborted, Intent, Sent
+from raftq.jobs.calls.format import decode
+from raftq.jobs.calls.ids import JobId
+from raftq.jobs.calls.job_actions import RetryOrCancel
 from raftq.jobs.cluster import ClusterJobs
 from raftq.jobs.flows.flow import Flow
 from raftq.jobs.outcomes import UNFINISHED

@@ -8,16 +8,16 @@ from itertools import count
 import pytest
 from support.server_world import CLIENT_PORT, ServerCluster
 
-from raftq.calls.flows.advice import advise_on_flows
-from raftq.calls.flows.journal import FlowJournal
-from raftq.calls.flows.state import Succeeded
-from raftq.calls.format import InFlow, decode
-from raftq.calls.ids import JobId
-from raftq.calls.job_actions import RetryOrCancel
-from raftq.calls.resolving import find_job
-from raftq.calls.situation import read_situation
 from raftq.client.client import AsyncClient, BaseClient
 from raftq.jobs import JobFailed, Jobs, Progress, current
+from raftq.jobs.calls.flows.advice import advise_on_flows
+from raftq.jobs.calls.flows.journal import FlowJournal
+from raftq.jobs.calls.flows.state import Succeeded
+from raftq.jobs.calls.format import InFlow, decode
+from raftq.jobs.calls.ids import JobId
+from raftq.jobs.calls.job_actions import RetryOrCancel
+from raftq.jobs.calls.resolving import find_job
+from raftq.jobs.calls.situation import read_situation
 from raftq.jobs.outcomes import JobOutcome
 from raftq.sim.environment.hardware import Hardware
 

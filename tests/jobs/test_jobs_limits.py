@@ -16,13 +16,13 @@ from jobs_world import working
 from support.waiting import until
 from typer.testing import CliRunner
 
-from raftq.calls.format import Call, encode
-from raftq.calls.notes import ScheduleNote, WorkerNote
-from raftq.calls.reading import call_in, with_all_arguments
+from raftq.base.limits import MAX_DECODED_VALUES, MAX_NESTING, MIB
 from raftq.cli.main import app as command_line
 from raftq.errors import InvalidArgument, InvalidCall, JobFailed, MessageTooLarge
+from raftq.jobs.calls.format import Call, encode
+from raftq.jobs.calls.notes import ScheduleNote, WorkerNote
+from raftq.jobs.calls.reading import call_in, with_all_arguments
 from raftq.jobs.reporting import ProgressReporter
-from raftq.limits import MAX_DECODED_VALUES, MAX_NESTING, MIB
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
 create, jobs = world.create, world.jobs

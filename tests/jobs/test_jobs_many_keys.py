@@ -6,11 +6,11 @@ from collections import Counter
 import pytest
 from support.server_world import ServerCluster
 
+from raftq.broker.server.routing.router import Router
 from raftq.errors import Timeout
 from raftq.jobs import Jobs
 from raftq.jobs.cluster import ClusterJobs
 from raftq.jobs.tokens import TokenLog
-from raftq.server.routing.router import Router
 
 COUNT = 600
 RESULTS = "raftq-results"

@@ -9,21 +9,21 @@ import pytest
 from support.secured_world import SecuredWorld
 from support.server_world import ServerCluster
 
-from raftq.calls import census
-from raftq.calls.format import Call, encode
-from raftq.calls.ids import JobId
-from raftq.calls.job_actions import RetryOrCancel
-from raftq.calls.names import NamedPosition, parse_name, sqs_id_at
-from raftq.calls.reading import task_name
-from raftq.calls.resolving import find_job, find_message, find_past_position
-from raftq.calls.scan import JobListing, JobScan, JobSelection
-from raftq.calls.seen import STATES, WAITING
+from raftq.broker.queue.administration import details
 from raftq.client.message_walk import MessageWalker
 from raftq.errors import AccessDenied, InvalidArgument, JobNotFound
 from raftq.jobs import ids as released_ids
+from raftq.jobs.calls import census
+from raftq.jobs.calls.format import Call, encode
+from raftq.jobs.calls.ids import JobId
+from raftq.jobs.calls.job_actions import RetryOrCancel
+from raftq.jobs.calls.names import NamedPosition, parse_name, sqs_id_at
+from raftq.jobs.calls.reading import task_name
+from raftq.jobs.calls.resolving import find_job, find_message, find_past_position
+from raftq.jobs.calls.scan import JobListing, JobScan, JobSelection
+from raftq.jobs.calls.seen import STATES, WAITING
 from raftq.jobs.core import calls as released_calls
 from raftq.jobs.outcomes import JobOutcome
-from raftq.queue.administration import details
 
 
 @pytest.fixture

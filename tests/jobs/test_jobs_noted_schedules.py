@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftq.calls.notes import ScheduleNote, StoredNote, WorkerNote
-from raftq.calls.schedules import noted_schedules
+from raftq.jobs.calls.notes import ScheduleNote, StoredNote, WorkerNote
+from raftq.jobs.calls.schedules import noted_schedules
 
 NOW = 1_000
 

@@ -7,10 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 import jobs_world as world
 import pytest
 
-from raftq.calls.format import decode
 from raftq.client.client import BaseClient
 from raftq.errors import ConnectionFailed, InvalidArgument, MessageTooLarge
 from raftq.jobs import Jobs
+from raftq.jobs.calls.format import decode
 from raftq.jobs.unique import UniqueSender
 
 cluster, client, prefix = world.cluster, world.client, world.prefix

@@ -15,13 +15,13 @@ from jobs_world import working
 from support.waiting import until
 
 import raftq
+from raftq.base.wire.frames import FrameKind
 from raftq.client.transport.connection import Connection
 from raftq.embedded import Node
+from raftq.embedded.launcher.processes import Processes
 from raftq.errors import AccessDenied, InvalidArgument
 from raftq.jobs import JobFailed, Jobs, Progress, Retry, current
 from raftq.jobs.reporting import ProgressReporter
-from raftq.launcher.processes import Processes
-from raftq.wire.frames import FrameKind
 from raftq.worker.control import JobControl
 
 cluster, client, prefix = world.cluster, world.client, world.prefix

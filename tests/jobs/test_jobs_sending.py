@@ -313,7 +313,7 @@ def test_a_job_near_its_message_ttl_absorbs_no_call(create, monkeypatch):
     task = create(queue_options={"message_ttl": "1h"}).remote("sync", unique="all")
     first = task.enqueue()
     assert task.enqueue().id == first.id
-    monkeypatch.setattr("raftq.env.ambient.wall_seconds", lambda: time.time() + 1900)
+    monkeypatch.setattr("raftq.base.env.ambient.wall_seconds", lambda: time.time() + 1900)
     assert task.enqueue().id != first.id
 
 

@@ -14,11 +14,11 @@ import pytest
 from msgspec.structs import replace
 from support.server_world import CLIENT_PORT, ServerCluster
 
-from raftq.calls.format import encode
 from raftq.client.blocking.message import BlockingMessage
 from raftq.client.client import BaseClient
 from raftq.errors import JobFailed, RaftqError
 from raftq.jobs import Jobs, Retry, current
+from raftq.jobs.calls.format import encode
 from raftq.jobs.cluster import ClusterJobs
 from raftq.jobs.handler import JobHandler, WorkerPlan
 from raftq.jobs.outcomes import result_of

@@ -3,11 +3,11 @@
 import pytest
 from support.server_world import ServerCluster
 
-from raftq.calls.format import Call, encode
-from raftq.calls.scan import JobScan
-from raftq.calls.successes import SuccessList, SuccessSearch
 from raftq.errors import JobNotFound
 from raftq.jobs import Jobs
+from raftq.jobs.calls.format import Call, encode
+from raftq.jobs.calls.scan import JobScan
+from raftq.jobs.calls.successes import SuccessList, SuccessSearch
 from raftq.jobs.cluster import ClusterJobs
 
 

@@ -13,11 +13,11 @@ import jobs_world as world
 import pytest
 import time_machine
 
-from raftq.calls.format import decode
-from raftq.calls.ids import JobId
 from raftq.client.reading.requests import QueueReads
 from raftq.embedded.testing import ControlledCluster
 from raftq.jobs import Jobs
+from raftq.jobs.calls.format import decode
+from raftq.jobs.calls.ids import JobId
 from raftq.jobs.unique import UniqueSender
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
@@ -338,7 +338,7 @@ def run_twins(cluster, twins, choose):
     with (
         cluster.client() as client,
         time_machine.travel(start) as clock,
-        patch("raftq.env.clock._wall_nanos", time.time_ns),
+        patch("raftq.base.env.clock._wall_nanos", time.time_ns),
     ):
         for hour in range(10):
             drawn = draw_calls(choose, hour) if hour < 5 else []

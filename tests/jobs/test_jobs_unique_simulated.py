@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from support.server_world import CLIENT_PORT, ServerCluster
 
 from raftq import AsyncClient
-from raftq.calls.format import decode
-from raftq.calls.ids import JobId
 from raftq.errors import RaftqError
 from raftq.jobs import Jobs
+from raftq.jobs.calls.format import decode
+from raftq.jobs.calls.ids import JobId
 from raftq.jobs.cluster import ClusterJobs
 from raftq.jobs.unique import UniqueSender
 from raftq.sim.environment.hardware import Hardware

@@ -14,16 +14,16 @@ from support.replacing import wait_until_changed, wiped
 from support.server_world import SECOND, ServerCluster
 from support.small_segments import COUNT, SMALL, come_and_go, consume, publish
 
+from raftq.base.wire import cbor, requests
+from raftq.base.wire.errors import NotLeader
+from raftq.base.wire.frames import FrameKind
+from raftq.broker.queue.machine import QueueMachine
 from raftq.errors import InvalidArgument, MomentOutOfRange, OffsetOutOfRange
 from raftq.past.cluster import Cluster
 from raftq.past.files import Files
 from raftq.past.lives import history
 from raftq.past.record import begin, replay_to
 from raftq.past.states import queue_at
-from raftq.queue.machine import QueueMachine
-from raftq.wire import cbor, requests
-from raftq.wire.errors import NotLeader
-from raftq.wire.frames import FrameKind
 
 HOUR = 3_600 * SECOND
 

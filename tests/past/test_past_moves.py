@@ -32,28 +32,28 @@ from support.server_offline import audited, exported, life, rows, save
 from support.server_world import SHORT_LOGS, ServerCluster
 from typer.testing import CliRunner
 
+from raftq.base.wire import operations as ops
+from raftq.base.wire import requests
+from raftq.base.wire.frames import FrameKind
+from raftq.broker.metadata import history as queue_history
+from raftq.broker.metadata.records import MovedPart, PartitionMove, PastMove
+from raftq.broker.partition_copy import PartitionCopy, copy_partitions
+from raftq.broker.queue.commands import move as commands
 from raftq.cli.main import app
 from raftq.client.ledger import LedgerWriter
 from raftq.errors import ClusterMismatch, MomentOutOfRange, OffsetOutOfRange
-from raftq.metadata import history as queue_history
-from raftq.metadata.records import MovedPart, PartitionMove, PastMove
-from raftq.partition_copy import PartitionCopy, copy_partitions
+from raftq.log.storage.sizes import Sizes
 from raftq.past.cluster import Cluster
 from raftq.past.files import Files
 from raftq.past.inventory import data_directories, local_nodes
 from raftq.past.lives import history
 from raftq.past.moves import Stay, stays
 from raftq.past.states import queue_at
-from raftq.queue.commands import move as commands
 from raftq.spark.audits.scanned_logs import ScannedLogs, read_logs
 from raftq.spark.pipeline.export import _export, _prepare, _raise_first
 from raftq.spark.pipeline.recordings import export_files, log_files
 from raftq.spark.run import audit_with
 from raftq.spark.tasks import IN_PROCESS
-from raftq.storage.sizes import Sizes
-from raftq.wire import operations as ops
-from raftq.wire import requests
-from raftq.wire.frames import FrameKind
 
 COMPACTING = replace(SHORT_LOGS, snapshot_entries=20, sizes=Sizes(8192, 8192))
 
@@ -292,8 +292,8 @@ def stages(tmp_path_factory):
 
 def test_the_sizes_of_tasks_change_no_result_of_the_audit(journey, without_bodies, monkeypatch):
     whole = audited(journey.root), audited(without_bodies)
-    monkeypatch.setattr("raftq.storage.reader._RANGE_UNITS", 3)
-    monkeypatch.setattr("raftq.storage.summaries.RUN_UNITS", 2)
+    monkeypatch.setattr("raftq.log.storage.reader._RANGE_UNITS", 3)
+    monkeypatch.setattr("raftq.log.storage.summaries.RUN_UNITS", 2)
     monkeypatch.setattr("raftq.past.steps.TASK_BYTES", 1)
     monkeypatch.setattr("raftq.spark.logs.plan.PORTION_ENTRIES", 1)
     monkeypatch.setattr("raftq.spark.audits.cuts.INTERVAL_ENTRIES", 1)
@@ -360,7 +360,7 @@ async def compacted_source(client, world, *, is_pinned):
 
 async def packed_source(client, world):
     """No release passes the older message, so the source's log loses only bodies."""
-    with patch("raftq.host.snapshots.passing.choose", return_value=0):
+    with patch("raftq.log.host.snapshots.passing.choose", return_value=0):
         await compacted_source(client, world, is_pinned=True)
 
 

@@ -8,10 +8,10 @@ from support.leased_logs import TUNING, source_of
 from support.server_moves import call
 from support.server_world import ServerCluster
 
+from raftq.base.wire import operations as ops
 from raftq.errors import InvalidArgument, MomentOutOfRange
-from raftq.host.tuning import read_tuning
+from raftq.log.host.tuning import read_tuning
 from raftq.past.states import queue_at
-from raftq.wire import operations as ops
 
 
 @pytest.mark.parametrize(("cap", "is_whole"), [("20kB", False), ("1MB", True)])

@@ -6,12 +6,12 @@ import pytest
 from support.replication import replicated
 
 from raftq import AsyncClient
-from raftq.calls.waking import MessageWaker
+from raftq.broker.queue.machine import QueueMachine
 from raftq.embedded import Cluster
+from raftq.jobs.calls.waking import MessageWaker
 from raftq.past.files import Files
 from raftq.past.lives import history
 from raftq.past.record import begin, read_entries
-from raftq.queue.machine import QueueMachine
 
 
 @pytest.fixture(scope="module")

@@ -4,13 +4,13 @@ import asyncio
 from collections.abc import Callable
 from typing import NamedTuple
 
-from raftq.calls import aborts, finding, returns
-from raftq.calls.finding import JobFinder
-from raftq.calls.flows.state import FailedMember
-from raftq.calls.job_state import JobState
-from raftq.calls.records import ResultLogs
 from raftq.client.consuming import scheduler
 from raftq.jobs import cluster
+from raftq.jobs.calls import aborts, finding, returns
+from raftq.jobs.calls.finding import JobFinder
+from raftq.jobs.calls.flows.state import FailedMember
+from raftq.jobs.calls.job_state import JobState
+from raftq.jobs.calls.records import ResultLogs
 from raftq.jobs.core import arguments, attempts
 from raftq.jobs.core.abort_watch import AbortWatch
 from raftq.jobs.core.progress_store import AttemptProgress

@@ -10,8 +10,8 @@ import random
 import pytest
 from sim_stopwatch import Stopwatch
 
-from raftq.host import Group
-from raftq.server.controller import leader_balance as balance
+from raftq.broker.server.controller import leader_balance as balance
+from raftq.log.host import Group
 from raftq.sim.deployment.cluster import draw_tuning
 from raftq.sim.run import SimPlan, run_plan
 

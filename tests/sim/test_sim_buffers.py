@@ -5,7 +5,7 @@
 
 import pytest
 
-from raftq.limits import KIB
+from raftq.base.limits import KIB
 from raftq.sim.checks import buffers
 from raftq.sim.checks.majority import FAILOVER_SECONDS, ClusterSituation, Hosts, MajorityBound
 from raftq.sim.checks.replication import ViolationError

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftq.raft import Raft
+from raftq.log.raft import Raft
 from raftq.sim.bugs import BUGS, KNOWN_BUGS, Bug, run_bug
 from raftq.sim.checks.redundancy import Redundancy
 from raftq.sim.checks.replication import CommitQuorum, Durability, LogAgreement

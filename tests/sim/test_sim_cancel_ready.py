@@ -2,9 +2,9 @@
 
 import pytest
 
-from raftq.limits import FEATURE_LEVEL
-from raftq.server.admin import forgotten_outcomes
-from raftq.server.handlers.awaited import AwaitedMessages
+from raftq.base.limits import FEATURE_LEVEL
+from raftq.broker.server.admin import forgotten_outcomes
+from raftq.broker.server.handlers.awaited import AwaitedMessages
 from raftq.sim.checks.coverage import ON_A_COPY
 from raftq.sim.checks.status_calls import CANCELLED, CHECKED, FOLDED, WOKEN
 from raftq.sim.deployment.setup import ClusterSetup, draw_setup

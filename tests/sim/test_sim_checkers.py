@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftq.raft import Membership
+from raftq.log.raft import Membership
 from raftq.sim.checks.ledger import AvailabilityCheck, Delivery, Ledger, Position
 from raftq.sim.checks.replication import (
     CommitQuorum,

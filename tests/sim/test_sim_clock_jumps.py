@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
-from raftq.host.tuning import Tuning
-from raftq.raft.clock import LogClock
+from raftq.log.host.tuning import Tuning
+from raftq.log.raft.clock import LogClock
 from raftq.sim.faults.clock_jumps import CONFIRM_MICROS, jump_all_clocks
 from raftq.sim.run import SimPlan, run_plan, simulate
 

@@ -7,18 +7,18 @@ import asyncio
 
 import pytest
 
-from raftq.backup import saving
-from raftq.backup.cluster import ClusterRequests
-from raftq.backup.damage import PartitionDamage, RestoreLosses
+from raftq.broker.queue.moving import backups
+from raftq.copies.backup import saving
+from raftq.copies.backup.cluster import ClusterRequests
+from raftq.copies.backup.damage import PartitionDamage, RestoreLosses
+from raftq.copies.standby.continuity import PrimaryHistory, StandbyMessages
+from raftq.copies.standby.mirror import StandbyMirror
+from raftq.copies.standby.placement import StandbyPlacement
+from raftq.copies.standby.queues import StandbyQueues
 from raftq.errors import StorageFull
-from raftq.queue.moving import backups
 from raftq.sim.copies.expectations import ExpectedStandby
 from raftq.sim.copies.record import RecordedMessage, RecordedQueue
 from raftq.sim.copy_scenario import CopyRun, run_copies
-from raftq.standby.continuity import PrimaryHistory, StandbyMessages
-from raftq.standby.mirror import StandbyMirror
-from raftq.standby.placement import StandbyPlacement
-from raftq.standby.queues import StandbyQueues
 
 SEEDS_MAX = 150
 

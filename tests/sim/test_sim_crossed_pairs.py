@@ -14,11 +14,11 @@ from support.promotion_world import INDEXED, send
 from support.recovery_world import Disaster
 from support.standby_world import Sites, sync
 
-from raftq.backup.create import create
-from raftq.backup.restore import restore
+from raftq.base.ids import GENERATION_OFFSETS
+from raftq.base.limits import SECOND
+from raftq.copies.backup.create import create
+from raftq.copies.backup.restore import restore
 from raftq.errors import Conflict
-from raftq.ids import GENERATION_OFFSETS
-from raftq.limits import SECOND
 from raftq.sim.checks.copies import CopyCheck, CopyExpectations, Record
 
 

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftq.limits import FEATURE_LEVEL
-from raftq.queue_options import OPTIONS
+from raftq.base.limits import FEATURE_LEVEL
+from raftq.base.queue_options import OPTIONS
 from raftq.sim.bugs import KNOWN_BUGS
 from raftq.sim.checks.coverage import (
     ACTIONS,

@@ -2,9 +2,9 @@
 
 import pytest
 
-from raftq import levels
-from raftq.limits import MAX_SUBSCRIBE_RANGES
-from raftq.queue.administration import operations
+from raftq.base import levels
+from raftq.base.limits import MAX_SUBSCRIBE_RANGES
+from raftq.broker.queue.administration import operations
 from raftq.sim import bounds
 from raftq.sim.bugs import KNOWN_BUGS
 from raftq.sim.checks.coverage import DEEP, ON_A_COPY, RESTORE, UPGRADE, CoveragePair
@@ -29,7 +29,7 @@ def test_a_bound_is_replaced_where_it_was_imported_and_only_for_the_block():
     small = bounds.draw_small_bounds(1)
     assert max(small.values()) < bounds.BEYOND_BOUNDS
     with bounds.replaced(small):
-        assert small["limits.MAX_SUBSCRIBE_RANGES"] == operations.MAX_SUBSCRIBE_RANGES
+        assert small["base.limits.MAX_SUBSCRIBE_RANGES"] == operations.MAX_SUBSCRIBE_RANGES
     assert operations.MAX_SUBSCRIBE_RANGES == MAX_SUBSCRIBE_RANGES
 
 

@@ -5,21 +5,21 @@ import asyncio
 import cbor2
 import pytest
 
+from raftq.base.levels import MANY_QUEUES
+from raftq.base.limits import FEATURE_LEVEL, LOG_LEVEL, SECOND
+from raftq.broker.metadata import queues
+from raftq.broker.queue.commands.layout import ACTIVATE_LEVEL
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.server.compat import old_audits
+from raftq.broker.server.controller.feature_level import active_level
 from raftq.client.client import AsyncClient
 from raftq.errors import Busy, InvalidArgument, SessionExpired
-from raftq.host import identity as identities
-from raftq.levels import MANY_QUEUES
-from raftq.limits import FEATURE_LEVEL, LOG_LEVEL, SECOND
-from raftq.metadata import queues
-from raftq.queue.commands.layout import ACTIVATE_LEVEL
-from raftq.queue.machine import QueueMachine
-from raftq.server.compat import old_audits
-from raftq.server.controller.feature_level import active_level
+from raftq.log.host import identity as identities
+from raftq.log.storage import small_file
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.run import simulate
 from raftq.sim.workloads import workload
-from raftq.storage import small_file
 
 
 @pytest.fixture
@@ -215,7 +215,7 @@ def test_a_replacement_node_joins_only_if_it_supports_the_level(cluster):
 
 @pytest.fixture
 def crowded(cluster, monkeypatch):
-    monkeypatch.setattr("raftq.queue.state.group.MAX_UNNAMED_PRODUCERS", 3)
+    monkeypatch.setattr("raftq.broker.queue.state.group.MAX_UNNAMED_PRODUCERS", 3)
     cluster.start()
     create(cluster)
     return cluster
@@ -274,6 +274,6 @@ def test_a_retry_after_eviction_has_an_unknown_outcome_and_is_stored_once(crowde
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(50, 62))
 def test_constant_eviction_under_faults_neither_loses_nor_duplicates(seed, monkeypatch):
-    monkeypatch.setattr("raftq.queue.state.group.MAX_UNNAMED_PRODUCERS", 2 + seed % 3)
+    monkeypatch.setattr("raftq.broker.queue.state.group.MAX_UNNAMED_PRODUCERS", 2 + seed % 3)
     monkeypatch.setattr(workload, "EXPECTED", (*workload.EXPECTED, SessionExpired))
     assert simulate(seed, seconds=12, operations=600).violations == ()

@@ -5,13 +5,13 @@ import random
 
 import pytest
 
-from raftq import levels
-from raftq.accounting.filters import wants
-from raftq.filters import Exact, Matcher, encode_filter
-from raftq.queue.producing import filtering
-from raftq.queue.state.subscription import Subscription
-from raftq.server.dead_letters.foreign_runs import ForeignMessageScan
-from raftq.server.subscriptions import filter_changes
+from raftq.base import levels
+from raftq.base.filters import Exact, Matcher, encode_filter
+from raftq.broker.queue.producing import filtering
+from raftq.broker.queue.state.subscription import Subscription
+from raftq.broker.server.dead_letters.foreign_runs import ForeignMessageScan
+from raftq.broker.server.subscriptions import filter_changes
+from raftq.past.accounting.filters import wants
 from raftq.sim.checks import coverage
 from raftq.sim.checks.coverage import ON_A_COPY, CoveragePair
 from raftq.sim.checks.filter_model import WANTED_BY_ALL

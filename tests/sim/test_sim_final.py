@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftq import batch
+from raftq.base import batch
 from raftq.errors import Corrupted
 from raftq.sim import final
 from raftq.sim.checks.ledger import Ledger, Position

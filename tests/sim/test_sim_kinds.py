@@ -5,8 +5,8 @@ import math
 import pytest
 from sim_seed import SHORT
 
-from raftq.host.tuning import Tuning
-from raftq.limits import SECOND
+from raftq.base.limits import SECOND
+from raftq.log.host.tuning import Tuning
 from raftq.sim import run
 from raftq.sim.faults.plan import FURTHER_KINDS, KINDS, QUIET_SHARE, Fault
 from raftq.sim.run import SimPlan, run_plan, simulate

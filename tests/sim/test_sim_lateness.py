@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftq.machine import Meta
-from raftq.queue.administration.queries import DELAYED, Standing
+from raftq.broker.queue.administration.queries import DELAYED, Standing
+from raftq.log.machine import Meta
 from raftq.sim.checks.lateness import LATE_MICROS, LatenessCheck
 from raftq.sim.checks.replication import ViolationError
 

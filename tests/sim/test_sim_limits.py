@@ -6,11 +6,11 @@ from fractions import Fraction
 
 import pytest
 
-from raftq.queue.moving import loading
-from raftq.queue.ordering.fair import FairQueue
-from raftq.queue.ordering.key_rates import KeyRates
-from raftq.queue.state.group import QueueGroupState
-from raftq.queue.state.throttle import Throttle
+from raftq.broker.queue.moving import loading
+from raftq.broker.queue.ordering.fair import FairQueue
+from raftq.broker.queue.ordering.key_rates import KeyRates
+from raftq.broker.queue.state.group import QueueGroupState
+from raftq.broker.queue.state.throttle import Throttle
 from raftq.sim.checks.allowances import RateLimit, RateWindows
 from raftq.sim.run import simulate
 from raftq.sim.workloads import queues

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftq.host.copies import history, rival
+from raftq.log.host.copies import history, rival
 from raftq.sim.operators.mistakes import MISTAKES
 from raftq.sim.run import simulate
 

@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftq.log.storage.group_log import Condition
 from raftq.sim.deployment.monitor import ReplicaMonitor
 from raftq.sim.environment.loop import SimLoop
-from raftq.storage.group_log import Condition
 
 NAME = "n1 as replica 7"
 

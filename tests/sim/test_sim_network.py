@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftq.ids import Micros
+from raftq.base.ids import Micros
 from raftq.sim.environment.loop import SimLoop, SimulationError
 from raftq.sim.environment.network import Fabric, Latency
 from raftq.sim.environment.process import Process

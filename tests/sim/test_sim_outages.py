@@ -4,13 +4,13 @@ import random
 
 import pytest
 
+from raftq.log.storage.segment import is_segment
 from raftq.sim.checks.partition_model import PartitionModel
 from raftq.sim.checks.redundancy import INSTALLS
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.faults.plan import ROLLING_LOSS
 from raftq.sim.outage_scenario import OUTAGE_PLANS, OutagePlan, run_outages
 from raftq.sim.run import simulate
-from raftq.storage.segment import is_segment
 
 pytestmark = pytest.mark.simulation
 

@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
+from raftq.base.limits import MAX_MESSAGE_BYTES
 from raftq.errors import InvalidArgument
-from raftq.limits import MAX_MESSAGE_BYTES
 from raftq.sim.environment.hardware import Hardware
 from raftq.sim.environment.loop import MICROS, SimLoop
 from raftq.sim.environment.network import Fabric

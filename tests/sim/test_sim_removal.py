@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftq import batch
-from raftq.endings import KEY_DELETED, SUPERSEDED
-from raftq.queue.commands.removal import ForgetKeys, RemoveMessages
-from raftq.queue.config import QueueConfig
+from raftq.base import batch
+from raftq.base.endings import KEY_DELETED, SUPERSEDED
+from raftq.broker.queue.commands.removal import ForgetKeys, RemoveMessages
+from raftq.broker.queue.config import QueueConfig
 from raftq.sim.checks.appends import KeyRead
 from raftq.sim.checks.coverage import ACTIONS, EFFECTS, ERASURE, ON_A_COPY, REMOVAL, CoveragePair
 from raftq.sim.checks.history import CommittedPublish

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 import pytest
 
 from raftq import AsyncClient
-from raftq.limits import REQUEUE_DELAY_MICROS, SECOND
+from raftq.base.limits import REQUEUE_DELAY_MICROS, SECOND
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.slow_link import SimSlowLink

@@ -8,7 +8,7 @@ acknowledged is lost, one leader per term, equal replicas in the end.
 
 import pytest
 
-from raftq.ids import METADATA_GROUP
+from raftq.base.ids import METADATA_GROUP
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.run import SimPlan, run_plan
 

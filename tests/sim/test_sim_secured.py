@@ -4,8 +4,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftq import levels
-from raftq.server.admin import sessions
+from raftq.base import levels
+from raftq.broker.server.admin import sessions
 from raftq.sim.deployment.setup import draw_setup
 from raftq.sim.failover import run_failover
 from raftq.sim.run import simulate

@@ -2,10 +2,10 @@
 
 import pytest
 
-from raftq.queue.administration import operations, tick
-from raftq.queue.consuming import overdue, session_commands
-from raftq.queue.state import deliveries
-from raftq.queue.structures import packed_rows
+from raftq.broker.queue.administration import operations, tick
+from raftq.broker.queue.consuming import overdue, session_commands
+from raftq.broker.queue.state import deliveries
+from raftq.broker.queue.structures import packed_rows
 from raftq.sim.run import SimPlan, run_plan
 
 pytestmark = pytest.mark.simulation

@@ -1,6 +1,6 @@
 """The simulator compares the statuses of messages with its model."""
 
-from raftq.queue.administration import statuses
+from raftq.broker.queue.administration import statuses
 from raftq.sim.run import simulate
 
 

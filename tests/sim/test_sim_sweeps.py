@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftq.queue.state import retries, sweeps
-from raftq.queue.structures import packed_rows
+from raftq.broker.queue.state import retries, sweeps
+from raftq.broker.queue.structures import packed_rows
 from raftq.sim.run import SimPlan, run_plan
 from raftq.sim.workloads.consuming import Redriver
 

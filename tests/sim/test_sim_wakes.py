@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftq.queue.administration import waking
+from raftq.broker.queue.administration import waking
 from raftq.sim.checks.coverage import ON_A_COPY, WAKING, CoveragePair
 from raftq.sim.deployment.setup import ClusterSetup
 from raftq.sim.feature_mix import WORKLOAD_TURNS, FeatureMix, draw_feature_mix

@@ -10,13 +10,13 @@ from typing import NamedTuple
 from support.server_offline import save
 from support.server_world import CLIENT_PORT, SECOND, ServerCluster
 
+from raftq.base.task_groups import cancel_all
 from raftq.past.events import events_of_steps
 from raftq.past.inventory import data_directories, local_nodes
 from raftq.spark.client import PipelineClient
 from raftq.spark.logs import plan
 from raftq.spark.logs.spans import spans_of
 from raftq.spark.pipeline.consumers.scripts import RecordedAttempt
-from raftq.task_groups import cancel_all
 
 
 def new_client(world, **options):

@@ -5,12 +5,12 @@ import asyncio
 from support.pieces import encode_piece
 from support.server_world import SECOND
 
-from raftq.host.tuning import Tuning
+from raftq.log.host.tuning import Tuning
+from raftq.log.storage import small_file
+from raftq.log.storage.kept import format as formats
+from raftq.log.storage.sizes import Sizes
 from raftq.past.kept import open_kept, read_piece
 from raftq.past.location import list_names
-from raftq.storage import small_file
-from raftq.storage.kept import format as formats
-from raftq.storage.sizes import Sizes
 
 TUNING = Tuning(
     snapshot_entries=20,

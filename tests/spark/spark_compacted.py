@@ -2,18 +2,18 @@
 
 from spark_replicas import QUEUE, Author, Writer
 
-from raftq.batch import read_stamp
-from raftq.ids import Index, ReplicaId, Term
-from raftq.machine import Meta, RetentionBound
-from raftq.queue import commands
-from raftq.queue.commands import SESSIONLESS
-from raftq.queue.config import QueueConfig
-from raftq.queue.machine import QueueMachine
-from raftq.raft.entry import COMMANDS, Command
-from raftq.raft.entry import commands as commands_of
-from raftq.raft.membership import Membership
-from raftq.raft.ready import SnapshotMeta
-from raftq.storage.batch_index import stamped
+from raftq.base.batch import read_stamp
+from raftq.base.ids import Index, ReplicaId, Term
+from raftq.broker.queue import commands
+from raftq.broker.queue.commands import SESSIONLESS
+from raftq.broker.queue.config import QueueConfig
+from raftq.broker.queue.machine import QueueMachine
+from raftq.log.machine import Meta, RetentionBound
+from raftq.log.raft.entry import COMMANDS, Command
+from raftq.log.raft.entry import commands as commands_of
+from raftq.log.raft.membership import Membership
+from raftq.log.raft.ready import SnapshotMeta
+from raftq.log.storage.batch_index import stamped
 
 MEMBERS = Membership((ReplicaId(1), ReplicaId(2), ReplicaId(3)))
 PRODUCER = 5

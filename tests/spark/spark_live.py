@@ -10,9 +10,9 @@ from unittest import mock
 from support.waiting import until
 
 import raftq
+from raftq.broker.server.context import NodeConfig
 from raftq.embedded import Cluster
-from raftq.host.tuning import DEFAULT_TUNING
-from raftq.server.context import NodeConfig
+from raftq.log.host.tuning import DEFAULT_TUNING
 from raftq.spark.connection import Connection, loop_thread
 from raftq.spark.pipeline import live
 

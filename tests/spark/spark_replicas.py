@@ -8,17 +8,17 @@ import pyarrow as pa
 from pyspark.sql.pandas.types import to_arrow_schema
 from xxhash import xxh3_64_intdigest
 
-from raftq import batch
-from raftq.batch import key_hash
-from raftq.env.clock import RealClock
-from raftq.env.disk import RealDisk
-from raftq.ids import Index, ReplicaId, Term, WriteSeq
-from raftq.raft.entry import COMMANDS, GENESIS, NOOP, Command, build
-from raftq.raft.membership import Membership
-from raftq.raft.ready import Write
+from raftq.base import batch
+from raftq.base.batch import key_hash
+from raftq.base.env.clock import RealClock
+from raftq.base.env.disk import RealDisk
+from raftq.base.ids import Index, ReplicaId, Term, WriteSeq
+from raftq.log.raft.entry import COMMANDS, GENESIS, NOOP, Command, build
+from raftq.log.raft.membership import Membership
+from raftq.log.raft.ready import Write
+from raftq.log.storage.group_log import GroupLog, Sizes
 from raftq.spark.source import RaftqDataSource
 from raftq.spark.tables import columns_of, schema_of, signed
-from raftq.storage.group_log import GroupLog, Sizes
 
 LOG_TIME = 1_700_000_000_000_000
 QUEUE = 7

@@ -16,15 +16,15 @@ from raftq.archive.journal import Journal, JournalPace
 from raftq.archive.reader import read_chain
 from raftq.archive.repository import ArchiveRepository
 from raftq.archive.writer import GroupWriter, IntervalSizes
-from raftq.env.clock import RealClock
+from raftq.base.env.clock import RealClock
+from raftq.broker.queue import commands
+from raftq.broker.queue.consuming import deliver
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.structures.spans import MessageSpan
+from raftq.copies.stores.directory_store import DirectoryStore
+from raftq.log.raft.entry import Command
 from raftq.past.record import BEGINNING, ReplayableRange
-from raftq.queue import commands
-from raftq.queue.consuming import deliver
-from raftq.queue.machine import QueueMachine
-from raftq.queue.structures.spans import MessageSpan
-from raftq.raft.entry import Command
 from raftq.spark.run import audit
-from raftq.stores.directory_store import DirectoryStore
 
 PRODUCER = {"producer": 9, "epoch": 0}
 

@@ -10,12 +10,12 @@ from pyspark.sql import functions as F  # noqa: N812
 from spark_audits import scanned
 from spark_replicas import QUEUE, Author, flip, segments, write_cluster, write_replica
 
+from raftq.broker.queue import commands
+from raftq.broker.queue.config import QueueConfig
+from raftq.broker.queue.machine import QueueMachine
 from raftq.errors import InvalidArgument
+from raftq.log.raft.entry import Command
 from raftq.past.verify import read_directory
-from raftq.queue import commands
-from raftq.queue.config import QueueConfig
-from raftq.queue.machine import QueueMachine
-from raftq.raft.entry import Command
 from raftq.spark import run
 from raftq.spark.audits import machine as machine_audit
 from raftq.spark.audits import tally

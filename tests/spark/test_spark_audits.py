@@ -25,13 +25,13 @@ from spark_replicas import (
 )
 from xxhash import xxh3_64_intdigest
 
+from raftq.log.raft import Membership
+from raftq.log.raft.entry import MEMBERSHIP, Command
+from raftq.log.raft.membership import encode
+from raftq.log.storage.recovered import encode_recovered
 from raftq.past.coverage import Evidence
-from raftq.raft import Membership
-from raftq.raft.entry import MEMBERSHIP, Command
-from raftq.raft.membership import encode
 from raftq.spark.audits import cuts
 from raftq.spark.tables import signed
-from raftq.storage.recovered import encode_recovered
 
 
 @pytest.fixture(autouse=True, params=["whole", "divided"])

@@ -18,7 +18,7 @@ from spark_compacted import BODIES, PRODUCER, Leader, Replica, build, released_l
 from spark_replicas import QUEUE, read, rows, write_replica
 from xxhash import xxh3_64_intdigest
 
-from raftq import batch
+from raftq.base import batch
 from raftq.errors import Corrupted
 from raftq.past.verify import read_directory
 from raftq.spark.audits import history as histories

@@ -51,7 +51,7 @@ def test_payload_bytes_are_those_on_the_disk_whatever_else_is_asked(clusters):
 
 
 def test_headers_are_read_without_a_library(clusters, monkeypatch):
-    for name in ("lz4.block", "raftq.batch.cramjam_lz4", "zstandard"):
+    for name in ("lz4.block", "raftq.base.batch.cramjam_lz4", "zstandard"):
         monkeypatch.setitem(sys.modules, name, None)
     columns = ["offset", "sequence", "key_hash", "time_us", "size"]
     assert len(rows(clusters / "packed", "messages", columns)) == 61
@@ -63,7 +63,7 @@ def test_headers_are_read_without_a_library(clusters, monkeypatch):
 def test_a_batch_that_cannot_be_unpacked_is_told(tmp_path, monkeypatch):
     """Its bytes are what was written: only who wants its contents finds out."""
     author = Author()
-    monkeypatch.setattr("raftq.batch.builder.compress", lambda _codec, _blobs: b"nonsense")
+    monkeypatch.setattr("raftq.base.batch.builder.compress", lambda _codec, _blobs: b"nonsense")
     author.publish({"bodies": BODIES, "compression": "zstd"})
     write_cluster(tmp_path, author, nodes=1)
     assert rows(tmp_path, "batches", ["count", "checksum_ok"]) == [(30, True)]

@@ -3,7 +3,6 @@
 import pickle
 from contextlib import closing
 from functools import partial
-from importlib import import_module
 from types import SimpleNamespace
 
 import pytest
@@ -97,7 +96,3 @@ def test_a_slice_of_a_table_travels_unchanged_and_without_the_rest(rows):
     data = datasets._dump([whole.slice(7, rows)])
     assert pickle.loads(data) == [whole.slice(7, rows)]
     assert len(data) < 1_000 + 10 * rows
-
-
-def test_the_released_path_still_imports():
-    assert import_module("raftq.spark.analysis.datasets") is datasets

@@ -17,17 +17,17 @@ from spark_replicas import QUEUE, Author, rows, write_replica
 from support.replication import replicated
 
 import raftq
-from raftq.batch import encode_stamp
+from raftq.base.batch import encode_stamp
+from raftq.broker.queue import commands
+from raftq.broker.queue.commands.commit import encode_commit
+from raftq.broker.queue.consuming import deliver, settle
+from raftq.broker.queue.structures.spans import MessageSpan
 from raftq.embedded import Cluster
 from raftq.errors import Busy, Corrupted, InvalidArgument, QueueNotFound
+from raftq.log.raft.entry import Command
 from raftq.past.coverage import Coverage
 from raftq.past.events import LogEvent
 from raftq.past.inventory import scan, scan_all
-from raftq.queue import commands
-from raftq.queue.commands.commit import encode_commit
-from raftq.queue.consuming import deliver, settle
-from raftq.queue.structures.spans import MessageSpan
-from raftq.raft.entry import Command
 from raftq.spark.audits.activity import HourlyActivity
 from raftq.spark.audits.html_report import render_html
 from raftq.spark.audits.lifecycle import NAMES, EventSummary

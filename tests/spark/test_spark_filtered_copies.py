@@ -12,11 +12,11 @@ from kept_audits import violations
 from spark_live import InProcess, live_cluster
 
 import raftq
-from raftq.batch.returned import marker_for
+from raftq.base.batch.returned import marker_for
+from raftq.base.reserved_names import RETURNED_HEADER
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.holds import list_holds
 from raftq.federation.mirrors.mirror import Mirror
-from raftq.reserved_names import RETURNED_HEADER
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.analysis.history import read_history
 from raftq.spark.connection import Connection

@@ -19,11 +19,12 @@ from support.server_offline import exported, rows, save
 from support.server_world import ServerCluster
 
 from raftq.archive.writer import IntervalSizes
-from raftq.backup.create import create
-from raftq.backup.repository import BackupRepository
-from raftq.batch.returned import marker_for
-from raftq.queue.producing import filtering
-from raftq.reserved_names import RETURNED_HEADER
+from raftq.base.batch.returned import marker_for
+from raftq.base.reserved_names import RETURNED_HEADER
+from raftq.broker.queue.producing import filtering
+from raftq.copies.backup.create import create
+from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.stores.opening import open_store
 from raftq.sim.backups.store import MemoryStore
 from raftq.spark.analysis import analyze as analyze_module
 from raftq.spark.analysis import scans
@@ -32,7 +33,6 @@ from raftq.spark.analysis.pairing import ATTEMPTS
 from raftq.spark.analysis.reading import read_periods
 from raftq.spark.run import audit_with
 from raftq.spark.time_span import TimeSpan
-from raftq.stores.opening import open_store
 
 TYPES = ("order.paid", "order.shipped", "noise")
 BATCH = 30

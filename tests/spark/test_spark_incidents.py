@@ -10,7 +10,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from spark_incident_site import SECONDS, START, STOP, Crashed, played
 
-from raftq.limits import SECOND
+from raftq.base.limits import SECOND
 from raftq.spark.analysis import aggregates
 from raftq.spark.analysis.html_report import render_html
 

@@ -14,13 +14,13 @@ from spark_audits import audited, scanned
 from spark_compacted import BODIES, PRODUCER, Leader, Replica
 from spark_replicas import QUEUE, Author, write_ledger, write_replica
 
+from raftq.broker.queue import commands
+from raftq.broker.queue.ordering.ready_queue import FifoQueue
 from raftq.errors import Corrupted, InvalidArgument
-from raftq.log_replay import Replay
+from raftq.log.log_replay import Replay
+from raftq.log.raft.entry import Command
 from raftq.past.events import LogEvent, changes
 from raftq.past.record import BEGINNING, Start
-from raftq.queue import commands
-from raftq.queue.ordering.ready_queue import FifoQueue
-from raftq.raft.entry import Command
 from raftq.spark.audits import cuts, integrity, replays, sequences
 from raftq.spark.audits.activity import HourlyActivity
 from raftq.spark.audits.html_report import render_html

@@ -17,9 +17,14 @@ from support.server_moves import call, groups_of, move
 from support.server_offline import audited, exported, life, rows, save
 from support.server_world import CLIENT_PORT, ServerCluster
 
-from raftq.backup.create import create
-from raftq.backup.repository import BackupRepository
+from raftq.base.wire import operations as ops
+from raftq.broker.server.compat import old_audits
+from raftq.copies.backup.create import create
+from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.stores.opening import open_store
 from raftq.errors import Corrupted, OffsetOutOfRange
+from raftq.log.storage import small_file
+from raftq.log.storage.kept import format as formats
 from raftq.past import inventory
 from raftq.past.cluster import Cluster
 from raftq.past.files import Files
@@ -28,14 +33,9 @@ from raftq.past.lives import history
 from raftq.past.location import list_names
 from raftq.past.states import queue_at
 from raftq.past.verify import verify
-from raftq.server.compat import old_audits
 from raftq.spark.audits.history import read_history
 from raftq.spark.logs.plan import plan
 from raftq.spark.run import audit, audit_with
-from raftq.storage import small_file
-from raftq.storage.kept import format as formats
-from raftq.stores.opening import open_store
-from raftq.wire import operations as ops
 
 EVENTS = [b"event %03d" % number for number in range(60)]
 

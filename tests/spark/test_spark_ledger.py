@@ -12,10 +12,10 @@ from pyarrow import parquet
 from spark_replicas import build_author, ledger_rows, write_ledger
 
 from raftq.client.ledger import header_line
+from raftq.copies.stores.opening import open_s3
 from raftq.errors import ConnectionFailed, InvalidArgument
 from raftq.spark import ledger
 from raftq.spark.ledger import read_ledgers
-from raftq.stores.opening import open_s3
 
 
 @pytest.fixture(autouse=True, params=[1, 1 << 20])
@@ -110,7 +110,7 @@ def test_a_ledger_in_s3_is_found_without_a_listing_and_not_blamed_for_an_outage(
     open_s3(s3).write("a.jsonl", Path(path).read_bytes())
     assert read_ledgers([f"{s3}/a.jsonl"]).splits
     assert [each for _, each in s3_proxy.requests if "?" in each] == []
-    monkeypatch.setattr("raftq.stores.s3_store._RETRIES", 0)
+    monkeypatch.setattr("raftq.copies.stores.s3_store._RETRIES", 0)
     s3_proxy.fault = lambda *_: (404, b"404 page not found")
     with pytest.raises(ConnectionFailed):
         read_ledgers([f"{s3}/a.jsonl"])

@@ -4,7 +4,7 @@ import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
-from raftq.limits import SECOND
+from raftq.base.limits import SECOND
 from raftq.spark.analysis.queue_limits import QueueLimits
 from raftq.spark.analysis.summaries import LogMark, limits_of
 

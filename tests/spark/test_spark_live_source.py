@@ -17,17 +17,17 @@ from pyspark.sql import types
 from spark_live import KEY, live_cluster, read, rows_of
 
 import raftq
-from raftq import batch
-from raftq.batch.format import checksum
+from raftq.base import batch
+from raftq.base.batch.format import checksum
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.env.tls import certificates
+from raftq.base.wire.reading import StoredBatch
 from raftq.client.encryption import Keyring
-from raftq.env.entropy import RealEntropy
-from raftq.env.tls import certificates
 from raftq.errors import Corrupted
 from raftq.spark import connection
 from raftq.spark.batch_arrays import BatchArrays
 from raftq.spark.pipeline import blocks, live
 from raftq.spark.source import RaftqDataSource
-from raftq.wire.reading import StoredBatch
 
 
 @pytest.fixture(scope="module")

@@ -24,7 +24,7 @@ from support.server_world import ServerCluster
 
 from raftq.archive.repository import ArchiveRepository, find_archive
 from raftq.archive.writer import IntervalSizes
-from raftq.calls.format import Call, encode
+from raftq.jobs.calls.format import Call, encode
 from raftq.sim.backups.store import MemoryStore
 from raftq.spark import parquet_bytes
 from raftq.spark.analysis import analyze as analyze_module

@@ -13,8 +13,8 @@ from support.server_world import ServerCluster
 
 import raftq.spark
 from raftq.archive.writer import IntervalSizes
+from raftq.base.limits import MIB
 from raftq.errors import Busy
-from raftq.limits import MIB
 from raftq.sim.backups.store import MemoryStore
 from raftq.spark.analysis.analyze import analyze
 from raftq.spark.analysis.attempts import attempts

@@ -2,9 +2,9 @@
 
 from types import SimpleNamespace
 
-from raftq.batch import PUBLISH, STAMP_BYTES
-from raftq.raft import membership
-from raftq.raft.entry import MEMBERSHIP, Command, build
+from raftq.base.batch import PUBLISH, STAMP_BYTES
+from raftq.log.raft import membership
+from raftq.log.raft.entry import MEMBERSHIP, Command, build
 from raftq.spark.logs.rows import EntryRow, batch_rows
 
 

@@ -13,11 +13,11 @@ from pyspark.sql.pandas.types import from_arrow_schema
 from pyspark.sql.streaming.datasource import ReadAllAvailable
 from spark_live import live_cluster, read, rows_of, shipped
 
+from raftq.base.wire import operations as ops
 from raftq.errors import OffsetOutOfRange
 from raftq.spark.connection import Connection
 from raftq.spark.pipeline import live
 from raftq.spark.pipeline.writing.sink import QueueWriter
-from raftq.wire import operations as ops
 
 
 @pytest.fixture(scope="module")

@@ -10,8 +10,8 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 import numpy as np
 from spark_incident_site import SLO, played
 
+from raftq.base.limits import SECOND
 from raftq.errors import RaftqError
-from raftq.limits import SECOND
 from raftq.spark.analysis.outages import blocked_sends
 
 START = 100

@@ -12,14 +12,16 @@ from spark_live import InProcess, live_cluster, read, rows_of
 from support.promotion_world import INDEXED, promote_beyond_cut, replace_subscriptions
 from typer.testing import CliRunner
 
-from raftq.backup.create import create
-from raftq.backup.repository import BackupRepository
+from raftq.broker.server.standby.skipped import SkippedOffsets
 from raftq.cli.main import app
+from raftq.copies.backup.create import create
+from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.stores.directory_store import DirectoryStore
 from raftq.embedded import Node
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.mirror import Mirror
-from raftq.host.tuning import Tuning
-from raftq.server.standby.skipped import SkippedOffsets
+from raftq.log.host.tuning import Tuning
+from raftq.log.storage.sizes import Sizes
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.connection import Connection
 from raftq.spark.logs import machine_replay
@@ -29,8 +31,6 @@ from raftq.spark.pipeline.replay import replay
 from raftq.spark.run import audit
 from raftq.spark.source import RaftqReader
 from raftq.spark.tables import schema_of
-from raftq.storage.sizes import Sizes
-from raftq.stores.directory_store import DirectoryStore
 
 HISTORY = {0: b"placed", 1: b"placed", 2: b"paid", 7: b"cancelled"}
 

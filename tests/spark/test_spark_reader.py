@@ -30,13 +30,13 @@ from spark_replicas import (
 )
 from xxhash import xxh3_64_intdigest
 
-from raftq.batch import key_hash
+from raftq.base.batch import key_hash
 from raftq.errors import Corrupted, InvalidArgument
+from raftq.log.storage.patch import Patch
 from raftq.past.inventory import data_directories
 from raftq.spark.logs import plan
 from raftq.spark.source import RaftqDataSource, RaftqReader
 from raftq.spark.tables import TABLES, columns_of, schema_of, signed
-from raftq.storage.patch import Patch
 
 BIG = (1 << 64) - 7
 

@@ -9,10 +9,10 @@ from support.server_offline import rows, save
 from support.server_world import ServerCluster
 from support.stopped_cluster import find_body, force
 
-from raftq.host.tuning import Tuning
+from raftq.log.host.tuning import Tuning
+from raftq.log.storage.sizes import Sizes
 from raftq.past.verify import verify
 from raftq.spark.run import audit_with
-from raftq.storage.sizes import Sizes
 
 TUNING = Tuning(snapshot_entries=40, sizes=Sizes(segment_bytes_first=64 * 1024))
 ORDERS = [b"order %02d" % number for number in range(60)]

@@ -19,16 +19,16 @@ from support.server_moves import groups_of, move
 from support.server_offline import exported, life, rows, save
 from support.server_world import SECOND, SHORT_LOGS, ServerCluster
 
-from raftq.backup.create import create
-from raftq.backup.repository import BackupRepository
+from raftq.broker.queue.commands.losses import LostRange
+from raftq.copies.backup.create import create
+from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.stores.opening import open_store
 from raftq.past.inventory import data_directories, local_nodes
-from raftq.queue.commands.losses import LostRange
 from raftq.sim.backups.store import MemoryStore
 from raftq.spark.audits.history import GroupHistory, read_history
 from raftq.spark.logs.plan import catalog_of
 from raftq.spark.pipeline.export import export
 from raftq.spark.run import audit_with
-from raftq.stores.opening import open_store
 
 BATCH = 10
 BATCHES = 4

@@ -20,6 +20,7 @@ from raftq.client.reading.absent import OffsetSet
 from raftq.errors import OffsetOutOfRange
 from raftq.federation.mirrors.comparison import CopiedRun, MirrorComparison
 from raftq.federation.mirrors.mirror import Mirror, producer_name
+from raftq.log.storage.group_log import GroupLog
 from raftq.spark.client import PipelineClient, producer_id
 from raftq.spark.connection import Connection
 from raftq.spark.pipeline import blocks, export, live, mirror_audit
@@ -29,7 +30,6 @@ from raftq.spark.pipeline.recordings.sources import _open_cluster
 from raftq.spark.pipeline.writing import sink, stored_rows
 from raftq.spark.pipeline.writing.fencing import take_token
 from raftq.spark.pipeline.writing.write_history import WriteRun
-from raftq.storage.group_log import GroupLog
 
 KEYS = [b"%d" % number for number in range(8)]
 KEY = ("log", 0)

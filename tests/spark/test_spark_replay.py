@@ -15,10 +15,11 @@ from spark_live import KEY, InProcess, TaskKilled, live_cluster, read
 from typer.testing import CliRunner
 
 import raftq
-from raftq import batch
+from raftq.base import batch
+from raftq.base.placement.partitioner import partition_for
+from raftq.base.wire.reading import StoredBatch
 from raftq.cli.main import app
 from raftq.errors import Busy, ClusterMismatch, Corrupted
-from raftq.placement.partitioner import partition_for
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.pipeline import blocks, live
 from raftq.spark.pipeline.export import export
@@ -26,7 +27,6 @@ from raftq.spark.pipeline.measurements import LatencyHistogram
 from raftq.spark.pipeline.recordings import export_files
 from raftq.spark.pipeline.replay import replay
 from raftq.spark.pipeline.replaying import player
-from raftq.wire.reading import StoredBatch
 
 
 @pytest.fixture(scope="module")

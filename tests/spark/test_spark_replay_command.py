@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
+from raftq.broker.queue.config import check_queue_name
 from raftq.errors import InvalidArgument
-from raftq.queue.config import check_queue_name
 from raftq.spark.analysis.aggregates import Bucket, Stretch
 from raftq.spark.analysis.replay_command import Overload, replay_command
 from raftq.spark.replay_names import TARGET_PLACEHOLDER, prefixed, refuse_placeholder

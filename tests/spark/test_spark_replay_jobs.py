@@ -8,7 +8,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from spark_incident_site import played
 
-from raftq.limits import SECOND
+from raftq.base.limits import SECOND
 from raftq.spark.analysis.history import read_history
 from raftq.spark.pipeline.consumers import recorded
 from raftq.spark.pipeline.replay import check_consumers

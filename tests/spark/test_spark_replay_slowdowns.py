@@ -8,7 +8,7 @@ import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
-from raftq.limits import SECOND
+from raftq.base.limits import SECOND
 from raftq.spark.pipeline.consumers.handling_times import busy_slots, estimate
 from raftq.spark.pipeline.consumers.scripts import RecordedAttempt
 

@@ -22,7 +22,8 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 import pyarrow as pa
 from spark_live import InProcess, live_cluster
 
-from raftq import batch
+from raftq.base import batch
+from raftq.base.wire.reading import StoredBatch
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.export import export
@@ -30,7 +31,6 @@ from raftq.spark.pipeline.recordings.export_files import MANIFEST, read_manifest
 from raftq.spark.pipeline.replay import replay
 from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT, DuplicateMarker, TargetIds
 from raftq.spark.pipeline.replaying.time_order import TimeOrder
-from raftq.wire.reading import StoredBatch
 
 WINDOW = 0.3
 """Of deduplication and reordering. The source's decisions count, so a slow machine changes nothing."""
@@ -258,7 +258,7 @@ def test_an_export_that_does_not_record_duplicates_is_not_verified(cluster, tmp_
 
 
 def test_records_of_duplicates_span_pages_and_export_runs(cluster, tmp_path, monkeypatch):
-    monkeypatch.setattr("raftq.queue.administration.unsettled._PAGE_RANGES", 2)
+    monkeypatch.setattr("raftq.broker.queue.administration.unsettled._PAGE_RANGES", 2)
     name = cluster.queue(dedup_window=3600)
     for ids in ("aabbccdd", "eeff"):
         cluster.client.send_many(name, [b""] * len(ids), dedup_id=list(ids))

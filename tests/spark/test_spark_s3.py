@@ -19,6 +19,8 @@ from typer.testing import CliRunner
 
 from raftq.cli.main import app
 from raftq.client.ports import real_outside
+from raftq.copies.stores.opening import open_store
+from raftq.copies.stores.s3_store import S3Store
 from raftq.errors import AccessDenied, Busy, Corrupted, InvalidArgument, OffsetOutOfRange
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.pipeline.export import export
@@ -27,8 +29,6 @@ from raftq.spark.pipeline.recordings.s3_files import LOCKS
 from raftq.spark.pipeline.replay import replay
 from raftq.spark.source import RaftqReader
 from raftq.spark.tables import schema_of
-from raftq.stores.opening import open_store
-from raftq.stores.s3_store import S3Store
 
 
 @pytest.fixture(scope="module")

@@ -25,10 +25,11 @@ from typer.testing import CliRunner
 
 from raftq import Client
 from raftq.archive.writer import GroupWriter, IntervalSizes
-from raftq.calls.format import Call, encode
 from raftq.cli.main import app
+from raftq.copies.stores.opening import open_store
 from raftq.embedded import Node
 from raftq.errors import InvalidArgument
+from raftq.jobs.calls.format import Call, encode
 from raftq.sim.backups.store import MemoryStore
 from raftq.spark.analysis import analyze as analyze_module
 from raftq.spark.analysis import event_tables, pairing_tasks, reading, scans, sources
@@ -39,7 +40,6 @@ from raftq.spark.analysis.reading import read_periods
 from raftq.spark.analysis.saved_tables import SavedTables
 from raftq.spark.java import SparkUnavailableError
 from raftq.spark.time_span import ALL_TIME
-from raftq.stores.opening import open_store
 
 FEW_ENTRIES = IntervalSizes(interval_entries=9)
 

@@ -30,7 +30,7 @@ from raftq.spark.session import SparkQueryError, session
 
 def twice(batches):
     import pyarrow, pyarrow.compute
-    import raftq.ids
+    import raftq.base.ids
     for batch in batches:
         yield pyarrow.record_batch({"twice": pyarrow.compute.multiply(batch["id"], 2)})
 
@@ -183,14 +183,14 @@ def test_shared_session_runs_queries_in_sql_and_in_python(spark):
     def name_of_what_the_worker_imports(batches):
         import pyarrow as pa
 
-        from raftq import ids
+        from raftq.base import ids
 
         for batch in batches:
             yield pa.record_batch({"name": [ids.__name__] * batch.num_rows})
 
     assert spark.range(100).selectExpr("max(id)").first()[0] == 99
     names = spark.range(3).mapInArrow(name_of_what_the_worker_imports, "name string").collect()
-    assert [row.name for row in names] == ["raftq.ids"] * 3
+    assert [row.name for row in names] == ["raftq.base.ids"] * 3
 
 
 def test_shared_session_has_the_settings_that_raftq_relies_on(spark):

@@ -12,11 +12,11 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 from consumers_world import Workload, new_client, record
 from support.server_world import SECOND, ServerCluster
 
+from raftq.base.task_groups import together
 from raftq.errors import InvalidArgument, Timeout
 from raftq.spark.pipeline.consumers.handling_times import busy_slots, estimate
 from raftq.spark.pipeline.consumers.scripts import ScriptAction, ScriptStep, script_of
 from raftq.spark.pipeline.consumers.slots import ConsumerSlots, ScriptedMessage
-from raftq.task_groups import together
 
 
 def step(action=ScriptAction.ACK, seconds=0.0, *, retry=0.0, error=""):

@@ -6,7 +6,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from types import SimpleNamespace
 
-from raftq.batch import Stamp
+from raftq.base.batch import Stamp
 from raftq.spark.audits.acknowledged import LogExtent, _BucketCheck
 from raftq.spark.audits.buckets import BatchRecord
 from raftq.spark.audits.stored import StateLoad

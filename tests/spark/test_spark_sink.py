@@ -20,9 +20,9 @@ from pyspark.sql.pandas.types import from_arrow_schema
 from spark_live import KEY, TaskKilled, live_cluster, shipped
 
 import raftq
+from raftq.base.placement.partitioner import partition_for
 from raftq.client.partitions import Columns, PartitionWriter
 from raftq.client.transport.url import parse_url
-from raftq.placement.partitioner import partition_for
 from raftq.spark.client import PipelineClient
 from raftq.spark.connection import Connection
 from raftq.spark.pipeline.writing import fencing, identity, sink, write_history

@@ -17,7 +17,7 @@ from support.server_moves import groups_of, move
 from support.server_offline import audited, rows, save
 from support.server_world import ServerCluster
 
-from raftq.batch import Batch, encode
+from raftq.base.batch import Batch, encode
 from raftq.past.verify import verify
 from raftq.spark.run import audit_with
 

@@ -7,17 +7,17 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 from spark_compacted import Leader
 from spark_replicas import QUEUE, Author, rows, write_replica
 
-from raftq import levels
+from raftq.base import levels
+from raftq.broker.queue import commands
+from raftq.broker.queue.commands import SESSIONLESS, move
+from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.commands.losses import DiscardLost, encode_discard_lost
+from raftq.broker.queue.machine import QueueMachine
 from raftq.errors import InvalidArgument
-from raftq.log_replay import Replay
-from raftq.machine import Meta
+from raftq.log.log_replay import Replay
+from raftq.log.machine import Meta
+from raftq.log.raft.entry import Command
 from raftq.past.record import BEGINNING
-from raftq.queue import commands
-from raftq.queue.commands import SESSIONLESS, move
-from raftq.queue.commands.activate import encode_activate_level
-from raftq.queue.commands.losses import DiscardLost, encode_discard_lost
-from raftq.queue.machine import QueueMachine
-from raftq.raft.entry import Command
 from raftq.spark.analysis.event_tables import event_tables_of, joined
 from raftq.spark.logs.events import steps_of
 from raftq.spark.source import RaftqDataSource

@@ -1,8 +1,8 @@
 """Backups in the simulated cluster, kept in memory."""
 
-from raftq.backup.create import create
-from raftq.backup.repository import BackupRepository
-from raftq.backup.restore import restore
+from raftq.copies.backup.create import create
+from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.backup.restore import restore
 from raftq.sim.backups.store import MemoryStore
 from support.server_world import ServerCluster
 

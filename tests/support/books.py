@@ -5,10 +5,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from raftq.accounting.stretches import History
-from raftq.log_replay import AppliedCommand, Replay
-from raftq.machine import Applied
-from raftq.queue.machine import QueueMachine
+from raftq.broker.queue.machine import QueueMachine
+from raftq.log.log_replay import AppliedCommand, Replay
+from raftq.log.machine import Applied
+from raftq.past.accounting.stretches import History
 from raftq.sim import run as simulator
 from raftq.sim.deployment.monitor import ReplicaMonitor
 from raftq.spark.audits.lifecycle import EventSummary

@@ -10,13 +10,17 @@ from importlib.machinery import PathFinder
 
 import pytest
 
+from raftq.compat import find_moved
+
 
 class ProductFinder:
     """A finder that loads raftq's modules as they are, ahead of pytest's import hook."""
 
     @staticmethod
     def find_spec(name, path=None, target=None):
-        return PathFinder.find_spec(name, path, target) if name.startswith("raftq.") else None
+        if not name.startswith("raftq."):
+            return None
+        return find_moved(name) or PathFinder.find_spec(name, path, target)
 
 
 def pytest_configure(config):

@@ -3,10 +3,10 @@
 from itertools import combinations
 
 from raftq import AsyncClient
+from raftq.base.placement import partition_for
+from raftq.broker.server.replicas.store import amnesia_path
 from raftq.embedded.readiness import not_ready
-from raftq.placement import partition_for
-from raftq.server.replicas.store import amnesia_path
-from raftq.storage import small_file
+from raftq.log.storage import small_file
 from support.growing_world import Growing
 
 FIVE = ("n1", "n2", "n3", "n4", "n5")

@@ -1,7 +1,7 @@
 """Finds a simulated cluster's only partition, and has its settled messages folded."""
 
-from raftq import levels
-from raftq.machine import TruncationBound
+from raftq.base import levels
+from raftq.log.machine import TruncationBound
 
 
 def groups(site):

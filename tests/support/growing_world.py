@@ -1,10 +1,10 @@
 """A simulated cluster that gains and loses nodes."""
 
+from raftq.broker.server import Address, Node, NodeConfig
+from raftq.broker.server.routing.leaders import voter_nodes
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
-from raftq.host import Member
-from raftq.server import Address, Node, NodeConfig
-from raftq.server.routing.leaders import voter_nodes
+from raftq.log.host import Member
 from raftq.sim.environment.hardware import Hardware
 from support.server_world import CLIENT_PORT, PEER_PORT, ServerCluster
 

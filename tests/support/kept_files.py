@@ -2,10 +2,10 @@
 
 import pytest
 
+from raftq.broker.server.replicas import recover
 from raftq.errors import InvalidArgument
-from raftq.host.tuning import Tuning
-from raftq.server.replicas import recover
-from raftq.storage.sizes import Sizes
+from raftq.log.host.tuning import Tuning
+from raftq.log.storage.sizes import Sizes
 from support.lost_majority import Offline
 from support.server_world import SECOND
 

@@ -2,9 +2,9 @@
 
 import asyncio
 
-from raftq.host.tuning import Tuning
+from raftq.log.host.tuning import Tuning
+from raftq.log.storage.sizes import Sizes
 from raftq.past.cluster import Cluster
-from raftq.storage.sizes import Sizes
 from support.server_world import CLIENT_PORT, SECOND
 
 TUNING = Tuning(

@@ -1,8 +1,8 @@
 """A simulated cluster that loses all nodes but one, and the directory of that survivor."""
 
-from raftq.host import identity as identities
-from raftq.server.replicas import manifest, recover
-from raftq.server.replicas.inspection import inspect_all
+from raftq.broker.server.replicas import manifest, recover
+from raftq.broker.server.replicas.inspection import inspect_all
+from raftq.log.host import identity as identities
 from support.server_world import NAMES
 
 GROUPS = [0, 1, 2, 3]

@@ -4,10 +4,10 @@ import asyncio
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from raftq import batch
-from raftq.machine import finish
-from raftq.queue.moving import loading, pieces, state_stream
-from raftq.queue.state.dead_letters import DeadLetters
+from raftq.base import batch
+from raftq.broker.queue.moving import loading, pieces, state_stream
+from raftq.broker.queue.state.dead_letters import DeadLetters
+from raftq.log.machine import finish
 from support.server_moves import move
 
 

@@ -4,9 +4,9 @@ from unittest.mock import patch
 
 import pytest
 
+from raftq.copies.standby.run import MirrorRun
 from raftq.errors import Timeout
 from raftq.sim.checks.copies import Record
-from raftq.standby.run import MirrorRun
 from support.standby_world import sync
 
 INDEXED = {"retain": "log", "index_keys": True}

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.env.network import RealNetwork
 from raftq.embedded.address import free_addresses
-from raftq.env.entropy import RealEntropy
-from raftq.env.network import RealNetwork
 from support.contrib_processes import kill
 
 ROOT = Path(__file__).resolve().parents[2]

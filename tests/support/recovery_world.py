@@ -4,11 +4,11 @@ from functools import partial
 from itertools import count
 
 from raftq import AsyncClient
+from raftq.base.placement import partition_for
+from raftq.broker.server import Address, NodeConfig
 from raftq.embedded.readiness import not_ready
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.host import Member
-from raftq.placement import partition_for
-from raftq.server import Address, NodeConfig
+from raftq.log.host import Member
 from raftq.sim.environment.hardware import Hardware
 from raftq.sim.operators import recovering
 from support.server_world import CLIENT_PORT, PEER_PORT, SHORT_LOGS, ServerCluster

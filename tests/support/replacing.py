@@ -1,7 +1,7 @@
 """Wipes and replaces simulated nodes."""
 
+from raftq.base.wire.errors import NotLeader
 from raftq.errors import RaftqError
-from raftq.wire.errors import NotLeader
 
 GROUPS = (0, 1, 2, 3)
 

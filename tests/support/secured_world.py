@@ -6,9 +6,9 @@ from dataclasses import replace
 from functools import cache
 
 from raftq import AsyncClient
-from raftq.security import scram
-from raftq.wire import handshake
-from raftq.wire.frames import FrameKind
+from raftq.base.security import scram
+from raftq.base.wire import handshake
+from raftq.base.wire.frames import FrameKind
 from support.server_world import CLIENT_PORT, ServerCluster
 
 PASSWORD = "correct horse"

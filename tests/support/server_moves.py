@@ -4,8 +4,8 @@ import asyncio
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from raftq.partition_copy import PartitionCopy
-from raftq.wire import operations as ops
+from raftq.base.wire import operations as ops
+from raftq.broker.partition_copy import PartitionCopy
 
 
 async def call(client, request):

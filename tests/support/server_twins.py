@@ -2,8 +2,8 @@
 
 from random import Random
 
+from raftq.base.wire import operations as ops
 from raftq.errors import InvalidArgument
-from raftq.wire import operations as ops
 from support.server_moves import call
 
 HOUR = 3_600

@@ -2,19 +2,19 @@
 
 import asyncio
 
-from raftq import batch
+from raftq.base import batch
+from raftq.base.wire import cbor, errors, handshake, reading, requests
+from raftq.base.wire.connection import ClientEnd
+from raftq.base.wire.frames import FrameKind, FrameReader
+from raftq.broker.server import Address, Node, NodeConfig
 from raftq.client.client import AsyncClient
 from raftq.errors import Busy, ConnectionFailed, NoQuorum
-from raftq.host import Member
-from raftq.host.tuning import Tuning
-from raftq.server import Address, Node, NodeConfig
+from raftq.log.host import Member
+from raftq.log.host.tuning import Tuning
+from raftq.log.storage.sizes import Sizes
 from raftq.sim.environment.hardware import Hardware
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.network import Fabric, Latency
-from raftq.storage.sizes import Sizes
-from raftq.wire import cbor, errors, handshake, reading, requests
-from raftq.wire.connection import ClientEnd
-from raftq.wire.frames import FrameKind, FrameReader
 
 SECOND = 1_000_000
 CLIENT_PORT = 70

@@ -1,9 +1,9 @@
 """A simulated cluster with small segments, and traffic that fills and frees them."""
 
-from raftq.host.tuning import Tuning
-from raftq.storage.group_log import Sizes
-from raftq.wire import requests
-from raftq.wire.frames import FrameKind
+from raftq.base.wire import requests
+from raftq.base.wire.frames import FrameKind
+from raftq.log.host.tuning import Tuning
+from raftq.log.storage.group_log import Sizes
 
 KIB = 1024
 SMALL = Tuning(

@@ -2,12 +2,12 @@
 
 import asyncio
 
-from raftq import levels
-from raftq.endings import KEY_DELETED
+from raftq.base import levels
+from raftq.base.endings import KEY_DELETED
+from raftq.broker.queue.commands.removal import encode_remove_messages
+from raftq.broker.queue.replies import Removed
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.mirror import Mirror
-from raftq.queue.commands.removal import encode_remove_messages
-from raftq.queue.replies import Removed
 from support.kept_files import TUNING
 from support.server_world import CLIENT_PORT, ServerCluster
 

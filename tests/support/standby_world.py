@@ -5,8 +5,8 @@ from contextlib import asynccontextmanager
 from copy import deepcopy
 
 from raftq import AsyncClient
+from raftq.copies.standby.mirror import StandbyMirror
 from raftq.sim.environment.hardware import Hardware
-from raftq.standby.mirror import StandbyMirror
 from support.server_world import CLIENT_PORT, SHORT_LOGS, ServerCluster
 
 HOUR = 3_600

@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from unittest import mock
 
-from raftq.host import Group
-from raftq.raft import commit, replication
+from raftq.log.host import Group
+from raftq.log.raft import commit, replication
 from support.waiting import until
 
 CONTENT = "the only copy"

@@ -8,8 +8,8 @@ import pytest
 from typer.testing import CliRunner
 
 import raftq
+from raftq.base.limits import SECOND
 from raftq.cli.main import app
-from raftq.limits import SECOND
 from raftq.worker.flags import BadFlag, parse_schedules
 from raftq.worker.ticks import PendingTicks
 

@@ -1,14 +1,14 @@
 """The limits that users can reach. The texts are here, and the values come from the code."""
 
-from raftq import limits
+from raftq.base import limits
+from raftq.base.placement import federation
+from raftq.base.security.scram import MAX_PASSWORD
+from raftq.broker.metadata import commands, queues
+from raftq.broker.queue import config
+from raftq.broker.queue.administration.operations import MAX_SUBSCRIPTIONS
+from raftq.broker.queue.administration.retention import MAX_HOLDS
 from raftq.client.producing.producer import WINDOW_MAX
 from raftq.gateway import protocol as http
-from raftq.metadata import commands, queues
-from raftq.placement import federation
-from raftq.queue import config
-from raftq.queue.administration.operations import MAX_SUBSCRIPTIONS
-from raftq.queue.administration.retention import MAX_HOLDS
-from raftq.security.scram import MAX_PASSWORD
 from raftq.worker.worker import CONCURRENCY_MAX, PROCESSES_MAX
 from reference.page import table, with_generated
 

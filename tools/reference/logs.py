@@ -73,7 +73,12 @@ def render(current: str) -> str:
     root = Path(raftq.__file__).parent
     found: dict[str, dict[tuple[str, str], set[str]]] = {heading: {} for heading in LEVELS.values()}
     for path in root.rglob("*.py"):
-        package = path.relative_to(root).parts[0]
+        top, *below = path.relative_to(root).parts
+        is_nested = top in {"base", "broker", "copies", "log"} or below[:1] in (
+            ["calls"],
+            ["launcher"],
+        )
+        package = below[0] if is_nested else top
         if package not in {"sim", "bench"}:
             for heading, text, fields in _messages(path.read_text(encoding="utf-8")):
                 found[heading].setdefault((package, text), set()).update(fields)

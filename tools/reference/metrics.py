@@ -12,18 +12,18 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from raftq.archive.metrics import ArchiveCollector
 from raftq.archive.stats import ArchiveStats
-from raftq.backup.cluster import ClusterRequests
+from raftq.base.ids import QueueId
+from raftq.base.observability.certificates import CertificateCollector
+from raftq.base.observability.dropped_lines import DROPPED_LINES_METRIC, DroppedLinesCollector
+from raftq.base.wire import operations as ops
+from raftq.copies.backup.cluster import ClusterRequests
+from raftq.copies.standby.metrics import StandbyCollector
+from raftq.copies.standby.progress import QueueProgress, StandbyProgress
 from raftq.embedded import Node
 from raftq.errors import QueueNotFound
 from raftq.federation.mirrors.metrics import MirrorCollector
 from raftq.federation.mirrors.mirror import MirrorStats
 from raftq.gateway.metrics import GatewayMetrics
-from raftq.ids import QueueId
-from raftq.observability.certificates import CertificateCollector
-from raftq.observability.dropped_lines import DROPPED_LINES_METRIC, DroppedLinesCollector
-from raftq.standby.metrics import StandbyCollector
-from raftq.standby.progress import QueueProgress, StandbyProgress
-from raftq.wire import operations as ops
 from raftq.worker.admin import WorkerCollector
 from raftq.worker.health import WorkerHealth
 from raftq.worker.shutdown import ShutdownDeadline

@@ -1,9 +1,9 @@
 """The options of a queue, from their table."""
 
-from raftq.limits import SECOND
-from raftq.queue.config import MAX_LABELS
-from raftq.queue_options import GROUPS, OPTIONS, AllowedValues, Option
-from raftq.text.parsing import exact_duration, exact_size
+from raftq.base.limits import SECOND
+from raftq.base.queue_options import GROUPS, OPTIONS, AllowedValues, Option
+from raftq.base.text.parsing import exact_duration, exact_size
+from raftq.broker.queue.config import MAX_LABELS
 from reference.page import codes, table, with_generated
 
 _HEADINGS = ("option", "values", "default", "meaning", "level", "mirror", "replay")

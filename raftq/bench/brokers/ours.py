@@ -12,6 +12,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
+from raftq.base.ids import METADATA_GROUP
+from raftq.base.limits import SNAPSHOT_EVERY_ENTRIES
+from raftq.base.wire import operations as ops
 from raftq.bench.brokers.driver import (
     BlockingConsumer,
     Driver,
@@ -34,14 +37,11 @@ from raftq.bench.results import Measurement, Stopwatch
 from raftq.client.blocking import Client
 from raftq.client.client import AsyncClient
 from raftq.client.message import Message
+from raftq.embedded.launcher.processes import Processes
 from raftq.errors import ConnectionFailed, Corrupted
-from raftq.ids import METADATA_GROUP
-from raftq.launcher.processes import Processes
-from raftq.limits import SNAPSHOT_EVERY_ENTRIES
+from raftq.log.storage.snapshots import index_of
 from raftq.past.verify import verify_logs
-from raftq.storage.snapshots import index_of
 from raftq.version import VERSION
-from raftq.wire import operations as ops
 
 RECEIVE_MESSAGES: Final = 10_000
 _RECEIVE_SECONDS: Final = 1.0

@@ -11,7 +11,12 @@ from pathlib import Path
 from secrets import randbits
 from typing import Any, ClassVar
 
-from raftq import batch
+from raftq.base import batch
+from raftq.base.ids import Partition, ProducerId, QueueId
+from raftq.base.limits import PRODUCER_WINDOW
+from raftq.base.wire import errors, handshake, requests
+from raftq.base.wire.connection import PONG
+from raftq.base.wire.frames import HEADER, HEADER_BYTES, FrameKind, encode_frame
 from raftq.bench.brokers.driver import NotMeasured, queue_name
 from raftq.bench.brokers.job_queue import QueueFeatures
 from raftq.bench.brokers.links import TIMEOUT_SECONDS, SocketLink
@@ -20,11 +25,6 @@ from raftq.client.producing.outgoing import BATCH_BYTES
 from raftq.client.producing.producer import DEFAULT_WINDOW
 from raftq.embedded.address import parse_address
 from raftq.errors import ConnectionFailed
-from raftq.ids import Partition, ProducerId, QueueId
-from raftq.limits import PRODUCER_WINDOW
-from raftq.wire import errors, handshake, requests
-from raftq.wire.connection import PONG
-from raftq.wire.frames import HEADER, HEADER_BYTES, FrameKind, encode_frame
 
 _TIMEOUT_MS = int(TIMEOUT_SECONDS * 1_000)
 

@@ -18,11 +18,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.env.network import RealNetwork
+from raftq.base.limits import KIB
 from raftq.embedded.address import free_addresses
-from raftq.env.entropy import RealEntropy
-from raftq.env.network import RealNetwork
 from raftq.errors import ConnectionFailed
-from raftq.limits import KIB
 
 READY_SECONDS: Final = 90.0
 """Three Erlang nodes that start at once on a busy machine take half a minute."""

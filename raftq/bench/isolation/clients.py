@@ -11,8 +11,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from raftq.backup.create import create
-from raftq.backup.repository import BackupRepository
+from raftq.base.limits import KIB
+from raftq.base.task_groups import together
 from raftq.bench.brokers.job_queue import BATCHES_IN_FLIGHT, WAIT_SECONDS
 from raftq.bench.brokers.ours_jobs import BATCH_MESSAGES
 from raftq.bench.child import ParentHandle
@@ -20,10 +20,10 @@ from raftq.bench.isolation.slow_link import SlowLink
 from raftq.bench.tasks import background
 from raftq.client.client import AsyncClient
 from raftq.client.ports import real_outside
+from raftq.copies.backup.create import create
+from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.stores.opening import open_store
 from raftq.errors import QueueFull, Timeout
-from raftq.limits import KIB
-from raftq.stores.opening import open_store
-from raftq.task_groups import together
 
 NOISY: Final = "noisy"
 SLOW_CONSUMERS: Final = 40

@@ -17,6 +17,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from raftq.base.ids import METADATA_GROUP
+from raftq.base.limits import KIB
+from raftq.base.wire import operations as ops
 from raftq.bench.ageing import file_sizes
 from raftq.bench.brokers.job_queue import WAIT_SECONDS
 from raftq.bench.child import child
@@ -25,11 +28,8 @@ from raftq.bench.isolation.clients import NOISY
 from raftq.bench.tasks import background, in_batches
 from raftq.client.client import AsyncClient
 from raftq.client.options import QueueOptions
+from raftq.embedded.launcher.processes import Processes
 from raftq.errors import RaftqError
-from raftq.ids import METADATA_GROUP
-from raftq.launcher.processes import Processes
-from raftq.limits import KIB
-from raftq.wire import operations as ops
 
 _BATCH: Final = 100
 _KEYS: Final = 20_000

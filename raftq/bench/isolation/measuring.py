@@ -27,8 +27,8 @@ from raftq.bench.neighbours import QUIET
 from raftq.bench.results import Row, percentile, provenance
 from raftq.bench.tasks import receive_and_ack
 from raftq.client.client import AsyncClient
+from raftq.embedded.launcher.processes import Processes
 from raftq.errors import RaftqError
-from raftq.launcher.processes import Processes
 
 COLUMNS: Final = {
     "alone_send_p99_ms": "send p99 ms alone",

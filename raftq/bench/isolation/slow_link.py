@@ -9,11 +9,11 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Final
 
+from raftq.base.env import ProtocolFactory
+from raftq.base.env.network import RealNetwork
+from raftq.base.limits import KIB
 from raftq.bench.brokers.links import HOST
 from raftq.bench.tasks import background
-from raftq.env import ProtocolFactory
-from raftq.env.network import RealNetwork
-from raftq.limits import KIB
 
 _CHUNK_BYTES: Final = 32 * KIB
 

@@ -9,7 +9,7 @@ from itertools import cycle, repeat
 from operator import add
 from typing import Final
 
-from raftq.limits import MIB
+from raftq.base.limits import MIB
 
 _STAMP: Final = struct.Struct("<Qd")
 _SEQUENCE_BITS: Final = 44

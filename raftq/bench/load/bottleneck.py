@@ -3,8 +3,8 @@
 from collections.abc import Mapping, Sequence
 from typing import Final, Literal, NamedTuple
 
-from raftq.limits import SECOND
-from raftq.wire import operations as ops
+from raftq.base.limits import SECOND
+from raftq.base.wire import operations as ops
 
 _SATURATED_SHARE: Final = 0.8
 _BUSY_SHARE: Final = 0.5

@@ -9,6 +9,8 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple, Protocol
 
+from raftq.base.task_groups import cancel_all
+from raftq.base.wire import operations as ops
 from raftq.bench.load import rate_search
 from raftq.bench.load.bottleneck import Bottleneck, NodeStrain, find_bottleneck, strains_between
 from raftq.bench.load.protocol import Target
@@ -17,8 +19,6 @@ from raftq.bench.load.report import Report, Second
 from raftq.bench.load.workload import Workload
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.task_groups import cancel_all
-from raftq.wire import operations as ops
 
 _LATENCY_WITHOUT_GOAL: Final = 0.2
 """Without a p99 to hold, syncs are judged against this."""

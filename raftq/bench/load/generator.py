@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack, suppress
 from itertools import cycle
 from typing import Any, Final
 
+from raftq.base.task_groups import cancel_all
 from raftq.bench.load.bodies import Bodies
 from raftq.bench.load.meter import Clock, Meter
 from raftq.bench.load.protocol import Channel, Collect, Outcome, Progress, Share, Start, Stop
@@ -16,7 +17,6 @@ from raftq.bench.load.sending import Sender
 from raftq.client.client import AsyncClient
 from raftq.client.consuming.consumer import Consumer
 from raftq.errors import RaftqError, StaleReceipt
-from raftq.task_groups import cancel_all
 
 _CLIENTS_MAX: Final = 1_000
 """Of all generators together. Further producers and consumers share clients."""

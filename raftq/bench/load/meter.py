@@ -12,11 +12,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
+from raftq.base.env.process import thread_times
+from raftq.base.limits import SECOND
 from raftq.bench.load.bodies import UNSCHEDULED
 from raftq.bench.load.histogram import Histogram
 from raftq.bench.load.ledger import Ledger
-from raftq.env.process import thread_times
-from raftq.limits import SECOND
 
 Clock = Callable[[], float]
 """Returns the coordinator's `time.monotonic()`."""

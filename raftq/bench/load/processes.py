@@ -7,9 +7,9 @@ import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
+from raftq.base.env import loop
 from raftq.bench.load.generator import generate
 from raftq.bench.load.protocol import Channel, Share, StreamChannel
-from raftq.env import loop
 from raftq.errors import ConnectionFailed
 
 

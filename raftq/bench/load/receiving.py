@@ -3,13 +3,13 @@
 import asyncio
 from typing import Any, Final
 
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.bench.load.bodies import read_stamp
 from raftq.bench.load.ledger import ConsumerLedger
 from raftq.bench.load.meter import Meter
 from raftq.bench.load.workload import Workload
 from raftq.client.consuming.consumer import Consumer
 from raftq.errors import Corrupted, StaleReceipt
-from raftq.ids import DEFAULT_SUBSCRIPTION
 
 _BY_KEY: Final = ("fair", "max_in_flight_per_key", "delivery_rate_per_key")
 """The queue options with which one key may overtake another."""

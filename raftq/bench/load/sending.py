@@ -7,12 +7,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from raftq.base.limits import MIB
 from raftq.bench.load.bodies import UNSCHEDULED, Bodies
 from raftq.bench.load.meter import Meter
 from raftq.bench.load.workload import Workload
 from raftq.client.producing.producer import BUFFER_BYTES, Producer
 from raftq.errors import RaftqError, StorageFull
-from raftq.limits import MIB
 
 _GRACE_SECONDS: Final = 2.0
 """How long a producer that is behind its schedule may go on after the end."""

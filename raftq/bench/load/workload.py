@@ -4,10 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from raftq.bench.load.bodies import STAMP_BYTES
-from raftq.client.options import read_queue_options
-from raftq.errors import InvalidArgument
-from raftq.limits import (
+from raftq.base.limits import (
     MAX_BATCH_MESSAGES,
     MAX_CURSORS,
     MAX_INDEXED_KEYS,
@@ -17,6 +14,9 @@ from raftq.limits import (
     MAX_SESSIONS,
     MIB,
 )
+from raftq.bench.load.bodies import STAMP_BYTES
+from raftq.client.options import read_queue_options
+from raftq.errors import InvalidArgument
 
 KEY_CHOICES: Final = ("round-robin", "random")
 

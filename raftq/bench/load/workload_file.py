@@ -10,12 +10,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from raftq.base.limits import KIB, MAX_MESSAGE_BYTES, MIB
+from raftq.base.text.parsing import decode_text
 from raftq.bench.extra import library
 from raftq.bench.load.rate_search import TRIAL_SECONDS_MIN, USUAL_TRIALS
 from raftq.bench.load.workload import RANGES, Workload
 from raftq.errors import InvalidArgument
-from raftq.limits import KIB, MAX_MESSAGE_BYTES, MIB
-from raftq.text.parsing import decode_text
 
 _FILE_BYTES_MAX: Final = 64 * KIB
 _GIB: Final = 1_024 * MIB

@@ -16,7 +16,13 @@ from raftq.archive.archiver import Archiver, ArchiverProcess
 from raftq.archive.metrics import ArchiveCollector
 from raftq.archive.rounds import ArchiverOptions
 from raftq.archive.stats import ArchiveStats
-from raftq.backup.store import Store
+from raftq.base.env import loop
+from raftq.base.env.clock import RealClock
+from raftq.base.env.process import pid_namespace
+from raftq.base.env.service_output import buffer_output
+from raftq.base.env.signals import stop_on_signal, survive_hangup
+from raftq.base.limits import MIB, SECOND
+from raftq.base.text.plurals import counted
 from raftq.cli.backup.commands import Destination
 from raftq.cli.backup.destinations import open_destination
 from raftq.cli.backup.keep_for import confirm_large_prune, parse_keep_for, show_preview
@@ -27,16 +33,10 @@ from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptio
 from raftq.cli.framework.output import iso, print_result, print_warning
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.queues.deletion import can_ask
-from raftq.env import loop
-from raftq.env.clock import RealClock
-from raftq.env.process import pid_namespace
-from raftq.env.service_output import buffer_output
-from raftq.env.signals import stop_on_signal, survive_hangup
+from raftq.copies.backup.store import Store
 from raftq.errors import InvalidArgument
 from raftq.federation.receiving import race
-from raftq.limits import MIB, SECOND
 from raftq.past.cluster import Cluster
-from raftq.text.plurals import counted
 
 _LAST_ROUND_SECONDS: Final = 5
 _SHUTDOWN_SECONDS: Final = 10

@@ -1,6 +1,6 @@
 """`raftq backup`: create, list, verify, prune and restore backups of a running cluster.
 
-The commands parse options, show progress and print results. `raftq.backup` does the work.
+The commands parse options, show progress and print results. `raftq.copies.backup` does the work.
 """
 
 from collections.abc import Callable, Iterator
@@ -11,16 +11,11 @@ from typing import Annotated, Any
 
 import typer
 
-from raftq.backup import create as creating
-from raftq.backup import prune as pruning
-from raftq.backup import restore as restoring
-from raftq.backup import verify as verifying
-from raftq.backup.credentials import read_users
-from raftq.backup.damage import choose_backup
-from raftq.backup.manifest import Manifest, check_complete, lacking
-from raftq.backup.repository import BackupRepository
-from raftq.backup.transfers import THREADS
-from raftq.backup.unfinished import interrupted_backup
+from raftq.base.env.offload import offload, set_threads
+from raftq.base.env.service_output import buffer_output
+from raftq.base.env.signals import exit_on_sigterm
+from raftq.base.limits import MIB, SECOND
+from raftq.base.text.plurals import counted
 from raftq.cli.backup.destinations import open_destination
 from raftq.cli.backup.passphrases import PassphraseOption, new_passphrase, possible_passphrases
 from raftq.cli.framework.connect import with_client
@@ -38,12 +33,17 @@ from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.client.client import AsyncClient
 from raftq.client.ports import real_outside
-from raftq.env.offload import offload, set_threads
-from raftq.env.service_output import buffer_output
-from raftq.env.signals import exit_on_sigterm
+from raftq.copies.backup import create as creating
+from raftq.copies.backup import prune as pruning
+from raftq.copies.backup import restore as restoring
+from raftq.copies.backup import verify as verifying
+from raftq.copies.backup.credentials import read_users
+from raftq.copies.backup.damage import choose_backup
+from raftq.copies.backup.manifest import Manifest, check_complete, lacking
+from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.backup.transfers import THREADS
+from raftq.copies.backup.unfinished import interrupted_backup
 from raftq.errors import Corrupted
-from raftq.limits import MIB, SECOND
-from raftq.text.plurals import counted
 
 app = App(help="Back up a running cluster, and restore queues into one.")
 

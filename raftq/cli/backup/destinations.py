@@ -3,10 +3,10 @@
 import typer
 
 from raftq.cli.framework.output import printing_client_warnings
+from raftq.copies.stores.directory_store import DirectoryStore
+from raftq.copies.stores.opening import open_store
+from raftq.copies.stores.s3_store import S3Store
 from raftq.errors import InvalidArgument
-from raftq.stores.directory_store import DirectoryStore
-from raftq.stores.opening import open_store
-from raftq.stores.s3_store import S3Store
 
 
 def open_destination(destination: str, *, as_json: bool) -> DirectoryStore | S3Store:

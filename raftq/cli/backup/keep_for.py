@@ -10,13 +10,13 @@ from raftq.archive.archiver import check_keep_for
 from raftq.archive.pruning import PrunePreview, preview
 from raftq.archive.reader import read_chain
 from raftq.archive.repository import ArchiveRepository
-from raftq.backup.store import Store
+from raftq.base.env.clock import RealClock
+from raftq.base.limits import MIB, SECOND
+from raftq.base.text.parsing import exact_duration, parse_duration
+from raftq.base.text.plurals import counted
 from raftq.cli.framework.output import iso, print_note, print_result, print_warning
-from raftq.env.clock import RealClock
+from raftq.copies.backup.store import Store
 from raftq.errors import InvalidArgument
-from raftq.limits import MIB, SECOND
-from raftq.text.parsing import exact_duration, parse_duration
-from raftq.text.plurals import counted
 
 
 def parse_keep_for(text: str, *, as_json: bool) -> float:

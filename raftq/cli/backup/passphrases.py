@@ -11,11 +11,11 @@ from typing import Annotated
 
 import typer
 
-from raftq.backup.credentials import PASSPHRASE_VARIABLE
+from raftq.base.env.secret_files import decode_lines, decode_secret, read_file
+from raftq.base.text.parsing import parse_path
 from raftq.cli.framework.output import print_warning
-from raftq.env.secret_files import decode_lines, decode_secret, read_file
+from raftq.copies.backup.credentials import PASSPHRASE_VARIABLE
 from raftq.errors import InvalidArgument
-from raftq.text.parsing import parse_path
 
 PassphraseOption = Annotated[
     Path | None,

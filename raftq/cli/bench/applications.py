@@ -7,6 +7,7 @@ from typing import Annotated, Final
 
 import typer
 
+from raftq.base.env import loop
 from raftq.bench.applications import event_saves, sqs, transactions
 from raftq.bench.applications.turns import ApplicationBenchPlan
 from raftq.bench.brokers.elasticmq import ElasticMQ
@@ -16,7 +17,6 @@ from raftq.bench.clusters import cluster
 from raftq.cli.bench.reporter import reporting
 from raftq.cli.framework.options import JsonOption
 from raftq.cli.framework.output import print_note
-from raftq.env import loop
 
 
 class Workload(StrEnum):

@@ -13,6 +13,9 @@ from typing import Annotated, Final, NamedTuple
 
 import typer
 
+from raftq.base.env import loop
+from raftq.base.limits import MAX_RECEIVE_MESSAGES
+from raftq.base.text.parsing import is_empty
 from raftq.bench import shared
 from raftq.bench.clusters import blocking_cluster
 from raftq.bench.features import WORKLOADS, measure
@@ -24,9 +27,6 @@ from raftq.cli.framework.options import DIRECTORY, DURATION, FILE, JsonOption, c
 from raftq.cli.framework.passwords import local_admin_password
 from raftq.client.client import DEFAULT_TIMEOUT
 from raftq.embedded.ledger import write_ledger
-from raftq.env import loop
-from raftq.limits import MAX_RECEIVE_MESSAGES
-from raftq.text.parsing import is_empty
 
 _LOCAL: Final = tuple(name for name in WORKLOADS if name not in SHARED)
 """Cases that start their own nodes."""

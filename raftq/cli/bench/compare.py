@@ -7,6 +7,7 @@ from typing import Annotated, Final
 
 import typer
 
+from raftq.base.env import loop
 from raftq.bench import many_queues
 from raftq.bench import shards as sharded
 from raftq.bench.brokers.driver import Driver
@@ -22,7 +23,6 @@ from raftq.cli.bench.commands import Messages, check_length, choose
 from raftq.cli.bench.reporter import reporting
 from raftq.cli.framework.options import DIRECTORY, DURATION, FILE, JsonOption
 from raftq.cli.framework.output import note_json, print_note
-from raftq.env import loop
 
 _OUTPUT: Final = Path("-")
 _QUEUE_PEERS: Final = [name for name, peer in PEERS.items() if issubclass(peer, RabbitMQ | Nats)]

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from raftq.base.text.rates import parse_rate
 from raftq.bench.load import charts
 from raftq.bench.load.find_rate import FoundRate, RateGoal, find_rate
 from raftq.bench.load.protocol import Target
@@ -34,9 +35,8 @@ from raftq.cli.framework.options import (
 )
 from raftq.cli.queues import queue_options
 from raftq.client.client import DEFAULT_TIMEOUT
+from raftq.embedded.launcher.processes import Processes
 from raftq.errors import InvalidArgument
-from raftq.launcher.processes import Processes
-from raftq.text.rates import parse_rate
 
 _GENERATORS_MAX: Final = 256
 

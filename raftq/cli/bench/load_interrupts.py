@@ -5,9 +5,9 @@ import signal
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
+from raftq.base.env import loop
+from raftq.base.env.signals import stop_on_signal
 from raftq.cli.framework.output import print_note
-from raftq.env import loop
-from raftq.env.signals import stop_on_signal
 
 Result = TypeVar("Result")
 

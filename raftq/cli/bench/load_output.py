@@ -4,12 +4,12 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from raftq.base.text.plurals import counted
 from raftq.bench.load.histogram import PERCENTILES, Histogram
 from raftq.bench.load.report import Report, Second
 from raftq.cli.framework.output import print_json, print_note, print_text
 from raftq.client.transport.url import parse_url
 from raftq.errors import RaftqError
-from raftq.text.plurals import counted
 
 _SECOND_LINE: Final = "{:>6}  {:<7} {:>10} {:>10} {:>10} {:>11} {:>15}"
 _SECOND_HEADINGS: Final = (

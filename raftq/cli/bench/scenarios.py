@@ -14,6 +14,8 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from raftq.base.env import loop
+from raftq.base.limits import DEFAULT_MESSAGE_BYTES, DISK_PRESSED_BYTES, MAX_MESSAGE_BYTES, MIB
 from raftq.bench import ageing as aged
 from raftq.bench import backups, fairness, moves
 from raftq.bench.brokers.job_queue import JOB_BYTES
@@ -21,8 +23,6 @@ from raftq.bench.extra import library
 from raftq.bench.results import NODES, Row
 from raftq.cli.bench.reporter import reporting
 from raftq.cli.framework.options import DURATION, SIZE, JsonOption
-from raftq.env import loop
-from raftq.limits import DEFAULT_MESSAGE_BYTES, DISK_PRESSED_BYTES, MAX_MESSAGE_BYTES, MIB
 
 _MESSAGE_BYTES_MIN: Final = 10
 _AUDITED_BYTES_MAX: Final = 2_048 * MIB

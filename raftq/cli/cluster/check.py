@@ -6,6 +6,10 @@ from typing import Annotated, Final
 
 import typer
 
+from raftq.checks.assess import RULES, assess
+from raftq.checks.gather import gather
+from raftq.checks.remedies import Remedies
+from raftq.checks.report import FitnessReport
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
@@ -17,10 +21,6 @@ from raftq.cli.framework.options import (
 from raftq.cli.framework.output import print_json, print_text
 from raftq.cli.framework.suggestions import connection_options
 from raftq.client.client import AsyncClient
-from raftq.fitness.assess import RULES, assess
-from raftq.fitness.gather import gather
-from raftq.fitness.remedies import Remedies
-from raftq.fitness.report import FitnessReport
 
 _POLL_SECONDS: Final = 1.0
 

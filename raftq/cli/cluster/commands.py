@@ -5,7 +5,11 @@ from typing import Annotated, Final
 
 import typer
 
-from raftq import levels
+from raftq.base import levels
+from raftq.base.ids import METADATA_GROUP
+from raftq.base.text.commands import raftq_command
+from raftq.base.text.plurals import counted
+from raftq.base.wire import operations as ops
 from raftq.cli.cluster import scaling
 from raftq.cli.cluster.abandon import abandon
 from raftq.cli.cluster.check import check
@@ -21,10 +25,6 @@ from raftq.cli.framework.tables import print_table
 from raftq.cli.queues.moves import show_moves
 from raftq.client.client import AsyncClient
 from raftq.errors import ConnectionFailed, NoQuorum, Timeout
-from raftq.ids import METADATA_GROUP
-from raftq.text.commands import raftq_command
-from raftq.text.plurals import counted
-from raftq.wire import operations as ops
 
 app = App(
     help="Show status and risks; rebalance; drain, remove or replace a node; recover from quorum loss."

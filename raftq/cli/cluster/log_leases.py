@@ -7,13 +7,13 @@ from typing import Annotated
 
 import typer
 
+from raftq.base.limits import MIB, SECOND
+from raftq.base.text.plurals import counted
+from raftq.base.wire import operations as ops
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.output import print_json, print_text, print_warning
 from raftq.cli.framework.tables import print_table
-from raftq.limits import MIB, SECOND
-from raftq.text.plurals import counted
-from raftq.wire import operations as ops
 
 
 def log_leases(servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False) -> None:

@@ -17,11 +17,15 @@ from typing import Annotated, Any, Final, NamedTuple
 import msgspec
 import typer
 
-from raftq.backup.next_steps import NextStep, after_recovery
+from raftq.base.ids import GroupId
+from raftq.base.text.commands import raftq_command
+from raftq.base.text.parsing import decode_text, parse_path
 from raftq.cli.framework.next_steps import print_next_steps, step_maps
 from raftq.cli.framework.options import DEFAULT_SERVERS, DIRECTORY, JsonOption, YesOption
 from raftq.cli.framework.output import print_json, print_note, print_text, print_warning
 from raftq.cli.framework.tables import print_table
+from raftq.copies.backup.next_steps import NextStep, after_recovery
+from raftq.embedded.launcher.process_data import directories_of_node
 from raftq.embedded.recovery import (
     METADATA_GROUP,
     QuorumRecovery,
@@ -32,10 +36,6 @@ from raftq.embedded.recovery import (
     whole_node,
 )
 from raftq.errors import InvalidArgument
-from raftq.ids import GroupId
-from raftq.launcher.process_data import directories_of_node
-from raftq.text.commands import raftq_command
-from raftq.text.parsing import decode_text, parse_path
 
 _LOST: Final = (
     "Writes that the lost majority acknowledged and that are not on this disk are lost permanently. "

@@ -8,17 +8,17 @@ from typing import Annotated
 
 import typer
 
+from raftq.base.process_names import further_processes, split_process_name
 from raftq.cli.framework.options import DIRECTORY, JsonOption, YesOption
 from raftq.cli.framework.output import print_json, print_text
 from raftq.cli.framework.tables import print_table
 from raftq.cli.servers.node_settings import parse_cluster
 from raftq.embedded import relocation
 from raftq.embedded.address import Address, format_address, parse_address
+from raftq.embedded.launcher import local_data
+from raftq.embedded.launcher.process_data import directories_of_node
 from raftq.embedded.relocation import Identity
 from raftq.errors import InvalidArgument
-from raftq.launcher import local_data
-from raftq.launcher.process_data import directories_of_node
-from raftq.process_names import further_processes, split_process_name
 
 
 def relocate(

@@ -5,6 +5,10 @@ from typing import Annotated, Any, cast
 
 import typer
 
+from raftq.base.limits import MIB
+from raftq.base.text.plurals import counted
+from raftq.base.wire import operations as ops
+from raftq.checks.impact import tried_impact
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, JsonOption, ServerOptions
 from raftq.cli.framework.output import print_json, print_text
@@ -12,10 +16,6 @@ from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.client.administration.cluster import ClusterAdmin, Transferred
 from raftq.client.client import AsyncClient
-from raftq.fitness.impact import tried_impact
-from raftq.limits import MIB
-from raftq.text.plurals import counted
-from raftq.wire import operations as ops
 
 NodeArgument = Annotated[str, typer.Argument(metavar="NAME", help="The node's name.")]
 WaitOption = Annotated[bool, typer.Option("--wait", help="Show progress until it has finished.")]

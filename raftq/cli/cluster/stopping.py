@@ -4,7 +4,7 @@ It is meant to run just before a node is stopped, for example in a rolling resta
 at once, so each announces its stop to the cluster in two steps: first that it wants to stop, and then, if
 that is safe, that it is leaving. The others count a leaving node as down.
 
-The nodes that stay must also have passed their trial (`raftq.placement.trial`).
+The nodes that stay must also have passed their trial (`raftq.base.placement.trial`).
 """
 
 import asyncio
@@ -12,18 +12,18 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import Final, NamedTuple, Self
 
+from raftq.base.env import loop
+from raftq.base.placement.trial import TrialResults
+from raftq.base.process_names import further_processes
+from raftq.base.wire import operations as ops
+from raftq.checks.trial import TRIAL_SECONDS, direct_links, failures, run_trials
 from raftq.cli.cluster.scaling import NodeArgument
 from raftq.cli.framework.connect import advised, connected, open_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.output import print_json, print_note, print_text
 from raftq.client.client import AsyncClient
 from raftq.client.compat import older_nodes
-from raftq.env import loop
 from raftq.errors import RaftqError, UnsupportedVersion
-from raftq.fitness.trial import TRIAL_SECONDS, direct_links, failures, run_trials
-from raftq.placement.trial import TrialResults
-from raftq.process_names import further_processes
-from raftq.wire import operations as ops
 
 POLL_SECONDS: Final = 2
 SHUTDOWN_SECONDS: Final = 60

@@ -13,6 +13,9 @@ from typing import Annotated, Final
 
 import typer
 
+from raftq.base.env import loop
+from raftq.base.task_groups import cancel_all
+from raftq.base.text.parsing import is_empty
 from raftq.cli.demo import input as inputs
 from raftq.cli.demo.audit import run_audit
 from raftq.cli.demo.nodes import ReplicaDigests, kill_leader, restart_later
@@ -24,11 +27,8 @@ from raftq.cli.framework.options import DIRECTORY, FILE, JsonOption
 from raftq.cli.framework.output import print_error, print_json, print_note, print_text
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
+from raftq.embedded.launcher.processes import Processes
 from raftq.embedded.ledger import write_ledger
-from raftq.env import loop
-from raftq.launcher.processes import Processes
-from raftq.task_groups import cancel_all
-from raftq.text.parsing import is_empty
 
 QUEUE: Final = "stdlib"
 PARTITIONS: Final = 4

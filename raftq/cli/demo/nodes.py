@@ -4,14 +4,14 @@ import asyncio
 import time
 from typing import Final
 
+from raftq.base.ids import GroupId
+from raftq.base.wire import operations as ops
 from raftq.client.client import AsyncClient
 from raftq.client.ports import real_outside
 from raftq.client.transport.routing import Router
 from raftq.client.transport.url import parse_url
+from raftq.embedded.launcher.processes import Processes
 from raftq.errors import NoQuorum, RaftqError
-from raftq.ids import GroupId
-from raftq.launcher.processes import Processes
-from raftq.wire import operations as ops
 
 DOWN_SECONDS: Final = 2.0
 """The killed node's downtime: long enough for a failover, and for it to fall behind."""

@@ -3,9 +3,9 @@
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from raftq.base.text.plurals import counted
 from raftq.cli.demo.audit import AuditOutcome
 from raftq.cli.demo.replay import ReplayOutcome
-from raftq.text.plurals import counted
 
 
 @dataclass(slots=True, kw_only=True)

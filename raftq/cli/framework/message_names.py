@@ -7,11 +7,11 @@ from typing import Annotated, Final
 
 import typer
 
-from raftq.calls.names import Name, NamedPosition, parse_name
-from raftq.calls.resolving import find_message
 from raftq.client.administration.positions import NamedMessage
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument
+from raftq.jobs.calls.names import Name, NamedPosition, parse_name
+from raftq.jobs.calls.resolving import find_message
 
 NAMES_HELP: Final = "PARTITION/OFFSET, PARTITION:OFFSET, a message's id or a job's id."
 

@@ -6,12 +6,12 @@ Each step is a sentence and a command to paste.
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from raftq.base.text.commands import with_options
 from raftq.cli.framework.output import print_text
 from raftq.cli.framework.suggestions import connection_options
-from raftq.text.commands import with_options
 
 if TYPE_CHECKING:
-    from raftq.backup.next_steps import NextStep
+    from raftq.copies.backup.next_steps import NextStep
 
 
 def step_maps(steps: "Sequence[NextStep]", url: str) -> list[dict[str, str]]:

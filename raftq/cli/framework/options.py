@@ -7,12 +7,8 @@ from typing import Annotated, Any, Final, NamedTuple
 
 import typer
 
-from raftq.cli.framework.output import note_json
-from raftq.client.transport.credentials import TokenFile
-from raftq.client.transport.url import CA_VARIABLE, TOKEN_FILE_VARIABLE, parse_url
-from raftq.errors import InvalidArgument
-from raftq.redaction import redact
-from raftq.text.parsing import (
+from raftq.base.redaction import redact
+from raftq.base.text.parsing import (
     normalize_choice,
     parse_choice,
     parse_duration,
@@ -20,6 +16,10 @@ from raftq.text.parsing import (
     parse_size,
     parse_timestamp,
 )
+from raftq.cli.framework.output import note_json
+from raftq.client.transport.credentials import TokenFile
+from raftq.client.transport.url import CA_VARIABLE, TOKEN_FILE_VARIABLE, parse_url
+from raftq.errors import InvalidArgument
 
 FIRST_NODE_URL = "raftq://127.0.0.1:7400"
 DEFAULT_URL = f"{FIRST_NODE_URL},127.0.0.1:7401,127.0.0.1:7402"

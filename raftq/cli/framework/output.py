@@ -18,12 +18,12 @@ from typing import TYPE_CHECKING, Any, Final, TextIO
 
 import typer
 
+from raftq.base.journal import with_priority
+from raftq.base.redaction import redact
 from raftq.errors import RaftqError
-from raftq.journal import with_priority
-from raftq.redaction import redact
 
 if TYPE_CHECKING:
-    from raftq.batch import HeaderValue
+    from raftq.base.batch import HeaderValue
 
 _JSON: Final = "raftq.json"
 _DIM, _YELLOW, _BOLD_RED = "2", "33", "1;31"

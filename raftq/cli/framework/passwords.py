@@ -11,10 +11,10 @@ from tempfile import NamedTemporaryFile
 
 import typer
 
+from raftq.base.env.owner import make_directories, owner_of
+from raftq.base.env.secret_files import decode_secret, read_file
+from raftq.base.env.syncing import sync_path
 from raftq.client.transport.url import default_admin_password
-from raftq.env.owner import make_directories, owner_of
-from raftq.env.secret_files import decode_secret, read_file
-from raftq.env.syncing import sync_path
 
 
 def read_password(path: str | Path) -> str:

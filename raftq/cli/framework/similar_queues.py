@@ -4,9 +4,9 @@ import re
 from difflib import get_close_matches
 from typing import Final
 
+from raftq.base.wire import operations as ops
 from raftq.client.client import AsyncClient
 from raftq.errors import QueueNotFound, RaftqError
-from raftq.wire import operations as ops
 
 _MISSING: Final = re.compile(r"queue '([^']+)' does not exist; create it")
 _SUGGESTED_MAX: Final = 3

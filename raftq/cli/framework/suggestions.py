@@ -3,9 +3,9 @@
 import os
 from collections.abc import Iterable
 
+from raftq.base.text.commands import raftq_command
 from raftq.cli.framework.options import DEFAULT_URL, ServerOptions, given_files
 from raftq.client.transport.url import parse_url
-from raftq.text.commands import raftq_command
 
 
 def suggested(

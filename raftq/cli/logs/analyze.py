@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from raftq.accounting.balance import text_lines
 from raftq.cli.framework import spark_jobs
 from raftq.cli.framework.options import (
     DEFAULT_TIMEOUT,
@@ -25,6 +24,7 @@ from raftq.cli.framework.output import print_json, print_text, print_warning
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.errors import InvalidArgument
+from raftq.past.accounting.balance import text_lines
 
 if TYPE_CHECKING:
     from raftq.spark.analysis.problems import Problem

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from raftq.base.text.plurals import counted
 from raftq.cli.backup.passphrases import PassphraseOption, possible_passphrases
 from raftq.cli.framework.options import DURATION, FILE, JsonOption, choice, given_source
 from raftq.cli.framework.output import print_error, print_json, print_text
@@ -17,7 +18,6 @@ from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.spark_jobs import BackupOption
 from raftq.cli.framework.tables import print_table
 from raftq.errors import InvalidArgument, NotInstalled
-from raftq.text.plurals import counted
 
 if TYPE_CHECKING:
     from raftq.spark.report import AuditReport
@@ -233,7 +233,7 @@ def _html_writer(path: Path) -> Callable[["AuditReport"], object]:
 
 def _show(report: "AuditReport") -> None:
     # These are slow to import.
-    from raftq.accounting.balance import text_lines  # noqa: PLC0415
+    from raftq.past.accounting.balance import text_lines  # noqa: PLC0415
     from raftq.spark.report import ACTIVITY_COLUMNS, activity_cells  # noqa: PLC0415
 
     if report.balance:

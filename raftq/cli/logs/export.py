@@ -4,12 +4,12 @@ from typing import Annotated
 
 import typer
 
+from raftq.base.text.plurals import counted
 from raftq.cli.framework import spark_jobs
 from raftq.cli.framework.options import DEFAULT_TIMEOUT, DEFAULT_URL, JsonOption, TimeoutOption
 from raftq.cli.framework.output import print_json, print_note, print_text, print_warning
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
-from raftq.text.plurals import counted
 
 
 def export(

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from raftq.base.text.plurals import counted
 from raftq.cli.framework import spark_jobs
 from raftq.cli.framework.options import FILE, JsonOption, TimeoutOption, choice
 from raftq.cli.framework.output import print_error, print_json, print_note, print_text
@@ -14,7 +15,6 @@ from raftq.cli.framework.tables import print_table
 from raftq.client.client import DEFAULT_TIMEOUT
 from raftq.client.transport.url import parse_url
 from raftq.errors import InvalidArgument, NotInstalled
-from raftq.text.plurals import counted
 
 if TYPE_CHECKING:
     from raftq.spark.pipeline.consumers.slot_counts import Amounts

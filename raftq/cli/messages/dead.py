@@ -7,14 +7,9 @@ from typing import Annotated, Any
 
 import typer
 
-from raftq.calls.finding import JobFinder
-from raftq.calls.flows.advice import FlowAdvice, advise_on_flows, flows_of_dead
-from raftq.calls.forwarded import DeadLetterOrigin
-from raftq.calls.member_errors import with_member_errors
-from raftq.calls.names import NamedPosition
-from raftq.calls.reading import ATTEMPTS_SPENT, call_in, listed_task, with_all_arguments
-from raftq.calls.resolving import find_message
-from raftq.calls.seen import arguments_text, cause_of_letter, job_id_of
+from raftq.base.endings import REJECTED
+from raftq.base.text.parsing import normalize_choice
+from raftq.base.text.plurals import counted
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import App
 from raftq.cli.framework.message_names import (
@@ -45,10 +40,15 @@ from raftq.cli.messages.dead_forwarded import ForwardingAdvice, find_forwarding,
 from raftq.cli.messages.flow_advice import flow_fields, print_flows
 from raftq.client.client import AsyncClient
 from raftq.client.results import DeadLetter, Redriven
-from raftq.endings import REJECTED
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.text.parsing import normalize_choice
-from raftq.text.plurals import counted
+from raftq.jobs.calls.finding import JobFinder
+from raftq.jobs.calls.flows.advice import FlowAdvice, advise_on_flows, flows_of_dead
+from raftq.jobs.calls.forwarded import DeadLetterOrigin
+from raftq.jobs.calls.member_errors import with_member_errors
+from raftq.jobs.calls.names import NamedPosition
+from raftq.jobs.calls.reading import ATTEMPTS_SPENT, call_in, listed_task, with_all_arguments
+from raftq.jobs.calls.resolving import find_message
+from raftq.jobs.calls.seen import arguments_text, cause_of_letter, job_id_of
 
 app = App(help="Inspect, redrive and purge dead letters.")
 

@@ -8,8 +8,9 @@ from typing import Annotated, NamedTuple
 
 import typer
 
-from raftq.calls.flows.advice import FlowAdvice, advise_on_flows
-from raftq.calls.forwarded import DeadLetterOrigin, SubscriptionReturn, grants_to_return
+from raftq.base.endings import DEAD_LETTER_REASONS
+from raftq.base.partial_effects import after_effect
+from raftq.base.text.plurals import counted
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
@@ -26,10 +27,9 @@ from raftq.cli.framework.suggestions import suggested
 from raftq.cli.messages.flow_advice import flow_fields, print_flows
 from raftq.client.client import AsyncClient
 from raftq.client.results import QueueDescription
-from raftq.endings import DEAD_LETTER_REASONS
 from raftq.errors import AccessDenied, InvalidArgument, RaftqError
-from raftq.partial_effects import after_effect
-from raftq.text.plurals import counted
+from raftq.jobs.calls.flows.advice import FlowAdvice, advise_on_flows
+from raftq.jobs.calls.forwarded import DeadLetterOrigin, SubscriptionReturn, grants_to_return
 from raftq.worker.grants import NeededGrant, require_grants
 
 

@@ -3,11 +3,11 @@
 from collections.abc import Sequence
 from typing import Final
 
-from raftq.calls.flows.advice import FlowAdvice
+from raftq.base.text.plurals import counted
 from raftq.cli.framework.options import ServerOptions
 from raftq.cli.framework.output import print_text
 from raftq.cli.framework.suggestions import suggested
-from raftq.text.plurals import counted
+from raftq.jobs.calls.flows.advice import FlowAdvice
 
 _FLOWS_SHOWN: Final = 10
 

@@ -7,11 +7,7 @@ from typing import Annotated, Final
 
 import typer
 
-from raftq.calls.flows.advice import FlowAdvice, advise_on_flows
-from raftq.calls.job_actions import ACTS_ON, Action, RetryOrCancel
-from raftq.calls.resolving import find_job
-from raftq.calls.scan import JobSelection
-from raftq.calls.seen import WAITING
+from raftq.base.text.plurals import counted
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
@@ -31,7 +27,11 @@ from raftq.cli.messages.job_options import (
 )
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
-from raftq.text.plurals import counted
+from raftq.jobs.calls.flows.advice import FlowAdvice, advise_on_flows
+from raftq.jobs.calls.job_actions import ACTS_ON, Action, RetryOrCancel
+from raftq.jobs.calls.resolving import find_job
+from raftq.jobs.calls.scan import JobSelection
+from raftq.jobs.calls.seen import WAITING
 
 _DONE: Final = {"retry": "retried", "cancel": "cancelled"}
 

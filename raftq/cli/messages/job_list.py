@@ -12,14 +12,7 @@ from typing import Annotated, Final
 
 import typer
 
-from raftq.calls.finding import JobFinder
-from raftq.calls.ids import JobId
-from raftq.calls.job_queues import lacks_worker, may_have_successes, may_hold_messages
-from raftq.calls.job_state import JOB_STATES_BY_MESSAGE_STATE
-from raftq.calls.scan import FOREIGN_MAX, JobListing, JobScan, JobSelection
-from raftq.calls.schedules import SeenSchedule
-from raftq.calls.seen import LISTED_STATES, STATES
-from raftq.calls.successes import SuccessList, SuccessSearch, newest_first
+from raftq.base.limits import MIB
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions, choice
 from raftq.cli.framework.output import iso, print_json, print_text, print_warning
@@ -36,7 +29,14 @@ from raftq.cli.messages.job_schedules import find_schedules, print_schedules
 from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
 from raftq.errors import AccessDenied, RaftqError
-from raftq.limits import MIB
+from raftq.jobs.calls.finding import JobFinder
+from raftq.jobs.calls.ids import JobId
+from raftq.jobs.calls.job_queues import lacks_worker, may_have_successes, may_hold_messages
+from raftq.jobs.calls.job_state import JOB_STATES_BY_MESSAGE_STATE
+from raftq.jobs.calls.scan import FOREIGN_MAX, JobListing, JobScan, JobSelection
+from raftq.jobs.calls.schedules import SeenSchedule
+from raftq.jobs.calls.seen import LISTED_STATES, STATES
+from raftq.jobs.calls.successes import SuccessList, SuccessSearch, newest_first
 
 SEARCHED_MAX: Final = 500_000
 """Succeeded jobs are looked for among this many of a queue's finished messages."""

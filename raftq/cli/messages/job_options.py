@@ -5,12 +5,12 @@ from typing import Annotated, Final
 
 import typer
 
-from raftq.calls.job_queues import may_have_jobs
 from raftq.cli.framework.output import print_warning
 from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
 from raftq.client.message_walk import MessageWalker
 from raftq.client.results import POSSIBLY_INCOMPLETE, is_possibly_incomplete
+from raftq.jobs.calls.job_queues import may_have_jobs
 
 _SIMILARITY_MIN: Final = 0.9
 """It is high, because the tasks of one module share much of their names."""

@@ -3,11 +3,11 @@
 import json
 from typing import Any, Final
 
-from raftq.calls.decoding import TOO_LARGE
-from raftq.calls.flow_queues import holds_flows
-from raftq.calls.job_queues import NO_WORKER_FOR_FLOWS
-from raftq.calls.reading import with_all_arguments
-from raftq.calls.seen import (
+from raftq.jobs.calls.decoding import TOO_LARGE
+from raftq.jobs.calls.flow_queues import holds_flows
+from raftq.jobs.calls.job_queues import NO_WORKER_FOR_FLOWS
+from raftq.jobs.calls.reading import with_all_arguments
+from raftq.jobs.calls.seen import (
     SeenJob,
     argument_names,
     is_printable,

@@ -6,15 +6,15 @@ for text. For JSON it keeps arguments up to a total size, and reads the others a
 
 from typing import Any, Final, NamedTuple
 
-from raftq.calls.decoding import TOO_LARGE, whole_decoded_bytes
-from raftq.calls.finding import JobFinder
-from raftq.calls.flows.overview import listed_arguments
-from raftq.calls.ids import JobId
-from raftq.calls.seen import MessageLocation, SeenJob
+from raftq.base.limits import KIB, MIB
+from raftq.base.text.commands import quoted
 from raftq.cli.framework.output import iso
 from raftq.cli.messages.job_output import arguments_map, job_map, shortened
-from raftq.limits import KIB, MIB
-from raftq.text.commands import quoted
+from raftq.jobs.calls.decoding import TOO_LARGE, whole_decoded_bytes
+from raftq.jobs.calls.finding import JobFinder
+from raftq.jobs.calls.flows.overview import listed_arguments
+from raftq.jobs.calls.ids import JobId
+from raftq.jobs.calls.seen import MessageLocation, SeenJob
 
 KEPT_BYTES_MAX: Final = 64 * MIB
 _SMALL_BYTES: Final = 4 * KIB

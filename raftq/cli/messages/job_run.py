@@ -5,9 +5,9 @@ from typing import Final
 
 import typer
 
-from raftq import levels
-from raftq.calls.resolving import find_job
-from raftq.calls.run_now import REFUSALS, RunNow
+from raftq.base import levels
+from raftq.base.text.level_notice import level_notice
+from raftq.base.text.plurals import counted
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.output import print_json, print_text, print_warning
@@ -22,8 +22,8 @@ from raftq.cli.messages.job_options import (
 )
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
-from raftq.text.level_notice import level_notice
-from raftq.text.plurals import counted
+from raftq.jobs.calls.resolving import find_job
+from raftq.jobs.calls.run_now import REFUSALS, RunNow
 
 _NAMED_MAX: Final = 20
 """The most jobs that the text lists for one reason. JSON has all."""

@@ -6,7 +6,7 @@ the cluster, and from the newest ticks in the queues. `raftq job list` prints th
 
 from typing import Any
 
-from raftq.calls.schedules import NO_WORKER, REMOVED, UNKNOWN, ScheduleSearch, SeenSchedule
+from raftq.base.text.commands import quoted
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.output import iso, print_json, print_text, print_warning
@@ -15,7 +15,7 @@ from raftq.cli.messages.job_output import shortened
 from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
 from raftq.client.results import POSSIBLY_INCOMPLETE, is_possibly_incomplete
-from raftq.text.commands import quoted
+from raftq.jobs.calls.schedules import NO_WORKER, REMOVED, UNKNOWN, ScheduleSearch, SeenSchedule
 
 
 def schedules(

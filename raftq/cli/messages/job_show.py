@@ -11,21 +11,7 @@ from typing import Annotated, Any, Final
 import msgspec
 import typer
 
-from raftq.calls.finding import JobDetails
-from raftq.calls.flows.overview import FlowOverview
-from raftq.calls.flows.plan import is_flow
-from raftq.calls.format import Call
-from raftq.calls.job_queues import NO_WORKER_FOR_FLOWS
-from raftq.calls.progress import Progress
-from raftq.calls.reading import with_all_arguments
-from raftq.calls.resolving import find_job
-from raftq.calls.seen import (
-    argument_names,
-    arguments_text,
-    labeled_arguments,
-    value_text,
-)
-from raftq.calls.situation import JobSituation, read_situation
+from raftq.base.text.commands import quoted, raftq_command
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
@@ -40,7 +26,21 @@ from raftq.cli.messages.job_options import (
 )
 from raftq.cli.messages.job_output import job_map, shortened, strict_json
 from raftq.client.client import AsyncClient
-from raftq.text.commands import quoted, raftq_command
+from raftq.jobs.calls.finding import JobDetails
+from raftq.jobs.calls.flows.overview import FlowOverview
+from raftq.jobs.calls.flows.plan import is_flow
+from raftq.jobs.calls.format import Call
+from raftq.jobs.calls.job_queues import NO_WORKER_FOR_FLOWS
+from raftq.jobs.calls.progress import Progress
+from raftq.jobs.calls.reading import with_all_arguments
+from raftq.jobs.calls.resolving import find_job
+from raftq.jobs.calls.seen import (
+    argument_names,
+    arguments_text,
+    labeled_arguments,
+    value_text,
+)
+from raftq.jobs.calls.situation import JobSituation, read_situation
 
 _SAME_TIME_SECONDS: Final = 5
 """The sender's timestamp is shown only if it precedes the enqueue time by more than this, as after a restore."""

@@ -7,6 +7,9 @@ from typing import Annotated, Any
 
 import typer
 
+from raftq.base.filters import Filter
+from raftq.base.filters.text import parse_filter_flags
+from raftq.base.text.plurals import counted
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
@@ -32,9 +35,6 @@ from raftq.client.client import AsyncClient
 from raftq.client.consuming.reader import Reader
 from raftq.client.message import BaseMessage, Message
 from raftq.client.options import Start
-from raftq.filters import Filter
-from raftq.filters.text import parse_filter_flags
-from raftq.text.plurals import counted
 from raftq.worker.new_subscription import describe_new, is_missing
 
 COMMIT_MESSAGES = 1_000

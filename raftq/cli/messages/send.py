@@ -12,6 +12,8 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from raftq.base.env.clock import RealClock
+from raftq.base.text.parsing import parse_timestamp
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import optional, takes
 from raftq.cli.framework.options import (
@@ -29,9 +31,7 @@ from raftq.cli.messages.send_progress import InputSender, SendProgress
 from raftq.client.client import AsyncClient
 from raftq.client.options import read_options
 from raftq.client.producing.encoding import checked_headers, checked_key
-from raftq.env.clock import RealClock
 from raftq.errors import InvalidArgument
-from raftq.text.parsing import parse_timestamp
 
 OPTIONS: Final[dict[str, Any]] = {
     "key": optional(

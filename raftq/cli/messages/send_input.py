@@ -11,10 +11,10 @@ from contextlib import suppress
 from itertools import compress
 from typing import Any, Final, NamedTuple, cast
 
+from raftq.base.limits import MAX_BATCH_BYTES, MAX_MESSAGE_BYTES
+from raftq.base.text.parsing import BYTE_ORDER_MARKS, detect_encoding
 from raftq.cli.messages.send_json import MessageParser
 from raftq.errors import InvalidArgument, MessageTooLarge
-from raftq.limits import MAX_BATCH_BYTES, MAX_MESSAGE_BYTES
-from raftq.text.parsing import BYTE_ORDER_MARKS, detect_encoding
 
 READ_BYTES = 256 * 1024
 """The size of one read, which bounds memory for input of any length."""

@@ -9,9 +9,9 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 import msgspec
 
-from raftq.batch import HeaderValue
+from raftq.base.batch import HeaderValue
+from raftq.base.text.parsing import parse_timestamp
 from raftq.errors import InvalidArgument
-from raftq.text.parsing import parse_timestamp
 
 WARNINGS_MAX: Final = 20
 

@@ -11,17 +11,17 @@ from typing import Any, Final
 
 import typer
 
-from raftq.batch import encode_headers
+from raftq.base.batch import encode_headers
+from raftq.base.env.stdio import survive_broken_pipe
+from raftq.base.text.commands import raftq_command
+from raftq.base.text.plurals import counted
 from raftq.cli.framework.output import print_failure, print_json, print_note, print_warning
 from raftq.cli.messages.send_input import InputChunk
 from raftq.cli.messages.send_json import JsonMessage
 from raftq.client.client import AsyncClient
 from raftq.client.producing.producer import Producer
 from raftq.client.producing.receipts import PendingReceipt, Receipt
-from raftq.env.stdio import survive_broken_pipe
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
-from raftq.text.commands import raftq_command
-from raftq.text.plurals import counted
 
 POSITIONS_SHOWN: Final = 3
 """How many scheduled messages the hint for cancelling names; --json names all."""

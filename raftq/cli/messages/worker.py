@@ -9,6 +9,11 @@ from typing import Annotated, Any
 
 import typer
 
+from raftq.base.env.service_manager import ServiceManager
+from raftq.base.env.service_output import buffer_output
+from raftq.base.env.signals import survive_hangup
+from raftq.base.filters.text import parse_filter_flags
+from raftq.base.journal import prioritize_unhandled
 from raftq.cli.framework.connect import (
     advised,
     client_options,
@@ -27,12 +32,7 @@ from raftq.cli.framework.options import (
     SubscriptionOption,
 )
 from raftq.cli.framework.output import print_json, print_text
-from raftq.env.service_manager import ServiceManager
-from raftq.env.service_output import buffer_output
-from raftq.env.signals import survive_hangup
 from raftq.errors import InvalidArgument
-from raftq.filters.text import parse_filter_flags
-from raftq.journal import prioritize_unhandled
 from raftq.worker import Worker
 from raftq.worker.dispatch import WorkerStats
 from raftq.worker.flags import BadFlag, parse_function, parse_schedules

@@ -6,6 +6,13 @@ from typing import Annotated, Any
 
 import typer
 
+from raftq.base.filters.text import filter_as_json, filter_as_text
+from raftq.base.limits import MAX_INDEXED_KEYS
+from raftq.base.queue_options import DEFAULTS, FILTERS_KEY
+from raftq.base.text.commands import queue_command
+from raftq.base.text.parsing import exact_duration, exact_size
+from raftq.base.text.plurals import counted
+from raftq.base.wire import operations as ops
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import App, takes
 from raftq.cli.framework.options import (
@@ -48,13 +55,6 @@ from raftq.client.results import (
     is_possibly_incomplete,
 )
 from raftq.errors import QueueExists, QueueNotEmpty
-from raftq.filters.text import filter_as_json, filter_as_text
-from raftq.limits import MAX_INDEXED_KEYS
-from raftq.queue_options import DEFAULTS, FILTERS_KEY
-from raftq.text.commands import queue_command
-from raftq.text.parsing import exact_duration, exact_size
-from raftq.text.plurals import counted
-from raftq.wire import operations as ops
 
 app = App(help="Create, inspect, update, pause, move, promote and delete queues.")
 app.command("at")(past.at)

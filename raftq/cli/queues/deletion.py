@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 
 import typer
 
+from raftq.base.wire import operations as ops
 from raftq.cli.framework.output import print_note
 from raftq.client.administration.unread import unread
 from raftq.client.client import AsyncClient
 from raftq.client.results import QueueDescription
 from raftq.errors import InvalidArgument, QueueNotFound
-from raftq.wire import operations as ops
 
 if TYPE_CHECKING:
     from raftq.federation.client import AsyncFederatedClient

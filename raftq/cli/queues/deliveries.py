@@ -4,6 +4,8 @@ from typing import Annotated, Final
 
 import typer
 
+from raftq.base.limits import MAX_LISTED_KEYS
+from raftq.base.text.commands import queue_command
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
@@ -16,8 +18,6 @@ from raftq.cli.framework.options import (
 from raftq.cli.framework.output import print_json, print_result, print_text
 from raftq.cli.framework.tables import print_table
 from raftq.client.results import KeyBacklog
-from raftq.limits import MAX_LISTED_KEYS
-from raftq.text.commands import queue_command
 
 _SHOWN_MAX: Final = 60
 """The most characters of a key in the table. JSON has the whole key."""

@@ -4,13 +4,13 @@ from typing import Annotated, Final
 
 import typer
 
-from raftq import levels
+from raftq.base import levels
+from raftq.base.filters.text import filter_as_json, filter_as_text, parse_filter_flags
+from raftq.base.text.level_notice import level_notice
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgument, ServerOptions
 from raftq.cli.framework.output import print_result, print_warning, printing_client_warnings
 from raftq.cli.queues.subscriptions import SubscriptionArgument
-from raftq.filters.text import filter_as_json, filter_as_text, parse_filter_flags
-from raftq.text.level_notice import level_notice
 
 _OLD_RELEASES: Final = (
     "consumers and workers of raftq 0.7.0 with filter= or --filter must upgrade first: they stop at a "

@@ -2,6 +2,7 @@
 
 from dataclasses import asdict
 
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.message_names import MessagesArgument, find_messages, read_names
 from raftq.cli.framework.options import (
@@ -16,7 +17,6 @@ from raftq.cli.framework.tables import print_table
 from raftq.client.administration.positions import NamedMessage
 from raftq.client.client import AsyncClient
 from raftq.client.results import MessageStatus
-from raftq.ids import DEFAULT_SUBSCRIPTION
 
 
 def status(

@@ -5,14 +5,14 @@ from typing import Annotated
 
 import typer
 
+from raftq.base.limits import MIB
+from raftq.base.wire import operations as ops
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgument, ServerOptions
 from raftq.cli.framework.output import print_json, print_result, print_text
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.client.client import AsyncClient
-from raftq.limits import MIB
-from raftq.wire import operations as ops
 
 
 def move(

@@ -10,9 +10,8 @@ from typing import Annotated, Final, TypeVar
 
 import typer
 
-from raftq.calls.ids import JobId
-from raftq.calls.names import Name, NamedPosition
-from raftq.calls.resolving import check_queue, find_past_position
+from raftq.base.env import loop
+from raftq.base.text.parsing import parse_timestamp
 from raftq.cli.framework.connect import advised, connected, with_client
 from raftq.cli.framework.message_names import MessageArgument, message_or_offset, read_name
 from raftq.cli.framework.options import (
@@ -25,14 +24,15 @@ from raftq.cli.framework.options import (
 from raftq.cli.framework.output import print_json, print_text
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
-from raftq.env import loop
+from raftq.jobs.calls.ids import JobId
+from raftq.jobs.calls.names import Name, NamedPosition
+from raftq.jobs.calls.resolving import check_queue, find_past_position
 from raftq.past.cluster import Cluster
 from raftq.past.difference import Event
 from raftq.past.files import Files
 from raftq.past.lives import history as read_history
 from raftq.past.record import Source, Told, utc
 from raftq.past.states import AWAY, STATES, PartitionThen, Standing, queue_at
-from raftq.text.parsing import parse_timestamp
 
 Result = TypeVar("Result")
 

@@ -5,10 +5,10 @@ Rule: a command passes on only the flags that were given. The cluster applies th
 
 from typing import Any, Final
 
+from raftq.base.queue_options import BY_GROUP, OPTIONS, Option
 from raftq.cli.framework.declared import optional
 from raftq.cli.framework.options import DURATION, SIZE
 from raftq.errors import InvalidArgument
-from raftq.queue_options import BY_GROUP, OPTIONS, Option
 
 _TYPES: Final = {"duration": float, "size": int, "count": int}
 _SETTINGS: Final[dict[str, dict[str, Any]]] = {

@@ -10,7 +10,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from raftq.backup.next_steps import after_promotion
+from raftq.base.env.signals import stop_on_signal
+from raftq.base.limits import SECOND
+from raftq.base.text.going_back import hands_out_versions
+from raftq.base.text.plurals import abridged, counted
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.next_steps import print_next_steps, step_maps
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
@@ -26,17 +29,14 @@ from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.client.administration import standbys
 from raftq.client.client import AsyncClient
-from raftq.env.signals import stop_on_signal
+from raftq.copies.backup.next_steps import after_promotion
 from raftq.errors import InvalidArgument
 from raftq.federation.receiving import race
-from raftq.limits import SECOND
-from raftq.text.going_back import hands_out_versions
-from raftq.text.plurals import abridged, counted
 
 if TYPE_CHECKING:
-    from raftq.standby.mirror import StandbyMirror
-    from raftq.standby.progress import StandbyProgress
-    from raftq.wire.operations import StandbyStatus
+    from raftq.base.wire.operations import StandbyStatus
+    from raftq.copies.standby.mirror import StandbyMirror
+    from raftq.copies.standby.progress import StandbyProgress
 
 _SHUTDOWN_SECONDS: Final = 10.0
 _REPORT_SECONDS: Final = 1.0

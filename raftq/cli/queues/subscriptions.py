@@ -5,7 +5,9 @@ from typing import Annotated
 
 import typer
 
-from raftq.calls.job_actions import refuse_plans
+from raftq.base.filters import Filter, decode_filter
+from raftq.base.filters.text import filter_as_json, filter_as_text, parse_filter_flags
+from raftq.base.text.plurals import counted
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.message_names import MessagesArgument, find_messages, read_names
 from raftq.cli.framework.options import (
@@ -29,9 +31,7 @@ from raftq.client.administration.filter_changes import changed_filter
 from raftq.client.client import AsyncClient
 from raftq.client.results import SubscriptionCounts
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.filters import Filter, decode_filter
-from raftq.filters.text import filter_as_json, filter_as_text, parse_filter_flags
-from raftq.text.plurals import counted
+from raftq.jobs.calls.job_actions import refuse_plans
 
 SubscriptionArgument = Annotated[
     str, typer.Argument(metavar="SUBSCRIPTION", help="The subscription's name.")

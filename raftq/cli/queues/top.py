@@ -15,6 +15,8 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from raftq.base.filters.text import filter_as_json
+from raftq.base.wire import operations as ops
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, JsonOption, ServerOptions, choice
 from raftq.cli.framework.output import escape_controls, iso, print_json
@@ -23,8 +25,6 @@ from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
 from raftq.client.results import is_possibly_incomplete
 from raftq.errors import RaftqError
-from raftq.filters.text import filter_as_json
-from raftq.wire import operations as ops
 
 INTERVAL_SECONDS_MIN: Final = 0.1
 

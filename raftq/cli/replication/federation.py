@@ -9,6 +9,9 @@ from typing import Annotated, Any, TypeVar
 
 import typer
 
+from raftq.base.env import loop
+from raftq.base.env.service_output import buffer_output
+from raftq.base.text.plurals import counted
 from raftq.cli.framework.connect import LOGINS_VARIABLE, client_options, cluster_logins, connected
 from raftq.cli.framework.declared import App, takes
 from raftq.cli.framework.options import (
@@ -26,13 +29,10 @@ from raftq.cli.framework.tables import print_table
 from raftq.cli.queues import deletion
 from raftq.cli.queues.queue_options import CREATE_FLAGS, given
 from raftq.client.transport.url import parse_url
-from raftq.env import loop
-from raftq.env.service_output import buffer_output
 from raftq.federation.adopting import Adoption, conflict_text, warnings_of
 from raftq.federation.client import AsyncFederatedClient
 from raftq.federation.clusters.health import FederationStatus, ShardRow
 from raftq.federation.rebuilding import RebuiltQueue
-from raftq.text.plurals import counted
 
 Result = TypeVar("Result")
 

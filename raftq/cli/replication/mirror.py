@@ -1,7 +1,7 @@
 """`raftq mirror`: keeps a continuous copy of a queue on another cluster.
 
 A plain mirror (`raftq.federation.mirrors`) republishes the messages, and places a retention hold on the
-source so that uncopied ones are kept. With --standby, `raftq.standby` copies the queue's whole state instead.
+source so that uncopied ones are kept. With --standby, `raftq.copies.standby` copies the queue's whole state instead.
 """
 
 import asyncio
@@ -13,6 +13,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
 import typer
 
+from raftq.base.env import loop
+from raftq.base.env.service_output import buffer_output
+from raftq.base.env.signals import stop_on_signal, survive_hangup
+from raftq.base.env.stdio import survive_broken_pipe
+from raftq.base.text.plurals import counted
 from raftq.cli.framework import spark_jobs
 from raftq.cli.framework.connect import cluster_logins
 from raftq.cli.framework.metrics_port import MetricsOption, serving_metrics
@@ -27,17 +32,12 @@ from raftq.cli.framework.output import (
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.cli.queues.standby import follow
-from raftq.env import loop
-from raftq.env.service_output import buffer_output
-from raftq.env.signals import stop_on_signal, survive_hangup
-from raftq.env.stdio import survive_broken_pipe
 from raftq.errors import InvalidArgument
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.holds import HoldStatus, list_holds, remove_hold
 from raftq.federation.mirrors.mirror import Mirror, MirrorStats, unknown_hold
 from raftq.federation.receiving import race
-from raftq.text.plurals import counted
 
 if TYPE_CHECKING:
     from prometheus_client.registry import Collector
@@ -221,8 +221,8 @@ async def _follow(
     once: bool,
     as_json: bool,
 ) -> None:
-    from raftq.standby.metrics import StandbyCollector  # noqa: PLC0415
-    from raftq.standby.mirror import StandbyMirror  # noqa: PLC0415
+    from raftq.copies.standby.metrics import StandbyCollector  # noqa: PLC0415
+    from raftq.copies.standby.mirror import StandbyMirror  # noqa: PLC0415
 
     async with sides[0].client() as reader, sides[1].client() as writer:
         job = StandbyMirror(reader, writer, patterns, target_queue)
@@ -235,7 +235,7 @@ async def _follow(
 async def _resend(
     sides: list[_MirrorSide], patterns: str, target_queue: str | None, *, as_json: bool
 ) -> None:
-    from raftq.standby.resending import resend  # noqa: PLC0415
+    from raftq.copies.standby.resending import resend  # noqa: PLC0415
 
     async with sides[0].client() as reader, sides[1].client() as writer:
         results = await resend(reader, writer, patterns, target_queue)

@@ -4,9 +4,9 @@ import os
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from raftq.base.security.permissions import User, make_grants
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.security.permissions import User, make_grants
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -5,12 +5,12 @@ from typing import Annotated
 
 import typer
 
+from raftq.base.env.tls import DEFAULT_DAYS
+from raftq.base.text.commands import quoted
 from raftq.cli.framework.declared import App
 from raftq.cli.framework.options import DIRECTORY, JsonOption
 from raftq.cli.framework.output import print_json, print_text
 from raftq.client.transport.url import CA_VARIABLE
-from raftq.env.tls import DEFAULT_DAYS
-from raftq.text.commands import quoted
 
 app = App(help="Create and renew TLS certificates.")
 
@@ -46,7 +46,7 @@ def init(
     raftq tls init certs --hosts a.example,b.example,c.example --gateway-hosts queues.example
     ```
     """
-    from raftq.env.tls import certificates  # noqa: PLC0415 - needs the extra.
+    from raftq.base.env.tls import certificates  # noqa: PLC0415 - needs the extra.
 
     gateways = _split(gateway_hosts) if gateway_hosts else None
     certificates.create(directory, _split(hosts), days, gateways)
@@ -71,7 +71,7 @@ def renew(
     raftq tls renew certs --gateway-hosts queues.example
     ```
     """
-    from raftq.env.tls import certificates  # noqa: PLC0415 - needs the extra.
+    from raftq.base.env.tls import certificates  # noqa: PLC0415 - needs the extra.
 
     names = _split(hosts) if hosts else certificates.inspect(directory / "node.pem").hosts
     gateways = _split(gateway_hosts) if gateway_hosts else None
@@ -84,7 +84,7 @@ def _split(hosts: list[str]) -> list[str]:
 
 
 def _report(directory: Path, *, with_gateway: bool, as_json: bool) -> None:
-    from raftq.env.tls import certificates  # noqa: PLC0415 - needs the extra.
+    from raftq.base.env.tls import certificates  # noqa: PLC0415 - needs the extra.
 
     made = certificates.inspect(directory / "node.pem")
     names = {"ca": "ca.pem", "ca_key": "ca.key", "cert": "node.pem", "key": "node.key"}

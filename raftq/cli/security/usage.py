@@ -5,13 +5,13 @@ from typing import Annotated
 
 import typer
 
+from raftq.base.text.parsing import parse_duration, parse_timestamp
 from raftq.cli.framework import spark_jobs
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.output import iso, print_json, print_text
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.errors import InvalidArgument
-from raftq.text.parsing import parse_duration, parse_timestamp
 
 TimeOption = Annotated[
     str | None, typer.Option(metavar="TIME", help="An ISO 8601 time, or how long ago, like 24h.")

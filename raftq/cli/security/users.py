@@ -6,7 +6,13 @@ from typing import Annotated, Any
 
 import typer
 
-from raftq import levels
+from raftq.base import levels
+from raftq.base.security.permissions import (
+    CLUSTER_PERMISSIONS,
+    User,
+    names_subscription,
+    split_pattern,
+)
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import App
 from raftq.cli.framework.options import (
@@ -22,7 +28,6 @@ from raftq.cli.framework.passwords import new_password
 from raftq.cli.framework.tables import print_table
 from raftq.cli.security.new_user import NewUser
 from raftq.client.administration.users import Quota
-from raftq.security.permissions import CLUSTER_PERMISSIONS, User, names_subscription, split_pattern
 
 app = App(
     help="""Manage users, permissions, tokens and access keys.

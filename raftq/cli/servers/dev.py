@@ -8,17 +8,17 @@ from typing import Annotated, Any
 
 import typer
 
+from raftq.base.env import loop
+from raftq.base.env.service_output import buffer_output
+from raftq.base.env.signals import stop_on_signal, survive_hangup
+from raftq.base.task_groups import cancel_all
+from raftq.base.text.commands import quoted, raftq_command
 from raftq.cli.framework.options import DEFAULT_TIMEOUT, DIRECTORY, DURATION, JsonOption
 from raftq.cli.framework.output import print_error, print_json, print_note, print_text
 from raftq.cli.framework.passwords import local_admin_password, local_key_file
 from raftq.cli.servers.gateway import require_extra
-from raftq.env import loop
-from raftq.env.service_output import buffer_output
-from raftq.env.signals import stop_on_signal, survive_hangup
+from raftq.embedded.launcher.processes import Processes
 from raftq.gateway.settings import DEFAULT_PORT, Settings, read_key_file
-from raftq.launcher.processes import Processes
-from raftq.task_groups import cancel_all
-from raftq.text.commands import quoted, raftq_command
 
 _SHUTDOWN_SECONDS = 25.0
 _POLL_SECONDS = 0.5
@@ -93,7 +93,7 @@ def dev(
         gateway_port = {7400: DEFAULT_PORT, 0: 0}.get(port, port + 300)
     if secure:
         # Without the extra, fail before writing a password that would secure the next start.
-        import_module("raftq.env.tls.certificates")
+        import_module("raftq.base.env.tls.certificates")
     password = local_admin_password(data, create=secure)
     processes = Processes(
         nodes, data=data, port=port, tls=secure, admin_password=password, erase_within=erase_within

@@ -6,6 +6,9 @@ from typing import Annotated
 
 import typer
 
+from raftq.base.env.service_manager import ServiceManager
+from raftq.base.env.service_output import buffer_output
+from raftq.base.env.signals import survive_hangup
 from raftq.cli.framework.connect import advised, client_options, cluster_logins
 from raftq.cli.framework.options import (
     DEFAULT_TIMEOUT,
@@ -18,9 +21,6 @@ from raftq.cli.framework.options import (
 )
 from raftq.cli.framework.output import print_json, print_note, print_text
 from raftq.embedded.address import parse_address
-from raftq.env.service_manager import ServiceManager
-from raftq.env.service_output import buffer_output
-from raftq.env.signals import survive_hangup
 from raftq.errors import NotInstalled
 from raftq.gateway.settings import (
     DEFAULT_ACCOUNT,

@@ -14,6 +14,15 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from raftq.base.env import loop, tls
+from raftq.base.env.freezes import HEARTBEAT_SECONDS
+from raftq.base.env.service_manager import ServiceManager, repeat_on_loop
+from raftq.base.env.service_output import buffer_output
+from raftq.base.env.signals import stop_on_signal, survive_hangup
+from raftq.base.env.threads import run_on_thread
+from raftq.base.env.tls.reloads import reload_on_hangup
+from raftq.base.observability import logs
+from raftq.base.text.parsing import parse_duration
 from raftq.cli.framework.declared import takes
 from raftq.cli.framework.options import DURATION, FILE, choice
 from raftq.cli.framework.output import note_json, print_error, print_failure, print_json, print_text
@@ -22,22 +31,13 @@ from raftq.cli.framework.passwords import read_password
 from raftq.cli.servers.node_settings import LOG_LEVELS, PROCESSES_MAX, NodeSettings, load_settings
 from raftq.client.transport.url import default_admin_password
 from raftq.embedded.address import parse_address
+from raftq.embedded.launcher import clock_wait
+from raftq.embedded.launcher.process_data import retire_surplus, stored_processes
+from raftq.embedded.launcher.supervisor import HEARTBEAT_LINE
 from raftq.embedded.node import Node as EmbeddedNode  # The package would load the client too.
 from raftq.embedded.runtime import SHUTDOWN_SECONDS
 from raftq.embedded.wording import FlagWording
-from raftq.env import loop, tls
-from raftq.env.freezes import HEARTBEAT_SECONDS
-from raftq.env.service_manager import ServiceManager, repeat_on_loop
-from raftq.env.service_output import buffer_output
-from raftq.env.signals import stop_on_signal, survive_hangup
-from raftq.env.threads import run_on_thread
-from raftq.env.tls.reloads import reload_on_hangup
 from raftq.errors import InvalidArgument
-from raftq.launcher import clock_wait
-from raftq.launcher.process_data import retire_surplus, stored_processes
-from raftq.launcher.supervisor import HEARTBEAT_LINE
-from raftq.observability import logs
-from raftq.text.parsing import parse_duration
 
 _EXIT_STATUS_MAX: Final = 255
 

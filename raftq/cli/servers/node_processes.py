@@ -16,18 +16,23 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from raftq.backoff import Backoff
+from raftq.base.backoff import Backoff
+from raftq.base.env.service_manager import ServiceManager
+from raftq.base.env.signals import stop_on_signal
+from raftq.base.observability.logs import logger
 from raftq.cli.framework.output import print_error, print_json
 from raftq.cli.servers.node_settings import NodeSettings
 from raftq.cli.servers.process_settings import bound_addresses
 from raftq.client.transport.url import parse_url
+from raftq.embedded.launcher import local_data
+from raftq.embedded.launcher.supervisor import (
+    KILL_SECONDS,
+    ListeningReport,
+    SupervisedProcess,
+    Supervisor,
+)
 from raftq.embedded.node import Node
-from raftq.env.service_manager import ServiceManager
-from raftq.env.signals import stop_on_signal
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.launcher import local_data
-from raftq.launcher.supervisor import KILL_SECONDS, ListeningReport, SupervisedProcess, Supervisor
-from raftq.observability.logs import logger
 
 _log = logger("raftq.server")
 

@@ -1,4 +1,4 @@
-"""The settings of `raftq node`, by precedence: options, RAFTQ_... variables, a file, defaults.
+"""The settings of `raftq node`, by precedence: options, raftq... variables, a file, defaults.
 
 An unknown or wrongly typed key in the file is refused, so that a misspelling is never ignored.
 """
@@ -10,11 +10,11 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
+from raftq.base.env.network import is_wildcard, own_host
+from raftq.base.text.parsing import decode_text, normalize_choice, parse_choice, parse_path
 from raftq.embedded.address import format_address, parse_address, parse_advertised
-from raftq.env.network import is_wildcard, own_host
+from raftq.embedded.launcher import local_data
 from raftq.errors import InvalidArgument
-from raftq.launcher import local_data
-from raftq.text.parsing import decode_text, normalize_choice, parse_choice, parse_path
 
 LOG_LEVELS: Final = ("DEBUG", "INFO", "WARNING", "ERROR")
 PROCESSES_MAX: Final = 100

@@ -11,13 +11,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from raftq.base.process_names import process_name
 from raftq.cli.servers.node_settings import NodeSettings
 from raftq.embedded.address import Address, format_address, parse_address, parse_advertised
+from raftq.embedded.launcher.process_data import process_directory
 from raftq.embedded.runtime import buffer_share
 from raftq.embedded.seeds import PEER_PORT, parse_seeds
 from raftq.errors import InvalidArgument
-from raftq.launcher.process_data import process_directory
-from raftq.process_names import process_name
 
 _PORT_MAX: Final = 65_535
 

@@ -2,14 +2,14 @@
 
 from typing import Final
 
-from raftq import levels
+from raftq.base import levels
+from raftq.base.ids import QueueId
+from raftq.base.partial_effects import after_effect
+from raftq.base.wire import operations as ops
 from raftq.client.administration.positions import LocatedMessages, MessageReference, locate
 from raftq.client.compat import older_nodes
 from raftq.client.transport.routing import Router
 from raftq.errors import InvalidArgument, QueueNotFound
-from raftq.ids import QueueId
-from raftq.partial_effects import after_effect
-from raftq.wire import operations as ops
 
 _CANCELLED_TOGETHER: Final = 1_000
 """A Raft group applies each request as one command, and more offsets would block it for too long."""

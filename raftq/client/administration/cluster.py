@@ -11,8 +11,24 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypedDict
 
-from raftq import levels
-from raftq.backoff import Backoff
+from raftq.base import levels
+from raftq.base.backoff import Backoff
+from raftq.base.ids import GroupId
+from raftq.base.partial_effects import after_effect
+from raftq.base.text.parsing import Duration, parse_duration
+from raftq.base.wire import operations as ops
+from raftq.base.wire.operations import (
+    Abandoned,
+    ClusterProgress,
+    EndedLogLeases,
+    Impact,
+    LogLeaseList,
+    MoveStatus,
+    NewSettings,
+    NodePlan,
+    RebalancePlan,
+    StandbyStatus,
+)
 from raftq.client.administration import standbys
 from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
@@ -26,22 +42,6 @@ from raftq.errors import (
     ProtocolError,
     StorageFull,
     Timeout,
-)
-from raftq.ids import GroupId
-from raftq.partial_effects import after_effect
-from raftq.text.parsing import Duration, parse_duration
-from raftq.wire import operations as ops
-from raftq.wire.operations import (
-    Abandoned,
-    ClusterProgress,
-    EndedLogLeases,
-    Impact,
-    LogLeaseList,
-    MoveStatus,
-    NewSettings,
-    NodePlan,
-    RebalancePlan,
-    StandbyStatus,
 )
 
 _log = logging.getLogger("raftq.client")

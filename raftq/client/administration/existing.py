@@ -4,12 +4,12 @@ import logging
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from raftq.base.limits import SECOND
+from raftq.base.queue_options import OPTIONS, AllowedValues
+from raftq.base.reserved_names import is_compared
+from raftq.base.text.rates import exact_rate, parse_rate
 from raftq.client.results import QueueSummary
 from raftq.errors import InvalidArgument, QueueExists
-from raftq.limits import SECOND
-from raftq.queue_options import OPTIONS, AllowedValues
-from raftq.reserved_names import is_compared
-from raftq.text.rates import exact_rate, parse_rate
 
 _log = logging.getLogger("raftq.client")
 

@@ -2,17 +2,17 @@
 
 from functools import partial
 
-from raftq import levels
+from raftq.base import levels
+from raftq.base.filters import Filter, decode_filter, encode_filter
+from raftq.base.filters.text import mistaken_patterns
+from raftq.base.partial_effects import after_effect
+from raftq.base.wire import operations as ops
+from raftq.base.wire.control import check_queue_name, check_subscription
 from raftq.client.administration.subscribing import warn_of_mistaken_patterns
 from raftq.client.compat import older_nodes
 from raftq.client.results import SubscriptionUpdate
 from raftq.client.transport.routing import Router
 from raftq.errors import Busy, InvalidArgument, ProtocolError, RaftqError, UnsupportedVersion
-from raftq.filters import Filter, decode_filter, encode_filter
-from raftq.filters.text import mistaken_patterns
-from raftq.partial_effects import after_effect
-from raftq.wire import operations as ops
-from raftq.wire.control import check_queue_name, check_subscription
 
 
 async def update_filter(

@@ -2,6 +2,8 @@
 
 from typing import cast
 
+from raftq.base.ids import QueueId
+from raftq.base.wire import operations as ops
 from raftq.client.administration.positions import (
     LocatedMessages,
     MessageReference,
@@ -13,8 +15,6 @@ from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageState, MessageStatus
 from raftq.client.transport.routing import Router
 from raftq.errors import InvalidArgument, ProtocolError
-from raftq.ids import QueueId
-from raftq.wire import operations as ops
 
 UNKNOWN = MessageStatus("unknown")
 UNFINISHED = frozenset({"delayed", "ready", "in_flight"})

@@ -11,14 +11,14 @@ from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
+from raftq.base.ids import QueueId
+from raftq.base.wire import operations as ops
 from raftq.client.compat import older_nodes
 from raftq.client.producing.outgoing import SentBatch
 from raftq.client.producing.receipts import Receipt
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.errors import InvalidArgument, ProtocolError
-from raftq.ids import QueueId
-from raftq.wire import operations as ops
 
 NamedMessage = Receipt | tuple[int, int]
 """A message as a caller names it."""

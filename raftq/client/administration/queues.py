@@ -9,8 +9,18 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Final, Unpack
 
-from raftq import levels
-from raftq.batch import Batch
+from raftq.base import levels
+from raftq.base.batch import Batch
+from raftq.base.filters import Filter, decode_filter
+from raftq.base.filters.text import mistaken_patterns
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.partial_effects import after_effect
+from raftq.base.queue_options import OPTIONS
+from raftq.base.reserved_names import node_only_prefix
+from raftq.base.text.parsing import Duration
+from raftq.base.wire import operations as ops
+from raftq.base.wire.control import LETTERS_MAX, check_cursor, check_queue_name, check_subscription
+from raftq.base.wire.operations import Status
 from raftq.client.administration.cancelling import Cancellation
 from raftq.client.administration.cluster import ClusterAdmin
 from raftq.client.administration.existing import (
@@ -76,16 +86,6 @@ from raftq.errors import (
     QueueNotFound,
     RaftqError,
 )
-from raftq.filters import Filter, decode_filter
-from raftq.filters.text import mistaken_patterns
-from raftq.ids import DEFAULT_SUBSCRIPTION
-from raftq.partial_effects import after_effect
-from raftq.queue_options import OPTIONS
-from raftq.reserved_names import node_only_prefix
-from raftq.text.parsing import Duration
-from raftq.wire import operations as ops
-from raftq.wire.control import LETTERS_MAX, check_cursor, check_queue_name, check_subscription
-from raftq.wire.operations import Status
 
 Place = tuple[int, int]
 """Partition and offset of a message."""

@@ -8,17 +8,17 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from raftq import levels
+from raftq.base import levels
+from raftq.base.ids import QueueId
+from raftq.base.partial_effects import after_effect
+from raftq.base.text import going_back
+from raftq.base.text.plurals import counted
+from raftq.base.wire import operations as ops
 from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
 from raftq.client.results import Listing
 from raftq.client.transport.routing import Router
 from raftq.errors import InvalidArgument, ProtocolError, Timeout
-from raftq.ids import QueueId
-from raftq.partial_effects import after_effect
-from raftq.text import going_back
-from raftq.text.plurals import counted
-from raftq.wire import operations as ops
 
 _POLL_SECONDS: Final = 0.05
 

@@ -3,12 +3,12 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from raftq.batch import HeaderValue
+from raftq.base.batch import HeaderValue
+from raftq.base.filters import decode_filter
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.wire import operations as ops
 from raftq.client.compat.pickles import added_fields
 from raftq.client.ports import SECOND_US
-from raftq.filters import decode_filter
-from raftq.ids import DEFAULT_SUBSCRIPTION
-from raftq.wire import operations as ops
 
 
 @added_fields("held_by", "is_unused", "retrying", "is_failing", "filter")

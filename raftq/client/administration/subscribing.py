@@ -2,14 +2,14 @@
 
 import logging
 
+from raftq.base.filters import Filter, describe_filter, encode_filter
+from raftq.base.text.parsing import Duration, duration_us
+from raftq.base.wire import operations as ops
+from raftq.base.wire.control import check_subscription
+from raftq.base.wire.operations.queues import check_filtered
 from raftq.client.options import Start, read_start
 from raftq.client.ports import SECOND_US
 from raftq.errors import InvalidArgument
-from raftq.filters import Filter, describe_filter, encode_filter
-from raftq.text.parsing import Duration, duration_us
-from raftq.wire import operations as ops
-from raftq.wire.control import check_subscription
-from raftq.wire.operations.queues import check_filtered
 
 _log = logging.getLogger("raftq.client")
 

@@ -8,13 +8,13 @@ import logging
 from contextlib import suppress
 from typing import Any, Final
 
+from raftq.base.reserved_names import is_internal_cursor
+from raftq.base.security.permissions import Grant, User
+from raftq.base.text.plurals import counted
+from raftq.base.wire import operations as ops
+from raftq.base.wire.cursors import cursor_lag
 from raftq.client.transport.paging import Send, fetch_pages
 from raftq.errors import AccessDenied, ProtocolError, QueueNotEmpty, QueueNotFound
-from raftq.reserved_names import is_internal_cursor
-from raftq.security.permissions import Grant, User
-from raftq.text.plurals import counted
-from raftq.wire import operations as ops
-from raftq.wire.cursors import cursor_lag
 
 _log = logging.getLogger("raftq.client")
 

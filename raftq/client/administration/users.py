@@ -6,19 +6,25 @@ from dataclasses import dataclass, field
 from dataclasses import fields as dataclass_fields
 from typing import Any, TypeVar
 
-from raftq import levels
+from raftq.base import levels
+from raftq.base.env.entropy import secure_bytes
+from raftq.base.env.offload import offload
+from raftq.base.security import scram
+from raftq.base.security.permissions import (
+    PERMISSIONS,
+    Grant,
+    User,
+    make_grants,
+    names_subscription,
+)
+from raftq.base.text.parsing import Duration, Size, parse_choice, parse_duration, parse_size
+from raftq.base.wire import operations as ops
 from raftq.client.compat import older_nodes
 from raftq.client.compat.pickles import added_fields
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
-from raftq.env.entropy import secure_bytes
-from raftq.env.offload import offload
 from raftq.errors import InvalidArgument
-from raftq.security import scram
-from raftq.security.permissions import PERMISSIONS, Grant, User, make_grants, names_subscription
-from raftq.text.parsing import Duration, Size, parse_choice, parse_duration, parse_size
-from raftq.wire import operations as ops
 
 _Row = TypeVar("_Row")
 

@@ -17,16 +17,22 @@ from contextlib import (
 from functools import cache, partial
 from typing import Any, Generic, TypeVar
 
+from raftq.base.env import ambient
+from raftq.base.env.clock import monotonic_seconds
+from raftq.base.env.loop import private_loop
+from raftq.base.env.process import (
+    after_exit_handlers,
+    after_fork,
+    at_exit,
+    never_finalize,
+    process_id,
+)
+from raftq.base.env.threads import Promise, RealRLock, RealThread, refuse_eventlet
+from raftq.base.task_groups import cancel_all
 from raftq.client.lifetime import LAST_FLUSH_SECONDS, ClientResources, ManagedClient, take_over
 from raftq.client.transport.misuse import closed_error, forked_error
 from raftq.client.transport.own_loop import refuse_deadlock
-from raftq.env import ambient
-from raftq.env.clock import monotonic_seconds
-from raftq.env.loop import private_loop
-from raftq.env.process import after_exit_handlers, after_fork, at_exit, never_finalize, process_id
-from raftq.env.threads import Promise, RealRLock, RealThread, refuse_eventlet
 from raftq.errors import ConnectionFailed, InvalidArgument
-from raftq.task_groups import cancel_all
 
 Result = TypeVar("Result")
 Undo = Callable[[Result], Coroutine[Any, Any, None] | None]

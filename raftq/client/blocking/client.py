@@ -10,7 +10,7 @@ from functools import partial
 from types import TracebackType
 from typing import Generic, Self, TypeVar, Unpack
 
-from raftq.batch import Headers
+from raftq.base.batch import Headers
 from raftq.client.administration.cluster import ClusterAdmin
 from raftq.client.api import ClientOptions
 from raftq.client.blocking.bridge import Bridge, new_bridge, process_lock

@@ -16,13 +16,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from raftq.base.env.threads import current_hub, is_patched
 from raftq.client import tracing
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.client import BaseClient
 from raftq.client.producing.direct import DirectProducer, OneMessage
 from raftq.client.producing.outgoing import OutgoingBatch
 from raftq.client.producing.receipts import Receipt, receipt_of
-from raftq.env.threads import current_hub, is_patched
 from raftq.errors import ConnectionFailed, InvalidArgument, QueueNotFound
 
 RUN_MIN: Final = 4

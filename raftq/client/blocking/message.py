@@ -6,13 +6,13 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final, Protocol
 
+from raftq.base.text.parsing import Duration
+from raftq.base.variables import ContextAssignment
 from raftq.client import tracing
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.blocking.wrappers import documented_by
 from raftq.client.consuming.settle import SettlerProxy
 from raftq.client.message import BaseMessage, Message, NackOptions, Settler
-from raftq.text.parsing import Duration
-from raftq.variables import ContextAssignment
 
 
 @dataclass(slots=True)

@@ -6,10 +6,10 @@ from functools import partial
 from types import GenericAlias, TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 
+from raftq.base.env.threads import current_hub
 from raftq.client.api import AsyncBlock
 from raftq.client.arguments import own_argument
 from raftq.client.blocking.bridge import Bridge
-from raftq.env.threads import current_hub
 
 Arguments = ParamSpec("Arguments")
 Inner = TypeVar("Inner")

@@ -6,8 +6,8 @@ fallback can go once every supported release has the operation or field that it 
 
 import re
 
+from raftq.base.wire import operations as ops
 from raftq.errors import InvalidArgument, ProtocolError, RaftqError, UnsupportedVersion
-from raftq.wire import operations as ops
 
 
 def lacks_operation(error: RaftqError) -> bool:

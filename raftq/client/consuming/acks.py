@@ -16,6 +16,9 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
+from raftq.base.ids import GroupId
+from raftq.base.task_groups import cancel_all, finish_all
+from raftq.base.wire.requests import ACK
 from raftq.client.consuming.confirmations import (
     SettleAttempt,
     is_known_lost,
@@ -36,9 +39,6 @@ from raftq.client.losses import SETTLING
 from raftq.client.message import BaseMessage, DeliveryReceipt
 from raftq.client.ports import SECOND_US
 from raftq.errors import RaftqError, StaleReceipt
-from raftq.ids import GroupId
-from raftq.task_groups import cancel_all, finish_all
-from raftq.wire.requests import ACK
 
 PAUSE_SECONDS: Final = 0.005
 """How long acks accumulate before they are sent."""

@@ -4,11 +4,11 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from types import TracebackType
 
+from raftq.base.text.plurals import counted
 from raftq.client.consuming.reconnect import log
 from raftq.client.losses import ENDED
 from raftq.client.message import BaseMessage, BatchSource, DeliveryReceipt
 from raftq.errors import RaftqError, StaleReceipt, TransactionAborted
-from raftq.text.plurals import counted
 
 _Ranges = Sequence[tuple[BatchSource, int, int]]
 

@@ -30,6 +30,13 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Final, Generic, Self, Unpack
 
+from raftq.base.failures import OVERDUE
+from raftq.base.limits import MAX_RECEIVE_MESSAGES, VISIBILITY_MICROS_MAX
+from raftq.base.redaction import printable
+from raftq.base.task_groups import cancel_all
+from raftq.base.text.parsing import Duration, Size, duration_us, parse_size, shown
+from raftq.base.text.plurals import counted
+from raftq.base.wire.requests import NACK
 from raftq.client import tracing
 from raftq.client.consuming.acks import AckBuffer
 from raftq.client.consuming.auto_ack import acknowledge_ahead
@@ -62,13 +69,6 @@ from raftq.client.transport.misuse import wrong_loop_error
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.wait_queue import TimedSemaphore
 from raftq.errors import InvalidArgument, RaftqError, StaleReceipt
-from raftq.failures import OVERDUE
-from raftq.limits import MAX_RECEIVE_MESSAGES, VISIBILITY_MICROS_MAX
-from raftq.redaction import printable
-from raftq.task_groups import cancel_all
-from raftq.text.parsing import Duration, Size, duration_us, parse_size, shown
-from raftq.text.plurals import counted
-from raftq.wire.requests import NACK
 
 DefersNack = Callable[[BaseMessage, NackOptions], bool]
 """Tells a worker of a nack, and returns whether the worker will send it later."""

@@ -10,11 +10,11 @@ filter history, to tell an update from a replacement.
 
 from collections.abc import Awaitable, Callable, Iterable
 
+from raftq.base.filters import Matcher
+from raftq.base.filters.revisions import filter_hash
+from raftq.base.wire import operations as ops
 from raftq.client.message import BaseMessage
 from raftq.errors import InvalidArgument, ProtocolError
-from raftq.filters import Matcher
-from raftq.filters.revisions import filter_hash
-from raftq.wire import operations as ops
 
 ChangedFilter = Callable[[int, float], Awaitable[ops.PartitionFilter | None]]
 """Takes a partition and a timeout. Returns the subscription's filter there, if it has ever been changed."""

@@ -23,13 +23,13 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final, Generic
 
+from raftq.base.limits import MAX_RECEIVE_BYTES
 from raftq.client.consuming.pace import UNLIMITED, PrefetchPolicy, pace_of, skip_limit
 from raftq.client.consuming.prefetch import DEFAULT_PREFETCH, HandlingRate, PrefetchBuffer
 from raftq.client.consuming.skipped import SkippedMessages
 from raftq.client.consuming.unacked import UnackedMessages
 from raftq.client.message import AnyMessage
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.limits import MAX_RECEIVE_BYTES
 
 TICK_US: Final = 100_000
 """Waiting is counted in ticks, so the time for which a process was frozen does not count."""

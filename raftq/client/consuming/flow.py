@@ -31,6 +31,8 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any, Final, Generic
 
+from raftq.base.ids import GroupId, Partition
+from raftq.base.wire.errors import WireError
 from raftq.client.consuming.group_turns import FairGroupOrder
 from raftq.client.consuming.watches import ReadinessWatches
 from raftq.client.message import AnyMessage
@@ -40,8 +42,6 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.client.transport.session import GroupSession, Sessions
 from raftq.errors import RaftqError
-from raftq.ids import GroupId, Partition
-from raftq.wire.errors import WireError
 
 GRACE_US: Final = 5_000
 

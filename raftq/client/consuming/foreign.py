@@ -1,7 +1,7 @@
 """Finds the messages in a delivery that are meant for another subscription, so that the receiver drops them.
 
 A dead letter that is sent back to its queue is a new message, which every subscription gets. A marker header
-names the one that it is for, its addressee. To all others it is *foreign* (`raftq.batch.returned`), and
+names the one that it is for, its addressee. To all others it is *foreign* (`raftq.base.batch.returned`), and
 their clients acknowledge it unseen.
 
 Rules:
@@ -20,15 +20,15 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
-from raftq.batch import HEADERS, Batch, SinglesRun, blobs_start
-from raftq.batch.returned import addressee_of
+from raftq.base.batch import HEADERS, Batch, SinglesRun, blobs_start
+from raftq.base.batch.returned import addressee_of
+from raftq.base.reserved_names import RETURNED_HEADER
+from raftq.base.wire import operations as ops
 from raftq.client.message import AnyMessage, BaseMessage, SinglesSource
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.queue_info import QueueInfo, SubscriptionList
 from raftq.client.transport.routing import Router
 from raftq.errors import ProtocolError, RaftqError
-from raftq.reserved_names import RETURNED_HEADER
-from raftq.wire import operations as ops
 
 _ENCODED_MARKER: Final = RETURNED_HEADER.encode()
 _LIST_US: Final = 1 * SECOND_US

@@ -10,9 +10,9 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
+from raftq.base.env import Clock
+from raftq.base.ids import GroupId
 from raftq.client.ports import SECOND_US
-from raftq.env import Clock
-from raftq.ids import GroupId
 
 _LEAD_MAX_US: Final = 10 * SECOND_US
 """However slow its messages were, a group waits for no more than this much of another's work."""

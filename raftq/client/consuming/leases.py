@@ -12,6 +12,16 @@ from hashlib import sha256
 from typing import Any, Final, Literal, NamedTuple, cast
 from zlib import crc32
 
+from raftq.base.env import Entropy
+from raftq.base.ids import DEFAULT_SUBSCRIPTION, GroupId, SessionId
+from raftq.base.limits import MAX_LEASES, VISIBILITY_MICROS_MAX
+from raftq.base.outcomes import combined
+from raftq.base.partial_effects import after_effect
+from raftq.base.task_groups import together
+from raftq.base.text.parsing import Duration, duration_us, text_bytes
+from raftq.base.wire import leases, requests
+from raftq.base.wire import operations as ops
+from raftq.base.wire.errors import Moved
 from raftq.client import tracing
 from raftq.client.compat.older_nodes import lacks_field
 from raftq.client.consuming.foreign import existing_subscriptions
@@ -30,17 +40,7 @@ from raftq.client.transport.kept_leases import LeaseRequest
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
 from raftq.client.transport.session import CommandHeader, Sessions
-from raftq.env import Entropy
 from raftq.errors import InvalidArgument, NoQuorum, QueueNotFound, RaftqError
-from raftq.ids import DEFAULT_SUBSCRIPTION, GroupId, SessionId
-from raftq.limits import MAX_LEASES, VISIBILITY_MICROS_MAX
-from raftq.outcomes import combined
-from raftq.partial_effects import after_effect
-from raftq.task_groups import together
-from raftq.text.parsing import Duration, duration_us, text_bytes
-from raftq.wire import leases, requests
-from raftq.wire import operations as ops
-from raftq.wire.errors import Moved
 
 LeaseResult = Literal["ok", "expired", "gone", "invalid"]
 """Applied; the lease is over; the message was settled or discarded; not a handle of this queue."""

@@ -15,12 +15,12 @@ from itertools import groupby
 from operator import itemgetter
 from typing import Any, Final
 
-from raftq.batch import Batch
+from raftq.base.batch import Batch
+from raftq.base.ids import Offset, Partition
+from raftq.base.task_groups import together
 from raftq.client.consuming.feed import ConsumerFeed
 from raftq.client.reading.requests import QueueReads
 from raftq.errors import RaftqError
-from raftq.ids import Offset, Partition
-from raftq.task_groups import together
 
 _PAUSE_SECONDS: Final = 0.2
 _PARTITIONS_PER_SECOND: Final = 200

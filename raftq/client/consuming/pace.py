@@ -12,9 +12,9 @@ about 20 ms of work, and are requeued if the handler turns slow (`ConsumerFeed.t
 import math
 from typing import Final, NamedTuple
 
+from raftq.base.limits import MAX_IN_FLIGHT_MESSAGES
+from raftq.base.text.rates import parse_rate
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.limits import MAX_IN_FLIGHT_MESSAGES
-from raftq.text.rates import parse_rate
 
 _AHEAD_MAX: Final = 500
 

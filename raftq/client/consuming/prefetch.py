@@ -6,8 +6,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Generic
 
+from raftq.base.limits import MIB
 from raftq.client.message import AnyMessage, BaseMessage
-from raftq.limits import MIB
 
 DEFAULT_PREFETCH: Final = 1_000
 """The most unacknowledged messages of a consumer that sizes its own prefetch."""

@@ -22,6 +22,10 @@ from operator import index
 from types import TracebackType
 from typing import Any, Final, Generic, Literal, Self
 
+from raftq.base.ids import Partition
+from raftq.base.task_groups import cancel_all, finish_all, together
+from raftq.base.text.plurals import counted
+from raftq.base.wire.control import check_cursor
 from raftq.client.consuming.reconnect import Reconnector, log
 from raftq.client.message import AnyMessage
 from raftq.client.options import Start, read_start
@@ -30,10 +34,6 @@ from raftq.client.reading.partition import PartitionReader, ReaderStart, UnpackS
 from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.routing import Router
 from raftq.errors import Busy, InvalidArgument, QueueNotFound, RaftqError
-from raftq.ids import Partition
-from raftq.task_groups import cancel_all, finish_all, together
-from raftq.text.plurals import counted
-from raftq.wire.control import check_cursor
 
 WAIT_SECONDS: Final = 2.0
 """Shorter than the timeout of one request, so that a long poll is never mistaken for an unresponsive node."""

@@ -34,6 +34,13 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final, Generic
 
+from raftq.base.ids import DEFAULT_SUBSCRIPTION, GroupId, Offset, Partition, SessionId
+from raftq.base.limits import MAX_RECEIVE_BYTES, MAX_RECEIVE_MESSAGES, MAX_WAIT_MICROS
+from raftq.base.text.parsing import Duration, parse_duration
+from raftq.base.wire import operations as ops
+from raftq.base.wire import requests
+from raftq.base.wire.errors import Moved, WireError
+from raftq.base.wire.requests import Receive, SettleItem
 from raftq.client.consuming.expected_filter import ExpectedFilter
 from raftq.client.consuming.first_deadline import check_first_deadline
 from raftq.client.consuming.flow import ConsumerDemand, PreferredGroup, ReceiveFlow
@@ -61,13 +68,6 @@ from raftq.errors import (
     QueueNotFound,
     RaftqError,
 )
-from raftq.ids import DEFAULT_SUBSCRIPTION, GroupId, Offset, Partition, SessionId
-from raftq.limits import MAX_RECEIVE_BYTES, MAX_RECEIVE_MESSAGES, MAX_WAIT_MICROS
-from raftq.text.parsing import Duration, parse_duration
-from raftq.wire import operations as ops
-from raftq.wire import requests
-from raftq.wire.errors import Moved, WireError
-from raftq.wire.requests import Receive, SettleItem
 
 WATCH_SECONDS_MAX: Final = 20.0
 """A watch is renewed this often, which bounds the delay if one is lost."""

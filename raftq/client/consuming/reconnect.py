@@ -5,11 +5,11 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
+from raftq.base.redaction import printable
 from raftq.client.ports import SECOND_US, Outside
 from raftq.client.transport.retry import pause_before
 from raftq.client.transport.tls import is_certificate_date_error
 from raftq.errors import RaftqError, TlsError
-from raftq.redaction import printable
 
 Result = TypeVar("Result")
 

@@ -25,10 +25,10 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
+from raftq.base.wire.requests import ISOLATE
 from raftq.client.consuming.feed import TICK_US, ConsumerFeed, FeedBlocker
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
-from raftq.wire.requests import ISOLATE
 
 ISOLATION_SECONDS: Final = 20.0
 """How long a suspect, or a handler that it waits for, may keep a worker's other slots idle."""

@@ -7,6 +7,19 @@ received a message. Stale receipts are raised last, after all other messages hav
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any, Final, NamedTuple, Unpack
 
+from raftq.base.ids import Offset
+from raftq.base.limits import (
+    LAZY_ACK_MICROS,
+    MAX_ACK_RANGES,
+    MAX_REASON_BYTES,
+    SESSION_REPLIES,
+    VISIBILITY_MICROS_MAX,
+)
+from raftq.base.outcomes import combined
+from raftq.base.task_groups import together
+from raftq.base.text.parsing import Duration, duration_us
+from raftq.base.text.plurals import counted
+from raftq.base.wire.requests import ACK, EXTEND, NACK, SettleItem
 from raftq.client.consuming.confirmations import SettleAttempt, record_extension
 from raftq.client.message import (
     BaseMessage,
@@ -21,19 +34,6 @@ from raftq.client.ports import Outside
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.session import Sessions
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, StaleReceipt
-from raftq.ids import Offset
-from raftq.limits import (
-    LAZY_ACK_MICROS,
-    MAX_ACK_RANGES,
-    MAX_REASON_BYTES,
-    SESSION_REPLIES,
-    VISIBILITY_MICROS_MAX,
-)
-from raftq.outcomes import combined
-from raftq.task_groups import together
-from raftq.text.parsing import Duration, duration_us
-from raftq.text.plurals import counted
-from raftq.wire.requests import ACK, EXTEND, NACK, SettleItem
 
 RangesByTarget = dict[Target, list[SettleItem]]
 STALE_SHOWN: Final = 3

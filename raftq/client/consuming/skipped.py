@@ -29,10 +29,10 @@ from heapq import heapify, heappop, heappush
 from itertools import pairwise
 from typing import Final, NamedTuple
 
+from raftq.base.ids import Offset, Partition
+from raftq.base.wire.requests import SettleItem
 from raftq.client.consuming.settle import RangesByTarget
 from raftq.client.message import AnyMessage, BaseMessage, DeliveryReceipt, Target
-from raftq.ids import Offset, Partition
-from raftq.wire.requests import SettleItem
 
 CHUNKS_MAX: Final = 10_000
 """Bounds the memory, and the work of extending deliveries. A `_SkippedChunk` has up to a thousand messages."""

@@ -8,10 +8,10 @@ only a few objects.
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
-from raftq.batch import Batch
+from raftq.base.batch import Batch
+from raftq.base.ids import GroupId, Offset
 from raftq.client.consuming.settle import SourceRange
 from raftq.client.message import BaseMessage, BatchSource, SinglesSource, Target
-from raftq.ids import GroupId, Offset
 
 
 class _TrackedSource:

@@ -10,15 +10,15 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
+from raftq.base.ids import GroupId, Partition, SessionId
+from raftq.base.wire import requests
+from raftq.base.wire.errors import WireError
+from raftq.base.wire.frames import Frame, FrameKind
+from raftq.base.wire.handshake import CREDIT, PREFETCH
 from raftq.client.transport.connection import HANDSHAKE_SECONDS, Connection
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.errors import RaftqError
-from raftq.ids import GroupId, Partition, SessionId
-from raftq.wire import requests
-from raftq.wire.errors import WireError
-from raftq.wire.frames import Frame, FrameKind
-from raftq.wire.handshake import CREDIT, PREFETCH
 
 
 class _Watch(NamedTuple):

@@ -8,7 +8,9 @@ other case the send queue takes the batch over, as if it had sent that batch its
 import asyncio
 from typing import Any, Final, NamedTuple
 
-from raftq.batch import Headers
+from raftq.base.batch import Headers
+from raftq.base.ids import Partition
+from raftq.base.wire import requests
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.options import MessageOptions
 from raftq.client.ports import SECOND_US
@@ -20,8 +22,6 @@ from raftq.client.producing.send_queue import LentSendQueue, publish_parts
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.errors import ProtocolError
-from raftq.ids import Partition
-from raftq.wire import requests
 
 BATCH_BYTES_MAX: Final = 8 * 1024
 """An idle socket takes this much in one write."""

@@ -9,7 +9,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from operator import add
 from typing import Any, Final, NamedTuple
 
-from raftq.batch import Headers, encode_headers
+from raftq.base.batch import Headers, encode_headers
+from raftq.base.env import Clock
+from raftq.base.limits import MAX_KEY_BYTES, MAX_MESSAGE_BYTES
+from raftq.base.text.parsing import shown
 from raftq.client.options import (
     NOTHING,
     PLAIN,
@@ -20,10 +23,7 @@ from raftq.client.options import (
     read_many_options,
     read_options,
 )
-from raftq.env import Clock
 from raftq.errors import InvalidArgument, MessageTooLarge
-from raftq.limits import MAX_KEY_BYTES, MAX_MESSAGE_BYTES
-from raftq.text.parsing import shown
 
 
 class Envelope:

@@ -3,10 +3,10 @@
 import logging
 from typing import Final
 
+from raftq.base.outcomes import combined
+from raftq.base.redaction import printable
+from raftq.base.text.plurals import counted
 from raftq.errors import RaftqError
-from raftq.outcomes import combined
-from raftq.redaction import printable
-from raftq.text.plurals import counted
 
 _log: Final = logging.getLogger("raftq.client")
 

@@ -16,13 +16,13 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
+from raftq.base.ids import GroupId, Partition, ProducerId
+from raftq.base.task_groups import at_most
+from raftq.base.wire import operations as ops
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.errors import ProducerFenced, ProtocolError, RaftqError
-from raftq.ids import GroupId, Partition, ProducerId
-from raftq.task_groups import at_most
-from raftq.wire import operations as ops
 
 _OPENINGS_AT_ONCE: Final = 32
 

@@ -5,13 +5,13 @@ from functools import lru_cache
 from itertools import repeat
 from typing import Final
 
+from raftq.base.env import Clock
+from raftq.base.limits import DELAY_MICROS_MAX
 from raftq.client.producing.encoding import (
     Envelope,
     MessageColumns,
 )
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.env import Clock
-from raftq.limits import DELAY_MICROS_MAX
 
 _log: Final = logging.getLogger("raftq.client")
 

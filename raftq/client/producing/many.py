@@ -9,13 +9,13 @@ from collections.abc import Iterator, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
+from raftq.base.ids import Partition
+from raftq.base.outcomes import combined
+from raftq.base.placement.partitioner import partition_for
 from raftq.client.producing.encoding import MessageColumns
 from raftq.client.producing.outgoing import BatchLimits, OutgoingBatch
 from raftq.client.producing.receipts import Receipt, Receipts
 from raftq.errors import RaftqError
-from raftq.ids import Partition
-from raftq.outcomes import combined
-from raftq.placement.partitioner import partition_for
 
 Results = list[tuple[Sequence[int], Receipts | RaftqError]]
 """For each batch, the positions of its messages and their receipts or error."""

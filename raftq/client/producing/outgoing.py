@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from raftq.batch import (
+from raftq.base.batch import (
     KEEPS_AGE,
     EncodedHeaders,
     dedup_hash,
@@ -16,6 +16,11 @@ from raftq.batch import (
     encode_one,
     read_identity,
 )
+from raftq.base.ids import ClusterId, Offset, Partition, ProducerId, QueueId
+from raftq.base.limits import MAX_BATCH_MESSAGES
+from raftq.base.outcomes import own_copy
+from raftq.base.queue_options import FILTERS_KEY, filter_bits
+from raftq.base.wire.requests import Published
 from raftq.client.options import NOTHING, PLAIN, MessageExtras, SharedOptions
 from raftq.client.producing.encoding import (
     BARE,
@@ -23,11 +28,6 @@ from raftq.client.producing.encoding import (
     MessageColumns,
 )
 from raftq.errors import RaftqError
-from raftq.ids import ClusterId, Offset, Partition, ProducerId, QueueId
-from raftq.limits import MAX_BATCH_MESSAGES
-from raftq.outcomes import own_copy
-from raftq.queue_options import FILTERS_KEY, filter_bits
-from raftq.wire.requests import Published
 
 BATCH_BYTES: Final = 256 * 1024
 """The size that only a batch of one message exceeds. Every batch has a fixed cost on each node, but

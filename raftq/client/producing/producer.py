@@ -24,7 +24,12 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self, Unpack
 
-from raftq.batch import Headers
+from raftq.base.batch import Headers
+from raftq.base.env.process import thread_id
+from raftq.base.ids import GroupId, Partition, QueueId
+from raftq.base.limits import PRODUCER_WINDOW
+from raftq.base.placement.partitioner import partition_for
+from raftq.base.text.parsing import Duration, parse_duration, text_bytes
 from raftq.client import tracing
 from raftq.client.encryption import Seal
 from raftq.client.hybrid_clock import HybridClock
@@ -54,7 +59,6 @@ from raftq.client.producing.receipts import PendingReceipt, Receipt, Receipts, r
 from raftq.client.producing.send_queue import SendQueue
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
-from raftq.env.process import thread_id
 from raftq.errors import (
     InvalidArgument,
     MessageTooLarge,
@@ -62,10 +66,6 @@ from raftq.errors import (
     QueueNotFound,
     RaftqError,
 )
-from raftq.ids import GroupId, Partition, QueueId
-from raftq.limits import PRODUCER_WINDOW
-from raftq.placement.partitioner import partition_for
-from raftq.text.parsing import Duration, parse_duration, text_bytes
 
 DEFAULT_WINDOW: Final = 16
 WINDOW_MAX: Final = PRODUCER_WINDOW // 2

@@ -6,10 +6,10 @@ from collections.abc import Callable, Generator, Sequence
 from itertools import accumulate
 from typing import Any, NamedTuple, Self, cast, overload
 
-from raftq.batch import key_hash
+from raftq.base.batch import key_hash
+from raftq.base.ids import GroupId, Index, Offset, Partition, Term
+from raftq.base.wire.requests import ACKS_NAMES, NO_OFFSET, Published
 from raftq.client.producing.outgoing import OutgoingBatch, SentBatch
-from raftq.ids import GroupId, Index, Offset, Partition, Term
-from raftq.wire.requests import ACKS_NAMES, NO_OFFSET, Published
 
 
 class _ReceiptFields(NamedTuple):

@@ -6,11 +6,11 @@ A node refuses whole batches, and may do so by an option that the client has not
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from raftq.base.outcomes import own_copy
 from raftq.client.producing.many import cut
 from raftq.client.producing.outgoing import OutgoingBatch, full_at
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueFull, RaftqError
-from raftq.outcomes import own_copy
 
 
 class BatchPart(NamedTuple):

@@ -57,7 +57,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
-from raftq.batch import read_header
+from raftq.base.batch import read_header
+from raftq.base.env import Buffer
+from raftq.base.ids import GroupId, Partition, ProducerId, QueueId
+from raftq.base.wire import requests
+from raftq.base.wire.errors import Moved, NotLeader, WireError
+from raftq.base.wire.frames import Frame, FrameKind
+from raftq.base.wire.planned import PlannedBatch
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.identity import ProducerIdentity
 from raftq.client.producing.outgoing import OutgoingBatch
@@ -74,7 +80,6 @@ from raftq.client.transport.connection import ATTEMPT_SECONDS, Callback, Connect
 from raftq.client.transport.retry import final_error
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
 from raftq.client.transport.send_backoff import SendBackoff, lacks_capacity
-from raftq.env import Buffer
 from raftq.errors import (
     ConnectionFailed,
     MessageTooLarge,
@@ -88,11 +93,6 @@ from raftq.errors import (
     Throttled,
     Timeout,
 )
-from raftq.ids import GroupId, Partition, ProducerId, QueueId
-from raftq.wire import requests
-from raftq.wire.errors import Moved, NotLeader, WireError
-from raftq.wire.frames import Frame, FrameKind
-from raftq.wire.planned import PlannedBatch
 
 RETRY_US_MAX: Final = 24 * 3_600 * SECOND_US
 """Shorter than the time for which the server remembers an idle producer."""

@@ -1,6 +1,6 @@
 """Describes absent offsets: readers leave them out without reporting a gap, although a node may still store them.
 
-An absent offset is either *skipped* or *removed*. `raftq.endings` maps every way of hiding a message to one of
+An absent offset is either *skipped* or *removed*. `raftq.base.endings` maps every way of hiding a message to one of
 these two reasons, so that a new way changes no reader.
 
 A standby, the copy of a queue in another cluster, may have copied batches beyond the last state of the queue
@@ -25,8 +25,8 @@ from heapq import merge
 from operator import itemgetter
 from typing import Final
 
-from raftq.batch import read_header
-from raftq.wire.reading import BatchesReply, StoredBatch
+from raftq.base.batch import read_header
+from raftq.base.wire.reading import BatchesReply, StoredBatch
 
 _START: Final = itemgetter(0)
 _STOP: Final = itemgetter(1)

@@ -9,12 +9,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from raftq.batch import read_header
+from raftq.base.batch import read_header
+from raftq.base.ids import Offset, Partition
+from raftq.base.wire.reading import BatchesReply
 from raftq.client.reading.absent import NO_OFFSETS, AbsentOffsets
 from raftq.client.reading.requests import QueueReads
 from raftq.errors import RaftqError
-from raftq.ids import Offset, Partition
-from raftq.wire.reading import BatchesReply
 
 _STEPS_TO_SEND: Final = 2
 """The iterations of the event loop that a new task needs to write its request.

@@ -9,11 +9,11 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import Final
 
-from raftq.batch import unpacked_bytes
+from raftq.base.batch import unpacked_bytes
+from raftq.base.limits import KIB, MIB
+from raftq.base.wire.reading import BatchesReply
 from raftq.client.message import BaseMessage, detach
 from raftq.errors import Busy, MessageTooLarge, ProtocolError
-from raftq.limits import KIB, MIB
-from raftq.wire.reading import BatchesReply
 
 _LARGE_BYTES: Final = MIB + 256 * KIB
 """A message of the default maximum size, with its headers, is smaller."""

@@ -18,7 +18,14 @@ from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from raftq.batch import Batch, key_hash
+from raftq.base.batch import Batch, key_hash
+from raftq.base.ids import Micros, Offset, Partition
+from raftq.base.limits import MAX_KEY_BYTES, OFFSET_MAX
+from raftq.base.placement.partitioner import partition_for
+from raftq.base.text.parsing import shown
+from raftq.base.text.plurals import counted
+from raftq.base.wire import operations as ops
+from raftq.base.wire.reading import StoredBatch
 from raftq.client.compat import older_nodes
 from raftq.client.message import AnyMessage, BatchSource, messages_of
 from raftq.client.reading.budget import HistoryBudget
@@ -28,13 +35,6 @@ from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.errors import InvalidArgument, ProtocolError, QueueNotFound, RaftqError
-from raftq.ids import Micros, Offset, Partition
-from raftq.limits import MAX_KEY_BYTES, OFFSET_MAX
-from raftq.placement.partitioner import partition_for
-from raftq.text.parsing import shown
-from raftq.text.plurals import counted
-from raftq.wire import operations as ops
-from raftq.wire.reading import StoredBatch
 
 _Result = TypeVar("_Result")
 

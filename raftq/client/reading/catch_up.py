@@ -20,11 +20,11 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, TypeVar
 
+from raftq.base.env.spool import Spool
+from raftq.base.ids import Offset
+from raftq.base.wire.reading import decode_batches, encode_batches, fields_of
 from raftq.client.reading.absent import OffsetSet
 from raftq.client.reading.requests import Stretch
-from raftq.env.spool import Spool
-from raftq.ids import Offset
-from raftq.wire.reading import decode_batches, encode_batches, fields_of
 
 Note = TypeVar("Note")
 """Whatever the caller must learn about a stretch when it is fetched. It stays in memory."""

@@ -27,8 +27,8 @@ Rules:
 from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum, auto
 
+from raftq.base.wire import operations as ops
 from raftq.client.reading.absent import OffsetSet
-from raftq.wire import operations as ops
 
 
 class ListedOffsets(OffsetSet):

@@ -22,7 +22,9 @@ Rules:
 from functools import partial
 from typing import Final
 
-from raftq.batch import DUE, EXPIRE, Header
+from raftq.base.batch import DUE, EXPIRE, Header
+from raftq.base.ids import Partition
+from raftq.base.wire.reading import LATEST
 from raftq.client.compat import older_nodes
 from raftq.client.reading.absent import NOTHING_ABSENT
 from raftq.client.reading.duplicate_records import (
@@ -32,8 +34,6 @@ from raftq.client.reading.duplicate_records import (
 )
 from raftq.client.reading.requests import QueueReads
 from raftq.errors import ProtocolError, UnsupportedVersion
-from raftq.ids import Partition
-from raftq.wire.reading import LATEST
 
 _DISCARDING_OPTIONS: Final = ("message_ttl_us", "delay_us")
 """With one of these queue options, any message can expire or be cancelled."""

@@ -1,4 +1,4 @@
-"""Fetches pages for `read_key`. Concurrent reads of a partition share a request of `read_keys` (`sharing.py`).
+"""Fetches pages for `read_key`. Concurrent reads of a partition share a request of `read_keys` (`base/sharing.py`).
 
 Rules:
 
@@ -13,14 +13,14 @@ Rules:
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from raftq.base.env import Clock
+from raftq.base.ids import Partition
+from raftq.base.sharing import MEMBERS_MAX, RequestCoalescer, Resend, SharedCall
+from raftq.base.wire import operations as ops
 from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
 from raftq.client.reading.requests import QueueReads
-from raftq.env import Clock
 from raftq.errors import ProtocolError
-from raftq.ids import Partition
-from raftq.sharing import MEMBERS_MAX, RequestCoalescer, Resend, SharedCall
-from raftq.wire import operations as ops
 
 _FEW_PAGES: Final = 8
 """In a full response with fewer pages, each has over 100 KiB, so a request for each costs little (rule 3)."""

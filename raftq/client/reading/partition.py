@@ -31,7 +31,9 @@ from copy import copy
 from itertools import repeat
 from typing import Final, Generic, NamedTuple
 
-from raftq.batch import DEDUP, FLAGS_AT, Batch, SinglesRun, read_header, read_singles
+from raftq.base.batch import DEDUP, FLAGS_AT, Batch, SinglesRun, read_header, read_singles
+from raftq.base.ids import Offset, Partition, SessionId
+from raftq.base.wire.reading import LATEST, BatchesReply, BatchFields, fields_of
 from raftq.client.encryption import Open
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import (
@@ -49,8 +51,6 @@ from raftq.client.reading.duplicates import ReaderDuplicates
 from raftq.client.reading.requests import QueueReads, Stretch
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import OffsetOutOfRange, ProtocolError, RaftqError
-from raftq.ids import Offset, Partition, SessionId
-from raftq.wire.reading import LATEST, BatchesReply, BatchFields, fields_of
 
 _SCATTERED_MESSAGES_MAX: Final = 128
 

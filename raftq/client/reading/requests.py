@@ -19,6 +19,12 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
+from raftq.base.ids import GroupId, Offset, Partition
+from raftq.base.limits import OFFSET_MAX
+from raftq.base.wire import frames, handshake, reading
+from raftq.base.wire import operations as ops
+from raftq.base.wire.frames import FrameKind
+from raftq.base.wire.reading import LATEST, BatchesReply, ReadRequest, StoredBatch
 from raftq.client.compat import older_nodes
 from raftq.client.encryption import Open
 from raftq.client.ports import SECOND_US
@@ -36,12 +42,6 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
 from raftq.errors import Busy, InvalidArgument, ProtocolError, QueueNotFound
-from raftq.ids import GroupId, Offset, Partition
-from raftq.limits import OFFSET_MAX
-from raftq.wire import frames, handshake, reading
-from raftq.wire import operations as ops
-from raftq.wire.frames import FrameKind
-from raftq.wire.reading import LATEST, BatchesReply, ReadRequest, StoredBatch
 
 Result = TypeVar("Result")
 

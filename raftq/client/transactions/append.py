@@ -6,18 +6,18 @@ An append stores messages in one partition atomically, optionally only at an exp
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from raftq.batch import key_hash
-from raftq.batch.conditions import NONE, AppendCondition
+from raftq.base.batch import key_hash
+from raftq.base.batch.conditions import NONE, AppendCondition
+from raftq.base.ids import Partition
+from raftq.base.limits import MAX_KEY_BYTES
+from raftq.base.placement.partitioner import partition_for
+from raftq.base.text.plurals import counted
 from raftq.client.options import check_number
 from raftq.client.producing.encoding import MessageColumns
 from raftq.client.producing.producer import too_large_error
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.errors import AccessDenied, Conflict, InvalidArgument, MessageTooLarge, QueueNotFound
-from raftq.ids import Partition
-from raftq.limits import MAX_KEY_BYTES
-from raftq.placement.partitioner import partition_for
-from raftq.text.plurals import counted
 
 Versions = Mapping[bytes, int | None]
 _NUMBER_MAX: Final = (1 << 63) - 1

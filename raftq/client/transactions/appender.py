@@ -1,4 +1,4 @@
-"""Commits a client's appends. Concurrent ones to a partition share a commit (`sharing.py`).
+"""Commits a client's appends. Concurrent ones to a partition share a commit (`base/sharing.py`).
 
 Rules:
 
@@ -11,6 +11,7 @@ Rules:
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from raftq.base.sharing import RequestCoalescer, Resend, SharedCall
 from raftq.client.producing.outgoing import BATCH_BYTES
 from raftq.client.producing.receipts import Receipts
 from raftq.client.transactions.append import PreparedAppend
@@ -22,7 +23,6 @@ from raftq.client.transactions.commit import (
 )
 from raftq.client.transactions.stored import CommitResult
 from raftq.errors import Conflict, InvalidArgument, RaftqError
-from raftq.sharing import RequestCoalescer, Resend, SharedCall
 
 
 class _AppendCall(NamedTuple):

@@ -23,8 +23,15 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, cast
 
-from raftq.batch import Header, encode_one, read_header
-from raftq.batch.conditions import AppendCondition
+from raftq.base.batch import Header, encode_one, read_header
+from raftq.base.batch.conditions import AppendCondition
+from raftq.base.ids import GroupId, QueueId
+from raftq.base.limits import OFFSET_MAX
+from raftq.base.sharing import SharedCall
+from raftq.base.wire import requests, transactions
+from raftq.base.wire.errors import WireError
+from raftq.base.wire.frames import Frame, FrameKind
+from raftq.base.wire.planned import PlannedBatch
 from raftq.client.compat import older_nodes
 from raftq.client.consuming.confirmations import record_losses
 from raftq.client.consuming.settle import (
@@ -61,13 +68,6 @@ from raftq.errors import (
     Throttled,
     TransactionAborted,
 )
-from raftq.ids import GroupId, QueueId
-from raftq.limits import OFFSET_MAX
-from raftq.sharing import SharedCall
-from raftq.wire import requests, transactions
-from raftq.wire.errors import WireError
-from raftq.wire.frames import Frame, FrameKind
-from raftq.wire.planned import PlannedBatch
 
 _CAUSED_BY_ONE: Final = (
     Busy,

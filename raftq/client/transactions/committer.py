@@ -1,4 +1,4 @@
-"""Commits a client's transactions. Concurrent ones share a commit (`sharing.py`).
+"""Commits a client's transactions. Concurrent ones share a commit (`base/sharing.py`).
 
 The transactions in a shared commit are its members. The nodes see one larger transaction. It is applied only
 if each member would have been, in their order.
@@ -18,6 +18,8 @@ Rules:
 from collections.abc import Hashable, Sequence
 from typing import Final
 
+from raftq.base.limits import MAX_TRANSACTION_BATCHES
+from raftq.base.sharing import RequestCoalescer, Resend, SharedCall
 from raftq.client.message import BaseMessage
 from raftq.client.producing.outgoing import BATCH_BYTES
 from raftq.client.transactions.commit import (
@@ -28,8 +30,6 @@ from raftq.client.transactions.commit import (
 )
 from raftq.client.transactions.stored import CommitResult
 from raftq.errors import RaftqError, TransactionAborted
-from raftq.limits import MAX_TRANSACTION_BATCHES
-from raftq.sharing import RequestCoalescer, Resend, SharedCall
 
 _PARTS_MAX: Final = MAX_TRANSACTION_BATCHES
 """Bounds the sum of sends, acks and expected versions. Of a commit's limits, that on batches is the lowest."""

@@ -10,10 +10,10 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, Self
 
+from raftq.base.ids import GroupId, QueueId
 from raftq.client.message import BaseMessage
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
-from raftq.ids import GroupId, QueueId
 
 _REMEMBERED_MAX: Final = 256
 

@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from itertools import accumulate, groupby
 from typing import NamedTuple
 
+from raftq.base.ids import Offset
+from raftq.base.wire.requests import Published
 from raftq.client.producing.outgoing import SentBatch
 from raftq.client.producing.receipts import Receipts
-from raftq.ids import Offset
-from raftq.wire.requests import Published
 
 
 class CommitResult(NamedTuple):

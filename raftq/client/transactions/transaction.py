@@ -23,7 +23,9 @@ from functools import cached_property, partial
 from types import TracebackType
 from typing import Generic, Self, Unpack
 
-from raftq.batch import Headers
+from raftq.base.batch import Headers
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.text.parsing import Duration
 from raftq.client import tracing
 from raftq.client.consuming.confirmations import record_losses
 from raftq.client.consuming.receive import FindReceiver, Receiver, Receivers, check_receive
@@ -43,8 +45,6 @@ from raftq.client.transactions.commit import ClientParts, TransactionCommit
 from raftq.client.transactions.committer import Committer
 from raftq.client.transactions.transaction_buffer import cross_group_error
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
-from raftq.ids import DEFAULT_SUBSCRIPTION
-from raftq.text.parsing import Duration
 
 _REQUEUE_SECONDS_MIN = 0.5
 """The time to requeue messages after a commit that has used up the client's timeout."""

@@ -12,7 +12,10 @@ from collections.abc import Callable, Container, Hashable
 from contextlib import suppress
 from typing import NamedTuple, Self
 
-from raftq.batch.conditions import NONE, AppendCondition
+from raftq.base.batch.conditions import NONE, AppendCondition
+from raftq.base.ids import GroupId, Partition
+from raftq.base.placement.partitioner import partition_for
+from raftq.base.wire.requests import ACKS_QUEUE, ACKS_QUORUM
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.ports import Outside
 from raftq.client.producing.encoding import Envelope
@@ -27,9 +30,6 @@ from raftq.errors import (
     InvalidArgument,
     ProtocolError,
 )
-from raftq.ids import GroupId, Partition
-from raftq.placement.partitioner import partition_for
-from raftq.wire.requests import ACKS_QUEUE, ACKS_QUORUM
 
 
 def cross_group_error(queue: str, group: GroupId) -> CrossGroupTransaction:

@@ -16,18 +16,18 @@ import asyncio
 from functools import partial
 from typing import Final, NamedTuple
 
+from raftq.base.env import Clock
+from raftq.base.ids import GroupId, Partition, QueueId
+from raftq.base.limits import KIB, MAX_FRAME_BYTES, ROOM_WAIT_MICROS_MAX
+from raftq.base.wire import cbor, handshake
+from raftq.base.wire import operations as ops
+from raftq.base.wire.errors import WireError
+from raftq.base.wire.frames import Frame, FrameKind
+from raftq.base.wire.planned import PlannedBatch, encode_planned
 from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.connection import ATTEMPT_SECONDS, Connection, resolve
-from raftq.env import Clock
 from raftq.errors import Busy, QueueFull, RaftqError, StorageFull, Throttled, Timeout
-from raftq.ids import GroupId, Partition, QueueId
-from raftq.limits import KIB, MAX_FRAME_BYTES, ROOM_WAIT_MICROS_MAX
-from raftq.wire import cbor, handshake
-from raftq.wire import operations as ops
-from raftq.wire.errors import WireError
-from raftq.wire.frames import Frame, FrameKind
-from raftq.wire.planned import PlannedBatch, encode_planned
 
 OVERLOADED_US: Final = 2 * SECOND_US
 """How long a group counts as overloaded after a refusal or a wait.

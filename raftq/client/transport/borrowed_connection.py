@@ -20,10 +20,10 @@ Rules:
 from collections.abc import Callable
 from typing import Final, Generic, NamedTuple, TypeVar
 
-from raftq.env import Buffer
-from raftq.env.lent_socket import LentSocket
-from raftq.env.threads import new_lock
-from raftq.wire.frames import HEADER_BYTES, encode_frame
+from raftq.base.env import Buffer
+from raftq.base.env.lent_socket import LentSocket
+from raftq.base.env.threads import new_lock
+from raftq.base.wire.frames import HEADER_BYTES, encode_frame
 
 Request = TypeVar("Request")
 Result = TypeVar("Result")

@@ -25,27 +25,27 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final, TypeVar, cast, get_args
 
+from raftq.base.env import Buffer, Network, Transport
+from raftq.base.env.entropy import secure_bytes
+from raftq.base.env.lent_socket import LentSocket
+from raftq.base.env.offload import offload
+from raftq.base.env.process import drop_inherited, never_finalize
+from raftq.base.env.streams import write, write_vectors
+from raftq.base.ids import ClusterId
+from raftq.base.limits import MAX_ANSWER_BYTES
+from raftq.base.security.scram import ClientExchange
+from raftq.base.wire import cbor, handshake
+from raftq.base.wire import operations as ops
+from raftq.base.wire.connection import CANCELLABLE, GOODBYE, OPEN, PING, PONG, ClientEnd
+from raftq.base.wire.errors import Moved, NotLeader, WireError, decode_error
+from raftq.base.wire.frames import Frame, FrameKind
+from raftq.base.wire.progress import decode_progress, ping_frame
 from raftq.client.transport.borrowed_connection import BorrowedConnection, ReturnedConnection
 from raftq.client.transport.stream_quotas import CLASS_OF_KIND, RequestClass, StreamQuota
 from raftq.client.transport.timeouts import AdaptiveTimeouts
 from raftq.client.transport.url import Address
 from raftq.client.transport.watchdog import Stopwatch, Watchdog
-from raftq.env import Buffer, Network, Transport
-from raftq.env.entropy import secure_bytes
-from raftq.env.lent_socket import LentSocket
-from raftq.env.offload import offload
-from raftq.env.process import drop_inherited, never_finalize
-from raftq.env.streams import write, write_vectors
 from raftq.errors import ConnectionFailed, ProtocolError, RaftqError, Timeout, TlsError
-from raftq.ids import ClusterId
-from raftq.limits import MAX_ANSWER_BYTES
-from raftq.security.scram import ClientExchange
-from raftq.wire import cbor, handshake
-from raftq.wire import operations as ops
-from raftq.wire.connection import CANCELLABLE, GOODBYE, OPEN, PING, PONG, ClientEnd
-from raftq.wire.errors import Moved, NotLeader, WireError, decode_error
-from raftq.wire.frames import Frame, FrameKind
-from raftq.wire.progress import decode_progress, ping_frame
 
 Result = TypeVar("Result")
 

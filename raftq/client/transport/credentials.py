@@ -12,12 +12,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, TypeVar
 
-from raftq.env import Clock
-from raftq.env.offload import offload
-from raftq.env.secret_files import decode_secret, read_file
+from raftq.base.env import Clock
+from raftq.base.env.offload import offload
+from raftq.base.env.secret_files import decode_secret, read_file
+from raftq.base.security.scram import TOKEN
+from raftq.base.text.parsing import parse_path
 from raftq.errors import AuthenticationFailed, CredentialsExpired, InvalidArgument
-from raftq.security.scram import TOKEN
-from raftq.text.parsing import parse_path
 
 Provided = str | tuple[str, str]
 """A token, or a user and a password."""

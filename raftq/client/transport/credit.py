@@ -9,9 +9,9 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
+from raftq.base.ids import QueueId
+from raftq.base.limits import SESSION_REPLIES
 from raftq.client.transport.stream_quotas import STREAMS_PER_CLASS
-from raftq.ids import QueueId
-from raftq.limits import SESSION_REPLIES
 
 CREDITS_MAX: Final = SESSION_REPLIES // 4
 AGE_MAX: Final = SESSION_REPLIES - CREDITS_MAX

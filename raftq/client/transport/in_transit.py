@@ -9,7 +9,7 @@ Each extension is as long as the wait so far, so that a long download uses few c
 from dataclasses import dataclass
 from typing import Final
 
-from raftq.ids import QueueId
+from raftq.base.ids import QueueId
 
 _EXTENSIONS_PER_TIMEOUT: Final = 4
 """More often than a consumer's `KeepAlive` extends, so a delivery arrives with time left for that to take over."""

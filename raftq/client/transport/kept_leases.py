@@ -2,16 +2,16 @@
 
 A lease is an SQS-style delivery. Normally the Raft group remembers the request, but it may forget it once the
 last of its leases has ended. The client itself ends the leases of foreign messages: dead letters that were
-returned to another subscription (`raftq.batch.returned`). A retry could then miss the request's other messages,
+returned to another subscription (`raftq.base.batch.returned`). A retry could then miss the request's other messages,
 which would stay hidden until their timeout. So the client keeps each response that included a foreign message.
 """
 
 from typing import Final, NamedTuple
 
-from raftq.env import Clock
-from raftq.ids import GroupId, QueueId
-from raftq.limits import MIB, SECOND
-from raftq.wire import operations as ops
+from raftq.base.env import Clock
+from raftq.base.ids import GroupId, QueueId
+from raftq.base.limits import MIB, SECOND
+from raftq.base.wire import operations as ops
 
 _RETRY_US: Final = 300 * SECOND
 _BYTES_MAX: Final = 16 * MIB

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from raftq.ids import GroupId
+from raftq.base.ids import GroupId
 
 
 class LeaderCache:

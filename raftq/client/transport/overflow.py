@@ -14,11 +14,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from raftq.base.limits import MAX_STREAMS
 from raftq.client.transport.connection import Connection
 from raftq.client.transport.stream_quotas import favor_long_polls
 from raftq.client.transport.wait_queue import WaitQueue
 from raftq.errors import RaftqError
-from raftq.limits import MAX_STREAMS
 
 REFUSED_SECONDS: Final = 1.0
 _TURN_SECONDS: Final = 1.0

@@ -6,8 +6,8 @@ Nodes of earlier releases send the whole response at once, and refuse the paging
 from collections.abc import Awaitable, Callable
 from typing import Any, cast
 
+from raftq.base.wire import operations as ops
 from raftq.errors import InvalidArgument
-from raftq.wire import operations as ops
 
 Send = Callable[[ops.Call[ops.Reply]], Awaitable[ops.Reply]]
 

@@ -16,31 +16,9 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
-from raftq.client.ledger import LedgerWriter
-from raftq.client.ports import SECOND_US, Outside, process_of
-from raftq.client.transport.agreement import GRACE_SECONDS, check_agreement
-from raftq.client.transport.connection import Connection, open_connection
-from raftq.client.transport.credentials import CredentialLogins
-from raftq.client.transport.discovery import RouteDiscovery
-from raftq.client.transport.misuse import closed_error, forked_error, wrong_loop_error
-from raftq.client.transport.outage_notice import OutageNotice
-from raftq.client.transport.overflow import OverflowConnections
-from raftq.client.transport.retry import RetryDeadline
-from raftq.client.transport.timeouts import AdaptiveTimeouts
-from raftq.client.transport.tls import is_certificate_date_error, network_for
-from raftq.client.transport.url import Address, Servers
-from raftq.env import Network
-from raftq.errors import (
-    AuthenticationFailed,
-    CertificateExpired,
-    ClusterMismatch,
-    ConnectionFailed,
-    CredentialsExpired,
-    RaftqError,
-    TlsError,
-)
-from raftq.ids import ClusterId
-from raftq.wire.handshake import (
+from raftq.base.env import Network
+from raftq.base.ids import ClusterId
+from raftq.base.wire.handshake import (
     ALERTS,
     CANCELS,
     FILTERS,
@@ -54,6 +32,28 @@ from raftq.wire.handshake import (
     SKIPPED,
     VERSIONS,
     Hello,
+)
+from raftq.client.ledger import LedgerWriter
+from raftq.client.ports import SECOND_US, Outside, process_of
+from raftq.client.transport.agreement import GRACE_SECONDS, check_agreement
+from raftq.client.transport.connection import Connection, open_connection
+from raftq.client.transport.credentials import CredentialLogins
+from raftq.client.transport.discovery import RouteDiscovery
+from raftq.client.transport.misuse import closed_error, forked_error, wrong_loop_error
+from raftq.client.transport.outage_notice import OutageNotice
+from raftq.client.transport.overflow import OverflowConnections
+from raftq.client.transport.retry import RetryDeadline
+from raftq.client.transport.timeouts import AdaptiveTimeouts
+from raftq.client.transport.tls import is_certificate_date_error, network_for
+from raftq.client.transport.url import Address, Servers
+from raftq.errors import (
+    AuthenticationFailed,
+    CertificateExpired,
+    ClusterMismatch,
+    ConnectionFailed,
+    CredentialsExpired,
+    RaftqError,
+    TlsError,
 )
 
 SLOW_SECONDS: Final = 0.5

@@ -3,11 +3,11 @@
 from collections.abc import Container
 from typing import NamedTuple
 
-from raftq.ids import GroupId, Partition, QueueId
-from raftq.limits import DEFAULT_MESSAGE_BYTES
-from raftq.queue_options import DEFAULTS, LABEL_PREFIX
-from raftq.reserved_names import SQS_CREATED_LABEL
-from raftq.wire import operations as ops
+from raftq.base.ids import GroupId, Partition, QueueId
+from raftq.base.limits import DEFAULT_MESSAGE_BYTES
+from raftq.base.queue_options import DEFAULTS, LABEL_PREFIX
+from raftq.base.reserved_names import SQS_CREATED_LABEL
+from raftq.base.wire import operations as ops
 
 
 class SubscriptionList(NamedTuple):

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextvars import Context
 from typing import Any, Self
 
-from raftq.wire.frames import Frame
+from raftq.base.wire.frames import Frame
 
 
 class PromptResponse(asyncio.Future[Frame]):

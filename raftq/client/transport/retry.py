@@ -17,7 +17,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, TypeVar
 
-from raftq.backoff import Backoff
+from raftq.base.backoff import Backoff
+from raftq.base.wire.errors import Moved, NotLeader, WireError
 from raftq.client.ports import SECOND_US, Outside
 from raftq.errors import (
     AccessDenied,
@@ -38,7 +39,6 @@ from raftq.errors import (
     TlsError,
     UnsupportedVersion,
 )
-from raftq.wire.errors import Moved, NotLeader, WireError
 
 Result = TypeVar("Result")
 

@@ -15,7 +15,15 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from raftq.backoff import Backoff
+from raftq.base.backoff import Backoff
+from raftq.base.env import Network
+from raftq.base.env.network import is_wildcard
+from raftq.base.ids import GroupId, QueueId
+from raftq.base.single_flight import SingleFlight
+from raftq.base.task_groups import cancel_all, start_task, together
+from raftq.base.wire import operations as ops
+from raftq.base.wire.control import check_queue_name
+from raftq.base.wire.errors import Moved, NotLeader, WireError
 from raftq.client.encryption import Keyring, Keys
 from raftq.client.ledger import LedgerWriter
 from raftq.client.ports import SECOND_US, Outside
@@ -27,8 +35,6 @@ from raftq.client.transport.pool import SLOW_SECONDS, ConnectionPool
 from raftq.client.transport.queue_info import QueueInfo, SubscriptionList, queue_info
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.url import Address, Servers
-from raftq.env import Network
-from raftq.env.network import is_wildcard
 from raftq.errors import (
     ConnectionFailed,
     ProtocolError,
@@ -37,12 +43,6 @@ from raftq.errors import (
     RaftqError,
     Throttled,
 )
-from raftq.ids import GroupId, QueueId
-from raftq.single_flight import SingleFlight
-from raftq.task_groups import cancel_all, start_task, together
-from raftq.wire import operations as ops
-from raftq.wire.control import check_queue_name
-from raftq.wire.errors import Moved, NotLeader, WireError
 
 Result = TypeVar("Result")
 

@@ -16,7 +16,9 @@ Rules:
 
 from typing import Final
 
-from raftq.backoff import Backoff
+from raftq.base.backoff import Backoff
+from raftq.base.limits import KIB
+from raftq.base.wire.errors import Moved, NotLeader, WireError
 from raftq.client.ports import SECOND_US, Outside
 from raftq.client.transport.admission import (
     UNASKED_BYTES_MAX,
@@ -26,8 +28,6 @@ from raftq.client.transport.admission import (
 )
 from raftq.client.transport.retry import pause_before
 from raftq.errors import Throttled
-from raftq.limits import KIB
-from raftq.wire.errors import Moved, NotLeader, WireError
 
 _ADMISSIONS_TO_END: Final = 4
 _REMEMBERED_US: Final = 2 * SECOND_US

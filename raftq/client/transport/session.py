@@ -39,6 +39,15 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from raftq.base.env import Buffer
+from raftq.base.ids import GroupId, QueueId, SessionId
+from raftq.base.limits import MAX_ACK_RANGES, SESSION_REPLIES, VISIBILITY_MICROS_MAX
+from raftq.base.wire import operations as ops
+from raftq.base.wire import requests
+from raftq.base.wire.errors import Moved, NotLeader, WireError
+from raftq.base.wire.frames import Frame, FrameKind
+from raftq.base.wire.handshake import FAILURES, PREFETCH
+from raftq.base.wire.requests import Delivered, Settle, SettleItem
 from raftq.client.losses import DeliveryOwner
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.admission import UNASKED_BYTES_MAX, PendingWrite
@@ -50,7 +59,6 @@ from raftq.client.transport.response import PromptResponse
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
 from raftq.client.transport.wait_queue import TimedSemaphore, WaitQueue
-from raftq.env import Buffer
 from raftq.errors import (
     Busy,
     ConnectionFailed,
@@ -60,14 +68,6 @@ from raftq.errors import (
     Timeout,
     TransactionAborted,
 )
-from raftq.ids import GroupId, QueueId, SessionId
-from raftq.limits import MAX_ACK_RANGES, SESSION_REPLIES, VISIBILITY_MICROS_MAX
-from raftq.wire import operations as ops
-from raftq.wire import requests
-from raftq.wire.errors import Moved, NotLeader, WireError
-from raftq.wire.frames import Frame, FrameKind
-from raftq.wire.handshake import FAILURES, PREFETCH
-from raftq.wire.requests import Delivered, Settle, SettleItem
 
 Result = TypeVar("Result")
 EncodedRequest = tuple[int, list[Buffer]]

@@ -7,9 +7,9 @@ oldest one of its class. Refusing it instead would make all such callers retry, 
 from collections import OrderedDict
 from typing import Final, Literal
 
-from raftq.env import Buffer
-from raftq.limits import MAX_STREAMS
-from raftq.wire.frames import FrameKind
+from raftq.base.env import Buffer
+from raftq.base.limits import MAX_STREAMS
+from raftq.base.wire.frames import FrameKind
 
 RequestClass = Literal["write", "control", "fetch", "long poll"]
 

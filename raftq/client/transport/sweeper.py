@@ -9,8 +9,8 @@ import weakref
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, Generic, TypeVar
 
+from raftq.base.task_groups import at_most
 from raftq.errors import RaftqError
-from raftq.task_groups import at_most
 
 Key = TypeVar("Key")
 

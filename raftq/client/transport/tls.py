@@ -5,14 +5,14 @@ import ssl
 from pathlib import Path
 from typing import cast
 
+from raftq.base.env import Network
+from raftq.base.env.threads import unpatched
+from raftq.base.env.tls.contexts import ReloadingValue, client_context
+from raftq.base.env.tls.stream import TlsNetwork, TlsPolicy
+from raftq.base.redaction import printable
+from raftq.base.text.parsing import parse_path
 from raftq.client.transport.url import Servers, default_tls_ca
-from raftq.env import Network
-from raftq.env.threads import unpatched
-from raftq.env.tls.contexts import ReloadingValue, client_context
-from raftq.env.tls.stream import TlsNetwork, TlsPolicy
 from raftq.errors import InvalidArgument, TlsError
-from raftq.redaction import printable
-from raftq.text.parsing import parse_path
 
 _log = logging.getLogger("raftq.client")
 

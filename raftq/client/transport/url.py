@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
 
+from raftq.base.redaction import redact
+from raftq.base.security.permissions import check_user_name
+from raftq.base.security.scram import TOKEN
 from raftq.client.transport.credentials import Credentials, Provider, TokenFile, provider_for
 from raftq.errors import InvalidArgument
-from raftq.redaction import redact
-from raftq.security.permissions import check_user_name
-from raftq.security.scram import TOKEN
 
 VARIABLE: Final = "RAFTQ_URL"
 CA_VARIABLE: Final = "RAFTQ_TLS_CA"

@@ -8,12 +8,16 @@ A node that has just refused writes for overload may be silent for longer, unles
 too. Giving up on it would make the outcome of every write in flight unknown, and add their resends to its load.
 
 A ping queues behind an upload, and buffers on the way hide how far that has got. So the node reports
-what it has read (`raftq.wire.progress`).
+what it has read (`raftq.base.wire.progress`).
 """
 
 from collections import deque
 from typing import Final
 
+from raftq.base.env.pauses import BRIEF_MICROS, OwnPauses
+from raftq.base.limits import SECOND
+from raftq.base.redaction import printable
+from raftq.base.wire.progress import ProgressReport
 from raftq.client.transport.timeouts import (
     NEVER,
     QUEUEING_SECONDS_MAX,
@@ -21,10 +25,6 @@ from raftq.client.transport.timeouts import (
     RecentPeak,
     TransferTracker,
 )
-from raftq.env.pauses import BRIEF_MICROS, OwnPauses
-from raftq.limits import SECOND
-from raftq.redaction import printable
-from raftq.wire.progress import ProgressReport
 
 SILENT_TICKS_MAX: Final = 4
 

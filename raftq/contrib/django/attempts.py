@@ -8,7 +8,6 @@ from typing import Any
 
 from django.utils import timezone
 
-from raftq.calls.format import Call, call_id, is_tick
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.threads import Settlement
 from raftq.contrib.django.api import base, normalize_json, signals
@@ -17,6 +16,7 @@ from raftq.contrib.django.declared import UnknownTask, find_task
 from raftq.contrib.django.fates import position_of
 from raftq.contrib.django.messages import from_seconds
 from raftq.contrib.django.records import record_of, task_error
+from raftq.jobs.calls.format import Call, call_id, is_tick
 from raftq.jobs.core.attempts import unknown_task_delay
 from raftq.worker.jobs import JobReport, is_last_attempt
 

@@ -14,7 +14,7 @@ from django.core.cache import caches
 from django.core.cache.backends.db import DatabaseCache
 from django.db import DatabaseError
 
-from raftq.backoff import Backoff
+from raftq.base.backoff import Backoff
 from raftq.contrib.django import cache_writer
 from raftq.contrib.django.api import base
 from raftq.contrib.django.cache_writer import writer_of

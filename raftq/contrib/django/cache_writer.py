@@ -24,7 +24,7 @@ from typing import Final
 from django import db
 from django.core.cache import caches
 
-from raftq.backoff import Backoff
+from raftq.base.backoff import Backoff
 from raftq.worker.logs import describe
 
 log: Final = logging.getLogger("raftq.django")

@@ -15,8 +15,8 @@ from typing import Any, Final
 
 from django.utils.module_loading import autodiscover_modules
 
-from raftq.calls import format as call_format
 from raftq.contrib.django.api import base
+from raftq.jobs.calls import format as call_format
 
 JOB_WRAPPER_MARK: Final = "_raftq_wraps_one_job"
 """An attribute of the function in a copy of a task that the worker has made for one job."""

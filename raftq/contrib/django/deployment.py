@@ -11,7 +11,6 @@ from django import db
 from django.apps import apps
 
 from raftq import QueueDescription, QueueSummary
-from raftq.calls.format import Call
 from raftq.client.internal.requests import BaseClient
 from raftq.contrib.django.checks import cache_problems
 from raftq.contrib.django.declared import UnknownTask, find_task
@@ -19,6 +18,7 @@ from raftq.contrib.django.options import BackendOptions
 from raftq.contrib.django.outbox.rows import OutboxRows
 from raftq.contrib.django.queues import outbox_problem
 from raftq.jobs.abandoned import QueueOwnership, find_abandoned_queues, package_of
+from raftq.jobs.calls.format import Call
 from raftq.jobs.checking.backlog import Backlog
 from raftq.jobs.checking.deployment import Deployment, Incompatibility, WorkerPermission
 from raftq.jobs.checking.verdicts import incompatibility_of

@@ -9,18 +9,18 @@ from typing import Any
 
 from django.utils import timezone
 
-from raftq.calls.format import Call, encode
-from raftq.calls.value_limits import NestedTooDeeply, check_values
+from raftq.base.limits import SECOND
 from raftq.client.internal.settings import read_options
 from raftq.contrib.django.api import InvalidTask, base
 from raftq.contrib.django.messages import to_seconds
 from raftq.contrib.django.queues import BackendQueues
 from raftq.contrib.django.results import ResultStore
 from raftq.errors import InvalidArgument, RaftqError
+from raftq.jobs.calls.format import Call, encode
+from raftq.jobs.calls.value_limits import NestedTooDeeply, check_values
 from raftq.jobs.core.task_options import DeclaredTask
 from raftq.jobs.core.trace_headers import trace_headers
 from raftq.jobs.values.value_free import hiding_values
-from raftq.limits import SECOND
 
 
 class OutgoingTask:

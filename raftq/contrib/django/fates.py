@@ -11,13 +11,13 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from raftq import MessageStatus
-from raftq.calls.ownership import OwnerLookup
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.results import UNKNOWN
 from raftq.client.internal.sending import SentBatch, receipt_at
 from raftq.contrib.django.queues import BackendQueues
 from raftq.errors import RaftqError
-from raftq.ids import DEFAULT_SUBSCRIPTION
+from raftq.jobs.calls.ownership import OwnerLookup
 
 ASK_SECONDS: Final = 2.0
 """The longest wait for the cluster."""

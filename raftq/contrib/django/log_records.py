@@ -12,7 +12,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from raftq.calls.format import call_id, decode
 from raftq.client.internal.messages import BaseMessage
 from raftq.contrib.django.api import base
 from raftq.contrib.django.queues import BackendQueues
@@ -26,6 +25,7 @@ from raftq.contrib.django.records import (
     task_error,
 )
 from raftq.errors import MessageTooLarge, RaftqError
+from raftq.jobs.calls.format import call_id, decode
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.core.settings import Settings
 from raftq.worker.jobs import JobReport

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 from django.conf import settings
 from django.utils import timezone
 
-from raftq.calls.format import Call, MalformedTask
+from raftq.jobs.calls.format import Call, MalformedTask
 
 __all__ = ["Call", "MalformedTask", "from_seconds", "to_seconds"]
 """The two classes were defined here in 0.5.0, and stored results name an error by its module."""

@@ -10,13 +10,13 @@ import msgspec
 from asgiref.sync import iscoroutinefunction
 from django.conf import settings
 
-from raftq.calls.format import Call
+from raftq.base.text.parsing import check_names, duration_us
 from raftq.contrib.django.declared import imported_task
 from raftq.contrib.django.task_options import declared_options
 from raftq.errors import InvalidArgument
+from raftq.jobs.calls.format import Call
 from raftq.jobs.core.settings import DEDUP_SECONDS_MIN, Settings
 from raftq.jobs.core.task_options import DeclaredTask, TaskOptions, sent_options
-from raftq.text.parsing import check_names, duration_us
 from raftq.worker import Schedule
 
 

@@ -14,8 +14,10 @@ from typing import Any, Final
 from django.apps import apps
 
 from raftq import QueueSummary, Receipt
-from raftq.calls.format import Call, other_parameters, with_names, without_names
-from raftq.calls.seen import argument_names
+from raftq.base.limits import DEFAULT_MESSAGE_BYTES
+from raftq.base.queue_options import OPTIONS
+from raftq.base.text.commands import queue_command
+from raftq.base.text.parsing import parse_duration, parse_size
 from raftq.client.internal.settings import MARKED_OVERHEAD_BYTES
 from raftq.contrib.django.declared import (
     UnknownTask,
@@ -28,6 +30,8 @@ from raftq.contrib.django.options import BackendOptions
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 from raftq.federation.client import BaseFederatedClient
 from raftq.federation.message import BlockingFederatedMessage
+from raftq.jobs.calls.format import Call, other_parameters, with_names, without_names
+from raftq.jobs.calls.seen import argument_names
 from raftq.jobs.core.client_thread import ClientThread
 from raftq.jobs.core.queues import (
     OutgoingCall,
@@ -37,10 +41,6 @@ from raftq.jobs.core.queues import (
     is_ordered_by_key,
 )
 from raftq.jobs.core.result_log import ResultLog
-from raftq.limits import DEFAULT_MESSAGE_BYTES
-from raftq.queue_options import OPTIONS
-from raftq.text.commands import queue_command
-from raftq.text.parsing import parse_duration, parse_size
 
 log: Final = logging.getLogger("raftq.django")
 

@@ -1,7 +1,7 @@
 """The stored form of a Django `TaskResult`, and the merging of the records that several processes write.
 
 Records can arrive in any order, and that of the later delivery wins. A success is the exception: it yields only
-to a later success, or to a later attempt that is acknowledged early, which `raftq.calls.job_state` follows too.
+to a later success, or to a later attempt that is acknowledged early, which `raftq.jobs.calls.job_state` follows too.
 """
 
 import json
@@ -13,11 +13,11 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
-from raftq.calls.format import Call
-from raftq.calls.value_limits import check_values
 from raftq.contrib.django.api import base, normalize_json
 from raftq.contrib.django.fates import TaskPosition
 from raftq.contrib.django.messages import to_seconds
+from raftq.jobs.calls.format import Call
+from raftq.jobs.calls.value_limits import check_values
 from raftq.worker.jobs import JobReport
 
 WAIT_SECONDS: Final = 1.0

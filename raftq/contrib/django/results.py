@@ -3,7 +3,7 @@
 Rules:
 1. Only reading raises the errors of the store (a cache, or the result log).
 2. A task that the queue drops as a duplicate never runs, so its record points to a copy of the original's.
-3. `raftq.calls.job_state` decides a task's state. Django has fewer states, so an unfinished task has the
+3. `raftq.jobs.calls.job_state` decides a task's state. Django has fewer states, so an unfinished task has the
    status that a worker has reported for its present delivery, or else READY.
 """
 
@@ -19,9 +19,7 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from raftq import MessageStatus, Receipt
-from raftq.calls.format import Call
-from raftq.calls.job_state import job_state, state_of
-from raftq.calls.records import django_state
+from raftq.base.endings import TTL_EXPIRED
 from raftq.client.internal.results import UNKNOWN
 from raftq.contrib.django.api import TaskResultDoesNotExist, base
 from raftq.contrib.django.declared import UnknownTask, find_task
@@ -29,7 +27,9 @@ from raftq.contrib.django.fates import FORGOTTEN, TaskEnded, TaskPosition
 from raftq.contrib.django.messages import from_seconds
 from raftq.contrib.django.options import BackendOptions
 from raftq.contrib.django.records import TIMES, RecordStore, TaskRecord, record_of, task_error
-from raftq.endings import TTL_EXPIRED
+from raftq.jobs.calls.format import Call
+from raftq.jobs.calls.job_state import job_state, state_of
+from raftq.jobs.calls.records import django_state
 
 _FINAL_STATUSES: Final = {
     "succeeded": str(base.TaskResultStatus.SUCCESSFUL),

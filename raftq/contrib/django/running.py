@@ -20,7 +20,7 @@ from django import db
 from django.apps import apps
 
 from raftq import BlockingMessage, QueueClient
-from raftq.calls.format import Call, MalformedTask, call_id, decode
+from raftq.base.env.threads import run_on_thread
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.threads import Settlement, watching_settlement
@@ -32,8 +32,8 @@ from raftq.contrib.django.log_records import store_ending
 from raftq.contrib.django.logs import prepare_logging
 from raftq.contrib.django.shared_loop import is_abandoned, share_running_loop, use_shared_loop
 from raftq.contrib.django.time_limits import call_within
-from raftq.env.threads import run_on_thread
 from raftq.federation.polled import WorkerClient
+from raftq.jobs.calls.format import Call, MalformedTask, call_id, decode
 from raftq.jobs.core.arguments import judge_call, misfit_behind
 from raftq.jobs.core.attempts import (
     call_or_reject,

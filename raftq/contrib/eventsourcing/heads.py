@@ -18,8 +18,8 @@ Rules:
 from typing import Final, NamedTuple
 
 from raftq import Client
+from raftq.base.env.clock import monotonic_seconds
 from raftq.client.internal.requests import router_of
-from raftq.env.clock import monotonic_seconds
 
 SILENCE_SECONDS: Final = 3.0
 GENERATION_KEYS: Final = 4_096

@@ -17,6 +17,9 @@ Rules:
 from collections.abc import Callable
 from typing import Final, Generic, NamedTuple
 
+from raftq.base.ids import Partition, QueueId
+from raftq.base.limits import SECOND
+from raftq.base.wire.reading import LATEST
 from raftq.client.internal.messages import AnyMessage
 from raftq.client.internal.reading import (
     READ_BYTES,
@@ -27,9 +30,6 @@ from raftq.client.internal.reading import (
 )
 from raftq.client.internal.requests import Router
 from raftq.errors import QueueNotFound
-from raftq.ids import Partition, QueueId
-from raftq.limits import SECOND
-from raftq.wire.reading import LATEST
 
 BOOKMARK_US: Final = 3 * SECOND
 BOOKMARKS_MAX: Final = 16

@@ -31,6 +31,7 @@ from eventsourcing.persistence import (
 )
 
 from raftq import BlockingMessage, Client, QueueDescription, Receipt
+from raftq.base.ids import Partition
 from raftq.client.internal.reading import QueueReads, UnpackSettings
 from raftq.client.internal.requests import router_of
 from raftq.contrib.eventsourcing import events
@@ -44,7 +45,6 @@ from raftq.errors import (
     QueueNotFound,
     RaftqError,
 )
-from raftq.ids import Partition
 
 Result = TypeVar("Result")
 

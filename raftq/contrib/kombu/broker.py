@@ -12,6 +12,8 @@ from typing import Any, Final, TypeVar
 from amqp.exceptions import ChannelError, NotFound, RecoverableConnectionError
 
 from raftq import AsyncClient
+from raftq.base.env.clock import monotonic_seconds
+from raftq.base.text.parsing import parse_duration
 from raftq.client.internal.threads import Bridge
 from raftq.contrib.kombu import deadlines, worker
 from raftq.contrib.kombu.deadlines import Unavailable
@@ -20,9 +22,7 @@ from raftq.contrib.kombu.publishing import Publisher
 from raftq.contrib.kombu.queues import DeclaredQueues
 from raftq.contrib.kombu.relay import KombuRelay
 from raftq.contrib.kombu.revocations import Revocations
-from raftq.env.clock import monotonic_seconds
 from raftq.errors import ClusterMismatch, InvalidArgument, QueueNotFound, RaftqError
-from raftq.text.parsing import parse_duration
 
 Result = TypeVar("Result")
 

@@ -24,6 +24,9 @@ from amqp.protocol import queue_declare_ok_t
 from kombu.transport import base
 
 from raftq import Message
+from raftq.base.env.clock import monotonic_seconds
+from raftq.base.limits import MAX_RECEIVE_MESSAGES
+from raftq.base.redaction import printable
 from raftq.contrib.kombu import deadlines, mapping, revocations, worker
 from raftq.contrib.kombu.arguments import QueueSettings
 from raftq.contrib.kombu.broker import CLOSE_SECONDS, Broker
@@ -31,9 +34,6 @@ from raftq.contrib.kombu.deliveries import Outcome
 from raftq.contrib.kombu.queues import QueueDeclaration, log
 from raftq.contrib.kombu.subscription import BasicConsumer
 from raftq.contrib.kombu.topology import RoutingTables, alternate_of
-from raftq.env.clock import monotonic_seconds
-from raftq.limits import MAX_RECEIVE_MESSAGES
-from raftq.redaction import printable
 
 EXCHANGE_TYPES: Final = frozenset({"direct", "topic", "fanout"})
 _BUILT_IN: Final = {f"amq.{kind}": kind for kind in EXCHANGE_TYPES}

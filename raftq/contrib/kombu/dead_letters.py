@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, Final
 
+from raftq.base.reserved_names import DEAD_ERROR_HEADER, DEAD_QUEUE_HEADER, DEAD_REASON_HEADER
 from raftq.contrib.kombu.arguments import QueueSettings
-from raftq.reserved_names import DEAD_ERROR_HEADER, DEAD_QUEUE_HEADER, DEAD_REASON_HEADER
 
 MAX_LENGTH: Final = "maxlen"
 """RabbitMQ's reason, and the error text with which a publisher rejects a full queue's oldest."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from kombu.exceptions import OperationalError
 
-from raftq.env.clock import monotonic_seconds
+from raftq.base.env.clock import monotonic_seconds
 
 
 class Unavailable(OperationalError):

@@ -12,12 +12,12 @@ from contextlib import suppress
 from typing import Any, Final, Literal
 
 from raftq import AsyncClient, Consumer, Message
+from raftq.base.redaction import printable
 from raftq.contrib.kombu.arguments import QueueSettings
 from raftq.contrib.kombu.queues import log
 from raftq.contrib.kombu.slots import PrefetchSlots
 from raftq.contrib.kombu.subscription import BasicConsumer
 from raftq.errors import RaftqError
-from raftq.redaction import printable
 
 Outcome = Literal["ack", "requeue", "retry", "reject"]
 """Unlike "requeue", "retry" counts against the queue's delivery limit."""

@@ -10,10 +10,10 @@ from typing import Any, Final
 
 from kombu.exceptions import OperationalError
 
+from raftq.base.platforms import exit_unless_posix, is_posix
+from raftq.base.text.parsing import parse_duration
 from raftq.contrib.kombu import deadlines, worker
 from raftq.contrib.kombu.transport import Transport
-from raftq.platforms import exit_unless_posix, is_posix
-from raftq.text.parsing import parse_duration
 
 MIN_REQUEST_SECONDS: Final = 3.0
 """A shorter timeout for replies or results must still leave time for an election."""

@@ -9,8 +9,8 @@ from typing import Any, cast
 
 from amqp.exceptions import PreconditionFailed
 
+from raftq.base.queue_options import DELIVERY_OPTIONS, KEY_OPTIONS
 from raftq.client.internal.settings import QueueOptions
-from raftq.queue_options import DELIVERY_OPTIONS, KEY_OPTIONS
 
 
 def _argument(option: str) -> str:

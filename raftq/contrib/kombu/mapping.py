@@ -14,9 +14,9 @@ import amqp
 import msgspec
 from kombu.utils import json
 
+from raftq.base.limits import DELAY_MICROS_MAX, MAX_PRIORITIES, SECOND
 from raftq.client.internal.settings import MessageOptions
 from raftq.contrib.kombu.arguments import QueueSettings
-from raftq.limits import DELAY_MICROS_MAX, MAX_PRIORITIES, SECOND
 
 _LONGEST_SECONDS: Final = DELAY_MICROS_MAX / SECOND
 _ZERO_TTL_SECONDS: Final = 0.1

@@ -13,9 +13,9 @@ from typing import Any, Final
 
 from kombu import Connection
 
+from raftq.base.redaction import MASK, redact_all
 from raftq.contrib.kombu.transport import Transport
 from raftq.errors import InvalidArgument
-from raftq.redaction import MASK, redact_all
 
 _SECRET_KEYS: Final = ("password", "token", "credentials")
 

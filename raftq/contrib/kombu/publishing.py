@@ -13,13 +13,13 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from raftq import AsyncClient
+from raftq.base.redaction import printable
+from raftq.base.task_groups import finish_all
+from raftq.base.text.plurals import counted
 from raftq.contrib.kombu import mapping
 from raftq.contrib.kombu.lengths import LengthLimits
 from raftq.contrib.kombu.queues import DeclaredQueues, log
 from raftq.errors import QueueNotFound, RaftqError
-from raftq.redaction import printable
-from raftq.task_groups import finish_all
-from raftq.text.plurals import counted
 
 EVENTS_MAX: Final = 10_000
 """The most events that wait to be sent. Older ones are dropped."""

@@ -16,15 +16,15 @@ from typing import Any, Final
 from amqp.exceptions import PreconditionFailed, ResourceLocked
 
 from raftq import AsyncClient, QueueDescription
+from raftq.base.env.clock import monotonic_seconds
+from raftq.base.limits import MIB
+from raftq.base.redaction import printable
 from raftq.client.internal.settings import QueueOptions
 from raftq.contrib.kombu import arguments, mapping
 from raftq.contrib.kombu.arguments import QueueSettings
 from raftq.contrib.kombu.locks import ExclusiveQueueLocks
 from raftq.contrib.kombu.topology import Topology
-from raftq.env.clock import monotonic_seconds
 from raftq.errors import AccessDenied, QueueExists, QueueNotFound, RaftqError
-from raftq.limits import MIB
-from raftq.redaction import printable
 
 log = logging.getLogger("raftq.kombu")
 

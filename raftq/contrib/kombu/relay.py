@@ -13,13 +13,13 @@ from typing import Final
 from amqp.exceptions import MessageNacked
 
 from raftq import AsyncClient, Message
+from raftq.base.redaction import printable
+from raftq.base.reserved_names import DEAD_QUEUE_HEADER
 from raftq.contrib.kombu import dead_letters, mapping
 from raftq.contrib.kombu.arguments import QueueSettings
 from raftq.contrib.kombu.publishing import Publisher
 from raftq.contrib.kombu.queues import DeclaredQueues, log
 from raftq.errors import AccessDenied, QueueFull, QueueNotFound, RaftqError
-from raftq.redaction import printable
-from raftq.reserved_names import DEAD_QUEUE_HEADER
 
 POLL_SECONDS: Final = 2.0
 """How often a connection looks for a relay queue that does not exist yet."""

@@ -15,10 +15,10 @@ from kombu import serialization
 from kombu.exceptions import KombuError
 
 from raftq import AsyncClient, Message, Reader
+from raftq.base.limits import MIB
+from raftq.base.redaction import printable
 from raftq.contrib.kombu.queues import log
 from raftq.errors import AccessDenied, OffsetOutOfRange, QueueExists, QueueNotFound, RaftqError
-from raftq.limits import MIB
-from raftq.redaction import printable
 
 KEPT_MAX: Final = 50_000
 """As many as a Celery worker keeps."""

@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from raftq import AsyncClient, Message, Reader
+from raftq.base.limits import MIB
 from raftq.contrib.kombu.mapping import topic_matches
 from raftq.errors import OffsetOutOfRange, QueueExists, QueueNotFound
-from raftq.limits import MIB
 
 CHECKPOINT_RECORDS: Final = 500
 _RETAIN_BYTES: Final = 256 * MIB

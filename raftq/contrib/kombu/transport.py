@@ -11,13 +11,13 @@ from urllib.parse import quote
 from amqp.exceptions import ChannelError, RecoverableConnectionError
 from kombu.transport import base
 
+from raftq.base.env.clock import monotonic_seconds
+from raftq.base.redaction import redact
 from raftq.client.internal.settings import DEFAULT_PORT, Address, parse_url
 from raftq.contrib.kombu.broker import Broker
 from raftq.contrib.kombu.channel import EXCHANGE_TYPES, Channel
 from raftq.contrib.kombu.deadlines import Unavailable
-from raftq.env.clock import monotonic_seconds
 from raftq.errors import InvalidArgument
-from raftq.redaction import redact
 from raftq.version import VERSION
 
 _DISPATCH_SECONDS: Final = 0.01

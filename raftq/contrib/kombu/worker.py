@@ -11,8 +11,8 @@ import tempfile
 import weakref
 from typing import Any, Final
 
-from raftq.env.clock import monotonic_seconds
-from raftq.env.process import process_id
+from raftq.base.env.clock import monotonic_seconds
+from raftq.base.env.process import process_id
 
 GRACE_SECONDS: Final = 4.0
 """How long a stopping worker waits for a request. An election takes less."""

@@ -9,6 +9,9 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, Literal, TypedDict
 
+from raftq.base.placement.shards import RING_SIZE, ShardMap, ring_of
+from raftq.base.text.commands import raftq_command
+from raftq.base.wire import operations as ops
 from raftq.client.administration.stats import QueueStats
 from raftq.errors import (
     AccessDenied,
@@ -21,9 +24,6 @@ from raftq.errors import (
 )
 from raftq.federation.clusters.load import LoadEstimate, traffic_of
 from raftq.federation.clusters.registry import Registry
-from raftq.placement.shards import RING_SIZE, ShardMap, ring_of
-from raftq.text.commands import raftq_command
-from raftq.wire import operations as ops
 
 _PROBE_SECONDS: Final = 3.0
 State = Literal["healthy", "degraded", "unreachable", "denied", "mismatch"]

@@ -7,10 +7,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from raftq.base.wire import operations as ops
 from raftq.client.administration.stats import QueueStats, queue_stats_of
 from raftq.client.compat.older_nodes import lacks_field
 from raftq.errors import Busy, RaftqError, UnsupportedVersion
-from raftq.wire import operations as ops
 
 _QUEUES_PER_USE: Final = 50
 _REUSE_SECONDS: Final = 30.0

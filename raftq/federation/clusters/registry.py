@@ -18,6 +18,19 @@ from typing import Any, Final, Self
 
 import msgspec
 
+from raftq.base.placement.federation import (
+    ClusterRecord,
+    Destination,
+    Layout,
+    QueueRecord,
+    unknown_cluster,
+)
+from raftq.base.placement.shards import ShardMap
+from raftq.base.redaction import printable
+from raftq.base.single_flight import SingleFlight
+from raftq.base.task_groups import cancel_all, together
+from raftq.base.text.commands import raftq_command
+from raftq.base.wire import operations as ops
 from raftq.client.compat.older_nodes import lacks_field
 from raftq.client.lifetime import take_over
 from raftq.client.message import BaseMessage, WrapSettler
@@ -40,19 +53,6 @@ from raftq.federation.clusters.shards import ATTEMPT_SECONDS, ShardRoutes
 from raftq.federation.clusters.slot_markers import write_notes
 from raftq.federation.member import ClusterClient, MemberClient, log
 from raftq.federation.message import FederatedMessage
-from raftq.placement.federation import (
-    ClusterRecord,
-    Destination,
-    Layout,
-    QueueRecord,
-    unknown_cluster,
-)
-from raftq.placement.shards import ShardMap
-from raftq.redaction import printable
-from raftq.single_flight import SingleFlight
-from raftq.task_groups import cancel_all, together
-from raftq.text.commands import raftq_command
-from raftq.wire import operations as ops
 
 REFRESH_SECONDS: Final = 0.5
 STALE_SECONDS: Final = 1.5

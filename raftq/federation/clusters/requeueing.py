@@ -7,11 +7,11 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
+from raftq.base.ids import QueueId
+from raftq.base.task_groups import together
+from raftq.base.wire import operations as ops
 from raftq.errors import Busy, QueueNotFound, RaftqError
 from raftq.federation.member import MemberClient
-from raftq.ids import QueueId
-from raftq.task_groups import together
-from raftq.wire import operations as ops
 
 _SECONDS_MAX: Final = 5.0
 """How long this may delay the closing. Afterwards the visibility timeout requeues the messages."""

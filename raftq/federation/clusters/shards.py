@@ -8,6 +8,8 @@ from typing import Final
 
 import msgspec
 
+from raftq.base.placement.shards import ShardMap
+from raftq.base.wire import operations as ops
 from raftq.client.ports import SECOND_US, Outside
 from raftq.client.transport.retry import RetryDeadline
 from raftq.errors import (
@@ -21,8 +23,6 @@ from raftq.errors import (
     Timeout,
 )
 from raftq.federation.member import ClusterClient
-from raftq.placement.shards import ShardMap
-from raftq.wire import operations as ops
 
 ATTEMPT_SECONDS: Final = 3.0
 """Longer than a node waits for a shard to which it forwards, so that its error arrives."""

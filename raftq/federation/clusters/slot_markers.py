@@ -12,11 +12,17 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, cast
 
+from raftq.base.placement.federation import (
+    MAX_CLUSTERS,
+    Layout,
+    Preference,
+    note_cursors,
+    note_seal,
+)
+from raftq.base.reserved_names import LAYOUT_CURSOR_PREFIX
+from raftq.base.wire import operations as ops
 from raftq.errors import AccessDenied
 from raftq.federation.member import MemberClient
-from raftq.placement.federation import MAX_CLUSTERS, Layout, Preference, note_cursors, note_seal
-from raftq.reserved_names import LAYOUT_CURSOR_PREFIX
-from raftq.wire import operations as ops
 
 _NOTE: Final = re.compile(
     LAYOUT_CURSOR_PREFIX

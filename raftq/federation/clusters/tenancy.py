@@ -6,13 +6,13 @@ Otherwise a move would lift a user's limits. Only an administrator can do this.
 from collections.abc import Mapping
 from typing import Any
 
-from raftq import levels
+from raftq.base import levels
+from raftq.base.ids import QueueId
+from raftq.base.wire import operations as ops
 from raftq.client.administration.users import Quota
 from raftq.client.options import read_queue_options
 from raftq.errors import InvalidArgument
 from raftq.federation.member import MemberClient, log
-from raftq.ids import QueueId
-from raftq.wire import operations as ops
 
 
 async def _is_admin(member: MemberClient) -> bool:

@@ -1,6 +1,6 @@
 """Copies a partition to another cluster by publishing its messages again, exactly once and in order.
 
-The target assigns its own offsets and delivery state. For a copy that keeps both, see `raftq.partition_copy`.
+The target assigns its own offsets and delivery state. For a copy that keeps both, see `raftq.broker.partition_copy`.
 
 - `partition`: the copy itself.
 - `duplicates`, `cancellations`: the stored messages that the source does not deliver.

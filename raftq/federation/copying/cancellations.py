@@ -3,9 +3,9 @@
 The copier (`partition.py`) then cancels their copies too.
 """
 
+from raftq.base.wire import operations as ops
 from raftq.client.partitions import PartitionClient
 from raftq.federation.copying.paging import PagedRanges
-from raftq.wire import operations as ops
 
 
 async def has_delayed(client: PartitionClient, queue: str) -> bool:

@@ -4,7 +4,7 @@
 that release.
 """
 
-from raftq.wire import operations as ops
+from raftq.base.wire import operations as ops
 
 
 def forgotten_discards(page: ops.Unsettled, holds: list[str], *, drops: bool) -> range:

@@ -19,14 +19,14 @@ from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from raftq.batch import ALWAYS_REPEATED, DEDUP, NO_DEDUP, Batch, read_header
+from raftq.base.batch import ALWAYS_REPEATED, DEDUP, NO_DEDUP, Batch, read_header
+from raftq.base.wire import operations as ops
 from raftq.client.partitions import PartitionClient, StoredBatch
 from raftq.client.reading.absent import NO_OFFSETS, OffsetSet
 from raftq.client.reading.duplicate_records import DuplicateRecords, UnexplainedDiscards
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.federation.copying import compat
 from raftq.federation.copying.publish_options import OptionHistory
-from raftq.wire import operations as ops
 
 
 class _BatchIds(NamedTuple):

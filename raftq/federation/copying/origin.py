@@ -4,10 +4,10 @@ The identity is the cluster and the id that the queue had before its first move.
 cursor, because cursors move with a queue and are no part of its configuration.
 """
 
+from raftq.base.reserved_names import ORIGIN_CURSOR_PREFIX
+from raftq.base.wire import operations as ops
 from raftq.client.partitions import PartitionClient
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.reserved_names import ORIGIN_CURSOR_PREFIX
-from raftq.wire import operations as ops
 
 
 async def origin(client: PartitionClient, queue: QueueInfo) -> str:

@@ -6,8 +6,8 @@ Mirrors and moves between clusters use it to learn which messages a partition ha
 from collections.abc import Callable, Sequence
 from typing import Any, Self
 
+from raftq.base.wire import operations as ops
 from raftq.client.partitions import PartitionClient
-from raftq.wire import operations as ops
 
 
 class PagedRanges:

@@ -18,8 +18,8 @@ from contextlib import aclosing
 from functools import partial
 from typing import Final, Self
 
-from raftq import levels
-from raftq.batch import (
+from raftq.base import levels
+from raftq.base.batch import (
     ALWAYS_REPEATED,
     DEDUP,
     DUE,
@@ -31,6 +31,9 @@ from raftq.batch import (
     encode_headers,
     read_header,
 )
+from raftq.base.limits import DELAY_MICROS_MAX
+from raftq.base.task_groups import together
+from raftq.base.wire import operations as ops
 from raftq.client.partitions import Columns, PartitionWriter, StoredBatch, Stretch
 from raftq.client.producing.outgoing import full_at
 from raftq.client.reading.absent import NO_OFFSETS, AbsentOffsets
@@ -41,9 +44,6 @@ from raftq.federation.copying.duplicates import DuplicateFinder
 from raftq.federation.copying.publish_options import OptionHistory, PublishOptions
 from raftq.federation.copying.rejoining import rejoined
 from raftq.federation.member import ClusterClient, log
-from raftq.limits import DELAY_MICROS_MAX
-from raftq.task_groups import together
-from raftq.wire import operations as ops
 
 Side = tuple[ClusterClient, QueueInfo]
 

@@ -6,9 +6,9 @@ A mirror, or a move between clusters, publishes old messages again, and needs th
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, Self
 
-from raftq.batch import DUE, EXPIRE, KEEPS_AGE, Batch, absolute_time
-from raftq.limits import DEFAULT_MESSAGE_BYTES, LOG_TIME_SLEW
-from raftq.wire import operations as ops
+from raftq.base.batch import DUE, EXPIRE, KEEPS_AGE, Batch, absolute_time
+from raftq.base.limits import DEFAULT_MESSAGE_BYTES, LOG_TIME_SLEW
+from raftq.base.wire import operations as ops
 
 
 class PublishOptions(NamedTuple):

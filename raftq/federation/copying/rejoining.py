@@ -9,7 +9,7 @@ against its `retain_bytes`, and expire messages that the source retains.
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from raftq.batch import (
+from raftq.base.batch import (
     DEDUP,
     HEADERS,
     KEYS,
@@ -19,9 +19,9 @@ from raftq.batch import (
     encode_headers,
     read_header,
 )
+from raftq.base.limits import MIB
 from raftq.client.partitions import StoredBatch
 from raftq.federation.copying.publish_options import OptionHistory
-from raftq.limits import MIB
 
 _JOINED_BYTES_MAX: Final = MIB
 """It keeps a joined batch within the limits of the format, on both bytes and messages."""

@@ -10,7 +10,10 @@ from contextlib import aclosing
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
-from raftq.batch import Batch, read_header
+from raftq.base.batch import Batch, read_header
+from raftq.base.limits import DELAY_MICROS_MAX, SECOND
+from raftq.base.task_groups import together
+from raftq.base.wire import operations as ops
 from raftq.client.partitions import PartitionClient, StoredBatch
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.federation.copying.cancellations import Cancellations
@@ -19,9 +22,6 @@ from raftq.federation.copying.paging import PagedRanges
 from raftq.federation.copying.publish_options import OptionHistory
 from raftq.federation.mirrors import compat
 from raftq.federation.mirrors.holds import partition_state
-from raftq.limits import DELAY_MICROS_MAX, SECOND
-from raftq.task_groups import together
-from raftq.wire import operations as ops
 
 _CLOCK_SKEW_MICROS: Final = 2 * SECOND
 

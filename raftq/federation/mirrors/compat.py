@@ -8,7 +8,8 @@ It can go when a mirror needs feature level 3 on both sides.
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
-from raftq import levels
+from raftq.base import levels
+from raftq.base.wire import operations as ops
 from raftq.client.partitions import PartitionClient
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import once_activated
@@ -17,7 +18,6 @@ from raftq.federation.copying.cancellations import Cancellations
 from raftq.federation.copying.duplicates import DuplicateFinder
 from raftq.federation.copying.publish_options import OptionHistory
 from raftq.federation.member import log
-from raftq.wire import operations as ops
 
 
 def subscription_names(hold: str) -> list[str]:

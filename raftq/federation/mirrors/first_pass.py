@@ -5,11 +5,11 @@ hold. Behind an old message, such gaps can lie anywhere. So the target has a mar
 over, and a restarted mirror does not take them for a loss.
 """
 
+from raftq.base.reserved_names import FIRST_PASS_CURSOR, MIRRORED_FROM_CURSOR
+from raftq.base.task_groups import together
+from raftq.base.wire import operations as ops
 from raftq.federation.copying.partition import Side
 from raftq.federation.mirrors.holds import list_holds
-from raftq.reserved_names import FIRST_PASS_CURSOR, MIRRORED_FROM_CURSOR
-from raftq.task_groups import together
-from raftq.wire import operations as ops
 
 
 class FirstPass:

@@ -10,12 +10,12 @@ from typing import Any, Final
 
 from xxhash import xxh3_64_hexdigest
 
+from raftq.base.reserved_names import HOLD_PREFIX
+from raftq.base.task_groups import together
+from raftq.base.wire import operations as ops
 from raftq.client.partitions import PartitionClient
 from raftq.errors import AccessDenied, UnsupportedVersion
 from raftq.federation.mirrors import compat
-from raftq.reserved_names import HOLD_PREFIX
-from raftq.task_groups import together
-from raftq.wire import operations as ops
 
 _TARGET_BYTES_MAX: Final = 255
 

@@ -8,12 +8,12 @@ close a loop finds its own target among them first, even if all mirrors start at
 
 from xxhash import xxh3_64_hexdigest
 
+from raftq.base.reserved_names import UPSTREAM_CURSOR_PREFIX
+from raftq.base.wire import operations as ops
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.federation.copying.origin import origin
 from raftq.federation.copying.partition import Side
 from raftq.federation.member import ClusterClient
-from raftq.reserved_names import UPSTREAM_CURSOR_PREFIX
-from raftq.wire import operations as ops
 
 
 async def _queue_id(client: ClusterClient, queue: QueueInfo) -> str:

@@ -12,7 +12,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from raftq.batch import read_header
+from raftq.base.batch import read_header
+from raftq.base.limits import MAX_MESSAGE_BYTES
+from raftq.base.redaction import printable
+from raftq.base.reserved_names import HOLD_PREFIX
+from raftq.base.task_groups import together
+from raftq.base.text.commands import raftq_command
+from raftq.base.text.plurals import counted
+from raftq.base.wire import operations as ops
 from raftq.client.partitions import PartitionClient
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import (
@@ -39,13 +46,6 @@ from raftq.federation.mirrors.holds import (
 )
 from raftq.federation.mirrors.lineage import MirrorLineage
 from raftq.federation.mirrors.target_config import create, follow, grow
-from raftq.limits import MAX_MESSAGE_BYTES
-from raftq.redaction import printable
-from raftq.reserved_names import HOLD_PREFIX
-from raftq.task_groups import together
-from raftq.text.commands import raftq_command
-from raftq.text.plurals import counted
-from raftq.wire import operations as ops
 
 _POLL_SECONDS: Final = 0.1
 _CHECK_SECONDS: Final = 2.0

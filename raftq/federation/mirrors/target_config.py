@@ -4,10 +4,10 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any, Final
 
-from raftq import levels
+from raftq.base import levels
+from raftq.base.queue_options import FILTERS_KEY, OPTIONS, exported_options, filter_bits
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.federation.member import ClusterClient, log
-from raftq.queue_options import FILTERS_KEY, OPTIONS, exported_options, filter_bits
 
 _NOT_MIRRORED: Final = tuple(name for name, each in OPTIONS.items() if each.mirror == "never")
 _FIXED: Final = tuple(name for name, each in OPTIONS.items() if each.mirror == "at creation")

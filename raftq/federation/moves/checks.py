@@ -12,7 +12,12 @@ from contextlib import aclosing
 from operator import itemgetter
 from typing import Any, Final, Literal
 
-from raftq.batch import Batch, encode
+from raftq.base.batch import Batch, encode
+from raftq.base.ids import Partition
+from raftq.base.queue_options import ENCODING_OPTIONS, ORDER_OPTIONS
+from raftq.base.reserved_names import UPSTREAM_CURSOR_PREFIX
+from raftq.base.text.commands import queue_command
+from raftq.base.wire import operations as ops
 from raftq.client.partitions import StoredBatch
 from raftq.client.reading.absent import united
 from raftq.client.results import QueueDescription
@@ -25,11 +30,6 @@ from raftq.federation.member import MemberClient
 from raftq.federation.mirrors.holds import list_holds
 from raftq.federation.moves.ending import find_queue
 from raftq.federation.subscriptions import check_unfiltered
-from raftq.ids import Partition
-from raftq.queue_options import ENCODING_OPTIONS, ORDER_OPTIONS
-from raftq.reserved_names import UPSTREAM_CURSOR_PREFIX
-from raftq.text.commands import queue_command
-from raftq.wire import operations as ops
 
 Load = Counter[tuple[int, str]]
 """What a target has to store, by partition and by the name of the limit."""

@@ -3,10 +3,10 @@
 It can go when no supported client is of that release.
 """
 
+from raftq.base.placement.federation import QueueRecord
 from raftq.federation.member import MemberClient
 from raftq.federation.moves import ending
 from raftq.federation.moves.republishing import close_part
-from raftq.placement.federation import QueueRecord
 
 
 async def reopen_source(queue: QueueRecord, member: MemberClient) -> None:

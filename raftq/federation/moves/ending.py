@@ -12,6 +12,12 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final, cast
 
+from raftq.base.ids import QueueId
+from raftq.base.placement.federation import Move, QueueRecord
+from raftq.base.redaction import printable
+from raftq.base.reserved_names import MOVE_LABEL
+from raftq.base.text.commands import raftq_command
+from raftq.base.wire import operations as ops
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import (
     AccessDenied,
@@ -25,12 +31,6 @@ from raftq.federation.clusters.registry import Registry
 from raftq.federation.clusters.tenancy import copy_quota
 from raftq.federation.member import MemberClient, log
 from raftq.federation.queues import extend_dead_letter_queue
-from raftq.ids import QueueId
-from raftq.placement.federation import Move, QueueRecord
-from raftq.redaction import printable
-from raftq.reserved_names import MOVE_LABEL
-from raftq.text.commands import raftq_command
-from raftq.wire import operations as ops
 
 _LABEL_OPTION: Final = f"label:{MOVE_LABEL}"
 _LABELS_MAX: Final = 64

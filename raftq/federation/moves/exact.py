@@ -22,8 +22,14 @@ from typing import Any, Final
 
 import msgspec
 
-from raftq import levels
-from raftq.backoff import Backoff
+from raftq.base import levels
+from raftq.base.backoff import Backoff
+from raftq.base.ids import QueueId
+from raftq.base.placement.federation import Move, QueueRecord
+from raftq.base.queue_options import exported_options
+from raftq.base.redaction import printable
+from raftq.base.wire import operations as ops
+from raftq.broker.partition_copy import PartitionCopy, copy_partitions
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import once_activated
 from raftq.errors import (
@@ -42,12 +48,6 @@ from raftq.federation.moves import ending
 from raftq.federation.moves.ending import attempt_of, copy_config, import_of, marked
 from raftq.federation.moves.republishing import Progress, wait_for_consumers
 from raftq.federation.queues import extend_dead_letter_queue
-from raftq.ids import QueueId
-from raftq.partition_copy import PartitionCopy, copy_partitions
-from raftq.placement.federation import Move, QueueRecord
-from raftq.queue_options import exported_options
-from raftq.redaction import printable
-from raftq.wire import operations as ops
 
 _FENCED_SECONDS: Final = 10.0
 """While clients wait, a step that fails for this long cancels the move."""

@@ -18,6 +18,12 @@ from typing import Final
 
 import msgspec
 
+from raftq.base.ids import DEFAULT_SUBSCRIPTION, Partition, QueueId
+from raftq.base.placement.federation import Destination, Move, Phase, QueueRecord
+from raftq.base.queue_options import SubscriptionSpec, exported_options
+from raftq.base.reserved_names import MOVE_GUARD_PREFIX, is_copied
+from raftq.base.task_groups import together
+from raftq.base.wire import operations as ops
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import (
@@ -34,12 +40,6 @@ from raftq.federation.copying.partition import RepublishingCopy, open_copies
 from raftq.federation.copying.publish_options import OptionHistory
 from raftq.federation.member import MemberClient
 from raftq.federation.subscriptions import check_unfiltered
-from raftq.ids import DEFAULT_SUBSCRIPTION, Partition, QueueId
-from raftq.placement.federation import Destination, Move, Phase, QueueRecord
-from raftq.queue_options import SubscriptionSpec, exported_options
-from raftq.reserved_names import MOVE_GUARD_PREFIX, is_copied
-from raftq.task_groups import together
-from raftq.wire import operations as ops
 
 Progress = Callable[[str, int, int | None], None]
 """Takes a description of the step, the messages copied so far, and their total if it is known."""

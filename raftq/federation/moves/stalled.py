@@ -8,13 +8,13 @@ instead.
 import asyncio
 from typing import Final
 
+from raftq.base.placement.federation import QueueRecord
+from raftq.base.redaction import printable
 from raftq.errors import QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import log
 from raftq.federation.moves import ending
 from raftq.federation.moves.exact import ExactMove, obstacle
-from raftq.placement.federation import QueueRecord
-from raftq.redaction import printable
 
 CHECK_SECONDS: Final = 5.0
 """A move has stalled if the queue is paused at two checks in a row."""

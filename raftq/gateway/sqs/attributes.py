@@ -8,13 +8,13 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
+from raftq.base.limits import SECOND
+from raftq.base.queue_options import DEFAULTS
+from raftq.base.reserved_names import SQS_LABEL_PREFIX
 from raftq.gateway.sqs import permissions, redrive, sse
 from raftq.gateway.sqs.call import SqsCall
 from raftq.gateway.sqs.errors import SqsError, bad_attribute
 from raftq.gateway.sqs.sqs_queue import KMS_KEY, MANAGED_SSE, MAX_MESSAGE_BYTES, SqsQueue
-from raftq.limits import SECOND
-from raftq.queue_options import DEFAULTS
-from raftq.reserved_names import SQS_LABEL_PREFIX
 
 MAX_DELAY: Final = 900
 MAX_VISIBILITY: Final = 43_200

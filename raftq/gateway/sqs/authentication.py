@@ -12,14 +12,14 @@ from typing import Final
 from async_lru import alru_cache
 from starlette.requests import Request
 
-from raftq.env.clock import RealClock
+from raftq.base.env.clock import RealClock
+from raftq.base.observability.logs import logger
+from raftq.base.observability.repeats import LogRateLimiter
+from raftq.base.security.rate import FailureLimit
 from raftq.errors import RaftqError
 from raftq.gateway.clients import GatewayClients
 from raftq.gateway.sqs.errors import SqsError
 from raftq.gateway.sqs.signature import PublicAddress, Signature
-from raftq.observability.logs import logger
-from raftq.observability.repeats import LogRateLimiter
-from raftq.security.rate import FailureLimit
 
 FAILURE_BURST: Final = 100
 FAILURES_PER_SECOND: Final = 10

@@ -11,10 +11,10 @@ from collections.abc import Mapping
 from decimal import Decimal
 from typing import Final
 
+from raftq.base.limits import KIB
+from raftq.base.reserved_names import DEAD_HEADER_PREFIX, SQS_HEADER_PREFIX, SQS_TYPE_HEADER_PREFIX
 from raftq.gateway.sqs.call import Json, RequestShape
 from raftq.gateway.sqs.errors import SqsError, invalid
-from raftq.limits import KIB
-from raftq.reserved_names import DEAD_HEADER_PREFIX, SQS_HEADER_PREFIX, SQS_TYPE_HEADER_PREFIX
 
 Headers = dict[str, str | bytes | int | bool | None]
 

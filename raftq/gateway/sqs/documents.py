@@ -7,9 +7,9 @@ import zlib
 from base64 import b85decode, b85encode
 from typing import Final
 
+from raftq.base.limits import KIB
+from raftq.base.reserved_names import SQS_LABEL_PREFIX
 from raftq.gateway.sqs.sqs_queue import SqsQueue
-from raftq.limits import KIB
-from raftq.reserved_names import SQS_LABEL_PREFIX
 
 MAX_BYTES: Final = 20 * KIB
 _PART_CHARACTERS: Final = 255

@@ -12,8 +12,10 @@ from typing import Any, Final
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.observability.logs import logger
+from raftq.base.task_groups import cancel_all
 from raftq.client.internal.settings import Keyring
-from raftq.env.entropy import RealEntropy
 from raftq.errors import RaftqError
 from raftq.federation.receiving import race
 from raftq.gateway.clients import GatewayClients
@@ -30,8 +32,6 @@ from raftq.gateway.sqs.publishing import SqsPublisher
 from raftq.gateway.sqs.requests import OPERATIONS
 from raftq.gateway.sqs.signature import Signature
 from raftq.gateway.usage import UsageLog
-from raftq.observability.logs import logger
-from raftq.task_groups import cancel_all
 
 _NOBODY: Final = MemoryOwner(None)
 _READ_ONLY: Final = ("Get", "List")

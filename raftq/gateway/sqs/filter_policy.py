@@ -7,9 +7,9 @@ import json
 from collections.abc import Mapping
 from typing import Final
 
+from raftq.base.filters import MAX_FILTER_VALUES, Exact, Filter, copy_filter, encode_filter
+from raftq.base.filters.text import filter_as_json, parse_filter_json
 from raftq.errors import InvalidArgument
-from raftq.filters import MAX_FILTER_VALUES, Exact, Filter, copy_filter, encode_filter
-from raftq.filters.text import filter_as_json, parse_filter_json
 from raftq.gateway.sqs.errors import SqsError, bad_attribute
 
 POLICY: Final = "FilterPolicy"

@@ -10,13 +10,13 @@ from contextlib import suppress
 from typing import Final
 
 from raftq import AsyncClient
-from raftq.calls.returns import Kept
+from raftq.base.limits import MIB
+from raftq.base.text.plurals import counted
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.message_walk import MessageWalker, WalkedMessage
 from raftq.errors import RaftqError, StaleReceipt
 from raftq.gateway.federation import GatewayClient, partition_name
-from raftq.limits import MIB
-from raftq.text.plurals import counted
+from raftq.jobs.calls.returns import Kept
 
 _MESSAGES_MAX: Final = 50_000
 _BYTES_MAX: Final = 64 * MIB

@@ -8,12 +8,12 @@ Only requests with all three in common are coalesced, so none fails or waits bec
 from collections.abc import Hashable, Sequence
 from typing import NamedTuple
 
+from raftq.base.env.clock import RealClock
+from raftq.base.limits import MAX_LEASES
+from raftq.base.sharing import RequestCoalescer, SharedCall
 from raftq.client.internal.deliveries import LeaseResult, origin_of
-from raftq.env.clock import RealClock
 from raftq.gateway.federation import GatewayClient
 from raftq.gateway.sqs.subscriptions import SqsSubscription
-from raftq.limits import MAX_LEASES
-from raftq.sharing import RequestCoalescer, SharedCall
 
 
 class _LeaseChange(NamedTuple):

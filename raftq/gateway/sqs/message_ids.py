@@ -2,13 +2,13 @@
 
 from contextlib import suppress
 
-from raftq.calls.names import sqs_id_at
+from raftq.base.reserved_names import DEAD_HEADER_PREFIX
 from raftq.client.internal.messages import BaseMessage
 from raftq.errors import AccessDenied, QueueNotFound
 from raftq.gateway.federation import partition_name
 from raftq.gateway.sqs.call import SqsCall
 from raftq.gateway.sqs.sqs_queue import SqsQueue
-from raftq.reserved_names import DEAD_HEADER_PREFIX
+from raftq.jobs.calls.names import sqs_id_at
 
 
 def message_id(queue: SqsQueue, partition: object, offset: object) -> str:

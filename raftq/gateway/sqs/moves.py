@@ -21,8 +21,8 @@ import msgspec
 from msgspec.structs import replace
 
 from raftq import AsyncClient, Message
-from raftq.calls.forwarded import check_removal, return_from_log
-from raftq.calls.returns import DeadLetterReturner, Sent
+from raftq.base.reserved_names import DEAD_HEADER_PREFIX, SQS_LABEL_PREFIX, SQS_MOVE_LABEL_PREFIX
+from raftq.base.security.permissions import User, names_subscription
 from raftq.client.internal.messages import BaseMessage
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError
 from raftq.gateway.sqs import subscription_moves
@@ -31,8 +31,8 @@ from raftq.gateway.sqs.errors import SqsError, check_range, invalid, translate
 from raftq.gateway.sqs.kept_letters import UnmovedDeadLetters, read_ready
 from raftq.gateway.sqs.returning import return_between
 from raftq.gateway.sqs.sqs_queue import SqsQueue
-from raftq.reserved_names import DEAD_HEADER_PREFIX, SQS_LABEL_PREFIX, SQS_MOVE_LABEL_PREFIX
-from raftq.security.permissions import User, names_subscription
+from raftq.jobs.calls.forwarded import check_removal, return_from_log
+from raftq.jobs.calls.returns import DeadLetterReturner, Sent
 
 HISTORY: Final = 10
 STALE_SECONDS: Final = 30

@@ -15,14 +15,14 @@ from typing import Any, Final
 
 import msgspec
 
+from raftq.base.observability.logs import logger
+from raftq.base.reserved_names import SQS_LABEL_PREFIX
+from raftq.base.security.permissions import User
 from raftq.errors import AccessDenied, InvalidArgument
 from raftq.gateway.sqs import documents
 from raftq.gateway.sqs.call import Json, QueueRequest, SqsCall
 from raftq.gateway.sqs.errors import SqsError, bad_attribute, invalid, invalid_value
 from raftq.gateway.sqs.sqs_queue import SqsQueue
-from raftq.observability.logs import logger
-from raftq.reserved_names import SQS_LABEL_PREFIX
-from raftq.security.permissions import User
 
 Grants = set[tuple[str, str]]
 """Users and their raftq permissions."""

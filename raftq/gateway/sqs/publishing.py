@@ -20,13 +20,13 @@ from collections.abc import Hashable, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftq import Receipt
+from raftq.base.env.clock import RealClock
+from raftq.base.sharing import RequestCoalescer, Resend, SharedCall
 from raftq.client.internal.sending import BATCH_BYTES, fixed_partition, full_at
 from raftq.client.internal.settings import OVERHEAD_BYTES, checked_headers
-from raftq.env.clock import RealClock
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueFull, RaftqError
 from raftq.gateway.federation import GatewayClient
 from raftq.gateway.sqs.sqs_queue import SqsQueue
-from raftq.sharing import RequestCoalescer, Resend, SharedCall
 
 NO_DELAY: Final = 1e-6
 """Overrides the queue's delay. To raftq, 0 means the queue's delay."""

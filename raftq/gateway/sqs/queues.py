@@ -11,8 +11,11 @@ from typing import Any, Final
 
 import msgspec
 
+from raftq.base.filters import Filter, encode_filter
+from raftq.base.observability.logs import logger
+from raftq.base.reserved_names import SQS_CREATED_LABEL, SQS_LABEL_PREFIX
+from raftq.base.security.permissions import User, names_subscription
 from raftq.errors import InvalidArgument, QueueExists, QueueNotFound, UnsupportedVersion
-from raftq.filters import Filter, encode_filter
 from raftq.gateway.listing import queue_names
 from raftq.gateway.sqs import (
     attributes,
@@ -27,9 +30,6 @@ from raftq.gateway.sqs import (
 from raftq.gateway.sqs.call import Json, QueueRequest, RequestShape, SqsCall
 from raftq.gateway.sqs.errors import SqsError, bad_attribute, check_range, invalid, missing
 from raftq.gateway.sqs.sqs_queue import MANAGED_SSE, MAX_MESSAGE_BYTES, SqsQueue
-from raftq.observability.logs import logger
-from raftq.reserved_names import SQS_CREATED_LABEL, SQS_LABEL_PREFIX
-from raftq.security.permissions import User, names_subscription
 
 MAX_TAGS: Final = 50
 MAX_LABELS: Final = 64

@@ -6,6 +6,8 @@ A receipt handle is the handle of a raftq lease: one delivery of a message, unti
 from typing import Final
 
 from raftq import Lease
+from raftq.base.limits import SECOND
+from raftq.base.reserved_names import DEAD_HEADER_PREFIX, SQS_HEADER_PREFIX
 from raftq.errors import InvalidArgument
 from raftq.gateway.memory import MemoryOwner
 from raftq.gateway.sqs import attributes, content, subscriptions
@@ -18,8 +20,6 @@ from raftq.gateway.sqs.errors import (
 from raftq.gateway.sqs.message_ids import original_id, sequence_number
 from raftq.gateway.sqs.polling import Poll
 from raftq.gateway.sqs.sqs_queue import SqsQueue
-from raftq.limits import SECOND
-from raftq.reserved_names import DEAD_HEADER_PREFIX, SQS_HEADER_PREFIX
 
 _STORED: Final = ("SenderId", "MessageDeduplicationId", "AWSTraceHeader")
 """System attributes that are kept in headers."""

@@ -11,13 +11,13 @@ from typing import Annotated, Any, Final, Literal, TypeVar
 
 import msgspec
 
+from raftq.base.queue_options import DEFAULTS
+from raftq.base.reserved_names import SQS_LABEL_PREFIX
 from raftq.errors import QueueNotFound
 from raftq.gateway.sqs import documents
 from raftq.gateway.sqs.call import SqsCall, fetch
 from raftq.gateway.sqs.errors import SqsError, invalid_value
 from raftq.gateway.sqs.sqs_queue import SqsQueue
-from raftq.queue_options import DEFAULTS
-from raftq.reserved_names import SQS_LABEL_PREFIX
 
 POLICY: Final = "RedrivePolicy"
 ALLOW: Final = "RedriveAllowPolicy"

@@ -6,13 +6,13 @@ SQS move tasks and the dashboard's redrive use it to send dead letters back from
 import time
 from functools import partial
 
-from raftq.calls.returns import DeadLetterReturner
+from raftq.base.reserved_names import DEAD_HEADER_PREFIX
 from raftq.client.internal.messages import BaseMessage
 from raftq.gateway.sqs.call import SqsCall
 from raftq.gateway.sqs.message_ids import original_id
 from raftq.gateway.sqs.publishing import publish_bodies
 from raftq.gateway.sqs.sqs_queue import SqsQueue
-from raftq.reserved_names import DEAD_HEADER_PREFIX
+from raftq.jobs.calls.returns import DeadLetterReturner
 
 
 def return_between(call: SqsCall, *, source: SqsQueue, target: SqsQueue) -> DeadLetterReturner:

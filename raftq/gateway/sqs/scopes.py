@@ -12,12 +12,12 @@ import time
 from collections.abc import Mapping
 from typing import Final
 
+from raftq.base.limits import SECOND
+from raftq.base.reserved_names import SQS_LABEL_PREFIX
 from raftq.gateway.federation import original_in
 from raftq.gateway.originals import OriginalPosition
 from raftq.gateway.sqs.call import CACHE_AGE_SECONDS, SqsCall
 from raftq.gateway.sqs.sqs_queue import SqsQueue
-from raftq.limits import SECOND
-from raftq.reserved_names import SQS_LABEL_PREFIX
 
 _SCOPE: Final = "DeduplicationScope"
 _CHANGED: Final = "ScopeChangedTimestamp"

@@ -11,6 +11,9 @@ from typing import Final
 import msgspec
 
 from raftq import Receipt
+from raftq.base.outcomes import own_copy
+from raftq.base.reserved_names import SQS_HEADER_PREFIX
+from raftq.base.task_groups import together
 from raftq.errors import RaftqError
 from raftq.gateway.federation import partition_name
 from raftq.gateway.originals import OriginalPosition
@@ -30,9 +33,6 @@ from raftq.gateway.sqs.errors import (
 from raftq.gateway.sqs.message_ids import message_id, sequence_number
 from raftq.gateway.sqs.publishing import NO_DELAY, OutgoingMessage
 from raftq.gateway.sqs.sqs_queue import MAX_MESSAGE_BYTES, SqsQueue
-from raftq.outcomes import own_copy
-from raftq.reserved_names import SQS_HEADER_PREFIX
-from raftq.task_groups import together
 
 _TRACE_HEADER: Final = re.compile(r"[ -~]{1,512}")
 _WRONG_TYPE: Final = "The request include parameter that is not valid for this queue type."

@@ -11,12 +11,12 @@ from typing import Final
 
 import msgspec
 
+from raftq.base.reserved_names import SQS_LABEL_PREFIX, SQS_REDRIVEN_LABEL_PREFIX
 from raftq.errors import QueueNotFound, RaftqError
 from raftq.gateway.sqs.call import Json, SqsCall
 from raftq.gateway.sqs.errors import SqsError, invalid
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 from raftq.gateway.sqs.subscriptions import SEPARATOR, SqsSubscription, require_existing
-from raftq.reserved_names import SQS_LABEL_PREFIX, SQS_REDRIVEN_LABEL_PREFIX
 
 _RECORDS_MAX: Final = 5
 _PREFIX: Final = SQS_REDRIVEN_LABEL_PREFIX.removeprefix(SQS_LABEL_PREFIX)

@@ -16,10 +16,10 @@ import re
 from typing import Final, NamedTuple
 
 from raftq import QueueDescription
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.errors import InvalidArgument, QueueNotFound
 from raftq.gateway.federation import GatewayClient
 from raftq.gateway.sqs.sqs_queue import SqsQueue
-from raftq.ids import DEFAULT_SUBSCRIPTION
 
 SEPARATOR: Final = "~"
 _FIFO_SUFFIX: Final = ".fifo"

@@ -4,8 +4,8 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from raftq import QueueStats, SubscriptionStats
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.client.internal.results import without_unused_backlog
-from raftq.ids import DEFAULT_SUBSCRIPTION
 
 
 class _Urgency(NamedTuple):

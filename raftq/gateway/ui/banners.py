@@ -7,7 +7,7 @@ import re
 from typing import Final, NamedTuple
 
 from raftq import Reason
-from raftq.queue_options import OPTIONS
+from raftq.base.queue_options import OPTIONS
 
 _TONES: Final = {
     **dict.fromkeys(("moving", "empty", "handing_out", "log"), "good"),

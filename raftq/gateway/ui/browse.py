@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from raftq import AsyncClient
+from raftq.base.limits import MIB, OFFSET_MAX, SECOND
 from raftq.client.internal.messages import BaseMessage, detach
 from raftq.client.internal.reading import READ_BYTES
 from raftq.client.internal.requests import older_nodes, router_of
@@ -22,7 +23,6 @@ from raftq.client.message_walk import (
     WalkedMessage,
 )
 from raftq.errors import ProtocolError, RaftqError
-from raftq.limits import MIB, OFFSET_MAX, SECOND
 
 MAX_MESSAGES: Final = 50_000
 MAX_BYTES: Final = 64 * MIB

@@ -8,9 +8,7 @@ from contextlib import suppress
 from urllib.parse import parse_qsl
 
 from raftq import DeadLetter
-from raftq.calls.flows.advice import flows_of_dead
-from raftq.calls.forwarded import DeadLetterOrigin
-from raftq.calls.member_errors import with_member_errors
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.client.internal.reading import make_room
 from raftq.errors import AccessDenied, InvalidArgument, RaftqError
 from raftq.gateway.sqs.moves import HISTORY
@@ -19,7 +17,9 @@ from raftq.gateway.ui.browse import PAGE_BYTES, PeekedMessage, SearchPosition
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.rendering import queue_url
 from raftq.gateway.ui.visit import Context, Params, Visit
-from raftq.ids import DEFAULT_SUBSCRIPTION
+from raftq.jobs.calls.flows.advice import flows_of_dead
+from raftq.jobs.calls.forwarded import DeadLetterOrigin
+from raftq.jobs.calls.member_errors import with_member_errors
 
 
 async def page(visit: Visit, params: Params) -> Context:

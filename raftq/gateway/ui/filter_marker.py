@@ -7,11 +7,11 @@ headers against the filter that the subscription had at the time.
 from typing import Final
 
 from raftq import AsyncClient
+from raftq.base.endings import FILTERED
+from raftq.base.filters import Filter, encode_filter
+from raftq.base.filters.periods import FilterHistory
 from raftq.client.internal.requests import changed_filter, router_of
-from raftq.endings import FILTERED
 from raftq.errors import RaftqError
-from raftq.filters import Filter, encode_filter
-from raftq.filters.periods import FilterHistory
 from raftq.gateway.ui.browse import FINISHED, PeekedMessage
 
 _REQUEST_SECONDS: Final = 2.0

@@ -9,9 +9,9 @@ from urllib.parse import parse_qsl, urlsplit
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
+from raftq.base.limits import KIB
 from raftq.errors import InvalidArgument
 from raftq.gateway.memory import MemoryClaim, overloaded
-from raftq.limits import KIB
 
 SESSION_COOKIE: Final = "raftq_session"
 CSRF_COOKIE: Final = "raftq_csrf"

@@ -6,8 +6,8 @@ It works from one node's status.
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from raftq.text.plurals import abridged
-from raftq.wire import operations as ops
+from raftq.base.text.plurals import abridged
+from raftq.base.wire import operations as ops
 
 
 class ClusterProblem(NamedTuple):

@@ -6,8 +6,6 @@ The replay runs on a thread, so that the gateway's other requests keep running.
 import asyncio
 from typing import Any, Final
 
-from raftq.calls.names import NamedPosition, parse_name
-from raftq.calls.resolving import find_past_position
 from raftq.client.internal.settings import parse_url
 from raftq.errors import AccessDenied, Busy, Timeout
 from raftq.gateway.settings import Settings
@@ -15,6 +13,8 @@ from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.job_lookup import found_in_time
 from raftq.gateway.ui.pages import queue_context
 from raftq.gateway.ui.visit import Context, Params, Visit
+from raftq.jobs.calls.names import NamedPosition, parse_name
+from raftq.jobs.calls.resolving import find_past_position
 from raftq.past.cluster import Cluster
 from raftq.past.lives import history
 

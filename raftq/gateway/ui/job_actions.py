@@ -3,15 +3,15 @@
 Each returns the URL of the page to show next, with the outcome in its parameters.
 """
 
-from raftq.calls.aborting import abort_job
-from raftq.calls.job_actions import ACTS_ON, Action, RetryOrCancel
+from raftq.base.text.plurals import counted
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.job_lookup import find_requested_job, selection_of
 from raftq.gateway.ui.job_run import run_outcome
 from raftq.gateway.ui.rendering import jobs_url
 from raftq.gateway.ui.visit import Context, Params, Visit
-from raftq.text.plurals import counted
+from raftq.jobs.calls.aborting import abort_job
+from raftq.jobs.calls.job_actions import ACTS_ON, Action, RetryOrCancel
 
 
 async def change_one(action: Action, visit: Visit, params: Params) -> str:

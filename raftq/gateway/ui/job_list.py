@@ -5,18 +5,18 @@ import re
 from contextlib import suppress
 from typing import Final
 
-from raftq.calls.job_queues import lacks_worker
-from raftq.calls.scan import JobListing, JobScan, JobSelection, ListingCursor, ScanLeg
-from raftq.calls.seen import LISTED_STATES, STATES
-from raftq.calls.situation import read_activity
-from raftq.calls.successes import SuccessList, SuccessSearch
+from raftq.base.task_groups import together
 from raftq.errors import InvalidArgument
 from raftq.gateway.ui.browse import PAGE_BYTES
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.job_actions import outcome_of
 from raftq.gateway.ui.job_lookup import selection_of
 from raftq.gateway.ui.visit import Context, Params, Visit
-from raftq.task_groups import together
+from raftq.jobs.calls.job_queues import lacks_worker
+from raftq.jobs.calls.scan import JobListing, JobScan, JobSelection, ListingCursor, ScanLeg
+from raftq.jobs.calls.seen import LISTED_STATES, STATES
+from raftq.jobs.calls.situation import read_activity
+from raftq.jobs.calls.successes import SuccessList, SuccessSearch
 
 JOBS_PER_PAGE: Final = 50
 _LIST_SECONDS: Final = 3.0

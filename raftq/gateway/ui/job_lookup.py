@@ -5,11 +5,11 @@ from collections.abc import Awaitable
 from contextlib import suppress
 from typing import Final, TypeVar
 
-from raftq.calls.finding import JobDetails
-from raftq.calls.resolving import find_job
-from raftq.calls.scan import JobSelection
 from raftq.errors import InvalidArgument, JobNotFound
 from raftq.gateway.ui.visit import Params, Visit
+from raftq.jobs.calls.finding import JobDetails
+from raftq.jobs.calls.resolving import find_job
+from raftq.jobs.calls.scan import JobSelection
 
 _FIND_SECONDS: Final = 10.0
 _Found = TypeVar("_Found")

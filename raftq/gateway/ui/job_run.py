@@ -1,13 +1,13 @@
 """The actions behind the dashboard's "Run now" buttons, which make scheduled or retrying jobs ready at once."""
 
-from raftq import levels
-from raftq.calls.run_now import REFUSALS, RunNow
+from raftq.base import levels
+from raftq.base.text.level_notice import level_notice
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.job_lookup import find_requested_job, selection_of
 from raftq.gateway.ui.rendering import jobs_url
 from raftq.gateway.ui.visit import Context, Params, Visit
-from raftq.text.level_notice import level_notice
+from raftq.jobs.calls.run_now import REFUSALS, RunNow
 
 
 async def run_one(visit: Visit, params: Params) -> str:

@@ -7,20 +7,20 @@ import asyncio
 from typing import Final
 
 from raftq import QueueStats
-from raftq.calls.aborts import ABORTABLE
-from raftq.calls.census import JobCensus, TaskCount
-from raftq.calls.flows.advice import advise_on_flows
-from raftq.calls.job_queues import lacks_worker, may_have_jobs
-from raftq.calls.scan import JobScan
-from raftq.calls.schedules import REMOVED, ScheduleSearch
-from raftq.calls.seen import LISTED_STATES, STATES
-from raftq.calls.situation import read_situation, why_still_running
 from raftq.client.internal.results import is_possibly_incomplete
 from raftq.errors import RaftqError
 from raftq.gateway.ui import pages
 from raftq.gateway.ui.job_actions import outcome_of
 from raftq.gateway.ui.job_lookup import find_requested_job
 from raftq.gateway.ui.visit import Context, Params, Visit
+from raftq.jobs.calls.aborts import ABORTABLE
+from raftq.jobs.calls.census import JobCensus, TaskCount
+from raftq.jobs.calls.flows.advice import advise_on_flows
+from raftq.jobs.calls.job_queues import lacks_worker, may_have_jobs
+from raftq.jobs.calls.scan import JobScan
+from raftq.jobs.calls.schedules import REMOVED, ScheduleSearch
+from raftq.jobs.calls.seen import LISTED_STATES, STATES
+from raftq.jobs.calls.situation import read_situation, why_still_running
 
 TASKS_SHOWN: Final = 200
 FINISHED_MAX: Final = 10_000

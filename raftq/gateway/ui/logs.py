@@ -7,10 +7,10 @@ and not as a backlog that nobody consumes.
 from collections.abc import Mapping
 
 from raftq import AsyncClient, PartitionDescription, QueueDescription
+from raftq.base.reserved_names import is_internal_cursor
+from raftq.base.wire import operations as ops
+from raftq.base.wire.cursors import cursor_lag
 from raftq.client.internal.requests import fetch_pages
-from raftq.reserved_names import is_internal_cursor
-from raftq.wire import operations as ops
-from raftq.wire.cursors import cursor_lag
 
 
 async def lags_among_removed(

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftq import AsyncClient, QueueStats
+from raftq.base.wire import operations as ops
 from raftq.client.internal.results import Listing, queue_stats_of, with_dead_letter_depth
-from raftq.wire import operations as ops
 
 FETCHED_MAX: Final = 10_000
 """A cluster with more queues is at feature level 4, so its nodes accept `search` and `in_use`."""

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import Final
 
+from raftq.base.limits import KIB
 from raftq.client.internal.messages import BaseMessage
-from raftq.limits import KIB
 
 _WINDOW_BYTES: Final = 512 * KIB
 _OVERLAP_BYTES: Final = 128 * KIB

@@ -10,11 +10,11 @@ from typing import Final
 from urllib.parse import urlencode
 from uuid import uuid4
 
-from raftq.calls.job_actions import refuse_plans
-from raftq.calls.names import NamedPosition, SqsId, parse_name
-from raftq.calls.resolving import find_message, recent_position
+from raftq.base.endings import FILTERED
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.limits import MIB
+from raftq.base.text.parsing import parse_duration
 from raftq.client.internal.settings import MessageOptions
-from raftq.endings import FILTERED
 from raftq.errors import InvalidArgument, JobNotFound
 from raftq.gateway.sqs.message_ids import message_id, original_id
 from raftq.gateway.sqs.sqs_queue import SqsQueue
@@ -34,9 +34,9 @@ from raftq.gateway.ui.job_lookup import found_in_time
 from raftq.gateway.ui.queue_settings import type_of
 from raftq.gateway.ui.rendering import queue_url
 from raftq.gateway.ui.visit import Context, Params, Visit
-from raftq.ids import DEFAULT_SUBSCRIPTION
-from raftq.limits import MIB
-from raftq.text.parsing import parse_duration
+from raftq.jobs.calls.job_actions import refuse_plans
+from raftq.jobs.calls.names import NamedPosition, SqsId, parse_name
+from raftq.jobs.calls.resolving import find_message, recent_position
 
 MAX_SEND_FORM_BYTES: Final = MIB
 FOUND_BODY_BYTES: Final = MIB

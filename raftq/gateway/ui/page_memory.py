@@ -14,10 +14,10 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
 
+from raftq.base.limits import MIB
+from raftq.base.variables import ContextAssignment
 from raftq.client.internal.reading import ReadAllowance, read_allowance
 from raftq.gateway.memory import MemoryBudget, MemoryClaim, MemoryOwner, overloaded
-from raftq.limits import MIB
-from raftq.variables import ContextAssignment
 
 PAGE_BYTES_MAX: Final = 12 * MIB
 LARGE_PAGE_BYTES_MAX: Final = 128 * MIB

@@ -11,13 +11,16 @@ from operator import attrgetter
 from typing import Any, Final
 
 from raftq import KeyBacklog, QueueStats, Reason, SubscriptionStats
-from raftq.calls.flow_queues import holds_flows
-from raftq.calls.log_names import is_application_log
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.queue_options import KEY_OPTIONS
+from raftq.base.security.permissions import NOBODY, SUBSCRIPTION_PERMISSIONS, SYSTEM_QUEUES, User
+from raftq.base.wire import operations as ops
+from raftq.base.wire.operations import Status
+from raftq.checks.assess import assess
+from raftq.checks.gather import gather
+from raftq.checks.remedies import Remedies
 from raftq.client.internal.results import is_possibly_incomplete, without_unused_backlog
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, Timeout
-from raftq.fitness.assess import assess
-from raftq.fitness.gather import gather
-from raftq.fitness.remedies import Remedies
 from raftq.gateway.ui import many_queues, queue_settings
 from raftq.gateway.ui.attention import failing, most_urgent
 from raftq.gateway.ui.banners import banner
@@ -27,11 +30,8 @@ from raftq.gateway.ui.logs import cursor_rows, lags_among_removed
 from raftq.gateway.ui.sampler import StatsSampler
 from raftq.gateway.ui.samples import FIELDS, Point
 from raftq.gateway.ui.visit import Context, Params, Visit
-from raftq.ids import DEFAULT_SUBSCRIPTION
-from raftq.queue_options import KEY_OPTIONS
-from raftq.security.permissions import NOBODY, SUBSCRIPTION_PERMISSIONS, SYSTEM_QUEUES, User
-from raftq.wire import operations as ops
-from raftq.wire.operations import Status
+from raftq.jobs.calls.flow_queues import holds_flows
+from raftq.jobs.calls.log_names import is_application_log
 
 QUEUES_PER_PAGE: Final = 50
 MESSAGES_PER_PAGE: Final = 20

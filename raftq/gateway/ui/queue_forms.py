@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.errors import (
     AccessDenied,
     InvalidArgument,
@@ -32,7 +33,6 @@ from raftq.gateway.ui.queue_settings import (
 )
 from raftq.gateway.ui.rendering import may_create, queue_url
 from raftq.gateway.ui.visit import Context, Params, Visit
-from raftq.ids import DEFAULT_SUBSCRIPTION
 
 WAS: Final = "was_"
 """Starts the name of the hidden field that holds a setting's text from when the form was opened."""

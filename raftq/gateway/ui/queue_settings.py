@@ -7,12 +7,12 @@ from math import isfinite
 from typing import Any, Final, NamedTuple
 
 from raftq import QueueDescription, QueueSummary
+from raftq.base.queue_options import BY_GROUP, GROUPS, OPTIONS, Kind, Option
+from raftq.base.reserved_names import SQS_LABEL_PREFIX
+from raftq.base.text.parsing import exact_duration, exact_size, parse_duration, parse_size
+from raftq.base.text.rates import exact_rate, parse_rate
 from raftq.errors import InvalidArgument
 from raftq.gateway.sqs.sqs_queue import SqsQueue
-from raftq.queue_options import BY_GROUP, GROUPS, OPTIONS, Kind, Option
-from raftq.reserved_names import SQS_LABEL_PREFIX
-from raftq.text.parsing import exact_duration, exact_size, parse_duration, parse_size
-from raftq.text.rates import exact_rate, parse_rate
 
 Options = dict[str, Any]
 

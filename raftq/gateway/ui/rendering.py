@@ -9,23 +9,23 @@ from urllib.parse import quote, urlencode
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
-from raftq.calls.flow_queues import holds_flows
-from raftq.calls.flows.overview import holds_plan, listed_arguments
-from raftq.calls.job_queues import NO_WORKER_FOR_FLOWS
-from raftq.calls.reading import call_in, listed_task
-from raftq.calls.seen import (
+from raftq.base.filters.text import filter_as_text
+from raftq.base.limits import KIB
+from raftq.base.redaction import redact
+from raftq.base.security.permissions import User, names_subscription
+from raftq.base.text.plurals import counted
+from raftq.gateway.ui.queue_settings import grouped
+from raftq.jobs.calls.flow_queues import holds_flows
+from raftq.jobs.calls.flows.overview import holds_plan, listed_arguments
+from raftq.jobs.calls.job_queues import NO_WORKER_FOR_FLOWS
+from raftq.jobs.calls.reading import call_in, listed_task
+from raftq.jobs.calls.seen import (
     arguments_text,
     cause_of_letter,
     job_id_of,
     labeled_arguments,
     value_text,
 )
-from raftq.filters.text import filter_as_text
-from raftq.gateway.ui.queue_settings import grouped
-from raftq.limits import KIB
-from raftq.redaction import redact
-from raftq.security.permissions import User, names_subscription
-from raftq.text.plurals import counted
 
 SECURITY_HEADERS: Final = {
     "Content-Security-Policy": (

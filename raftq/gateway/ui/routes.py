@@ -19,8 +19,9 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import BaseRoute, Mount, Route
 from starlette.staticfiles import StaticFiles
 
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.task_groups import cancel_all
 from raftq.client.internal.settings import Keyring
-from raftq.env.entropy import RealEntropy
 from raftq.errors import (
     AccessDenied,
     AuthenticationFailed,
@@ -70,7 +71,6 @@ from raftq.gateway.ui.rendering import SECURITY_HEADERS, render
 from raftq.gateway.ui.sampler import StatsSampler
 from raftq.gateway.ui.sessions import SESSION_SECONDS, VisitorSessions
 from raftq.gateway.ui.visit import Context, Params, SecretPage, Visit, visit_of
-from raftq.task_groups import cancel_all
 
 # `Params` are the fields of the URL or form. A `Visit` is one request, with the visitor's user and client.
 _Handler = Callable[[Request, Params], Awaitable[Response]]

@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import IO, Final
 
 from raftq import QueueStats
+from raftq.base.observability.logs import logger
 from raftq.errors import RaftqError
 from raftq.gateway.clients import GatewayClients
 from raftq.gateway.ui import many_queues
 from raftq.gateway.ui.samples import COARSE_SECONDS, FINE_SECONDS, Point, SampleStore
-from raftq.observability.logs import logger
 
 _TIMEOUT_SECONDS: Final = 15.0
 _IDLE_FACTOR: Final = 20

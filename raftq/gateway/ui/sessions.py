@@ -12,12 +12,12 @@ from hashlib import sha256
 from typing import Final, NamedTuple
 
 from raftq import AsyncClient
+from raftq.base.security.permissions import NOBODY, User
+from raftq.base.security.rate import FailureLimit
+from raftq.base.security.scram import TOKEN
 from raftq.errors import AuthenticationFailed, InvalidArgument, Throttled, Timeout
 from raftq.gateway.clients import GatewayClients
 from raftq.gateway.ui.health import lacks_leader
-from raftq.security.permissions import NOBODY, User
-from raftq.security.rate import FailureLimit
-from raftq.security.scram import TOKEN
 
 SESSION_SECONDS: Final = 12 * 3600
 _TIMEOUT_SECONDS: Final = 10.0

@@ -13,14 +13,14 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 from raftq import Message
+from raftq.base.queue_options import DEFAULTS
+from raftq.base.reserved_names import DEAD_HEADER_PREFIX
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.gateway.sqs.call import SqsCall
 from raftq.gateway.sqs.returning import return_between
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 from raftq.gateway.ui.browse import MAX_BYTES, MessageBrowser, PeekedMessage, SearchPosition
 from raftq.gateway.ui.visit import Visit
-from raftq.queue_options import DEFAULTS
-from raftq.reserved_names import DEAD_HEADER_PREFIX
 
 MAX_HELD: Final = 10_000
 _MAX_SECONDS: Final = 10.0

@@ -5,11 +5,11 @@ from urllib.parse import quote
 
 from starlette.exceptions import HTTPException
 
+from raftq.base.security.permissions import CLUSTER_PERMISSIONS, PERMISSIONS, names_subscription
 from raftq.errors import InvalidArgument
 from raftq.gateway.ui.forms import integer, require_confirmation
 from raftq.gateway.ui.sessions import VisitorSessions
 from raftq.gateway.ui.visit import Context, Params, SecretPage, Visit
-from raftq.security.permissions import CLUSTER_PERMISSIONS, PERMISSIONS, names_subscription
 
 USERS_PER_PAGE: Final = 50
 

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, get_type_hints
 import msgspec
 
 from raftq import AsyncClient
+from raftq.base.security.permissions import User
 from raftq.client.internal.settings import Keyring
 from raftq.errors import AccessDenied, InvalidArgument
 from raftq.gateway.clients import GatewayClients
@@ -15,7 +16,6 @@ from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.call import Json, QueueCache, SqsCall
 from raftq.gateway.sqs.requests import OPERATIONS
 from raftq.gateway.ui.sessions import VisitorSession
-from raftq.security.permissions import User
 
 Context = dict[str, Any]
 Params = Mapping[str, str]

@@ -7,9 +7,10 @@ from collections.abc import Iterator, Mapping
 from typing import Any, cast
 
 from raftq import QueueSummary
-from raftq.calls.log_encryption import has_encrypted_sibling
-from raftq.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG
+from raftq.base.wire.operations import StoredConfig
 from raftq.client.internal.settings import read_queue_options
+from raftq.jobs.calls.log_encryption import has_encrypted_sibling
+from raftq.jobs.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG
 from raftq.jobs.checking.deployment import Deployment
 from raftq.jobs.checking.gather import DeploymentFacts
 from raftq.jobs.checking.grants import grant_findings, takes_flows
@@ -21,7 +22,6 @@ from raftq.jobs.core.queues import fixed_option_warnings
 from raftq.jobs.core.result_log import result_log_problem
 from raftq.jobs.core.settings import FEDERATED_QUEUE_OPTIONS, RESULTS_LOG, Settings
 from raftq.jobs.flows.queues import journal_problem
-from raftq.wire.operations import StoredConfig
 from raftq.worker.recurring import schedule_problem
 
 _Queues = Mapping[str, QueueSummary]
@@ -62,7 +62,7 @@ def assess(deployment: Deployment, facts: DeploymentFacts) -> CheckReport:
 
 def _as_created(name: str, options: dict[str, Any], unused_id: int) -> QueueSummary:
     # This import loads the whole state machine, which an application rarely needs.
-    from raftq.queue.config import QueueConfig  # noqa: PLC0415
+    from raftq.broker.queue.config import QueueConfig  # noqa: PLC0415
 
     local = {each: options[each] for each in options if each not in FEDERATED_QUEUE_OPTIONS}
     config = QueueConfig.from_user(read_queue_options(local))

@@ -9,13 +9,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import ClassVar, Final
 
-from raftq.calls.format import Call, MalformedTask, decode
-from raftq.calls.ids import JobId
+from raftq.base.text.commands import quoted, raftq_command
+from raftq.base.text.plurals import counted
 from raftq.client.internal.messages import BaseMessage
+from raftq.jobs.calls.format import Call, MalformedTask, decode
+from raftq.jobs.calls.ids import JobId
 from raftq.jobs.checking.deployment import Deployment, Incompatibility
 from raftq.jobs.core.findings import Finding
-from raftq.text.commands import quoted, raftq_command
-from raftq.text.plurals import counted
 
 _GROUPS_MAX: Final = 200
 """Names come from messages, so there can be as many as jobs. Further tasks share one group."""

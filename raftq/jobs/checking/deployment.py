@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, NamedTuple
 
 from raftq import QueueDescription, QueueSummary
-from raftq.calls.format import Call
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.client.internal.requests import BaseClient
-from raftq.ids import DEFAULT_SUBSCRIPTION
+from raftq.jobs.calls.format import Call
 from raftq.jobs.core.findings import Finding, Kind
 from raftq.jobs.core.queue_rules import abandoned_queue
 from raftq.jobs.core.settings import Settings

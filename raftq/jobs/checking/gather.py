@@ -11,13 +11,13 @@ from functools import partial
 from typing import Any, Final
 
 from raftq import QueueClient, QueueDescription, QueueSummary
-from raftq.calls.log_names import CREATE_FLAGS, FLOWS_QUEUE, JOURNAL_LOG
-from raftq.calls.seen import died_as_job, origin_of
+from raftq.base.endings import FORMER_DEAD_LETTERS
+from raftq.base.env.offload import offload
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.security.permissions import User
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.client.message_walk import MessageStateRange, MessageWalker
-from raftq.endings import FORMER_DEAD_LETTERS
-from raftq.env.offload import offload
 from raftq.errors import (
     AccessDenied,
     InvalidArgument,
@@ -25,13 +25,13 @@ from raftq.errors import (
     QueueNotFound,
     UnsupportedVersion,
 )
-from raftq.ids import DEFAULT_SUBSCRIPTION
+from raftq.jobs.calls.log_names import CREATE_FLAGS, FLOWS_QUEUE, JOURNAL_LOG
+from raftq.jobs.calls.seen import died_as_job, origin_of
 from raftq.jobs.checking.backlog import Backlog, OptionalBacklog
 from raftq.jobs.checking.deployment import Deployment
 from raftq.jobs.checking.plans import FlowBacklog
 from raftq.jobs.checking.results import ResultBacklog
 from raftq.jobs.core.settings import RESULTS_LOG
-from raftq.security.permissions import User
 from raftq.worker.grants import current_user
 
 Progress = Callable[[int, int], None]

@@ -6,8 +6,10 @@ needs it. Each finding includes the command that grants the permission, or that 
 
 from collections.abc import Iterable, Iterator
 
-from raftq.calls.log_encryption import has_encrypted_sibling
-from raftq.calls.log_names import (
+from raftq.base.security.permissions import User
+from raftq.base.text.commands import raftq_command
+from raftq.jobs.calls.log_encryption import has_encrypted_sibling
+from raftq.jobs.calls.log_names import (
     ABORTS_LOG,
     FAILURES_LOG,
     FLOWS_QUEUE,
@@ -21,8 +23,6 @@ from raftq.jobs.checking.gather import DeploymentFacts
 from raftq.jobs.core.findings import Finding
 from raftq.jobs.core.settings import RESULTS_LOG
 from raftq.jobs.flows.consumer import NEEDED_GRANTS
-from raftq.security.permissions import User
-from raftq.text.commands import raftq_command
 
 
 def grant_findings(

@@ -11,11 +11,11 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, TimeElapsedColumn
 from rich.progress import Progress as Bars
 
+from raftq.base.text.commands import with_options
+from raftq.base.text.plurals import counted
 from raftq.client.internal.settings import DEFAULT_PORT, VARIABLE, parse_url
 from raftq.jobs.checking.gather import Progress
 from raftq.jobs.checking.report import CheckReport
-from raftq.text.commands import with_options
-from raftq.text.plurals import counted
 from raftq.worker.logs import escape
 
 _JSON_KEYS: Final = {"problem": "problems", "unchecked": "unchecked", "note": "notes"}

@@ -9,7 +9,8 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from raftq import QueueSummary
-from raftq.calls.log_names import (
+from raftq.base.text.commands import queue_command
+from raftq.jobs.calls.log_names import (
     CREATE_FLAGS,
     FAILURES_LOG,
     FLOWS_QUEUE,
@@ -21,7 +22,6 @@ from raftq.calls.log_names import (
 )
 from raftq.jobs.checking.deployment import Deployment
 from raftq.jobs.core.findings import Finding, Kind
-from raftq.text.commands import queue_command
 
 _FOR_FLOWS: Final = (RESULTS_LOG, JOURNAL_LOG, FLOWS_QUEUE)
 _CONSEQUENCES: Final = {

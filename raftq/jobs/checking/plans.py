@@ -13,22 +13,22 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from raftq import QueueDescription, QueueSummary
-from raftq.calls.flows.journal import FlowJournal
-from raftq.calls.flows.plan import FlowPlan, NewerPlan, PlannedCall, decode_plan
-from raftq.calls.flows.state import FlowState
-from raftq.calls.format import Call, MalformedTask, decode
-from raftq.calls.ids import JobId
+from raftq.base.endings import FORMER_DEAD_LETTERS
+from raftq.base.env.offload import offload
+from raftq.base.task_groups import at_most
+from raftq.base.text.plurals import counted
 from raftq.client.internal.requests import BaseClient
 from raftq.client.message_walk import MessageWalker, WalkedMessage
-from raftq.endings import FORMER_DEAD_LETTERS
-from raftq.env.offload import offload
 from raftq.errors import RaftqError
+from raftq.jobs.calls.flows.journal import FlowJournal
+from raftq.jobs.calls.flows.plan import FlowPlan, NewerPlan, PlannedCall, decode_plan
+from raftq.jobs.calls.flows.state import FlowState
+from raftq.jobs.calls.format import Call, MalformedTask, decode
+from raftq.jobs.calls.ids import JobId
 from raftq.jobs.checking.backlog import Backlog, IncompatibleJobs
 from raftq.jobs.checking.deployment import Deployment, Incompatibility
 from raftq.jobs.core.findings import Finding
 from raftq.jobs.core.monitor import application_with
-from raftq.task_groups import at_most
-from raftq.text.plurals import counted
 
 _JOURNALS_AT_ONCE: Final = 16
 _NEWER: Final = Incompatibility("unchecked", "jobs", "its plan needs a later release of raftq")

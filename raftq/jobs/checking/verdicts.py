@@ -5,7 +5,7 @@ A job that a worker would not run is a problem. One that it would run is uncheck
 
 from typing import Final
 
-from raftq.calls.format import Call
+from raftq.jobs.calls.format import Call
 from raftq.jobs.checking.deployment import Incompatibility
 from raftq.jobs.core.arguments import CallVerdict, changed_parameters, foreseen_behind
 from raftq.jobs.core.task_options import DeclaredTask

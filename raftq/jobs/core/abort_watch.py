@@ -22,15 +22,15 @@ from contextlib import aclosing, suppress
 from typing import Final
 
 from raftq import QueueSummary
-from raftq.backoff import Backoff
-from raftq.calls.aborts import AbortLog
-from raftq.calls.job_logs import JobRef, ended_jobs, place_of, runnable_job
-from raftq.calls.queue_lookup import may_exist
-from raftq.calls.seen import MessageLocation
+from raftq.base.backoff import Backoff
+from raftq.base.endings import DELIVERY_LIMIT, TTL_EXPIRED
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.message_walk import MessageStateRange
-from raftq.endings import DELIVERY_LIMIT, TTL_EXPIRED
 from raftq.errors import QueueInStandby, QueueNotFound, RaftqError
+from raftq.jobs.calls.aborts import AbortLog
+from raftq.jobs.calls.job_logs import JobRef, ended_jobs, place_of, runnable_job
+from raftq.jobs.calls.queue_lookup import may_exist
+from raftq.jobs.calls.seen import MessageLocation
 from raftq.jobs.core.log_access import is_granted, may_read, warn_of_problem
 from raftq.jobs.core.log_tail import LogTail
 from raftq.worker.monitoring import AbortNack

@@ -7,9 +7,9 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from raftq import QueueSummary
+from raftq.base.queue_options import OPTIONS
+from raftq.base.text.commands import queue_command
 from raftq.errors import InvalidArgument
-from raftq.queue_options import OPTIONS
-from raftq.text.commands import queue_command
 
 
 def how_to_change(queue: QueueSummary, wanted: Mapping[str, Any]) -> str:
@@ -46,7 +46,7 @@ def _possible_changes(queue: QueueSummary, wanted: Mapping[str, Any]) -> dict[st
 
 def _would_accept(queue: QueueSummary, changes: Mapping[str, Any]) -> bool:
     # This import loads the whole state machine, which an application rarely needs.
-    from raftq.queue.config import QueueConfig  # noqa: PLC0415
+    from raftq.broker.queue.config import QueueConfig  # noqa: PLC0415
 
     try:
         present = QueueConfig.from_map(queue.config)

@@ -18,9 +18,9 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
-from raftq.calls.format import Call, other_parameters
-from raftq.calls.seen import argument_names
 from raftq.errors import InvalidCall
+from raftq.jobs.calls.format import Call, other_parameters
+from raftq.jobs.calls.seen import argument_names
 from raftq.jobs.core.binding import InnerRefusal, binding_error, refusal_inside
 from raftq.jobs.core.task_options import DeclaredTask
 from raftq.jobs.core.typed_calls import InvalidValue, read_arguments

@@ -9,11 +9,11 @@ from functools import lru_cache
 from typing import Final
 
 from raftq import BlockingMessage
-from raftq.calls.format import Call, MalformedTask, decode, is_tick
+from raftq.base.env import ambient
+from raftq.base.limits import SECOND
 from raftq.client.internal.messages import BaseMessage, NackOptions
-from raftq.env import ambient
+from raftq.jobs.calls.format import Call, MalformedTask, decode, is_tick
 from raftq.jobs.core.task_options import TaskOptions
-from raftq.limits import SECOND
 from raftq.worker.error_texts import UNKNOWN_TASK
 from raftq.worker.jobs import JobOptions, Postponed, is_last_attempt
 from raftq.worker.logs import escape, log

@@ -8,10 +8,10 @@ from functools import partial
 from typing import Any, TypeVar
 
 from raftq import BlockingMessage, Receipt
+from raftq.base.env.threads import Promise
 from raftq.client.internal.requests import BaseClient, announce_outages
 from raftq.client.internal.sending import OneMessage
 from raftq.client.internal.threads import BaseBlockingClient, DirectSendPolicy
-from raftq.env.threads import Promise
 from raftq.errors import ConnectionFailed
 
 Result = TypeVar("Result")

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
+from raftq.base.task_groups import together
 from raftq.client.internal.messages import BaseMessage
 from raftq.errors import RaftqError
 from raftq.federation.member import MemberClient
@@ -22,7 +23,6 @@ from raftq.federation.polled import WorkerClient
 from raftq.jobs.core.monitor import ApplicationMonitor
 from raftq.jobs.core.note_writers import show_prefix
 from raftq.jobs.core.settings import Settings
-from raftq.task_groups import together
 from raftq.worker.monitoring import AbortNack
 from raftq.worker.progress import ProgressStore
 

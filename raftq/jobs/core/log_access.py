@@ -9,10 +9,10 @@ import math
 from functools import lru_cache, partial
 from typing import Any, Final
 
+from raftq.base.env import ambient
+from raftq.base.single_flight import SingleFlight
 from raftq.client.internal.requests import BaseClient
-from raftq.env import ambient
 from raftq.errors import AccessDenied, RaftqError
-from raftq.single_flight import SingleFlight
 from raftq.worker.grants import current_user
 from raftq.worker.logs import describe, escape, log
 

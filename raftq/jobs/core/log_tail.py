@@ -11,9 +11,8 @@ from contextlib import aclosing, suppress
 from typing import Any, Final, Generic
 
 from raftq import QueueSummary
-from raftq.calls.job_logs import JobLog, JobRecord, Record, runnable_job
-from raftq.calls.progress import first_job
-from raftq.calls.queue_lookup import may_exist
+from raftq.base.limits import SECOND
+from raftq.base.reserved_names import FIRST_JOB_HEADER
 from raftq.client.internal.requests import BaseClient, router_of
 from raftq.client.internal.settings import Start
 from raftq.client.message_walk import Choice, MessageWalker
@@ -25,9 +24,10 @@ from raftq.errors import (
     QueueNotFound,
     RaftqError,
 )
+from raftq.jobs.calls.job_logs import JobLog, JobRecord, Record, runnable_job
+from raftq.jobs.calls.progress import first_job
+from raftq.jobs.calls.queue_lookup import may_exist
 from raftq.jobs.core.log_access import is_granted, may_read, warn_of_problem
-from raftq.limits import SECOND
-from raftq.reserved_names import FIRST_JOB_HEADER
 
 _RENEWAL_SECONDS_MAX: Final = 60.0
 _PASSES_PER_RETENTION: Final = 8

@@ -8,17 +8,17 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
-from raftq.calls.aborts import abort_log
-from raftq.calls.job_logs import ApplicationInfo, JobRef, runnable_job
-from raftq.calls.progress import first_job, progress_log
+from raftq.base.task_groups import together
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.errors import RaftqError
+from raftq.jobs.calls.aborts import abort_log
+from raftq.jobs.calls.job_logs import ApplicationInfo, JobRef, runnable_job
+from raftq.jobs.calls.progress import first_job, progress_log
 from raftq.jobs.core.abort_watch import AbortWatch
 from raftq.jobs.core.log_tail import RecordRenewer
 from raftq.jobs.core.progress_store import AttemptProgress, CheckedProgressLog
 from raftq.jobs.core.settings import Settings
-from raftq.task_groups import together
 from raftq.worker.error_texts import without_given_up
 from raftq.worker.monitoring import AbortNack
 

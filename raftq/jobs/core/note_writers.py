@@ -1,6 +1,6 @@
 """Records a worker's schedules, and the source lines at which its jobs failed, for `raftq job` and the UI.
 
-These records are called notes. They go to two logs in the background, and `raftq.calls.notes` reads them.
+These records are called notes. They go to two logs in the background, and `raftq.jobs.calls.notes` reads them.
 A tick is one run of a schedule.
 
 Rules:
@@ -22,12 +22,26 @@ from typing import Any, Final
 import msgspec
 
 from raftq import Producer, Receipt
-from raftq.calls.borrowed_keys import borrow_key
-from raftq.calls.format import MalformedTask, call_id_at, decode
-from raftq.calls.ids import JobId
-from raftq.calls.job_logs import call_digest
-from raftq.calls.log_names import APPLICATION_LOGS, FAILURES_LOG, SCHEDULES_LOG
-from raftq.calls.notes import (
+from raftq.base.env import ambient
+from raftq.base.limits import MIB, SECOND
+from raftq.base.task_groups import cancel_all
+from raftq.client import tracing
+from raftq.client.internal.messages import BaseMessage
+from raftq.client.internal.requests import BaseClient
+from raftq.errors import (
+    AccessDenied,
+    ConnectionFailed,
+    InvalidArgument,
+    QueueNotFound,
+    RaftqError,
+    Throttled,
+)
+from raftq.jobs.calls.borrowed_keys import borrow_key
+from raftq.jobs.calls.format import MalformedTask, call_id_at, decode
+from raftq.jobs.calls.ids import JobId
+from raftq.jobs.calls.job_logs import call_digest
+from raftq.jobs.calls.log_names import APPLICATION_LOGS, FAILURES_LOG, SCHEDULES_LOG
+from raftq.jobs.calls.notes import (
     HEARTBEAT_SECONDS,
     FailureNote,
     ScheduleNote,
@@ -37,29 +51,15 @@ from raftq.calls.notes import (
     last_noted_ticks,
     read_worker_notes,
 )
-from raftq.calls.ownership import labeled_prefix
-from raftq.calls.queue_lookup import may_exist
-from raftq.calls.seen import job_id_of
-from raftq.calls.stored import read_stored
-from raftq.client import tracing
-from raftq.client.internal.messages import BaseMessage
-from raftq.client.internal.requests import BaseClient
-from raftq.env import ambient
-from raftq.errors import (
-    AccessDenied,
-    ConnectionFailed,
-    InvalidArgument,
-    QueueNotFound,
-    RaftqError,
-    Throttled,
-)
+from raftq.jobs.calls.ownership import labeled_prefix
+from raftq.jobs.calls.queue_lookup import may_exist
+from raftq.jobs.calls.seen import job_id_of
+from raftq.jobs.calls.stored import read_stored
 from raftq.jobs.core.log_access import is_granted
 from raftq.jobs.core.own_quota import may_have_storage_quota
 from raftq.jobs.core.queues import provide_log
 from raftq.jobs.core.settings import RESULTS_LOG, Settings
 from raftq.jobs.core.workload import TaskSchedule
-from raftq.limits import MIB, SECOND
-from raftq.task_groups import cancel_all
 from raftq.worker.jobs import JobEnding
 from raftq.worker.logs import escape, log
 

@@ -2,8 +2,8 @@
 
 from typing import Any
 
+from raftq.base.wire import operations as ops
 from raftq.client.internal.requests import BaseClient, router_of
-from raftq.wire import operations as ops
 
 
 async def may_have_storage_quota(client: BaseClient[Any]) -> bool:

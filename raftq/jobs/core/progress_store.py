@@ -17,12 +17,12 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from raftq import QueueSummary
-from raftq.calls.job_logs import JobRef
-from raftq.calls.progress import ProgressLog, ProgressRecord, progress_owner
-from raftq.calls.queue_lookup import may_exist
-from raftq.calls.seen import MessageLocation
-from raftq.env import ambient
+from raftq.base.env import ambient
 from raftq.errors import Conflict, InvalidArgument, QueueInStandby, QueueNotFound, RaftqError
+from raftq.jobs.calls.job_logs import JobRef
+from raftq.jobs.calls.progress import ProgressLog, ProgressRecord, progress_owner
+from raftq.jobs.calls.queue_lookup import may_exist
+from raftq.jobs.calls.seen import MessageLocation
 from raftq.jobs.core.log_access import CachedPermission, warn_of_problem
 from raftq.worker.control import Report
 

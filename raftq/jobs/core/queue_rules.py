@@ -7,6 +7,8 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from raftq import QueueDescription, QueueSummary
+from raftq.base.queue_options import OPTIONS
+from raftq.base.text.commands import quoted
 from raftq.client.internal.settings import differences, read_queue_options
 from raftq.jobs.core.advice import how_to_change
 from raftq.jobs.core.findings import Finding
@@ -14,8 +16,6 @@ from raftq.jobs.core.queues import is_ordered_by_key, refuses_keys, uses_keys
 from raftq.jobs.core.settings import DEDUP_SECONDS_MIN, FEDERATED_QUEUE_OPTIONS, Settings
 from raftq.jobs.core.task_options import DeclaredTask
 from raftq.jobs.core.workload import Workload
-from raftq.queue_options import OPTIONS
-from raftq.text.commands import quoted
 
 
 def queue_findings(queue: QueueSummary, settings: Settings, work: Workload) -> Iterator[Finding]:

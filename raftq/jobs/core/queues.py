@@ -16,20 +16,20 @@ from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from raftq import QueueClient, QueueSummary, Receipt
-from raftq.calls.format import Call, body_with_digest, level_of, shortest_body, with_names
-from raftq.calls.log_encryption import must_encrypt
-from raftq.calls.log_names import FLOWS_QUEUE
-from raftq.calls.queue_lookup import once_created
+from raftq.base.env import ambient
+from raftq.base.limits import DEFAULT_MESSAGE_BYTES, DELAY_MICROS_MAX, SECOND
+from raftq.base.queue_options import KEY_OPTIONS
+from raftq.base.reserved_names import APPLICATION_LABEL
+from raftq.base.single_flight import SingleFlight
+from raftq.base.text.parsing import Size, parse_size
 from raftq.client.internal.sending import OneMessage
 from raftq.client.internal.settings import MARKED_OVERHEAD_BYTES, MessageOptions
-from raftq.env import ambient
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueExists, QueueNotFound, RaftqError
+from raftq.jobs.calls.format import Call, body_with_digest, level_of, shortest_body, with_names
+from raftq.jobs.calls.log_encryption import must_encrypt
+from raftq.jobs.calls.log_names import FLOWS_QUEUE
+from raftq.jobs.calls.queue_lookup import once_created
 from raftq.jobs.core.settings import Settings
-from raftq.limits import DEFAULT_MESSAGE_BYTES, DELAY_MICROS_MAX, SECOND
-from raftq.queue_options import KEY_OPTIONS
-from raftq.reserved_names import APPLICATION_LABEL
-from raftq.single_flight import SingleFlight
-from raftq.text.parsing import Size, parse_size
 
 REFRESH_SECONDS: Final = 10.0
 """How long cached options are trusted. The client does not notice a queue that is recreated with others."""

@@ -20,17 +20,17 @@ from functools import partial
 from typing import Any, Final
 
 from raftq import QueueSummary, Receipt
-from raftq.backoff import Backoff
-from raftq.calls.borrowed_keys import borrow_key
-from raftq.calls.log_names import FLOWS_QUEUE
+from raftq.base.backoff import Backoff
+from raftq.base.env import ambient
+from raftq.base.single_flight import SingleFlight
+from raftq.base.text.commands import queue_command
 from raftq.client import tracing
 from raftq.client.internal.requests import BaseClient
-from raftq.env import ambient
 from raftq.errors import Busy, InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
+from raftq.jobs.calls.borrowed_keys import borrow_key
+from raftq.jobs.calls.log_names import FLOWS_QUEUE
 from raftq.jobs.core.queues import TaskQueues, provide_log
 from raftq.jobs.core.settings import RESULTS_LOG
-from raftq.single_flight import SingleFlight
-from raftq.text.commands import queue_command
 from raftq.worker.grants import check_may_send
 from raftq.worker.logs import describe, escape, log
 

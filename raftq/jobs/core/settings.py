@@ -11,7 +11,10 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from raftq.calls.flows.plan import PLAN_BYTES_MAX
+from raftq.base.limits import SECOND
+from raftq.base.queue_options import KEY_OPTIONS
+from raftq.base.text.parsing import duration_us
+from raftq.base.wire.control import check_queue_name
 from raftq.client.internal.settings import (
     KEYS_VARIABLE,
     ClientOptions,
@@ -19,10 +22,7 @@ from raftq.client.internal.settings import (
     read_queue_options,
 )
 from raftq.errors import InvalidArgument
-from raftq.limits import SECOND
-from raftq.queue_options import KEY_OPTIONS
-from raftq.text.parsing import duration_us
-from raftq.wire.control import check_queue_name
+from raftq.jobs.calls.flows.plan import PLAN_BYTES_MAX
 
 RESULTS_LOG: Final = "raftq-results"
 FEDERATED_QUEUE_OPTIONS: Final = ("clusters", "prefer")

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
-from raftq.backoff import Backoff
+from raftq.base.backoff import Backoff
 from raftq.errors import RaftqError
 from raftq.jobs.core.findings import warn_of
 from raftq.jobs.core.queue_rules import queue_findings, result_log_findings

@@ -13,9 +13,12 @@ from inspect import Parameter, Signature
 from typing import Any, Final, Self
 from uuid import UUID
 
-from raftq.calls.format import Call, scoped_dedup_id
+from raftq.base.limits import MAX_DELIVERY_LIMIT, SECOND
+from raftq.base.queue_options import OPTIONS
+from raftq.base.text.parsing import check_names, duration_us, shown, text_bytes
 from raftq.client.internal.settings import checked_key
 from raftq.errors import InvalidArgument
+from raftq.jobs.calls.format import Call, scoped_dedup_id
 from raftq.jobs.core.binding import (
     SentParameters,
     SuppliedArgument,
@@ -31,9 +34,6 @@ from raftq.jobs.core.template_fields import (
     numbered_values,
 )
 from raftq.jobs.values.value_free import value_free_text, with_value_free
-from raftq.limits import MAX_DELIVERY_LIMIT, SECOND
-from raftq.queue_options import OPTIONS
-from raftq.text.parsing import check_names, duration_us, shown, text_bytes
 from raftq.worker.loading import signature_of
 
 log = logging.getLogger("raftq.jobs")

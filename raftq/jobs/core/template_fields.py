@@ -7,8 +7,8 @@ from functools import lru_cache
 from string import Formatter
 from typing import Any
 
+from raftq.base.text.parsing import shown
 from raftq.errors import InvalidArgument
-from raftq.text.parsing import shown
 
 
 def arguments_in(template: object, option: str) -> tuple[str, ...]:

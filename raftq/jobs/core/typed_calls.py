@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from raftq.calls.format import Call, joint_digest
 from raftq.errors import InvalidCall
+from raftq.jobs.calls.format import Call, joint_digest
 from raftq.jobs.core.binding import argument_hints, parameters_reached
 from raftq.jobs.values.comparing import check_no_field_dropped, check_same, check_without_annotation
 from raftq.jobs.values.hints import TypeHint

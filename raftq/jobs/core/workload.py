@@ -7,9 +7,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from raftq import QueueSummary
+from raftq.base.limits import SECOND
 from raftq.jobs.core.queues import TaskQueues, is_ordered_by_key, level_in
 from raftq.jobs.core.task_options import DeclaredTask
-from raftq.limits import SECOND
 from raftq.worker import Schedule
 
 

@@ -2,7 +2,7 @@
 
 A flow is one message, its plan, in the application's queue of flows. A worker that receives the plan enqueues
 the calls (the flow's members) step by step, and records its progress in a keyed log, the journal.
-`raftq.calls.flows` has the stored forms.
+`raftq.jobs.calls.flows` has the stored forms.
 
 flow      the public `Flow`, which collects calls
 planning  turns a call into part of a plan and back, and refuses what cannot work

@@ -9,14 +9,14 @@ import asyncio
 from contextlib import suppress
 from typing import Any, Final
 
-from raftq.calls.flows.journal import decode_record, now, records_key, stored_at
-from raftq.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG
+from raftq.base.endings import FORMER_DEAD_LETTERS
+from raftq.base.task_groups import at_most
 from raftq.client.internal.requests import BaseClient
-from raftq.endings import FORMER_DEAD_LETTERS
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
+from raftq.jobs.calls.flows.journal import decode_record, now, records_key, stored_at
+from raftq.jobs.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.outcomes import UNFINISHED
-from raftq.task_groups import at_most
 from raftq.worker.logs import describe, escape, log
 
 _PASS_SECONDS_MAX: Final = 3_600.0

@@ -17,20 +17,23 @@ from itertools import chain
 from typing import Any, Final
 
 from raftq import QueueSummary
-from raftq.calls.borrowed_keys import check_key
-from raftq.calls.flows.journal import FlowJournal
-from raftq.calls.flows.members import acked_among, by_queue
-from raftq.calls.flows.plan import NewerPlan, decode_plan
-from raftq.calls.format import MalformedTask, decode
-from raftq.calls.ids import JobId
-from raftq.calls.job_logs import lend_key
-from raftq.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG, RESULTS_LOG
-from raftq.calls.queue_lookup import may_exist
+from raftq.base.env import ambient
+from raftq.base.limits import SECOND
+from raftq.base.queue_options import DEFAULTS
+from raftq.base.task_groups import at_most, cancel_all
 from raftq.client import tracing
 from raftq.client.internal.deliveries import sendable
 from raftq.client.internal.requests import BaseClient, lacks_operation
-from raftq.env import ambient
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError, StaleReceipt
+from raftq.jobs.calls.borrowed_keys import check_key
+from raftq.jobs.calls.flows.journal import FlowJournal
+from raftq.jobs.calls.flows.members import acked_among, by_queue
+from raftq.jobs.calls.flows.plan import NewerPlan, decode_plan
+from raftq.jobs.calls.format import MalformedTask, decode
+from raftq.jobs.calls.ids import JobId
+from raftq.jobs.calls.job_logs import lend_key
+from raftq.jobs.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG, RESULTS_LOG
+from raftq.jobs.calls.queue_lookup import may_exist
 from raftq.jobs.core.monitor import application_with
 from raftq.jobs.core.queues import TaskQueues
 from raftq.jobs.core.result_log import ResultLog
@@ -45,9 +48,6 @@ from raftq.jobs.flows.sending import TargetQueues
 from raftq.jobs.flows.successes import FlowSuccesses, save_dead_flows
 from raftq.jobs.outcomes import UNFINISHED, latest_outcome
 from raftq.jobs.waiting import MessageWaits
-from raftq.limits import SECOND
-from raftq.queue_options import DEFAULTS
-from raftq.task_groups import at_most, cancel_all
 from raftq.worker.logs import describe, escape, log
 
 NEEDED_GRANTS: Final = (FLOWS_QUEUE, JOURNAL_LOG, RESULTS_LOG)

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftq import MessageStatus
-from raftq.calls.flows.state import FailedMember
-from raftq.calls.format import Call
-from raftq.calls.job_state import job_state
-from raftq.calls.member_errors import NAMED_MAX
 from raftq.client.internal.results import UNKNOWN
+from raftq.jobs.calls.flows.state import FailedMember
+from raftq.jobs.calls.format import Call
+from raftq.jobs.calls.job_state import job_state
+from raftq.jobs.calls.member_errors import NAMED_MAX
 from raftq.jobs.outcomes import JobOutcome, finished_job, outcomes_of
 
 NO_RECORD: Final = "unknown"

@@ -9,11 +9,11 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from raftq import QueueSummary
-from raftq.calls.flows.plan import FlowPlan, PlannedCall
-from raftq.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG, RESULTS_LOG
+from raftq.base.env import ambient
 from raftq.client.internal.requests import BaseClient
-from raftq.env import ambient
 from raftq.errors import QueueNotFound
+from raftq.jobs.calls.flows.plan import FlowPlan, PlannedCall
+from raftq.jobs.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG, RESULTS_LOG
 from raftq.jobs.core.log_access import CachedPermission
 from raftq.jobs.core.queues import REFRESH_SECONDS
 from raftq.jobs.core.settings import Settings

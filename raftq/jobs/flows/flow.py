@@ -5,9 +5,10 @@ from typing import Any, Final, ParamSpec, Self
 
 import msgspec
 
-from raftq.calls.flows.plan import CALLS_MAX, FORMAT, PLAN_BYTES_MAX, FlowPlan, PlannedCall
-from raftq.calls.log_names import FLOWS_QUEUE
+from raftq.base.text.parsing import parse_size, shown
 from raftq.errors import InvalidArgument, MessageTooLarge
+from raftq.jobs.calls.flows.plan import CALLS_MAX, FORMAT, PLAN_BYTES_MAX, FlowPlan, PlannedCall
+from raftq.jobs.calls.log_names import FLOWS_QUEUE
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.core.trace_headers import trace_headers
 from raftq.jobs.definitions import TaskRegistry
@@ -15,7 +16,6 @@ from raftq.jobs.flows.planning import check_queue, check_task, planned, shortest
 from raftq.jobs.flows.queues import unencrypted
 from raftq.jobs.job import Job, JobBackend
 from raftq.jobs.task import Task
-from raftq.text.parsing import parse_size, shown
 
 Arguments = ParamSpec("Arguments")
 

@@ -9,13 +9,13 @@ from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeVar
 
-from raftq.calls.flows.members import FlowMember
+from raftq.base.limits import MIB
+from raftq.base.task_groups import cancel_all, start_task
 from raftq.client.internal.deliveries import receipts_in
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.errors import RaftqError, StaleReceipt
-from raftq.limits import MIB
-from raftq.task_groups import cancel_all, start_task
+from raftq.jobs.calls.flows.members import FlowMember
 
 Result = TypeVar("Result")
 

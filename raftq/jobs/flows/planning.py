@@ -8,16 +8,16 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from raftq.calls.flows.plan import CALLS_MAX, FlowPlan, PlannedCall, encode_plan
-from raftq.calls.format import Call, InFlow, encode
-from raftq.env import ambient
+from raftq.base.env import ambient
+from raftq.base.text.commands import queue_command
+from raftq.base.text.parsing import parse_duration
 from raftq.errors import InvalidArgument
+from raftq.jobs.calls.flows.plan import CALLS_MAX, FlowPlan, PlannedCall, encode_plan
+from raftq.jobs.calls.format import Call, InFlow, encode
 from raftq.jobs.core.queues import OutgoingCall, check_delay
 from raftq.jobs.definitions import KEEP_RESULT, TaskDefinition
 from raftq.jobs.on_failure import call_bytes_max
 from raftq.jobs.sizes import check_call_size
-from raftq.text.commands import queue_command
-from raftq.text.parsing import parse_duration
 
 _LONGEST_FLOW: Final = InFlow(id="x" * 140, step=CALLS_MAX)
 """A stand-in for size checks, because a call gets the id of its flow only when it is sent."""

@@ -10,17 +10,17 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raftq import MessageStatus
-from raftq.calls.flows.journal import StepResults, read_results
-from raftq.calls.format import InFlow
-from raftq.calls.ids import JobId
-from raftq.calls.progress import Progress
+from raftq.base.limits import MIB
+from raftq.base.single_flight import SingleFlight
 from raftq.client.internal.requests import BaseClient
 from raftq.errors import JobNotFound
+from raftq.jobs.calls.flows.journal import StepResults, read_results
+from raftq.jobs.calls.format import InFlow
+from raftq.jobs.calls.ids import JobId
+from raftq.jobs.calls.progress import Progress
 from raftq.jobs.flows.endings import NO_RECORD
 from raftq.jobs.job import Job, JobTracker
 from raftq.jobs.outcomes import FinishedJob, decode_outcome
-from raftq.limits import MIB
-from raftq.single_flight import SingleFlight
 
 _CACHED_JOBS_MIN: Final = 8
 """A narrower step costs little more to read than to check."""

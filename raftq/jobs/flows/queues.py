@@ -5,7 +5,7 @@ log in which workers record each flow's progress and results.
 
 Rules:
 
-1. Both store arguments and results, so `raftq.calls.log_encryption` decides whether a new one is encrypted.
+1. Both store arguments and results, so `raftq.jobs.calls.log_encryption` decides whether a new one is encrypted.
 2. Nothing of a job in an encrypted queue goes to either of them if it is not encrypted.
 3. A sender without a key does not create the application's first encrypted log. Its flow is refused anyway, and
    all later logs would be encrypted, which stops the plain tasks' processes that have no key.
@@ -20,23 +20,23 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from raftq import QueueSummary, Receipt
-from raftq.calls.flows.plan import FLOW_TASK, FlowPlan
-from raftq.calls.format import Call
-from raftq.calls.job_logs import ApplicationInfo, lend_key
-from raftq.calls.log_encryption import has_encrypted_log, has_encrypted_sibling, must_encrypt
-from raftq.calls.log_names import CREATE_FLAGS, FLOWS_QUEUE, JOURNAL_LOG, create_command
-from raftq.calls.ownership import by_name
+from raftq.base.env import ambient
+from raftq.base.limits import MAX_MESSAGE_BYTES
+from raftq.base.single_flight import SingleFlight
+from raftq.base.text.commands import queue_command
 from raftq.client.internal.requests import BaseClient
-from raftq.env import ambient
 from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound, RaftqError
+from raftq.jobs.calls.flows.plan import FLOW_TASK, FlowPlan
+from raftq.jobs.calls.format import Call
+from raftq.jobs.calls.job_logs import ApplicationInfo, lend_key
+from raftq.jobs.calls.log_encryption import has_encrypted_log, has_encrypted_sibling, must_encrypt
+from raftq.jobs.calls.log_names import CREATE_FLAGS, FLOWS_QUEUE, JOURNAL_LOG, create_command
+from raftq.jobs.calls.ownership import by_name
 from raftq.jobs.core.log_access import CachedPermission
 from raftq.jobs.core.queues import NewLog, TaskQueues, deserves_second_try, provide_log
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.definitions import KEEP_RESULT, TaskRegistry
 from raftq.jobs.flows.planning import lacks_window, plan_body
-from raftq.limits import MAX_MESSAGE_BYTES
-from raftq.single_flight import SingleFlight
-from raftq.text.commands import queue_command
 
 _ASK_SECONDS: Final = 2.0
 """An outage must not hold up `Flow.add` for long."""

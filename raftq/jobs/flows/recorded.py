@@ -9,12 +9,12 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from raftq import MessageStatus
-from raftq.calls.flows.plan import FLOW_TASK, FlowPlan
-from raftq.calls.flows.state import FailedMember
-from raftq.calls.format import InFlow
-from raftq.calls.progress import Progress
-from raftq.endings import CANCELLED, REJECTED
+from raftq.base.endings import CANCELLED, REJECTED
 from raftq.errors import Timeout
+from raftq.jobs.calls.flows.plan import FLOW_TASK, FlowPlan
+from raftq.jobs.calls.flows.state import FailedMember
+from raftq.jobs.calls.format import InFlow
+from raftq.jobs.calls.progress import Progress
 from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.failure import Failure
 from raftq.jobs.flows.endings import describe_failures

@@ -13,11 +13,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from raftq.calls.flows.plan import PlannedCall
+from raftq.base.limits import KIB
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.errors import RaftqError
-from raftq.limits import KIB
+from raftq.jobs.calls.flows.plan import PlannedCall
 
 _MEMBERS_MIN: Final = 32
 """For fewer jobs, the requests of a scan cost more than it saves."""

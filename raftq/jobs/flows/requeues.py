@@ -12,8 +12,8 @@ Rules:
 import math
 from typing import Final
 
-from raftq.backoff import Backoff
-from raftq.env import ambient
+from raftq.base.backoff import Backoff
+from raftq.base.env import ambient
 
 _PAUSE_SECONDS: Final = Backoff(first=0.1, limit=120.0)
 _DELIVERIES_PER_ROUND: Final = 8

@@ -25,17 +25,17 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from raftq.backoff import Backoff
-from raftq.calls.flows.abort import stop_members, stop_members_in_doubt, unfinished_among
-from raftq.calls.flows.journal import FlowJournal, now, read_results
-from raftq.calls.flows.members import FlowMember, find_in_doubt, record_found
-from raftq.calls.flows.plan import FLOW_TASK, FlowPlan
-from raftq.calls.flows.state import Blocked, Died, Reported, Retried, Unrecorded, Waiting
-from raftq.calls.log_names import FLOWS_QUEUE
+from raftq.base.backoff import Backoff
+from raftq.base.endings import REJECTED
 from raftq.client.internal.deliveries import sendable
 from raftq.client.internal.requests import BaseClient
-from raftq.endings import REJECTED
 from raftq.errors import AccessDenied, Conflict, QueueFull, RaftqError
+from raftq.jobs.calls.flows.abort import stop_members, stop_members_in_doubt, unfinished_among
+from raftq.jobs.calls.flows.journal import FlowJournal, now, read_results
+from raftq.jobs.calls.flows.members import FlowMember, find_in_doubt, record_found
+from raftq.jobs.calls.flows.plan import FLOW_TASK, FlowPlan
+from raftq.jobs.calls.flows.state import Blocked, Died, Reported, Retried, Unrecorded, Waiting
+from raftq.jobs.calls.log_names import FLOWS_QUEUE
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.flows.endings import NO_RECORD, describe_failures, without_outcome
 from raftq.jobs.flows.leases import FlowLease, WorkerFull

@@ -1,7 +1,7 @@
 """Enqueues the calls of a flow's step exactly once, even if the worker crashes in the middle.
 
 A flow is a workflow of jobs, listed in one message (its plan). The worker records its intent in
-the flow's journal, sends the calls with dedup ids, and then records their receipts. `raftq.calls.flows.state`
+the flow's journal, sends the calls with dedup ids, and then records their receipts. `raftq.jobs.calls.flows.state`
 has the rules for a resend.
 
 Rules:
@@ -24,13 +24,8 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from raftq import QueueSummary, Receipt
-from raftq.calls.borrowed_keys import check_key
-from raftq.calls.flows.journal import FlowJournal, now
-from raftq.calls.flows.members import FlowMember, by_queue, members_of
-from raftq.calls.flows.plan import FLOW_TASK, FlowPlan, PlannedCall
-from raftq.calls.flows.state import Intent, MemberReceipts, Sent, seconds_to_resend
-from raftq.calls.format import InFlow
-from raftq.calls.member_errors import MemberErrors
+from raftq.base.limits import SECOND
+from raftq.base.task_groups import together
 from raftq.client import tracing
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.sending import BATCH_SHARE
@@ -43,6 +38,13 @@ from raftq.errors import (
     QueueNotFound,
     RaftqError,
 )
+from raftq.jobs.calls.borrowed_keys import check_key
+from raftq.jobs.calls.flows.journal import FlowJournal, now
+from raftq.jobs.calls.flows.members import FlowMember, by_queue, members_of
+from raftq.jobs.calls.flows.plan import FLOW_TASK, FlowPlan, PlannedCall
+from raftq.jobs.calls.flows.state import Intent, MemberReceipts, Sent, seconds_to_resend
+from raftq.jobs.calls.format import InFlow
+from raftq.jobs.calls.member_errors import MemberErrors
 from raftq.jobs.core.queues import OutgoingCall, TaskQueues, takes_delays
 from raftq.jobs.definitions import TaskRegistry
 from raftq.jobs.failure import Failure, with_failure
@@ -50,8 +52,6 @@ from raftq.jobs.flows.exposure import ExposureCheck
 from raftq.jobs.flows.leases import FlowLease
 from raftq.jobs.flows.planning import lacks_window, outgoing_of
 from raftq.jobs.on_failure import call_bytes_max
-from raftq.limits import SECOND
-from raftq.task_groups import together
 from raftq.worker.logs import describe
 
 _CALLS_AT_ONCE: Final = 2_500

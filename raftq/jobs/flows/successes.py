@@ -14,26 +14,26 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from raftq import MessageStatus, QueueSummary
-from raftq.calls.flows.journal import FlowJournal, now
-from raftq.calls.flows.members import FlowMember, members_of, statuses_of
-from raftq.calls.flows.plan import FlowPlan, NewerPlan, decode_plan
-from raftq.calls.flows.state import FailedMember, Succeeded
-from raftq.calls.format import MalformedTask, decode
-from raftq.calls.ids import JobId
-from raftq.calls.job_logs import ApplicationInfo
-from raftq.calls.job_state import needs_records
-from raftq.calls.log_names import FLOWS_QUEUE
+from raftq.base.limits import MIB
+from raftq.base.task_groups import together
 from raftq.client.internal.requests import BaseClient
 from raftq.client.message_walk import MessageWalker
 from raftq.errors import MessageTooLarge, RaftqError
+from raftq.jobs.calls.flows.journal import FlowJournal, now
+from raftq.jobs.calls.flows.members import FlowMember, members_of, statuses_of
+from raftq.jobs.calls.flows.plan import FlowPlan, NewerPlan, decode_plan
+from raftq.jobs.calls.flows.state import FailedMember, Succeeded
+from raftq.jobs.calls.format import MalformedTask, decode
+from raftq.jobs.calls.ids import JobId
+from raftq.jobs.calls.job_logs import ApplicationInfo
+from raftq.jobs.calls.job_state import needs_records
+from raftq.jobs.calls.log_names import FLOWS_QUEUE
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.flows.endings import NO_RECORD, any_success, ending_of
 from raftq.jobs.flows.records import StepRecords
 from raftq.jobs.flows.sending import TargetQueues
 from raftq.jobs.on_failure import call_bytes_max
 from raftq.jobs.outcomes import UNFINISHED, JobOutcome
-from raftq.limits import MIB
-from raftq.task_groups import together
 
 _READS_AT_ONCE: Final = 256
 _APPEND_BYTES: Final = 1 * MIB

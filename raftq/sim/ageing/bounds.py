@@ -8,7 +8,7 @@ No table is exempt from the check. If a new one has a bound that a run does not 
 from contextlib import AbstractContextManager
 from typing import Final
 
-from raftq.limits import KIB, SECOND
+from raftq.base.limits import KIB, SECOND
 from raftq.sim.bounds import replaced
 
 _BOUNDS: Final[dict[str, object]] = {
@@ -20,37 +20,37 @@ _BOUNDS: Final[dict[str, object]] = {
     "client.transport.sweeper.KEYS_MIN": 4,
     "federation.clusters.registry.UNUSED_SECONDS": 2.0,
     "federation.sending._TURNS_MAX": 4,
-    "limits.CACHED_LOG_BYTES": 4 * KIB,
-    "limits.SESSION_EXPIRES_MICROS": 3 * SECOND,
-    "limits.PRODUCER_EXPIRES_MICROS": 3 * SECOND,
-    "limits.UNNAMED_PRODUCER_EXPIRES_MICROS": 3 * SECOND,
-    "metadata.registry_index.RECENT_CHANGES": 8,
-    "presence.library.LOG_ENTRIES": 4,
-    "presence.table.KEPT_MICROS": 3 * SECOND,
-    "queue.administration.cleanup.ROWS_MAX": 4,
-    "queue.administration.cleanup.ROWS_MIN": 2,
-    "queue.consuming.leases.RETRY_MICROS": 3 * SECOND,
-    "queue.state.activity._UNREAD_MIN": 2,
-    "queue.state.batch_matcher._CACHED_RESULTS": 4,
-    "queue.state.producers._WINDOW": 40,
-    "queue.structures.deadlines._CLEARED_MIN": 16,
-    "queue.structures.table._GAPS_MIN": 2,
-    "server.access.guard._ROWS_MIN": 4,
-    "server.access.ownership._UNOPENED_MAX": 8,
-    "server.access.recent_logins.LOGINS_MAX": 4,
-    "server.access.securing._SYSTEM_QUEUE": {
+    "base.limits.CACHED_LOG_BYTES": 4 * KIB,
+    "base.limits.SESSION_EXPIRES_MICROS": 3 * SECOND,
+    "base.limits.PRODUCER_EXPIRES_MICROS": 3 * SECOND,
+    "base.limits.UNNAMED_PRODUCER_EXPIRES_MICROS": 3 * SECOND,
+    "broker.metadata.registry_index.RECENT_CHANGES": 8,
+    "broker.presence.library.LOG_ENTRIES": 4,
+    "broker.presence.table.KEPT_MICROS": 3 * SECOND,
+    "broker.queue.administration.cleanup.ROWS_MAX": 4,
+    "broker.queue.administration.cleanup.ROWS_MIN": 2,
+    "broker.queue.consuming.leases.RETRY_MICROS": 3 * SECOND,
+    "broker.queue.state.activity._UNREAD_MIN": 2,
+    "broker.queue.state.batch_matcher._CACHED_RESULTS": 4,
+    "broker.queue.state.producers._WINDOW": 40,
+    "broker.queue.structures.deadlines._CLEARED_MIN": 16,
+    "broker.queue.structures.table._GAPS_MIN": 2,
+    "broker.server.access.guard._ROWS_MIN": 4,
+    "broker.server.access.ownership._UNOPENED_MAX": 8,
+    "broker.server.access.recent_logins.LOGINS_MAX": 4,
+    "broker.server.access.securing._SYSTEM_QUEUE": {
         "retain": "log",
         "retain_seconds": 1,
         "audit_retention": 0,
     },
-    "server.handlers.receive.ENDED_KEPT": 4,
-    "server.metadata_view.DELETED_NAMES_MAX": 4,
-    "server.stats.consumers.SUBSCRIPTIONS_MAX": 6,
-    "server.stats.lease_clients.RECENT_MICROS": 3 * SECOND,
-    "server.stats.partition_loads._WINDOWS": 1,
-    "server.stats.rates.TOTALS_MAX": 16,
-    "storage.keys.index.TAIL_ROWS": 32,
-    "storage.reading.PROVED_CHAINS": 2,
+    "broker.server.handlers.receive.ENDED_KEPT": 4,
+    "broker.server.metadata_view.DELETED_NAMES_MAX": 4,
+    "broker.server.stats.consumers.SUBSCRIPTIONS_MAX": 6,
+    "broker.server.stats.lease_clients.RECENT_MICROS": 3 * SECOND,
+    "broker.server.stats.partition_loads._WINDOWS": 1,
+    "broker.server.stats.rates.TOTALS_MAX": 16,
+    "log.storage.keys.index.TAIL_ROWS": 32,
+    "log.storage.reading.PROVED_CHAINS": 2,
 }
 
 

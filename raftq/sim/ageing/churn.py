@@ -8,8 +8,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final
 
+from raftq.base.env import Environment
 from raftq.client.client import AsyncClient
-from raftq.env import Environment
 from raftq.federation.client import AsyncFederatedClient
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import SimCluster

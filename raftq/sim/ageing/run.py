@@ -9,8 +9,9 @@ from collections import defaultdict
 from functools import partial
 from typing import Final, NamedTuple
 
-from raftq.host.tuning import Tuning
-from raftq.limits import KIB, SECOND
+from raftq.base.limits import KIB, SECOND
+from raftq.log.host.tuning import Tuning
+from raftq.log.storage import sizes
 from raftq.sim.ageing.bounds import shortened
 from raftq.sim.ageing.churn import KINDS, Churn
 from raftq.sim.ageing.sizes import ProcessSizes, growing
@@ -19,7 +20,6 @@ from raftq.sim.deployment.cluster import RESERVE_BYTES, SimCluster
 from raftq.sim.deployment.setup import ClusterSetup
 from raftq.sim.environment.entropy import generator
 from raftq.sim.run import SimResult, simulation, violations_of
-from raftq.storage import sizes
 
 _PAUSE_SECONDS: Final = 1.5
 _ROUND_SECONDS_MAX: Final = 60

@@ -9,13 +9,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from raftq.backup.cluster import Progress, no_progress
-from raftq.backup.create import create
-from raftq.backup.manifest import Manifest
-from raftq.backup.prune import prune
-from raftq.backup.repository import BackupRepository, check_present
-from raftq.backup.restore import restore
 from raftq.client.client import AsyncClient
+from raftq.copies.backup.cluster import Progress, no_progress
+from raftq.copies.backup.create import create
+from raftq.copies.backup.manifest import Manifest
+from raftq.copies.backup.prune import prune
+from raftq.copies.backup.repository import BackupRepository, check_present
+from raftq.copies.backup.restore import restore
 from raftq.errors import QueueNotFound
 from raftq.sim.backups.sites import OPERATOR, Cluster, OperatorCommand, during, knows, repeated
 from raftq.sim.backups.store import MemoryStore

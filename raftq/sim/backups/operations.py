@@ -12,11 +12,12 @@ from collections.abc import Awaitable, Collection
 from functools import partial
 from typing import Final, NamedTuple
 
-from raftq.backup.manifest import Manifest
+from raftq.base.ids import Micros
+from raftq.broker.queue.machine import QueueMachine
 from raftq.client.client import AsyncClient
+from raftq.copies.backup.manifest import Manifest
+from raftq.copies.standby.mirror import StandbyMirror
 from raftq.errors import QueueExists
-from raftq.ids import Micros
-from raftq.queue.machine import QueueMachine
 from raftq.sim.backups.backing_up import SimBackups
 from raftq.sim.backups.sites import (
     MIRROR,
@@ -39,7 +40,6 @@ from raftq.sim.faults.nemesis import Nemesis
 from raftq.sim.faults.plan import Fault
 from raftq.sim.operators.site import SimSite
 from raftq.sim.workloads.side_load import watched
-from raftq.standby.mirror import StandbyMirror
 
 MORE_BACKUPS: Final = "more backups"
 KILL_BACKUP: Final = "kill backup"

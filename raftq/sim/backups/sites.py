@@ -8,10 +8,10 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeVar
 
+from raftq.base.ids import METADATA_GROUP
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError, UnsupportedVersion
-from raftq.host.tuning import Tuning
-from raftq.ids import METADATA_GROUP
+from raftq.log.host.tuning import Tuning
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.deployment.encryption import KEYS

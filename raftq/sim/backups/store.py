@@ -1,4 +1,4 @@
-"""The simulator's backup store: a `raftq.backup.store.Store` in memory, which can run out of space."""
+"""The simulator's backup store: a `raftq.copies.backup.store.Store` in memory, which can run out of space."""
 
 import errno
 from collections.abc import Iterator, Sequence

@@ -7,8 +7,8 @@ contain. `raftq.sim.operators.mistakes` recovers from replicas that lag.
 
 from dataclasses import replace
 
-from raftq.env import Environment
-from raftq.limits import FEATURE_LEVEL
+from raftq.base.env import Environment
+from raftq.base.limits import FEATURE_LEVEL
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.operators.recovering import offline, recover_groups, report
 from raftq.sim.operators.site import CommandLine, SimSite

@@ -12,9 +12,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
+from raftq.base.task_groups import together
+from raftq.broker.queue.machine import QueueMachine
 from raftq.client.client import AsyncClient
-from raftq.host.tuning import DEFAULT_TUNING
-from raftq.queue.machine import QueueMachine
+from raftq.log.host.tuning import DEFAULT_TUNING
 from raftq.sim.backups.backing_up import STRAY, SimBackups
 from raftq.sim.backups.sites import (
     JUDGE,
@@ -47,7 +48,6 @@ from raftq.sim.checks.filter_model import LASTING
 from raftq.sim.checks.history import CommittedHistory, OriginalQueue, PartitionEvent
 from raftq.sim.checks.pipeline_model import PipelineModel, Window
 from raftq.sim.checks.replication import ViolationError
-from raftq.task_groups import together
 
 Result = TypeVar("Result")
 Work = Callable[[AsyncClient], Coroutine[Any, Any, Result]]

@@ -6,9 +6,9 @@ It follows the options' documentation, so that it does not repeat the state mach
 from fractions import Fraction
 from typing import Final, NamedTuple
 
-from raftq.accounting.limits import InFlightLimits, share
-from raftq.queue.config import QueueConfig
-from raftq.text.rates import parse_rate
+from raftq.base.text.rates import parse_rate
+from raftq.broker.queue.config import QueueConfig
+from raftq.past.accounting.limits import InFlightLimits, share
 
 _SECOND: Final = 1_000_000
 

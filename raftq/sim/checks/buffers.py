@@ -1,4 +1,4 @@
-"""Checks that a simulated node's connections stay within its memory budget (`raftq.server.buffers`).
+"""Checks that a simulated node's connections stay within its memory budget (`raftq.broker.server.buffers`).
 
 The measurements come from the simulated transports, the frame readers and the peer links' send queues.
 The budget's own counters serve only to count situations, and to find leaks at the end of a run.
@@ -20,16 +20,16 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from raftq.limits import SECOND
-from raftq.queue.structures.message_bytes import SMALL_BATCH_BYTES
-from raftq.server import Node
-from raftq.server.buffers import BufferBudget
-from raftq.server.buffers.requests import SMALL_REQUEST_BYTES, is_exempt
-from raftq.server.buffers.responses import Reservation
+from raftq.base.limits import SECOND
+from raftq.base.wire.frames import HEADER, HEADER_BYTES
+from raftq.broker.queue.structures.message_bytes import SMALL_BATCH_BYTES
+from raftq.broker.server import Node
+from raftq.broker.server.buffers import BufferBudget
+from raftq.broker.server.buffers.requests import SMALL_REQUEST_BYTES, is_exempt
+from raftq.broker.server.buffers.responses import Reservation
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.stream import SimTransport
-from raftq.wire.frames import HEADER, HEADER_BYTES
 
 WAITS: Final = "waits for memory"
 LINK_WAITS: Final = "forwarded waits for memory"

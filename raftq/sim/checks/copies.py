@@ -33,19 +33,19 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from raftq.base.ids import DEFAULT_SUBSCRIPTION, Partition
+from raftq.base.queue_options import DELIVERY_OPTIONS, OPTIONS
+from raftq.base.wire.control import LETTERS_MAX
+from raftq.broker.queue.config import BY_KEY, BY_TIME, QueueConfig
+from raftq.broker.queue.delivery_limits import DeliveryLimits, KeyLimits, limits_of
 from raftq.client.client import AsyncClient
 from raftq.client.message import Message
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import DeadLetter, QueueDescription, SubscriptionCounts
 from raftq.errors import Conflict, OffsetOutOfRange
-from raftq.ids import DEFAULT_SUBSCRIPTION, Partition
-from raftq.queue.config import BY_KEY, BY_TIME, QueueConfig
-from raftq.queue.delivery_limits import DeliveryLimits, KeyLimits, limits_of
-from raftq.queue_options import DELIVERY_OPTIONS, OPTIONS
 from raftq.sim.checks.filter_model import WANTED_BY_ALL
 from raftq.sim.checks.partition_model import ends_messages
 from raftq.sim.checks.replication import ViolationError
-from raftq.wire.control import LETTERS_MAX
 
 _SUBSCRIPTION: Final = "copy-check"
 _LIMITS: Final = (*DELIVERY_OPTIONS, "max_messages", "max_bytes")

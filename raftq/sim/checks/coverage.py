@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-from raftq.queue_options import OPTIONS, STORED
+from raftq.base.queue_options import OPTIONS, STORED
 
 MOVE: Final = "move"
 SCALING: Final = "scaling"

@@ -20,12 +20,12 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from raftq import levels
-from raftq.accounting.times import NEVER
-from raftq.queue.config import BY_ARRIVAL, BY_KEY, BY_TIME, REJECT, QueueConfig
-from raftq.queue.consuming.fairness import CONVERTED_BACK
-from raftq.queue.machine import QueueMachine
-from raftq.queue.ordering.per_key import PerKeyQueue
+from raftq.base import levels
+from raftq.broker.queue.config import BY_ARRIVAL, BY_KEY, BY_TIME, REJECT, QueueConfig
+from raftq.broker.queue.consuming.fairness import CONVERTED_BACK
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.ordering.per_key import PerKeyQueue
+from raftq.past.accounting.times import NEVER
 from raftq.sim.checks.allowances import DeliveryAllowance, RateLimit, RateWindows, allowances
 from raftq.sim.checks.free_messages import has_certainly_got
 from raftq.sim.checks.partition_model import PartitionKey, PartitionModel, SubscriptionModel

@@ -20,11 +20,11 @@ Rules
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from raftq import levels
-from raftq.limits import SECOND
-from raftq.machine import Meta
-from raftq.queue.config import BY_KEY, BY_TIME, QueueConfig
-from raftq.queue.machine import QueueMachine
+from raftq.base import levels
+from raftq.base.limits import SECOND
+from raftq.broker.queue.config import BY_KEY, BY_TIME, QueueConfig
+from raftq.broker.queue.machine import QueueMachine
+from raftq.log.machine import Meta
 from raftq.sim.checks.free_messages import free_offsets
 from raftq.sim.checks.partition_model import PartitionKey, PartitionModel
 from raftq.sim.checks.replication import ViolationError

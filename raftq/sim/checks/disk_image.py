@@ -10,18 +10,18 @@ from functools import cached_property
 from itertools import chain
 from typing import Final, NamedTuple
 
-from raftq.batch import PUBLISH, Batch, Buffer, read_stamp
-from raftq.env import Clock
+from raftq.base.batch import PUBLISH, Batch, Buffer, read_stamp
+from raftq.base.env import Clock
+from raftq.base.ids import METADATA_GROUP, NOBODY, GroupId, Index, Offset, ReplicaId
+from raftq.base.limits import KIB, MIB
+from raftq.broker.server.replicas import manifest
 from raftq.errors import Corrupted
-from raftq.host import identity
-from raftq.host.identity import group_directory
-from raftq.ids import METADATA_GROUP, NOBODY, GroupId, Index, Offset, ReplicaId
-from raftq.limits import KIB, MIB
-from raftq.raft.entry import COMMANDS, commands
-from raftq.server.replicas import manifest
+from raftq.log.host import identity
+from raftq.log.host.identity import group_directory
+from raftq.log.raft.entry import COMMANDS, commands
+from raftq.log.storage.group_log import GroupLog, Sizes, StoredBatch
 from raftq.sim.checks.partition_model import PartitionKey
 from raftq.sim.environment.disk import SimDisk
-from raftq.storage.group_log import GroupLog, Sizes, StoredBatch
 
 _BOOT: Final = 0
 """No machine has this boot id, so recovery does not count on the page cache."""

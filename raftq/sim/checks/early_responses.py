@@ -6,7 +6,7 @@ equal the real reply, and applying the entry must be the next thing that happens
 
 from collections.abc import Sequence
 
-from raftq.ids import GroupId, Index
+from raftq.base.ids import GroupId, Index
 from raftq.sim.checks.replication import ViolationError
 
 

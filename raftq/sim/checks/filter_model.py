@@ -1,6 +1,6 @@
 """The names that the simulator's workloads and checkers of subscription filters share.
 
-`raftq.accounting.filters` is the matcher with which they judge the state machine's.
+`raftq.past.accounting.filters` is the matcher with which they judge the state machine's.
 """
 
 from collections.abc import Mapping

@@ -11,10 +11,10 @@ Rules
 4. A subscription remembers a fixed number of filtered ranges, and one more for each unsettled message.
 """
 
-from raftq.endings import FILTERED
-from raftq.queue.administration.statuses import statuses
-from raftq.queue.machine import QueueMachine
-from raftq.queue.producing import filtering
+from raftq.base.endings import FILTERED
+from raftq.broker.queue.administration.statuses import statuses
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.producing import filtering
 from raftq.sim.checks.partition_model import PartitionKey, PartitionModel
 from raftq.sim.checks.replication import ViolationError
 

@@ -5,7 +5,7 @@ The simulator's checker of progress (`delivery_progress.py`) demands that they a
 a retry. Where the queue model is in doubt about a message, it is not free, and it blocks its key.
 """
 
-from raftq.queue.config import BY_KEY, DEFAULT_SUBSCRIPTION
+from raftq.broker.queue.config import BY_KEY, DEFAULT_SUBSCRIPTION
 from raftq.sim.checks.partition_model import PartitionModel, SubscriptionModel
 
 

@@ -11,13 +11,13 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from raftq.batch import IMPORTED, PUBLISH, Batch, Buffer, read_stamp
-from raftq.ids import GroupId
-from raftq.limits import SECOND
-from raftq.metadata import MetadataMachine, Queue
-from raftq.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
-from raftq.queue.replies import Published
-from raftq.raft.entry import Entry, commands
+from raftq.base.batch import IMPORTED, PUBLISH, Batch, Buffer, read_stamp
+from raftq.base.ids import GroupId
+from raftq.base.limits import SECOND
+from raftq.broker.metadata import MetadataMachine, Queue
+from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
+from raftq.broker.queue.replies import Published
+from raftq.log.raft.entry import Entry, commands
 from raftq.sim.checks.copies import CopyExpectations, FilterExpectations, Record
 from raftq.sim.checks.coverage import MOVE, SCALING
 from raftq.sim.checks.filter_model import LASTING

@@ -8,18 +8,18 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from raftq.batch import Batch
+from raftq.base.batch import Batch
+from raftq.base.ids import GroupId, Index, Offset, ReplicaId
+from raftq.base.limits import MIB
+from raftq.broker.queue.machine import QueueMachine
 from raftq.errors import Corrupted
-from raftq.host import Group
-from raftq.ids import GroupId, Index, Offset, ReplicaId
-from raftq.limits import MIB
-from raftq.machine import PartitionRetention
-from raftq.queue.machine import QueueMachine
+from raftq.log.host import Group
+from raftq.log.machine import PartitionRetention
+from raftq.log.storage.damage import UnrecordedDamageError
+from raftq.log.storage.kept.format import PlacementKey
+from raftq.log.storage.kept.lookup import UnrecordedLossError
+from raftq.log.storage.reading import StoredBatch
 from raftq.sim.checks.replication import ViolationError
-from raftq.storage.damage import UnrecordedDamageError
-from raftq.storage.kept.format import PlacementKey
-from raftq.storage.kept.lookup import UnrecordedLossError
-from raftq.storage.reading import StoredBatch
 
 PASSING: Final = "passing releases"
 """The counter of truncations that went past needed messages."""

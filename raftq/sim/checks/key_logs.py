@@ -22,20 +22,20 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from raftq.accounting.times import NEVER
-from raftq.batch import PUBLISH, Batch, key_hash
-from raftq.endings import KEY_DELETED
+from raftq.base.batch import PUBLISH, Batch, key_hash
+from raftq.base.endings import KEY_DELETED
+from raftq.base.ids import Partition
+from raftq.broker.queue import commands
+from raftq.broker.queue.commands import layout
+from raftq.broker.queue.commands.reader import decode
+from raftq.broker.queue.commands.removal import ForgetKeys, RemoveMessages
+from raftq.broker.queue.commands.retention import Expire
+from raftq.broker.queue.commands.sweep import PURGE_DEAD, Sweep
+from raftq.broker.queue.config import QueueConfig
 from raftq.errors import RaftqError
-from raftq.ids import Partition
-from raftq.queue import commands
-from raftq.queue.commands import layout
-from raftq.queue.commands.reader import decode
-from raftq.queue.commands.removal import ForgetKeys, RemoveMessages
-from raftq.queue.commands.retention import Expire
-from raftq.queue.commands.sweep import PURGE_DEAD, Sweep
-from raftq.queue.config import QueueConfig
-from raftq.raft.entry import Entry
-from raftq.raft.entry import commands as commands_of
+from raftq.log.raft.entry import Entry
+from raftq.log.raft.entry import commands as commands_of
+from raftq.past.accounting.times import NEVER
 from raftq.sim.checks import coverage
 from raftq.sim.checks.history import CommittedPublish, publish_of
 from raftq.sim.checks.log_size import LogSize

@@ -1,6 +1,6 @@
 """Checks per-key FIFO order within one subscription, for the simulator's queue model.
 
-The rules are those of `raftq.accounting.key_order`. This model cannot always know whether an earlier message
+The rules are those of `raftq.past.accounting.key_order`. This model cannot always know whether an earlier message
 still waits. So it checks rule 2 when the earlier message is delivered: no later one may have been delivered since
 it became available.
 """
@@ -8,7 +8,7 @@ it became available.
 from collections import defaultdict
 from collections.abc import Callable
 
-from raftq.accounting.key_order import blocker
+from raftq.past.accounting.key_order import blocker
 from raftq.sim.checks.replication import ViolationError
 
 

@@ -7,11 +7,11 @@ Like `redundancy.py`, this reads the disks and not the running replicas.
 
 from collections.abc import Iterable
 
-from raftq.ids import GroupId, Index
+from raftq.base.ids import GroupId, Index
+from raftq.log.storage.group_log import GroupLog
 from raftq.sim.checks.disk_image import ReplicaImage
 from raftq.sim.checks.redundancy import Redundancy
 from raftq.sim.environment.disk import SimDisk
-from raftq.storage.group_log import GroupLog
 
 
 def leaves_copy(

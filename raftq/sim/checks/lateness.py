@@ -10,11 +10,11 @@ may jump ahead across entries that a stalled group applies all at once.
 from heapq import heappop, heappush
 from typing import Final
 
-from raftq.accounting.times import NEVER
-from raftq.ids import Offset
-from raftq.machine import Meta
-from raftq.queue.administration.queries import DELAYED
-from raftq.queue.machine import QueueMachine
+from raftq.base.ids import Offset
+from raftq.broker.queue.administration.queries import DELAYED
+from raftq.broker.queue.machine import QueueMachine
+from raftq.log.machine import Meta
+from raftq.past.accounting.times import NEVER
 from raftq.sim.checks.partition_model import PartitionKey
 from raftq.sim.checks.replication import ViolationError
 

@@ -25,7 +25,7 @@ Rules
 from collections.abc import Callable, Container, Iterable
 from typing import NamedTuple
 
-from raftq.ids import Micros, Offset, Partition
+from raftq.base.ids import Micros, Offset, Partition
 from raftq.sim.checks.replication import ViolationError
 
 ATTEMPT_SEPARATOR = "~"

@@ -7,7 +7,7 @@ A batch that has lost messages has no exact size, so the model has a bound on ea
 from collections.abc import Callable
 from typing import Final
 
-from raftq.batch import HEADER_BYTES, column, columns_bytes, read_header
+from raftq.base.batch import HEADER_BYTES, column, columns_bytes, read_header
 from raftq.sim.checks.history import CommittedPublish
 
 _TOLERANCE: Final = 1.125

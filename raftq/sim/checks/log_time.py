@@ -5,7 +5,7 @@ Log time is the timestamp that a leader gives each Raft entry. All delays and ti
 
 from typing import Final, NamedTuple
 
-from raftq.ids import GroupId
+from raftq.base.ids import GroupId
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.environment.clock import EPOCH
 from raftq.sim.environment.loop import MICROS

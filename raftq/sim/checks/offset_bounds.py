@@ -3,7 +3,7 @@
 Those bounds say which offsets are still stored and needed. The check only reads, so traces do not depend on it.
 """
 
-from raftq.queue.state.partition import Partition
+from raftq.broker.queue.state.partition import Partition
 from raftq.sim.checks.replication import ViolationError
 
 

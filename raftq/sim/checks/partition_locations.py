@@ -4,8 +4,8 @@ The simulator has one queue model for each group, and they share the partitions'
 A guest is the session that stands in for a client's session in the group that a partition has moved to.
 """
 
-from raftq.queue.commands.move import Move
-from raftq.queue.moving.guests import guest_id
+from raftq.broker.queue.commands.move import Move
+from raftq.broker.queue.moving.guests import guest_id
 from raftq.sim.checks.delivery_limits import LimitModel
 from raftq.sim.checks.partition_model import PartitionKey, PartitionModel
 from raftq.sim.checks.replication import ViolationError

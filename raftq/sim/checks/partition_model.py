@@ -3,7 +3,7 @@
 It has the partition's messages, and their state in each subscription. That is derived from commands and
 replies and kept per message, without ranges or queues. It is deliberately naive, so that it does not share
 the bugs of the optimized state machine. The rules for filters, times and duplicates are those of the audits
-(`raftq.accounting`).
+(`raftq.past.accounting`).
 
 Unless they are called virtual, times are log time: the timestamps of Raft entries. A tick is the command
 that fires timers. One tick does a bounded amount of work, so the model often knows only that something may
@@ -15,14 +15,14 @@ from collections import deque
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from raftq import levels
-from raftq.accounting.duplicates import DedupWindow
-from raftq.accounting.filters import ValuesByHeader, wants
-from raftq.accounting.limits import is_exhausted
-from raftq.accounting.times import NEVER, StoredBatch, each_time
-from raftq.batch import Batch, Buffer, column
-from raftq.ids import Partition, QueueId
-from raftq.queue.config import BY_KEY, DEFAULT_SUBSCRIPTION, REJECT, QueueConfig
+from raftq.base import levels
+from raftq.base.batch import Batch, Buffer, column
+from raftq.base.ids import Partition, QueueId
+from raftq.broker.queue.config import BY_KEY, DEFAULT_SUBSCRIPTION, REJECT, QueueConfig
+from raftq.past.accounting.duplicates import DedupWindow
+from raftq.past.accounting.filters import ValuesByHeader, wants
+from raftq.past.accounting.limits import is_exhausted
+from raftq.past.accounting.times import NEVER, StoredBatch, each_time
 from raftq.sim.checks.cancellations import UncertainCancellations
 from raftq.sim.checks.filter_model import FILTERED_PREFIX, is_foreign
 from raftq.sim.checks.key_order import KeyOrder

@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from raftq.accounting.times import NEVER
+from raftq.past.accounting.times import NEVER
 from raftq.sim.checks.replication import ViolationError
 
 JOBS, DONE, DEAD = QUEUES = ("inbox", "outbox", "dead")

@@ -10,15 +10,15 @@ After either, that consumer is no longer checked.
 
 from collections.abc import Sequence
 
+from raftq.base.ids import GroupId, Partition, QueueId, SessionId
+from raftq.broker.queue.commands import Deliver, DeliverRequest
+from raftq.broker.queue.commands.layout import DELIVER
+from raftq.broker.queue.commands.reader import decode
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.replies import Delivered, TakerResult
 from raftq.client.message import BaseMessage
 from raftq.client.transport.session import Sessions
-from raftq.ids import GroupId, Partition, QueueId, SessionId
-from raftq.machine import Commands
-from raftq.queue.commands import Deliver, DeliverRequest
-from raftq.queue.commands.layout import DELIVER
-from raftq.queue.commands.reader import decode
-from raftq.queue.machine import QueueMachine
-from raftq.queue.replies import Delivered, TakerResult
+from raftq.log.machine import Commands
 from raftq.sim.checks.partition_locations import PartitionLocations
 from raftq.sim.checks.replication import ViolationError
 

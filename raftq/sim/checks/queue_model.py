@@ -29,29 +29,29 @@ Rules
 from collections.abc import Callable, Container, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from raftq.accounting.times import NEVER, StoredBatch
-from raftq.batch import IMPORTED, PUBLISH, Buffer, read_header, read_stamp
-from raftq.endings import ACKED_LATE
+from raftq.base.batch import IMPORTED, PUBLISH, Buffer, read_header, read_stamp
+from raftq.base.endings import ACKED_LATE
+from raftq.base.ids import Partition, QueueId
+from raftq.broker.queue import commands
+from raftq.broker.queue.administration.queries import PartitionStats
+from raftq.broker.queue.commands import leases, move, sweep
+from raftq.broker.queue.commands.activate import ActivateLevel
+from raftq.broker.queue.commands.commit import Commit
+from raftq.broker.queue.commands.lead import SetLead
+from raftq.broker.queue.commands.offsets import Cancel, SetCursor
+from raftq.broker.queue.commands.reader import decode
+from raftq.broker.queue.commands.removal import RemoveMessages
+from raftq.broker.queue.commands.retention import Expire
+from raftq.broker.queue.commands.set_filter import SetFilter
+from raftq.broker.queue.commands.wake import Wake
+from raftq.broker.queue.config import BY_KEY, REJECT
+from raftq.broker.queue.consuming.leases import OK
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.replies import Delivery, DropWaits, Published, Range, Settled, SweepStep
+from raftq.broker.queue.state.transit import FENCED, OPEN, VERIFIED
 from raftq.errors import Busy, RaftqError
-from raftq.ids import Partition, QueueId
-from raftq.machine import NO_LEAD, Meta
-from raftq.queue import commands
-from raftq.queue.administration.queries import PartitionStats
-from raftq.queue.commands import leases, move, sweep
-from raftq.queue.commands.activate import ActivateLevel
-from raftq.queue.commands.commit import Commit
-from raftq.queue.commands.lead import SetLead
-from raftq.queue.commands.offsets import Cancel, SetCursor
-from raftq.queue.commands.reader import decode
-from raftq.queue.commands.removal import RemoveMessages
-from raftq.queue.commands.retention import Expire
-from raftq.queue.commands.set_filter import SetFilter
-from raftq.queue.commands.wake import Wake
-from raftq.queue.config import BY_KEY, REJECT
-from raftq.queue.consuming.leases import OK
-from raftq.queue.machine import QueueMachine
-from raftq.queue.replies import Delivery, DropWaits, Published, Range, Settled, SweepStep
-from raftq.queue.state.transit import FENCED, OPEN, VERIFIED
+from raftq.log.machine import NO_LEAD, Meta
+from raftq.past.accounting.times import NEVER, StoredBatch
 from raftq.sim.checks.delivery_progress import DeliveryProgress
 from raftq.sim.checks.filtered import check_filtered
 from raftq.sim.checks.lateness import LatenessCheck

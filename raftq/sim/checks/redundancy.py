@@ -22,25 +22,25 @@ from functools import partial
 from itertools import filterfalse
 from typing import Final, NamedTuple
 
-from raftq.accounting.times import NEVER
-from raftq.batch import IMPORTED, PUBLISH, read_stamp
-from raftq.env import Clock
+from raftq.base.batch import IMPORTED, PUBLISH, read_stamp
+from raftq.base.env import Clock
+from raftq.base.ids import GroupId, Index, Offset, QueueId, ReplicaId
+from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.errors import RaftqError
-from raftq.host.identity import group_directory
-from raftq.ids import GroupId, Index, Offset, QueueId, ReplicaId
-from raftq.machine import Retaining
-from raftq.queue.config import DEFAULT_SUBSCRIPTION
-from raftq.raft import Entry, Membership
-from raftq.raft.entry import commands
+from raftq.log.host.identity import group_directory
+from raftq.log.machine import Retaining
+from raftq.log.raft import Entry, Membership
+from raftq.log.raft.entry import commands
+from raftq.log.storage.horizon import HORIZON
+from raftq.log.storage.kept.format import MANIFEST, number_of
+from raftq.log.storage.patch import range_of
+from raftq.log.storage.segment import is_segment
+from raftq.past.accounting.times import NEVER
 from raftq.sim.checks.disk_image import AcknowledgedBatch, Messages, ReplicaImage
 from raftq.sim.checks.partition_model import PartitionKey, PartitionModel
 from raftq.sim.checks.queue_model import QueueModel
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.environment.disk import SimDisk
-from raftq.storage.horizon import HORIZON
-from raftq.storage.kept.format import MANIFEST, number_of
-from raftq.storage.patch import range_of
-from raftq.storage.segment import is_segment
 
 CHECKS: Final = "redundancy checks"
 INSTALLS: Final = "snapshots installed"

@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from raftq.ids import Micros
+from raftq.base.ids import Micros
 from raftq.sim.checks.replication import ViolationError
 
 NEVER_COMPLETED: Final = Micros(1 << 62)

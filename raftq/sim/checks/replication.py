@@ -15,8 +15,8 @@ Rules
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 
-from raftq.ids import GroupId, Index, ReplicaId, Term, WriteSeq
-from raftq.raft import Membership
+from raftq.base.ids import GroupId, Index, ReplicaId, Term, WriteSeq
+from raftq.log.raft import Membership
 
 Chain = bytes
 ChainAt = Callable[[Index], Chain | None]

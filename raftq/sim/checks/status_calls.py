@@ -8,10 +8,10 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
+from raftq.base.ids import DEFAULT_SUBSCRIPTION, GroupId, Partition, QueueId
+from raftq.broker.queue.administration.statuses import UNKNOWN, StatusFields, statuses
+from raftq.broker.queue.machine import QueueMachine
 from raftq.client.results import MessageStatus
-from raftq.ids import DEFAULT_SUBSCRIPTION, GroupId, Partition, QueueId
-from raftq.queue.administration.statuses import UNKNOWN, StatusFields, statuses
-from raftq.queue.machine import QueueMachine
 from raftq.sim.checks.replication import ViolationError
 
 CHECKED: Final = "statuses checked"

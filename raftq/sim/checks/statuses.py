@@ -7,8 +7,8 @@ rule of the model, and that violation says more about the cause.
 from collections import Counter
 from typing import Final
 
-from raftq.queue.administration.statuses import StatusFields, statuses
-from raftq.queue.machine import QueueMachine
+from raftq.broker.queue.administration.statuses import StatusFields, statuses
+from raftq.broker.queue.machine import QueueMachine
 from raftq.sim.checks.partition_model import PartitionKey, PartitionModel, SubscriptionModel
 from raftq.sim.checks.replication import ViolationError
 

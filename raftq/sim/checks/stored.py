@@ -6,15 +6,15 @@ so it also finds a state machine that wrongly considers a live message gone.
 
 from collections.abc import Iterator, Mapping
 
+from raftq.base.ids import Offset
+from raftq.base.limits import MIB
 from raftq.errors import Corrupted
-from raftq.host import Group
-from raftq.ids import Offset
-from raftq.limits import MIB
+from raftq.log.host import Group
+from raftq.log.storage.damage import UnrecordedDamageError
+from raftq.log.storage.kept.lookup import UnrecordedLossError
 from raftq.sim.checks.partition_model import PartitionKey
 from raftq.sim.checks.queue_model import QueueModel
 from raftq.sim.checks.replication import ViolationError
-from raftq.storage.damage import UnrecordedDamageError
-from raftq.storage.kept.lookup import UnrecordedLossError
 
 UNREADABLE = (Corrupted, OSError, UnrecordedDamageError, UnrecordedLossError)
 """The errors of `stored_ranges` on a damaged replica."""

@@ -5,10 +5,10 @@ true under every fault, whereas a time limit at the client would not be. `status
 waiter is told.
 """
 
+from raftq.broker.queue.administration.statuses import statuses
+from raftq.broker.server import Node
+from raftq.broker.server.context import machine_of
 from raftq.client.administration.message_status import UNFINISHED
-from raftq.queue.administration.statuses import statuses
-from raftq.server import Node
-from raftq.server.context import machine_of
 from raftq.sim.checks.replication import ViolationError
 
 

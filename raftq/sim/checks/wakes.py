@@ -4,9 +4,9 @@ The model's other rules then apply unchanged: a woken message must be delivered,
 no other message may be delivered early.
 """
 
-from raftq.queue.commands.wake import Wake
-from raftq.queue.config import BY_TIME
-from raftq.queue.replies import Woken
+from raftq.broker.queue.commands.wake import Wake
+from raftq.broker.queue.config import BY_TIME
+from raftq.broker.queue.replies import Woken
 from raftq.sim.checks.partition_model import PartitionModel, SubscriptionModel
 from raftq.sim.checks.replication import ViolationError
 

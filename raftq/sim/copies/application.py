@@ -8,9 +8,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
+from raftq.base.limits import KIB
 from raftq.client.client import AsyncClient
 from raftq.client.message import Message
-from raftq.limits import KIB
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.copies.commands import run_command
 from raftq.sim.copies.record import ClientRecord, Findings, RecordedMessage, RecordedQueue, State

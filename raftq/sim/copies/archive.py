@@ -8,11 +8,12 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final, NamedTuple
 
-from raftq.backup.create import create
-from raftq.backup.manifest import Manifest
-from raftq.backup.repository import BackupRepository
-from raftq.backup.restore import restore
+from raftq.base.wire import operations as ops
 from raftq.client.client import AsyncClient
+from raftq.copies.backup.create import create
+from raftq.copies.backup.manifest import Manifest
+from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.backup.restore import restore
 from raftq.errors import Corrupted
 from raftq.sim.backups.sites import repeated
 from raftq.sim.backups.store import MemoryStore
@@ -21,7 +22,6 @@ from raftq.sim.copies.commands import run_command
 from raftq.sim.copies.inspection import check_usable, consume_copy
 from raftq.sim.copies.record import ClientRecord, Findings, Moment
 from raftq.sim.operators.site import SimSite
-from raftq.wire import operations as ops
 
 _HOLD: Final = "raftq-mirror-simulated"
 

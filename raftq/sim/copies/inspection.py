@@ -4,11 +4,11 @@ from collections.abc import Mapping
 from itertools import permutations
 from typing import Final, NamedTuple
 
+from raftq.base.wire import operations as ops
 from raftq.client.client import AsyncClient
 from raftq.errors import CrossGroupTransaction
 from raftq.sim.copies.application import forward_one
 from raftq.sim.copies.record import Findings, Moment, RecordedMessage, RecordedQueue
-from raftq.wire import operations as ops
 
 _RECEIVE_SECONDS: Final = 0.2
 _SHOWN_BYTES: Final = 20

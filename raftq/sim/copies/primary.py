@@ -11,8 +11,8 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final
 
-from raftq.host.identity import group_directory
-from raftq.ids import GroupId
+from raftq.base.ids import GroupId
+from raftq.log.host.identity import group_directory
 from raftq.sim.copies.record import ClientRecord, Findings
 from raftq.sim.operators.mistakes import RUNBOOK_SECONDS
 from raftq.sim.operators.recovering import offline, recover_cluster, recover_groups

@@ -6,7 +6,9 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
+from raftq.base.wire import operations as ops
 from raftq.client.client import AsyncClient
+from raftq.copies.standby.mirror import StandbyMirror
 from raftq.errors import ClusterMismatch, InvalidArgument, QueueExists
 from raftq.sim.backups.sites import MIRROR, OperatorCommand, during, repeated
 from raftq.sim.copies.application import NAMES
@@ -18,8 +20,6 @@ from raftq.sim.environment.disk import UNLIMITED_BYTES
 from raftq.sim.environment.loop import MICROS
 from raftq.sim.operators.site import SimSite
 from raftq.sim.workloads.side_load import watched
-from raftq.standby.mirror import StandbyMirror
-from raftq.wire import operations as ops
 
 _CATCH_UP_SECONDS: Final = 40
 _POLL_SECONDS: Final = 0.3

@@ -21,20 +21,24 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from raftq.base.env import Environment
+from raftq.base.ids import METADATA_GROUP, GroupId, Micros
+from raftq.base.limits import FEATURE_LEVEL, KIB, MIB
+from raftq.base.wire import cbor
+from raftq.base.wire import operations as ops
+from raftq.base.wire.frames import FrameKind
+from raftq.broker.server import Address, Node, NodeConfig
+from raftq.broker.server.buffers import BUFFER_BYTES_DEFAULT
+from raftq.broker.server.controller.feature_level import active_level, applied_level
+from raftq.broker.server.routing.request import Request
 from raftq.client.client import AsyncClient
-from raftq.env import Environment
 from raftq.errors import RaftqError, UnsupportedVersion
-from raftq.host import Group, Member
-from raftq.host.changes import advance
-from raftq.host.roster import is_removal
-from raftq.host.tuning import DEFAULT_TUNING, Tuning
-from raftq.ids import METADATA_GROUP, GroupId, Micros
-from raftq.limits import FEATURE_LEVEL, KIB, MIB
-from raftq.raft import Role
-from raftq.server import Address, Node, NodeConfig
-from raftq.server.buffers import BUFFER_BYTES_DEFAULT
-from raftq.server.controller.feature_level import active_level, applied_level
-from raftq.server.routing.request import Request
+from raftq.log.host import Group, Member
+from raftq.log.host.changes import advance
+from raftq.log.host.roster import is_removal
+from raftq.log.host.tuning import DEFAULT_TUNING, Tuning
+from raftq.log.raft import Role
+from raftq.log.storage.sizes import Sizes
 from raftq.sim.checks.buffers import BufferRules
 from raftq.sim.checks.last_copy import leaves_copy
 from raftq.sim.deployment.monitor import ReplicaMonitor
@@ -48,10 +52,6 @@ from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.network import Fabric
 from raftq.sim.faults.clock_jumps import CONFIRM_MICROS
 from raftq.sim.faults.corruption import corrupt, corrupt_state
-from raftq.storage.sizes import Sizes
-from raftq.wire import cbor
-from raftq.wire import operations as ops
-from raftq.wire.frames import FrameKind
 
 CLIENT_PORT = 7400
 PEER_PORT = 7500

@@ -15,10 +15,10 @@ Rules
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from raftq.batch import Batch
-from raftq.host.identity import group_directory
-from raftq.ids import GroupId
-from raftq.raft.entry import Entry
+from raftq.base.batch import Batch
+from raftq.base.ids import GroupId
+from raftq.log.host.identity import group_directory
+from raftq.log.raft.entry import Entry
 from raftq.sim.checks.history import publishes
 from raftq.sim.checks.key_logs import MARK_HEADER, MARK_PATTERN
 from raftq.sim.checks.partition_model import PartitionKey

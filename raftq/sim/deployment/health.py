@@ -6,8 +6,8 @@
 import itertools
 from typing import Final
 
-from raftq import levels
-from raftq.host.copies.guard import STRAGGLER_SECONDS
+from raftq.base import levels
+from raftq.log.host.copies.guard import STRAGGLER_SECONDS
 from raftq.sim.checks.majority import ClusterSituation, Hosts
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.environment.clock import RATE_ONE

@@ -12,15 +12,25 @@ Rules
 
 from collections.abc import Callable, Sequence
 
+from raftq.base.ids import (
+    METADATA_GROUP,
+    GroupId,
+    Index,
+    Partition,
+    QueueId,
+    ReplicaId,
+    Term,
+    WriteSeq,
+)
+from raftq.broker.metadata import MetadataMachine
+from raftq.broker.queue.machine import QueueMachine
 from raftq.client.message import BaseMessage
-from raftq.host import Group
-from raftq.ids import METADATA_GROUP, GroupId, Index, Partition, QueueId, ReplicaId, Term, WriteSeq
-from raftq.machine import Meta
-from raftq.metadata import MetadataMachine
-from raftq.queue.machine import QueueMachine
-from raftq.raft import Entry, Message, Ready, Role, Write
-from raftq.raft.entry import COMMANDS, MEMBERSHIP, commands
-from raftq.raft.messages import AppendReply, SnapshotReply, TimeoutNow, VoteReply, VoteRequest
+from raftq.log.host import Group
+from raftq.log.machine import Meta
+from raftq.log.raft import Entry, Message, Ready, Role, Write
+from raftq.log.raft.entry import COMMANDS, MEMBERSHIP, commands
+from raftq.log.raft.messages import AppendReply, SnapshotReply, TimeoutNow, VoteReply, VoteRequest
+from raftq.log.storage.group_log import Condition
 from raftq.sim.checks.early_responses import EarlyResponses
 from raftq.sim.checks.kept import KeptRules
 from raftq.sim.checks.log_time import LogTimeRules
@@ -39,7 +49,6 @@ from raftq.sim.checks.replication import (
 )
 from raftq.sim.environment.clock import EPOCH, SimClock
 from raftq.sim.environment.loop import SimLoop
-from raftq.storage.group_log import Condition
 
 DIGEST_EVERY = 64
 

@@ -3,8 +3,8 @@
 The final checks wait until it is not.
 """
 
-from raftq.queue.machine import QueueMachine
-from raftq.queue.state.transit import GONE
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.state.transit import GONE
 from raftq.sim.deployment.cluster import SimCluster
 
 

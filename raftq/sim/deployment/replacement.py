@@ -8,10 +8,10 @@ metadata.
 from collections.abc import Sequence
 from typing import Any, Protocol
 
-from raftq.ids import Micros
-from raftq.server import Node
+from raftq.base.ids import Micros
+from raftq.base.wire.frames import FrameKind
+from raftq.broker.server import Node
 from raftq.sim.environment.loop import SimLoop
-from raftq.wire.frames import FrameKind
 
 RETRY_MICROS = Micros(500_000)
 

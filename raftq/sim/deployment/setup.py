@@ -5,8 +5,8 @@ Every mode of the simulator uses it.
 
 from typing import Final, NamedTuple
 
-from raftq import levels
-from raftq.limits import FEATURE_LEVEL
+from raftq.base import levels
+from raftq.base.limits import FEATURE_LEVEL
 from raftq.sim.deployment import users
 from raftq.sim.environment.entropy import generator
 

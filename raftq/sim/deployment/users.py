@@ -12,11 +12,11 @@ from unittest import mock
 
 from scramp.core import Nonce
 
+from raftq.base.security import scram
+from raftq.base.wire import operations as ops
 from raftq.client.client import AsyncClient
 from raftq.client.transport import connection
-from raftq.security import scram
 from raftq.sim.environment.entropy import generator
-from raftq.wire import operations as ops
 
 ADMIN: Final = "admin"
 PASSWORD: Final = "simulated"  # noqa: S105

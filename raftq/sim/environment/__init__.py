@@ -1,4 +1,4 @@
-"""The simulated environment: in-memory implementations of the interfaces in `raftq.env`.
+"""The simulated environment: in-memory implementations of the interfaces in `raftq.base.env`.
 
 loop.py      the event loop with virtual time; uses handle.py, task.py and collector.py
 process.py   processes, which can be paused and killed

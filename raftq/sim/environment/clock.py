@@ -5,7 +5,7 @@ is half speed) and affects only clock readings: the loop's timers still run on v
 real machine's timers stay close to real time.
 """
 
-from raftq.ids import Micros
+from raftq.base.ids import Micros
 from raftq.sim.environment.loop import SimLoop
 
 RATE_ONE = 1_000_000

@@ -24,9 +24,9 @@ import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from raftq.env import Buffer, Entropy
+from raftq.base.env import Buffer, Entropy
+from raftq.base.ids import Micros
 from raftq.errors import InvalidArgument
-from raftq.ids import Micros
 from raftq.sim.environment.entropy import SimEntropy
 from raftq.sim.environment.file import SECTOR_BYTES, Inode, finish_sync
 

@@ -7,7 +7,7 @@ memory. `disk.py` triggers power losses and handles file names.
 
 from collections.abc import Sequence
 
-from raftq.env import Buffer, Entropy
+from raftq.base.env import Buffer, Entropy
 
 SECTOR_BYTES = 512
 ZEROS_BYTES = 64 * 1024

@@ -9,8 +9,8 @@ Rules
 
 from dataclasses import dataclass
 
-from raftq.env import Environment, FileSystem, ThreadTimes, ambient
-from raftq.ids import Micros
+from raftq.base.env import Environment, FileSystem, ThreadTimes, ambient
+from raftq.base.ids import Micros
 from raftq.sim.environment.clock import RATE_ONE, SimClock
 from raftq.sim.environment.disk import SimDisk
 from raftq.sim.environment.entropy import SimEntropy, generator

@@ -28,7 +28,7 @@ import sys
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator
 from typing import Any, Self, TypeVar
 
-from raftq.ids import Micros
+from raftq.base.ids import Micros
 from raftq.sim.environment import collector
 from raftq.sim.environment.handle import SimHandle
 from raftq.sim.environment.process import DEAD, PROCESS, Process

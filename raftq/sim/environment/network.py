@@ -17,7 +17,7 @@ import random
 from collections.abc import Iterable
 from typing import Literal, NamedTuple
 
-from raftq.env import Buffer, Listener, ProtocolFactory
+from raftq.base.env import Buffer, Listener, ProtocolFactory
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.loop import MICROS, SimLoop
 from raftq.sim.environment.process import Process

@@ -30,8 +30,8 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any, Final, NamedTuple, Protocol
 
-from raftq.env import Buffer
-from raftq.ids import Micros
+from raftq.base.env import Buffer
+from raftq.base.ids import Micros
 from raftq.sim.environment.handle import SimHandle
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.process import Process

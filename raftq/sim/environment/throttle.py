@@ -11,7 +11,7 @@ Rules
 import contextvars
 from collections.abc import Callable
 
-from raftq.ids import Micros
+from raftq.base.ids import Micros
 from raftq.sim.environment.hardware import Hardware
 from raftq.sim.environment.loop import SimLoop
 

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 import xxhash
 
-from raftq.env import Buffer
-from raftq.ids import Micros
+from raftq.base.env import Buffer
+from raftq.base.ids import Micros
 
 ROWS_MAX = 100_000
 """The table keeps only this many first rows."""

@@ -4,7 +4,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
-from raftq.ids import Micros
+from raftq.base.ids import Micros
 from raftq.sim.checks.log_time import BRIEF_MICROS_MAX
 from raftq.sim.environment.loop import MICROS, SimLoop
 

@@ -8,19 +8,19 @@ import random
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from raftq.limits import KIB
-from raftq.sim.environment.disk import SimDisk
-from raftq.storage.horizon import HORIZON
-from raftq.storage.recovery import MEMBERS
-from raftq.storage.segment import (
+from raftq.base.limits import KIB
+from raftq.log.storage.horizon import HORIZON
+from raftq.log.storage.recovery import MEMBERS
+from raftq.log.storage.segment import (
     SEGMENT_HEADER_BYTES,
     UnitScanner,
     is_segment,
     read_segment_header,
     sequence_of,
 )
-from raftq.storage.snapshots import index_of
-from raftq.storage.unit import UnitHeader, seed_of
+from raftq.log.storage.snapshots import index_of
+from raftq.log.storage.unit import UnitHeader, seed_of
+from raftq.sim.environment.disk import SimDisk
 
 SECTOR = 4 * KIB
 CLASSES = ("flip", "flip", "sector", "zeros", "misdirected", "index", "header", "patch", "file")

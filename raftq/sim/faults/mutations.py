@@ -13,11 +13,43 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
-from raftq import filters
-from raftq.backup import locks, prune, restore
-from raftq.backup.cluster import ClusterRequests
-from raftq.backup.cut import ConsistentCut
-from raftq.batch.conditions import decode_conditions
+from raftq.base import filters
+from raftq.base.batch.conditions import decode_conditions
+from raftq.base.env.pauses import OwnPauses, Pauses
+from raftq.base.ids import Index
+from raftq.base.security.permissions import GrantPattern
+from raftq.base.wire.reading import LATEST
+from raftq.broker.metadata.records import PartitionMove
+from raftq.broker.partition_copy import PartitionCopy
+from raftq.broker.queue.administration import retention, tick
+from raftq.broker.queue.commands.move import UNFENCE, Move, encode_move
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.moving import loading
+from raftq.broker.queue.ordering import per_key
+from raftq.broker.queue.ordering.fair import FairQueue
+from raftq.broker.queue.ordering.key_backlog import KeyBacklog
+from raftq.broker.queue.ordering.per_key import PerKeyQueue
+from raftq.broker.queue.ordering.ready_queue import FifoQueue
+from raftq.broker.queue.ordering.traits import MessageTraits
+from raftq.broker.queue.producing.admit import QueueAdmission
+from raftq.broker.queue.producing.conditions import ConditionChecker
+from raftq.broker.queue.state.group import QueueGroupState
+from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.structures.ranges import RangeSet
+from raftq.broker.server.access.guard import ConnectionGuard
+from raftq.broker.server.buffers.reserve import MemoryReserve
+from raftq.broker.server.buffers.responses import Reservation, ResponseMemory, ResponseRecipient
+from raftq.broker.server.controller.partition_moves import PartitionMover
+from raftq.broker.server.handlers import transaction
+from raftq.broker.server.handlers.dispatch import ReceiveDispatcher
+from raftq.broker.server.handlers.read import ReadHandler
+from raftq.broker.server.keys.read import ReadKeyOperation
+from raftq.broker.server.keys.superseded import WindowSearch
+from raftq.broker.server.listener import ClientConnection
+from raftq.broker.server.metadata_view import MetadataView
+from raftq.broker.server.standby.skipped import SkippedOffsets
+from raftq.broker.server.subscriptions import coordinator, copies, plan
+from raftq.broker.server.subscriptions.upkeep import SubscriptionUpkeep
 from raftq.client.consuming import foreign, scheduler
 from raftq.client.consuming.feed import ConsumerFeed
 from raftq.client.consuming.reader import Reader
@@ -28,67 +60,35 @@ from raftq.client.transactions import committer
 from raftq.client.transport.sweeper import CacheSweeper
 from raftq.client.transport.timeouts import AdaptiveTimeouts
 from raftq.client.transport.watchdog import Stopwatch, Watchdog
-from raftq.env.pauses import OwnPauses, Pauses
+from raftq.copies.backup import locks, prune, restore
+from raftq.copies.backup.cluster import ClusterRequests
+from raftq.copies.backup.cut import ConsistentCut
 from raftq.errors import Conflict, ProtocolError, SessionExpired, TransactionAborted
-from raftq.host.delays.monitor import DelayMonitor
-from raftq.host.erasure.eraser import Eraser
-from raftq.host.group import Group
-from raftq.host.leader import transfer
-from raftq.host.proposals.predicted import PredictableEntry, Predictor
-from raftq.host.quiet import QuietGroups
-from raftq.host.repair.coordinator import RepairCoordinator
-from raftq.host.snapshots import passing
-from raftq.host.snapshots.expiry import LogQueueExpiry
-from raftq.host.snapshots.truncation import Truncator
-from raftq.host.transport.tunnels import Tunnels
-from raftq.ids import Index
-from raftq.machine import DuplicateOf, Meta
-from raftq.metadata.records import PartitionMove
-from raftq.partition_copy import PartitionCopy
-from raftq.queue.administration import retention, tick
-from raftq.queue.commands.move import UNFENCE, Move, encode_move
-from raftq.queue.machine import QueueMachine
-from raftq.queue.moving import loading
-from raftq.queue.ordering import per_key
-from raftq.queue.ordering.fair import FairQueue
-from raftq.queue.ordering.key_backlog import KeyBacklog
-from raftq.queue.ordering.per_key import PerKeyQueue
-from raftq.queue.ordering.ready_queue import FifoQueue
-from raftq.queue.ordering.traits import MessageTraits
-from raftq.queue.producing.admit import QueueAdmission
-from raftq.queue.producing.conditions import ConditionChecker
-from raftq.queue.state.group import QueueGroupState
-from raftq.queue.state.partition import Partition
-from raftq.queue.structures.ranges import RangeSet
-from raftq.raft import Message, Raft, changes, commit, election, follower, replication
-from raftq.raft.membership import Membership
-from raftq.raft.messages import Append, AppendReply, Heartbeat
-from raftq.raft.persistence import DurabilityTracker
-from raftq.raft.replica import Replica
-from raftq.security.permissions import GrantPattern
-from raftq.server.access.guard import ConnectionGuard
-from raftq.server.buffers.reserve import MemoryReserve
-from raftq.server.buffers.responses import Reservation, ResponseMemory, ResponseRecipient
-from raftq.server.controller.partition_moves import PartitionMover
-from raftq.server.handlers import transaction
-from raftq.server.handlers.dispatch import ReceiveDispatcher
-from raftq.server.handlers.read import ReadHandler
-from raftq.server.keys.read import ReadKeyOperation
-from raftq.server.keys.superseded import WindowSearch
-from raftq.server.listener import ClientConnection
-from raftq.server.metadata_view import MetadataView
-from raftq.server.standby.skipped import SkippedOffsets
-from raftq.server.subscriptions import coordinator, copies, plan
-from raftq.server.subscriptions.upkeep import SubscriptionUpkeep
+from raftq.log.host.delays.monitor import DelayMonitor
+from raftq.log.host.erasure.eraser import Eraser
+from raftq.log.host.group import Group
+from raftq.log.host.leader import transfer
+from raftq.log.host.proposals.predicted import PredictableEntry, Predictor
+from raftq.log.host.quiet import QuietGroups
+from raftq.log.host.repair.coordinator import RepairCoordinator
+from raftq.log.host.snapshots import passing
+from raftq.log.host.snapshots.expiry import LogQueueExpiry
+from raftq.log.host.snapshots.truncation import Truncator
+from raftq.log.host.transport.tunnels import Tunnels
+from raftq.log.machine import DuplicateOf, Meta
+from raftq.log.raft import Message, Raft, changes, commit, election, follower, replication
+from raftq.log.raft.membership import Membership
+from raftq.log.raft.messages import Append, AppendReply, Heartbeat
+from raftq.log.raft.persistence import DurabilityTracker
+from raftq.log.raft.replica import Replica
+from raftq.log.storage import recovery
+from raftq.log.storage.kept import writer as kept_writer
+from raftq.log.storage.kept.lookup import KeptLookup
+from raftq.log.storage.kept.store import KeptStore
+from raftq.log.storage.log_writer import LogWriter
+from raftq.log.storage.patches import PatchStore
+from raftq.log.storage.replay import LogContents
 from raftq.sim.checks.redundancy import Redundancy
-from raftq.storage import recovery
-from raftq.storage.kept import writer as kept_writer
-from raftq.storage.kept.lookup import KeptLookup
-from raftq.storage.kept.store import KeptStore
-from raftq.storage.log_writer import LogWriter
-from raftq.storage.patches import PatchStore
-from raftq.storage.replay import LogContents
-from raftq.wire.reading import LATEST
 from raftq.worker.pool import ProcessPool
 
 Function = Callable[..., Any]

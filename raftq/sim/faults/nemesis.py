@@ -16,7 +16,7 @@ import itertools
 import random
 from collections.abc import Callable, Generator, Sequence
 
-from raftq.ids import GroupId, Micros
+from raftq.base.ids import GroupId, Micros
 from raftq.sim.environment.loop import MICROS, SimLoop
 from raftq.sim.faults.clock_jumps import jump_all_clocks
 from raftq.sim.faults.links import LinkFaults

@@ -7,7 +7,7 @@ import random
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from raftq.ids import Micros
+from raftq.base.ids import Micros
 from raftq.sim.checks.log_time import BRIEF_MICROS_MAX
 from raftq.sim.environment.loop import MICROS
 

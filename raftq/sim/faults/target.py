@@ -4,7 +4,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from raftq.ids import GroupId, Micros
+from raftq.base.ids import GroupId, Micros
 from raftq.sim.environment.network import Fabric
 
 

@@ -21,15 +21,15 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from raftq.accounting.times import NEVER
-from raftq.ids import GroupId, Partition, QueueId, SessionId
-from raftq.queue.config import BY_KEY, QueueConfig
-from raftq.queue.machine import QueueMachine
-from raftq.queue.replies import Delivered
+from raftq.base.ids import GroupId, Partition, QueueId, SessionId
+from raftq.base.wire.requests import ISOLATE
+from raftq.broker.queue.config import BY_KEY, QueueConfig
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.replies import Delivered
+from raftq.past.accounting.times import NEVER
 from raftq.sim.checks.partition_locations import PartitionLocations
 from raftq.sim.checks.partition_model import MessageState, PartitionModel
 from raftq.sim.fleet.plan import GENEROUS, WorkerPlan
-from raftq.wire.requests import ISOLATE
 
 SCAN_SECONDS: Final = 0.2
 WAIT_SECONDS: Final = 1.5

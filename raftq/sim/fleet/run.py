@@ -13,9 +13,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from raftq import levels
+from raftq.base import levels
+from raftq.base.ids import QueueId
 from raftq.client.client import AsyncClient
-from raftq.ids import QueueId
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import has_small_buffers, small_buffer_bytes
 from raftq.sim.deployment.setup import draw_setup

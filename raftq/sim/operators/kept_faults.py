@@ -12,11 +12,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from raftq.host import Group
-from raftq.host.identity import group_directory
+from raftq.log.host import Group
+from raftq.log.host.identity import group_directory
+from raftq.log.storage.kept.format import MANIFEST, file_name
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.environment.disk import SimDisk
-from raftq.storage.kept.format import MANIFEST, file_name
 
 DAMAGE: Final = ("flip", "flip", "zeros", "truncation", "removal", "removal of all")
 FAULTS_MAX: Final = 3

@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from typing import Final
 
-from raftq import levels
-from raftq.ids import Micros
+from raftq.base import levels
+from raftq.base.ids import Micros
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import has_small_budgets, tuning_of
 from raftq.sim.deployment.setup import draw_setup

@@ -10,10 +10,10 @@ import random
 from collections.abc import Sequence
 from typing import Final
 
+from raftq.base.env import Environment
+from raftq.broker.server.replicas.relocation import relocate
 from raftq.client.client import AsyncClient
-from raftq.env import Environment
-from raftq.host import Member
-from raftq.server.replicas.relocation import relocate
+from raftq.log.host import Member
 from raftq.sim.checks.log_time import BRIEF_MICROS_MAX
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import PEER_PORT

@@ -10,14 +10,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from raftq.base.ids import METADATA_GROUP
+from raftq.base.wire import operations as ops
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.server import Node
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, UnsupportedVersion
-from raftq.ids import METADATA_GROUP
-from raftq.queue.machine import QueueMachine
-from raftq.server import Node
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.environment.loop import MICROS
-from raftq.wire import operations as ops
 
 CRASHES_MAX: Final = 4
 CRASH_ONE_IN: Final = 40

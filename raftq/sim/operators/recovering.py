@@ -10,15 +10,15 @@ from functools import partial
 from itertools import product
 from typing import Final, NamedTuple, Protocol, TypeVar
 
+from raftq.base.env import Environment
+from raftq.base.ids import METADATA_GROUP, GroupId
+from raftq.base.wire import operations as ops
+from raftq.broker.server import Node
+from raftq.broker.server.replicas import recover
+from raftq.broker.server.replicas.survivors import SurvivorReport, share_of, survivor
 from raftq.client.client import AsyncClient
-from raftq.env import Environment
 from raftq.errors import ClusterMismatch, InvalidArgument, RaftqError
-from raftq.ids import METADATA_GROUP, GroupId
-from raftq.server import Node
-from raftq.server.replicas import recover
-from raftq.server.replicas.survivors import SurvivorReport, share_of, survivor
 from raftq.sim.environment.hardware import Hardware
-from raftq.wire import operations as ops
 
 POLL_SECONDS: Final = 0.1
 SETTLE_SECONDS: Final = 5.0

@@ -6,11 +6,11 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+from raftq.base.ids import METADATA_GROUP
+from raftq.broker.server import Node
+from raftq.broker.server.routing.leaders import voter_nodes
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, MoveFailed, RaftqError, UnsupportedVersion
-from raftq.ids import METADATA_GROUP
-from raftq.server import Node
-from raftq.server.routing.leaders import voter_nodes
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import SimCluster
 

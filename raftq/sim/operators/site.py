@@ -11,15 +11,16 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal, TypeVar
 
+from raftq.base.env import Environment
+from raftq.base.ids import Micros
+from raftq.base.limits import FEATURE_LEVEL
+from raftq.base.wire import operations as ops
+from raftq.broker.server import Address, Node, NodeConfig
+from raftq.broker.server.given_settings import GivenSettings
 from raftq.client.client import AsyncClient
-from raftq.env import Environment
 from raftq.errors import RaftqError
-from raftq.host import Member
-from raftq.host.tuning import Tuning
-from raftq.ids import Micros
-from raftq.limits import FEATURE_LEVEL
-from raftq.server import Address, Node, NodeConfig
-from raftq.server.given_settings import GivenSettings
+from raftq.log.host import Member
+from raftq.log.host.tuning import Tuning
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import CLIENT_PORT, PEER_PORT
 from raftq.sim.deployment.setup import OPEN, ClusterSetup
@@ -27,7 +28,6 @@ from raftq.sim.deployment.users import ADMIN
 from raftq.sim.environment.hardware import Hardware
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.network import Fabric
-from raftq.wire import operations as ops
 
 Result = TypeVar("Result")
 

@@ -9,11 +9,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
+from raftq.base.env import Environment
+from raftq.base.ids import METADATA_GROUP
 from raftq.client.client import AsyncClient
-from raftq.env import Environment
 from raftq.errors import RaftqError
-from raftq.host.identity import group_directory
-from raftq.ids import METADATA_GROUP
+from raftq.log.host.identity import group_directory
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.users import create_users
 from raftq.sim.operators.site import SimSite

@@ -6,6 +6,7 @@ from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Final
 
+from raftq.base.task_groups import finish_all
 from raftq.client.consuming.consumer import Consumer
 from raftq.client.message import Message
 from raftq.client.producing.producer import Producer
@@ -24,7 +25,6 @@ from raftq.sim.programs.model import (
     GivenMessage,
 )
 from raftq.sim.programs.program import Activity, ClientProgram, draw_pause
-from raftq.task_groups import finish_all
 
 _TARGETS: Final = (EVENTS, EVENTS, EVENTS, JOBS, LIMITED, LIMITED, *RECREATED)
 _WAIT_SECONDS: Final = 0.2

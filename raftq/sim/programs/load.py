@@ -5,6 +5,7 @@ import random
 from collections.abc import Sequence
 from typing import Final
 
+from raftq.base.task_groups import together
 from raftq.client.client import AsyncClient
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import CLIENT_PORT, SimCluster
@@ -19,7 +20,6 @@ from raftq.sim.programs.operator import QueueOperator
 from raftq.sim.programs.program import Activity, ClientProgram
 from raftq.sim.programs.rivals import RivalInstance, check_rivals
 from raftq.sim.workloads.side_load import SideLoad, watched
-from raftq.task_groups import together
 
 TIMEOUTS: Final = (1.5, 1.5, 4.0)
 PROGRAM_HOSTS: Final = ("app1", "app2")

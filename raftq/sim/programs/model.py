@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final, Generic, Literal, NamedTuple, TypeVar
 
+from raftq.base.reserved_names import DEAD_QUEUE_HEADER, DEAD_REASON_HEADER
 from raftq.client.message import Message
 from raftq.client.producing.receipts import Receipt
 from raftq.errors import RaftqError
-from raftq.reserved_names import DEAD_QUEUE_HEADER, DEAD_REASON_HEADER
 
 Value = TypeVar("Value")
 

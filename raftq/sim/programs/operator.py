@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
+from raftq.base.task_groups import together
 from raftq.client.client import AsyncClient
 from raftq.client.message import Message
 from raftq.errors import QueueNotFound, StaleReceipt
@@ -28,7 +29,6 @@ from raftq.sim.programs.model import (
     ClientModel,
 )
 from raftq.sim.programs.program import UNAVAILABLE, draw_pause
-from raftq.task_groups import together
 
 Result = TypeVar("Result")
 

@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final, NamedTuple
 
 from raftq import errors
+from raftq.base.task_groups import together
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
 from raftq.sim.programs import closing
@@ -17,7 +18,6 @@ from raftq.sim.programs.model import (
     Disruption,
     GivenMessage,
 )
-from raftq.task_groups import together
 
 Activity = Callable[["ClientProgram"], Awaitable[None]]
 

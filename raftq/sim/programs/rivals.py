@@ -8,12 +8,12 @@ import math
 from collections.abc import Sequence
 from contextlib import suppress
 
+from raftq.base.task_groups import together
 from raftq.client.producing.producer import Producer
 from raftq.errors import ProducerFenced, RaftqError
 from raftq.sim.programs.arguments import overwriting
 from raftq.sim.programs.model import EVENTS, ClientModel
 from raftq.sim.programs.program import ClientProgram, draw_pause
-from raftq.task_groups import together
 
 
 class RivalInstance:

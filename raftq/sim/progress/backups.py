@@ -14,12 +14,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
-from raftq import levels
+from raftq.base import levels
+from raftq.base.ids import GroupId, Micros
+from raftq.base.limits import MAX_MESSAGE_BYTES, MIB
+from raftq.base.wire import operations as ops
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, UnsupportedVersion
-from raftq.host.tuning import DEFAULT_TUNING
-from raftq.ids import GroupId, Micros
-from raftq.limits import MAX_MESSAGE_BYTES, MIB
+from raftq.log.host.tuning import DEFAULT_TUNING
 from raftq.sim.backups.operations import BackupOperator
 from raftq.sim.backups.sites import MIRROR, OPERATOR, OperatorCommand, SiteFactory, during, repeated
 from raftq.sim.backups.verification import CopyVerifier, VerifiedQueues
@@ -38,7 +39,6 @@ from raftq.sim.run import UNAVAILABLE_SECONDS_MAX, SimResult, simulation, violat
 from raftq.sim.workloads.pipeline import PipelineLoad
 from raftq.sim.workloads.side_load import watched
 from raftq.sim.workloads.workload import EXPECTED
-from raftq.wire import operations as ops
 
 Outcome = TypeVar("Outcome")
 

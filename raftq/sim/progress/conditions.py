@@ -7,10 +7,10 @@ import math
 from dataclasses import dataclass, fields, replace
 from typing import Any, Final, NamedTuple, Self
 
+from raftq.base.limits import KIB, MAX_MESSAGE_BYTES, MIB
+from raftq.base.text.parsing import parse_choice, parse_duration, parse_size
 from raftq.errors import InvalidArgument
-from raftq.limits import KIB, MAX_MESSAGE_BYTES, MIB
 from raftq.sim.environment.entropy import generator
-from raftq.text.parsing import parse_choice, parse_duration, parse_size
 
 MULTIPLE: Final = 4
 SLACK_SECONDS: Final = 2.0

@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import Callable
 from typing import ClassVar, Final
 
+from raftq.base.limits import DEFAULT_MESSAGE_BYTES
 from raftq.client.client import AsyncClient
 from raftq.client.message import Message
-from raftq.limits import DEFAULT_MESSAGE_BYTES
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.progress.calls import CallHistory
 from raftq.sim.progress.conditions import BODY_BYTES_MIN, Cost

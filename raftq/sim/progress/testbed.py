@@ -6,8 +6,8 @@ import itertools
 from collections.abc import Coroutine, Iterable
 from typing import Any
 
+from raftq.base.ids import Micros
 from raftq.client.client import AsyncClient
-from raftq.ids import Micros
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.deployment.setup import OPEN, ClusterSetup
 from raftq.sim.environment.entropy import generator

@@ -8,12 +8,12 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final, NamedTuple
 
-from raftq.backup.create import create
-from raftq.backup.manifest import Manifest
-from raftq.backup.repository import BackupRepository
-from raftq.backup.restore import restore
 from raftq.client.client import AsyncClient
-from raftq.host.tuning import DEFAULT_TUNING
+from raftq.copies.backup.create import create
+from raftq.copies.backup.manifest import Manifest
+from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.backup.restore import restore
+from raftq.log.host.tuning import DEFAULT_TUNING
 from raftq.sim.backups.store import MemoryStore
 from raftq.sim.environment.clock import RATE_ONE
 from raftq.sim.environment.hardware import Hardware

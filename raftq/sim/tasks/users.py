@@ -9,12 +9,12 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from raftq.calls.finding import JobDetails, JobFinder
-from raftq.calls.ids import JobId
-from raftq.calls.job_actions import RetryOrCancel
 from raftq.client.client import AsyncClient
 from raftq.errors import JobFailed, JobNotFound, Timeout
 from raftq.jobs import Job, Task
+from raftq.jobs.calls.finding import JobDetails, JobFinder
+from raftq.jobs.calls.ids import JobId
+from raftq.jobs.calls.job_actions import RetryOrCancel
 from raftq.sim.tasks.application import ACTIONS, Recorder, Service, build_service
 from raftq.sim.tasks.model.catalog import (
     DELAY,

@@ -12,10 +12,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from raftq.batch import Batch
+from raftq.base.batch import Batch
 from raftq.client.client import AsyncClient
 from raftq.errors import ReplicaDamaged, SessionExpired, UnsupportedVersion
-from raftq.raft.entry import Entry
+from raftq.log.raft.entry import Entry
 from raftq.sim.checks.appends import KeyRead, LogHistory, Record
 from raftq.sim.checks.coverage import APPENDS
 from raftq.sim.checks.history import publishes

@@ -7,11 +7,11 @@ import asyncio
 from collections.abc import Sequence
 from typing import Final
 
+from raftq.base.ids import Micros
 from raftq.client.consuming.consumer import Consumer
 from raftq.client.message import Message
 from raftq.client.options import Start
 from raftq.errors import InvalidArgument, RaftqError, StaleReceipt
-from raftq.ids import Micros
 from raftq.sim.checks.prefetch import PrefetchLimit
 from raftq.sim.environment.loop import MICROS
 from raftq.sim.workloads.queues import THROTTLES, QueuePlan

@@ -14,9 +14,9 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final
 
-from raftq import levels
+from raftq.base import levels
+from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.errors import InvalidArgument
-from raftq.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.sim.bounds import BEYOND_BOUNDS
 from raftq.sim.checks.coverage import DEEP
 from raftq.sim.checks.replication import ViolationError

@@ -7,10 +7,10 @@ messages, to delete the others. This module checks that the dead letters survive
 import random
 from typing import Final
 
+from raftq.base.wire.control import LETTERS_MAX
 from raftq.client.client import AsyncClient
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.workloads.marked import MarkedMessages
-from raftq.wire.control import LETTERS_MAX
 
 FAILURES: Final = "failures"
 _BATCH_MESSAGES: Final = (8, 24)

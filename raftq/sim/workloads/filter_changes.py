@@ -12,11 +12,11 @@ import random
 from collections.abc import Iterable
 from typing import Final
 
-from raftq.accounting.filters import wants
+from raftq.base.filters import encode_filter
 from raftq.client.client import AsyncClient
 from raftq.client.message import BaseMessage
 from raftq.errors import UnsupportedVersion
-from raftq.filters import encode_filter
+from raftq.past.accounting.filters import wants
 from raftq.sim.checks.partition_locations import PartitionLocations
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.workloads.headers import draw_filter

@@ -23,24 +23,24 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from raftq import batch
+from raftq.base import batch
+from raftq.base.ids import GroupId, Offset, Partition, QueueId, SessionId
+from raftq.base.limits import KIB, MIB, SECOND
+from raftq.base.wire import operations as ops
+from raftq.base.wire import reading, requests
+from raftq.base.wire.connection import GOODBYE, PING
+from raftq.base.wire.errors import Moved, NotLeader, decode_error
+from raftq.base.wire.frames import FrameKind
+from raftq.broker.queue.replies import Delivered
+from raftq.broker.server.buffers import BUFFER_BYTES_MIN
 from raftq.errors import ProtocolError, RaftqError
-from raftq.ids import GroupId, Offset, Partition, QueueId, SessionId
-from raftq.limits import KIB, MIB, SECOND
-from raftq.queue.replies import Delivered
-from raftq.raft.entry import Entry
-from raftq.server.buffers import BUFFER_BYTES_MIN
+from raftq.log.raft.entry import Entry
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.workloads.probes import CallTimer
 from raftq.sim.workloads.raw_connection import RawConnection, Response
 from raftq.sim.workloads.side_load import SideLoad
 from raftq.sim.workloads.workload import SUBSCRIPTION
-from raftq.wire import operations as ops
-from raftq.wire import reading, requests
-from raftq.wire.connection import GOODBYE, PING
-from raftq.wire.errors import Moved, NotLeader, decode_error
-from raftq.wire.frames import FrameKind
 
 HOST: Final = "hog"
 BACKLOG: Final = "backlog"

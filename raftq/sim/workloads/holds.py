@@ -6,10 +6,10 @@ readable.
 
 from typing import Final
 
+from raftq.base.wire import operations as ops
 from raftq.errors import OffsetOutOfRange, RaftqError, UnsupportedVersion
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.workloads.worker import WorkloadWorker
-from raftq.wire import operations as ops
 
 ADVANCES_MAX: Final = 3
 

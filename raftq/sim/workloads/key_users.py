@@ -11,11 +11,11 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple
 
+from raftq.base.placement.partitioner import partition_for
 from raftq.client.client import AsyncClient
 from raftq.client.consuming.reader import Reader
 from raftq.client.message import Message
 from raftq.errors import Conflict, OffsetOutOfRange
-from raftq.placement.partitioner import partition_for
 from raftq.sim.checks.appends import KeyRead
 from raftq.sim.checks.key_calls import KeyCall
 from raftq.sim.checks.key_logs import MARK_HEADER, Deletion, KeyLog

@@ -8,6 +8,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Final
 
+from raftq.base.task_groups import together
 from raftq.client.client import AsyncClient
 from raftq.client.producing.producer import Producer
 from raftq.client.producing.receipts import PendingReceipt, Receipt
@@ -18,7 +19,6 @@ from raftq.sim.checks.status_calls import WOKEN, WatchedMessage
 from raftq.sim.workloads.queues import READY_CANCELS, QueuePlan
 from raftq.sim.workloads.worker import WorkloadWorker
 from raftq.sim.workloads.workload import Workload
-from raftq.task_groups import together
 
 ATTEMPTS_MAX: Final = 3
 EARLIER_MESSAGES: Final = 5

@@ -8,8 +8,8 @@ import random
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
+from raftq.base.queue_options import KEY_OPTIONS
 from raftq.errors import QueueFull, RaftqError
-from raftq.queue_options import KEY_OPTIONS
 
 LONGEST_RUN_SECONDS: Final = 7 * 86_400.0
 """In log time (the timestamps of Raft entries), which each lasting jump of all clocks advances by up to a day."""

@@ -6,14 +6,14 @@ It can stop reading, read slowly, or stall in the middle of a request, which the
 import asyncio
 from typing import Any, Final, Self, cast
 
-from raftq.env import Buffer, Network
-from raftq.security.scram import ClientExchange
+from raftq.base.env import Buffer, Network
+from raftq.base.security.scram import ClientExchange
+from raftq.base.wire import cbor, handshake
+from raftq.base.wire.connection import ClientEnd
+from raftq.base.wire.errors import decode_error
+from raftq.base.wire.frames import Frame, FrameKind
 from raftq.sim.deployment.cluster import CLIENT_PORT
 from raftq.sim.deployment.users import PASSWORD
-from raftq.wire import cbor, handshake
-from raftq.wire.connection import ClientEnd
-from raftq.wire.errors import decode_error
-from raftq.wire.frames import Frame, FrameKind
 
 SIP_BYTES: Final = 48 * 1024
 """How much one call of `sip` reads."""

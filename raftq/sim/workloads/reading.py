@@ -7,13 +7,13 @@ import asyncio
 from contextlib import suppress
 from typing import Any, Final
 
+from raftq.base.ids import Offset, Partition
+from raftq.base.limits import SECOND
 from raftq.client.client import AsyncClient
 from raftq.client.consuming.reader import Reader
 from raftq.client.encryption import MARK
 from raftq.client.message import Message
 from raftq.errors import OffsetOutOfRange, ProtocolError, QueueNotFound, RaftqError
-from raftq.ids import Offset, Partition
-from raftq.limits import SECOND
 from raftq.sim.checks.ledger import Position
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.workloads.queues import QueuePlan

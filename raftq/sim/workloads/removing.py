@@ -11,11 +11,12 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
+from raftq.base.ids import GroupId, Partition, QueueId
+from raftq.base.limits import EXPIRE_EVERY_MICROS
+from raftq.base.queue_options import OPTIONS
+from raftq.base.task_groups import together
+from raftq.broker.queue.machine import QueueMachine
 from raftq.errors import ReplicaDamaged, UnsupportedVersion
-from raftq.ids import GroupId, Partition, QueueId
-from raftq.limits import EXPIRE_EVERY_MICROS
-from raftq.queue.machine import QueueMachine
-from raftq.queue_options import OPTIONS
 from raftq.sim.checks import coverage
 from raftq.sim.checks.key_logs import KeyLogs
 from raftq.sim.checks.partition_model import PartitionKey
@@ -31,7 +32,6 @@ from raftq.sim.workloads.key_users import CUSTOMERS, PROFILES, KeyTarget, KeyUse
 from raftq.sim.workloads.marked import MarkedMessages
 from raftq.sim.workloads.side_load import SideLoad, watched
 from raftq.sim.workloads.workload import EXPECTED, EXPECTED_OF_CONSUMERS
-from raftq.task_groups import together
 
 PAUSE_SECONDS: Final = 1.5
 """The longest pause between two bursts."""

@@ -1,6 +1,6 @@
 """The simulator's sample queues, which have random options, and a client that uses them.
 
-The options are drawn from the table in `raftq.queue_options`, so that each meets faults, backups and so on.
+The options are drawn from the table in `raftq.base.queue_options`, so that each meets faults, backups and so on.
 
 Values follow from an option's kind, and `QueueConfig` says which options combine. So a new option is
 drawn without a change here.
@@ -13,11 +13,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+from raftq.base.limits import KIB
+from raftq.base.queue_options import OPTIONS, Option
+from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, QueueFull
-from raftq.limits import KIB
-from raftq.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
-from raftq.queue_options import OPTIONS, Option
 from raftq.sim.checks.coverage import SAMPLES
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.deployment.encryption import KEYS

@@ -6,10 +6,10 @@ However a subscription was created, it must exist in every partition at once, an
 import asyncio
 from typing import Final
 
+from raftq.base.ids import Partition, QueueId
 from raftq.client.client import AsyncClient
 from raftq.client.message import Message
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.ids import Partition, QueueId
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.environment.loop import MICROS
 from raftq.sim.workloads.worker import WorkloadWorker

@@ -23,12 +23,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from raftq.calls.returning import copies_of
+from raftq.base.ids import QueueId
+from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.client.client import AsyncClient
 from raftq.client.message import BaseMessage
 from raftq.errors import AccessDenied, UnsupportedVersion
-from raftq.ids import QueueId
-from raftq.queue.config import DEFAULT_SUBSCRIPTION
+from raftq.jobs.calls.returning import copies_of
 from raftq.sim.checks.coverage import CHANGED_FILTERS, FILTERS, GRANTS, GROWTH, RETURNS, TOPIC
 from raftq.sim.checks.filter_model import FAILED_IN, LASTING, is_foreign
 from raftq.sim.checks.partition_model import PartitionModel

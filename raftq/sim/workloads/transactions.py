@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
+from raftq.base.task_groups import together
 from raftq.client.client import AsyncClient
 from raftq.client.message import Message
 from raftq.client.transactions.transaction import Transaction
@@ -17,7 +18,6 @@ from raftq.sim.workloads.consuming import WAIT_SECONDS
 from raftq.sim.workloads.queues import QueuePlan
 from raftq.sim.workloads.worker import WorkloadWorker
 from raftq.sim.workloads.workload import SEPARATOR, payload_of
-from raftq.task_groups import together
 
 MOVED: Final = "/moved"
 """The suffix is not a number, so the ledger does not check the order of moved messages."""

@@ -10,12 +10,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from raftq.calls.waking import MessageWaker
+from raftq.base.limits import SECOND
+from raftq.broker.metadata import Queue
+from raftq.broker.queue.config import BY_TIME, DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, QueueFull, UnsupportedVersion
-from raftq.limits import SECOND
-from raftq.metadata import Queue
-from raftq.queue.config import BY_TIME, DEFAULT_SUBSCRIPTION, QueueConfig
+from raftq.jobs.calls.waking import MessageWaker
 from raftq.sim.checks.coverage import WAKES
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import SimCluster

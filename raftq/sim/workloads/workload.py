@@ -21,11 +21,12 @@ import collections
 import random
 from collections.abc import Sequence
 
+from raftq.base.env import Environment
+from raftq.base.ids import Micros, Offset, Partition, QueueId
 from raftq.client.client import AsyncClient
 from raftq.client.message import BaseMessage, Message
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import DeadLetter, MessageStatus
-from raftq.env import Environment
 from raftq.errors import (
     Busy,
     ConnectionFailed,
@@ -36,7 +37,6 @@ from raftq.errors import (
     StorageFull,
     Timeout,
 )
-from raftq.ids import Micros, Offset, Partition, QueueId
 from raftq.sim.checks.ledger import ATTEMPT_SEPARATOR, AvailabilityCheck, Delivery, Ledger, Position
 from raftq.sim.checks.register import NameHistory
 from raftq.sim.checks.replication import ViolationError

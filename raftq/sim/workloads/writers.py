@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
+from raftq.base.placement.partitioner import partition_for
+from raftq.base.task_groups import together
 from raftq.client.client import AsyncClient
 from raftq.client.message import Message
 from raftq.client.producing.outgoing import SentBatch
@@ -23,10 +25,8 @@ from raftq.errors import (
     StaleReceipt,
     TransactionAborted,
 )
-from raftq.placement.partitioner import partition_for
 from raftq.sim.checks.appends import Append, KeyRead, LogHistory, LogPartition, Record, Write
 from raftq.sim.checks.replication import ViolationError
-from raftq.task_groups import together
 
 BOOKINGS: Final = "bookings"
 ACCOUNTS: Final = "accounts"

@@ -15,11 +15,15 @@ import pyarrow as pa
 from pyspark.sql import SparkSession
 
 from raftq.archive.repository import find_archive
+from raftq.base.limits import SECOND
+from raftq.base.redaction import redact
+from raftq.base.security.permissions import SYSTEM_QUEUES
+from raftq.base.text.parsing import Duration
 from raftq.client.transport.url import parse_url
+from raftq.copies.stores.directory_store import DirectoryStore
+from raftq.copies.stores.opening import is_s3, open_store
+from raftq.copies.stores.s3_store import S3Store
 from raftq.errors import InvalidArgument
-from raftq.limits import SECOND
-from raftq.redaction import redact
-from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.spark.analysis import columns, parquet_files, scans, summaries
 from raftq.spark.analysis.aggregates import Aggregates, Stretch
 from raftq.spark.analysis.attempts import attempts_in
@@ -36,10 +40,6 @@ from raftq.spark.places import is_url, local_path
 from raftq.spark.session import is_local, session
 from raftq.spark.tasks import DEFAULT_MASTER, Progress, no_progress, task_errors
 from raftq.spark.time_span import Moment, TimeSpan, positive_micros
-from raftq.stores.directory_store import DirectoryStore
-from raftq.stores.opening import is_s3, open_store
-from raftq.stores.s3_store import S3Store
-from raftq.text.parsing import Duration
 
 _SLO_MICROS_MAX: Final = 3_650 * 86_400 * SECOND
 _ARCHIVE_LAG_MAX: Final = 300 * SECOND

@@ -13,8 +13,8 @@ from typing import Final
 
 import pyarrow as pa
 
-from raftq.accounting.balance import Balance, totals
-from raftq.endings import COUNTED_AS_ACKED, FILTERED, FORMER_DEAD_LETTERS, REPEATED
+from raftq.base.endings import COUNTED_AS_ACKED, FILTERED, FORMER_DEAD_LETTERS, REPEATED
+from raftq.past.accounting.balance import Balance, totals
 from raftq.spark.analysis.aggregates import SUBSCRIPTIONS_MAX
 from raftq.spark.analysis.columns import is_among, is_within
 from raftq.spark.datasets import Dataset, Keyed

@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 import numpy as np
 import pyarrow as pa
 
-from raftq.limits import SECOND
+from raftq.base.limits import SECOND
 from raftq.spark.analysis import timelines
 from raftq.spark.analysis.aggregates import Bucket, CloseUp, Crash, Details, Hold, Stretch, Totals
 from raftq.spark.analysis.findings import examined_times

@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from raftq.queue.config import DEFAULT_SUBSCRIPTION
+from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.spark.analysis.aggregates import (
     BadPeriod,
     Bucket,

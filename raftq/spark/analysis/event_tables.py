@@ -16,34 +16,34 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from raftq.batch import PUBLISH, Batch, Buffer, read_stamp
-from raftq.calls.reading import task_name
-from raftq.endings import FILTERED
+from raftq.base.batch import PUBLISH, Batch, Buffer, read_stamp
+from raftq.base.endings import FILTERED
+from raftq.base.limits import MIB
+from raftq.broker.queue.commands import Configure, Release, layout
+from raftq.broker.queue.commands.commit import Commit
+from raftq.broker.queue.commands.move import FENCE
+from raftq.broker.queue.commands.reader import decode
+from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
+from raftq.broker.queue.consuming.requeueing import RELEASED
+from raftq.broker.queue.journal import GIVEN_BACK, WAITING, MessageChange
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.moving.guests import is_guest_id
+from raftq.broker.queue.replies import Published
+from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.state.suspects import EXPIRED, INTERRUPTED, VANISHED
+from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.errors import Corrupted, ProtocolError
-from raftq.limits import MIB
-from raftq.log_replay import AppliedCommand, Replay
+from raftq.jobs.calls.reading import task_name
+from raftq.log.log_replay import AppliedCommand, Replay
+from raftq.log.storage.batch_index import stamped
 from raftq.past import events, waits
 from raftq.past.events import LogEvent
 from raftq.past.moves import Guests, Transitions, state_of
-from raftq.queue.commands import Configure, Release, layout
-from raftq.queue.commands.commit import Commit
-from raftq.queue.commands.move import FENCE
-from raftq.queue.commands.reader import decode
-from raftq.queue.config import DEFAULT_SUBSCRIPTION
-from raftq.queue.consuming.requeueing import RELEASED
-from raftq.queue.journal import GIVEN_BACK, WAITING, MessageChange
-from raftq.queue.machine import QueueMachine
-from raftq.queue.moving.guests import is_guest_id
-from raftq.queue.replies import Published
-from raftq.queue.state.partition import Partition
-from raftq.queue.state.suspects import EXPIRED, INTERRUPTED, VANISHED
-from raftq.queue.structures.ranges import RangeSet
 from raftq.spark.analysis.columns import TIME, codes, is_among
 from raftq.spark.analysis.outages import blocked_sends
 from raftq.spark.analysis.queue_limits import QueueLimits
 from raftq.spark.batch_arrays import BatchArrays
 from raftq.spark.headers import addressees
-from raftq.storage.batch_index import stamped
 
 EVENTS: Final = pa.schema(
     {

@@ -4,7 +4,7 @@ import math
 from datetime import UTC, datetime
 from typing import Final
 
-from raftq.queue.config import DEFAULT_SUBSCRIPTION
+from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
 
 NOTHING: Final = "-"
 

@@ -11,7 +11,7 @@ from dataclasses import replace
 from statistics import median_low
 from typing import Final, NamedTuple
 
-from raftq.calls.flow_queues import holds_flows
+from raftq.jobs.calls.flow_queues import holds_flows
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import (
     BadPeriod,

@@ -18,9 +18,9 @@ from pyspark.sql import Column, DataFrame, SparkSession, Window
 from pyspark.sql import functions as sql
 from pyspark.sql.types import BooleanType, StructField, StructType
 
+from raftq.broker.queue.journal import WAITING
 from raftq.past.events import HELD, KINDS
 from raftq.past.waits import FILTER
-from raftq.queue.journal import WAITING
 from raftq.spark.analysis import columns, pairing, scans
 from raftq.spark.analysis.attempts import attempts_in
 from raftq.spark.analysis.columns import integers, is_among, is_within

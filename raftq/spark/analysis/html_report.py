@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from html import escape
 from typing import Final
 
-from raftq.accounting.balance import html_table
+from raftq.past.accounting.balance import html_table
 from raftq.spark.analysis import charts, figures
 from raftq.spark.analysis.aggregates import DETAILED_MAX, Details, Totals
 from raftq.spark.analysis.breakdown import BREAKDOWN_COLUMNS

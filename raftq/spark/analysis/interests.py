@@ -19,10 +19,10 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
+from raftq.broker.queue.journal import WAITING
 from raftq.past.events import HELD
 from raftq.past.waits import BACKLOG
-from raftq.queue.config import DEFAULT_SUBSCRIPTION
-from raftq.queue.journal import WAITING
 from raftq.spark.analysis import columns, offset_ranges
 from raftq.spark.analysis.columns import integers, is_among, micros
 from raftq.spark.analysis.offset_ranges import Messages, PartitionId, Ranges

@@ -10,7 +10,7 @@ from typing import Final
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from raftq.limits import SECOND
+from raftq.base.limits import SECOND
 from raftq.spark.analysis import aggregates, columns, rollups
 from raftq.spark.analysis.aggregates import Crasher, ErrorGroup, KeyLoad, Stretch
 from raftq.spark.analysis.columns import integers, with_columns

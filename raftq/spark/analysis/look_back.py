@@ -20,11 +20,11 @@ from functools import cache
 from itertools import pairwise
 from typing import NamedTuple
 
+from raftq.base.ids import Partition, QueueId
+from raftq.broker.queue.administration.queries import DEAD, DELAYED, IN_FLIGHT, READY, standings
+from raftq.broker.queue.state.partition import Partition as PartitionState
 from raftq.errors import Corrupted
-from raftq.ids import Partition, QueueId
 from raftq.past.moves import state_of
-from raftq.queue.administration.queries import DEAD, DELAYED, IN_FLIGHT, READY, standings
-from raftq.queue.state.partition import Partition as PartitionState
 from raftq.spark.analysis.offset_ranges import Messages, overlaps
 from raftq.spark.archived_logs.parts import IntervalPart, with_indexed_offsets
 

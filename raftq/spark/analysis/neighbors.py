@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from raftq.calls.flow_queues import holds_flows
-from raftq.limits import SECOND
+from raftq.base.limits import SECOND
+from raftq.jobs.calls.flow_queues import holds_flows
 from raftq.spark.analysis import columns, rollups
 from raftq.spark.analysis.aggregates import HOLD_SECONDS_MIN, Neighbor, Share, Stretch, Usage
 from raftq.spark.analysis.rollups import Rollup, Rollups

@@ -16,7 +16,7 @@ from typing import Final
 
 import numpy as np
 
-from raftq.limits import SECOND
+from raftq.base.limits import SECOND
 from raftq.spark.analysis import columns
 from raftq.spark.analysis.aggregates import CloseUp, Details, Silence, Stretch, Totals
 

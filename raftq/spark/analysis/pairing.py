@@ -28,10 +28,10 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from raftq.endings import DELIVERY_LIMIT, FILTERED, REPEATED
+from raftq.base.endings import DELIVERY_LIMIT, FILTERED, REPEATED
+from raftq.broker.queue.journal import REMOVED, WAITING
 from raftq.past.events import HELD
 from raftq.past.waits import BACKLOG
-from raftq.queue.journal import REMOVED, WAITING
 from raftq.spark.analysis import columns
 from raftq.spark.analysis.columns import TIME, coalesce, latest, only_where, run_starts
 from raftq.spark.analysis.event_tables import EventTables, queue_names

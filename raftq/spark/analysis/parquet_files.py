@@ -11,8 +11,8 @@ import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from raftq.base.text.parsing import parse_path
 from raftq.errors import InvalidArgument
-from raftq.text.parsing import parse_path
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame

@@ -6,10 +6,10 @@
 import json
 from typing import NamedTuple
 
-from raftq.limits import SECOND
-from raftq.queue.config import BY_KEY, QueueConfig
-from raftq.queue_options import DEFAULTS
-from raftq.text.rates import parse_rate
+from raftq.base.limits import SECOND
+from raftq.base.queue_options import DEFAULTS
+from raftq.base.text.rates import parse_rate
+from raftq.broker.queue.config import BY_KEY, QueueConfig
 
 
 class QueueLimits(NamedTuple):

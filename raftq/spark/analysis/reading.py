@@ -19,10 +19,12 @@ import numpy as np
 import pyarrow as pa
 from pyspark.sql import SparkSession
 
-from raftq.accounting.balance import Balance
 from raftq.archive.repository import find_archive
+from raftq.base.limits import MIB
+from raftq.copies.stores.directory_store import DirectoryStore
+from raftq.copies.stores.s3_store import S3Store
 from raftq.errors import Busy, Corrupted
-from raftq.limits import MIB
+from raftq.past.accounting.balance import Balance
 from raftq.past.waits import BEGAN, ENDED
 from raftq.spark.analysis import offset_ranges, pairing_tasks, scans, summaries
 from raftq.spark.analysis.columns import integers, is_among, is_within
@@ -36,8 +38,6 @@ from raftq.spark.files.options import FILE_OPTIONS, parse_options
 from raftq.spark.options import DataSourceOptions
 from raftq.spark.tasks import TaskRunner
 from raftq.spark.time_span import TimeSpan
-from raftq.stores.directory_store import DirectoryStore
-from raftq.stores.s3_store import S3Store
 
 _TABLES: Final = 0
 _SUMMARY: Final = 1

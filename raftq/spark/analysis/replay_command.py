@@ -24,13 +24,13 @@ from itertools import accumulate
 from statistics import fmean, median
 from typing import Final, NamedTuple
 
-from raftq.queue.config import DEFAULT_SUBSCRIPTION
-from raftq.redaction import redact
-from raftq.security.permissions import SEPARATOR
+from raftq.base.redaction import redact
+from raftq.base.security.permissions import SEPARATOR
+from raftq.base.text.commands import standalone
+from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import Bucket, Stretch
 from raftq.spark.replay_names import RUN, TARGET_PLACEHOLDER
-from raftq.text.commands import standalone
 
 _PREFIX: Final = f"replay-{RUN}-"
 

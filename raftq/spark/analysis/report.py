@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
-from raftq.accounting.balance import Balance
-from raftq.calls.flow_queues import holds_flows
-from raftq.limits import SECOND
+from raftq.base.limits import SECOND
+from raftq.jobs.calls.flow_queues import holds_flows
+from raftq.past.accounting.balance import Balance
 from raftq.past.record import utc
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import (

@@ -31,14 +31,14 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from raftq.archive.format import ArchiveOrigin
+from raftq.copies.stores.directory_store import DirectoryStore
+from raftq.copies.stores.s3_store import S3Store
 from raftq.errors import InvalidArgument
 from raftq.spark import parquet_bytes
 from raftq.spark.analysis import table_files
 from raftq.spark.analysis.columns import integers
 from raftq.spark.analysis.event_tables import EventTables, queue_names
 from raftq.spark.archived_logs.parts import IntervalPart, PartKey
-from raftq.stores.directory_store import DirectoryStore
-from raftq.stores.s3_store import S3Store
 
 VERSION: Final = 4
 """Raise it whenever `event_tables` would give other rows or columns for the same entries."""

@@ -19,8 +19,10 @@ import pyarrow as pa
 from pyspark.sql import SparkSession
 
 from raftq.archive.repository import ArchiveRepository
+from raftq.base.limits import MIB
+from raftq.copies.stores.directory_store import DirectoryStore
+from raftq.copies.stores.s3_store import S3Store
 from raftq.errors import Corrupted, RaftqError
-from raftq.limits import MIB
 from raftq.past.waits import BEGAN
 from raftq.spark.analysis import columns, event_tables, look_back, scans
 from raftq.spark.analysis.event_tables import EventTables, event_tables_of
@@ -40,8 +42,6 @@ from raftq.spark.options import DataSourceOptions
 from raftq.spark.tables import EVENTS, MESSAGES, arrow_schema, schema_of
 from raftq.spark.tasks import TaskRunner
 from raftq.spark.time_span import TimeSpan
-from raftq.stores.directory_store import DirectoryStore
-from raftq.stores.s3_store import S3Store
 
 Read = Callable[[ReadSummary], Iterator[EventTables]]
 """Runs in a Spark task, and notes in the summary the damage that it finds and the intervals that it replays."""

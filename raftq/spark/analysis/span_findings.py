@@ -10,8 +10,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from raftq.calls.flow_queues import holds_flows
-from raftq.endings import KEY_DELETED, OVERFLOW, PURGED, RETENTION, SUPERSEDED, TTL_EXPIRED
+from raftq.base.endings import KEY_DELETED, OVERFLOW, PURGED, RETENTION, SUPERSEDED, TTL_EXPIRED
+from raftq.jobs.calls.flow_queues import holds_flows
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import FAILED_MINUTE_SECONDS, Details, Stretch, Totals, hull
 from raftq.spark.analysis.causes import crashes_and_hangs, kinds

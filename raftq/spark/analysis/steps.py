@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from raftq.limits import SECOND
+from raftq.base.limits import SECOND
 from raftq.spark.analysis.aggregates import HOLD_SECONDS_MIN, Endings
 from raftq.spark.analysis.timelines import BUCKETS, TimelineWindow
 

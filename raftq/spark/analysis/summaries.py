@@ -14,12 +14,12 @@ from typing import Final, NamedTuple
 
 import pyarrow as pa
 
-from raftq.accounting.balance import Balance, totals
-from raftq.limits import SECOND
+from raftq.base.limits import SECOND
+from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
+from raftq.broker.queue.journal import DEPARTED
+from raftq.past.accounting.balance import Balance, totals
 from raftq.past.events import HELD
 from raftq.past.waits import BEGAN, ENDED, FILTER
-from raftq.queue.config import DEFAULT_SUBSCRIPTION
-from raftq.queue.journal import DEPARTED
 from raftq.spark.analysis.aggregates import Silence, Stretch
 from raftq.spark.analysis.balances import discarded_at_send
 from raftq.spark.analysis.columns import integers, is_among, is_within

@@ -5,7 +5,7 @@ One timeline covers the whole analyzed span, and a detailed one covers each inci
 
 from typing import Final, NamedTuple
 
-from raftq.limits import SECOND
+from raftq.base.limits import SECOND
 from raftq.spark.analysis.aggregates import Stretch
 
 BUCKETS: Final = 120

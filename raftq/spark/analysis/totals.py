@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from raftq.limits import SECOND
+from raftq.base.limits import SECOND
 from raftq.spark.analysis import aggregates, columns, rollups
 from raftq.spark.analysis.aggregates import (
     BadPeriod,

@@ -25,9 +25,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from raftq.calls.flow_queues import holds_flows
-from raftq.endings import CANCELLED, COUNTED_AS_ACKED, OVERFLOW, TTL_EXPIRED, WITHDRAWALS
-from raftq.failures import OVERDUE
+from raftq.base.endings import CANCELLED, COUNTED_AS_ACKED, OVERFLOW, TTL_EXPIRED, WITHDRAWALS
+from raftq.base.failures import OVERDUE
+from raftq.jobs.calls.flow_queues import holds_flows
 from raftq.spark.analysis import columns
 from raftq.spark.analysis.columns import coalesce, is_among, micros, only_where
 from raftq.worker.error_texts import HANDLER_DIED

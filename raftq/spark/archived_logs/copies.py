@@ -17,12 +17,12 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raftq.archive.format import OffsetRange
+from raftq.base.limits import SECOND
+from raftq.broker.queue.commands.move import ABORT, ACTIVATE, FOLLOW
+from raftq.broker.queue.state.partition import Partition
 from raftq.client.reading.absent import NOTHING_ABSENT, AbsentOffsets, OffsetSet
 from raftq.errors import Corrupted, RaftqError
-from raftq.limits import SECOND
 from raftq.past.moves import steps_in
-from raftq.queue.commands.move import ABORT, ACTIVATE, FOLLOW
-from raftq.queue.state.partition import Partition
 from raftq.spark.archived_logs.parts import IntervalPart, with_indexed_offsets
 from raftq.spark.archived_logs.selection import ArchivedLogs
 from raftq.spark.logs.absent import absent_from

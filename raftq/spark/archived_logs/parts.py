@@ -18,12 +18,12 @@ from typing import Final, NamedTuple
 
 from raftq.archive.format import ArchivedInterval, OffsetRange
 from raftq.archive.repository import ArchiveRepository, is_missing
-from raftq.env.offload import map_on_threads
+from raftq.base.env.offload import map_on_threads
+from raftq.broker.queue.machine import QueueMachine
 from raftq.errors import Corrupted, InvalidArgument
-from raftq.log_replay import AppliedCommand, Replay
+from raftq.log.log_replay import AppliedCommand, Replay
+from raftq.log.raft.entry import Entry
 from raftq.past.record import Start, utc
-from raftq.queue.machine import QueueMachine
-from raftq.raft.entry import Entry
 from raftq.spark.logs.events import steps_of
 from raftq.spark.logs.plan import ArchivedChunk
 

@@ -22,8 +22,8 @@ from typing import NamedTuple
 from raftq.archive.format import OffsetRange
 from raftq.archive.reader import read_chain
 from raftq.archive.repository import ArchiveRepository
+from raftq.base.ids import METADATA_GROUP, GroupId, Offset, Partition, QueueId
 from raftq.errors import Corrupted
-from raftq.ids import METADATA_GROUP, GroupId, Offset, Partition, QueueId
 from raftq.past.catalog import Catalog, Metadata, catalog_from
 from raftq.past.moves import EVERYTHING
 from raftq.past.record import utc

@@ -11,9 +11,9 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from raftq.errors import Corrupted
+from raftq.log.raft.entry import Entry
 from raftq.past.events import partitions_in_service
 from raftq.past.record import utc
-from raftq.raft.entry import Entry
 from raftq.spark.archived_logs.layout import Discontinuity
 from raftq.spark.archived_logs.parts import IntervalPart, cut, with_indexed_offsets
 from raftq.spark.logs.rows import entry_publishes

@@ -1,4 +1,4 @@
-"""Runs the audits `balance` and `rules`, which account for every message with the books of `raftq.accounting`.
+"""Runs the audits `balance` and `rules`, which account for every message with the books of `raftq.past.accounting`.
 
 `lifecycle` calls it, so that both share one replay. An interval opens its books from its snapshot, and reconciles
 them with the state at its end. The join compares that state's digest with the next snapshot's.
@@ -16,12 +16,12 @@ from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from raftq.accounting.bookkeeper import Bookkeeper
-from raftq.accounting.step import BALANCE, RULES, Violation
-from raftq.accounting.stretches import History, Stretch
-from raftq.log_replay import AppliedCommand, Replay
+from raftq.broker.queue.machine import QueueMachine
+from raftq.log.log_replay import AppliedCommand, Replay
+from raftq.past.accounting.bookkeeper import Bookkeeper
+from raftq.past.accounting.step import BALANCE, RULES, Violation
+from raftq.past.accounting.stretches import History, Stretch
 from raftq.past.broker import MachineBroker
-from raftq.queue.machine import QueueMachine
 from raftq.spark.audits.tally import EntryId, FindingTally
 from raftq.spark.report import Finding
 

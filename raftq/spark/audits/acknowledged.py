@@ -49,7 +49,7 @@ from functools import partial
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from raftq.queue.structures.ranges import RangeSet, union
+from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.spark.audits.buckets import BatchRecord
 from raftq.spark.audits.history import CompactionBound
 from raftq.spark.audits.stored import StateLoad, StoredSummary

@@ -18,8 +18,8 @@ from itertools import accumulate
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from raftq.endings import FILTERED
-from raftq.limits import SECOND
+from raftq.base.endings import FILTERED
+from raftq.base.limits import SECOND
 from raftq.past.events import IMPORTED, KINDS, LogEvent
 
 _HOUR_SECONDS: Final = 3600

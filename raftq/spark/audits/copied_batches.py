@@ -21,9 +21,9 @@ from typing import Any, NamedTuple
 
 from xxhash import xxh3_128_digest
 
+from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.errors import RaftqError
 from raftq.past.kept import singles_at
-from raftq.queue.structures.ranges import RangeSet, union
 from raftq.spark.logs.copies import CopySeries, GroupCopies
 from raftq.spark.logs.offset_buckets import buckets_of, offsets_of
 from raftq.spark.logs.plan import LogPortion

@@ -20,7 +20,7 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from raftq.limits import MIB
+from raftq.base.limits import MIB
 from raftq.spark.logs.plan import Chunk, PlannedReplica, SegmentChunk, distinct_chunks, pack, within
 from raftq.spark.logs.spans import ReplaySpan, newest_snapshots, spans_of
 

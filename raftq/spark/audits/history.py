@@ -23,17 +23,17 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from raftq.batch import Stamp
+from raftq.base.batch import Stamp
+from raftq.base.ids import METADATA_GROUP, Offset, Partition, QueueId
+from raftq.broker.queue.commands import layout
+from raftq.broker.queue.commands.losses import LostRange, read_discard_lost
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.errors import Busy, UnsupportedVersion
-from raftq.ids import METADATA_GROUP, Offset, Partition, QueueId
+from raftq.log.raft.entry import commands
 from raftq.past.directory import Chains
 from raftq.past.kept_checks import needed_gaps
 from raftq.past.moves import EVERYTHING, state_of
-from raftq.queue.commands import layout
-from raftq.queue.commands.losses import LostRange, read_discard_lost
-from raftq.queue.machine import QueueMachine
-from raftq.queue.structures.ranges import RangeSet, union
-from raftq.raft.entry import commands
 from raftq.spark.logs.machine_replay import starts, states
 from raftq.spark.logs.plan import Chunk, PlannedReplica, by_group, distinct_chunks, pack
 from raftq.spark.logs.rows import KINDS, batch_rows, entry_rows

@@ -12,7 +12,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
-from raftq.accounting.balance import html_table
+from raftq.past.accounting.balance import html_table
 from raftq.past.record import utc
 from raftq.spark.report import (
     ACTIVITY_COLUMNS,

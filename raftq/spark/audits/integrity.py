@@ -12,10 +12,10 @@ The scan also checks the kept files, which store the still needed messages of tr
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from raftq.batch import Header, Stamp
+from raftq.base.batch import Header, Stamp
+from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.errors import RaftqError
-from raftq.queue.structures.ranges import RangeSet
-from raftq.raft.entry import Entry
+from raftq.log.raft.entry import Entry
 from raftq.spark.audits.tally import FindingTally, violation
 from raftq.spark.logs.plan import PlannedReplica
 from raftq.spark.logs.rows import Publish, entry_publishes, verify_batch

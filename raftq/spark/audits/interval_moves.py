@@ -18,13 +18,13 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raftq.batch import Stamp
+from raftq.base.batch import Stamp
+from raftq.base.ids import METADATA_GROUP
+from raftq.broker.queue.commands.move import ABORT, ACTIVATE, BEGIN, DEPART, FENCE, FOLLOW, UNFENCE
+from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.errors import RaftqError
-from raftq.ids import METADATA_GROUP
+from raftq.log.raft.entry import Entry
 from raftq.past.moves import MoveStep, steps_in
-from raftq.queue.commands.move import ABORT, ACTIVATE, BEGIN, DEPART, FENCE, FOLLOW, UNFENCE
-from raftq.queue.structures.ranges import RangeSet
-from raftq.raft.entry import Entry
 from raftq.spark.audits import moves
 from raftq.spark.audits.copied_batches import SplitOffsets, compare_copies, send_digests
 from raftq.spark.audits.integrity import DecodedBatch

@@ -31,15 +31,15 @@ from typing import Final, NamedTuple, Protocol
 import cbor2
 from xxhash import xxh3_128_digest
 
-from raftq.accounting.stretches import History
+from raftq.base.ids import METADATA_GROUP
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.structures.ranges import union
 from raftq.errors import Corrupted
-from raftq.ids import METADATA_GROUP
-from raftq.log_replay import Replay
+from raftq.log.log_replay import Replay
+from raftq.log.raft.entry import Entry, is_whole, verify
+from raftq.past.accounting.stretches import History
 from raftq.past.moves import EVERYTHING
 from raftq.past.record import Start
-from raftq.queue.machine import QueueMachine
-from raftq.queue.structures.ranges import union
-from raftq.raft.entry import Entry, is_whole, verify
 from raftq.spark.audits import integrity, moves, offsets, sequences
 from raftq.spark.audits.acknowledged import LogEnd, LogExtent, acknowledged
 from raftq.spark.audits.activity import HourlyActivity

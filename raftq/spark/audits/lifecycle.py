@@ -30,12 +30,12 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from raftq.accounting.stretches import Stretch
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.errors import Corrupted
-from raftq.log_replay import AppliedCommand, Replay
+from raftq.log.log_replay import AppliedCommand, Replay
+from raftq.past.accounting.stretches import Stretch
 from raftq.past.events import ARRIVED, DECLARED, FINISHED, HELD, LogEvent, changes, open_deliveries
-from raftq.queue.machine import QueueMachine
-from raftq.queue.structures.ranges import RangeSet, union
 from raftq.spark.audits import accounts
 from raftq.spark.audits.accounts import AccountSummary
 from raftq.spark.audits.activity import HourlyActivity

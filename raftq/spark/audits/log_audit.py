@@ -9,15 +9,15 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from typing import Final
 
+from raftq.base.limits import MIB
 from raftq.errors import Busy
-from raftq.limits import MIB
+from raftq.log.storage.offline import GROUP_PREFIX
 from raftq.past.inventory import NodeFiles
 from raftq.past.location import Location, list_names, open_file
 from raftq.spark.audits.runner import AuditOptions, AuditRunner
 from raftq.spark.audits.scanned_logs import ScannedLogs, read_logs
 from raftq.spark.report import AuditReport
 from raftq.spark.tasks import IN_PROCESS, TaskRunner
-from raftq.storage.offline import GROUP_PREFIX
 
 SMALL_BYTES: Final = 1024 * MIB
 SMALL_ENTRIES: Final = 200_000

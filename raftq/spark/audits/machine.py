@@ -22,9 +22,9 @@ from collections.abc import Container, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from raftq.base.ids import METADATA_GROUP, Index
+from raftq.base.limits import CHECKPOINT_ENTRIES
 from raftq.errors import Busy
-from raftq.ids import METADATA_GROUP, Index
-from raftq.limits import CHECKPOINT_ENTRIES
 from raftq.spark.logs.machine_replay import starts
 from raftq.spark.logs.plan import PlannedReplica, by_group
 from raftq.spark.report import Finding

@@ -13,18 +13,18 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from raftq.base.ids import QueueId
+from raftq.broker.metadata.records import PastMove
+from raftq.broker.queue.administration.skipped import skipped, unexplained, without_size
+from raftq.broker.queue.commands import layout
+from raftq.broker.queue.commands.move import ACTIVATE, FENCE, VERIFY, Move, read_move
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.structures.ranges import union
 from raftq.errors import RaftqError
-from raftq.ids import QueueId
-from raftq.log_replay import AppliedCommand
-from raftq.metadata.records import PastMove
+from raftq.log.log_replay import AppliedCommand
 from raftq.past.catalog import Catalog
 from raftq.past.moves import Transitions
-from raftq.queue.administration.skipped import skipped, unexplained, without_size
-from raftq.queue.commands import layout
-from raftq.queue.commands.move import ACTIVATE, FENCE, VERIFY, Move, read_move
-from raftq.queue.machine import QueueMachine
-from raftq.queue.state.partition import Partition
-from raftq.queue.structures.ranges import union
 from raftq.spark.audits import owners
 from raftq.spark.audits.move_states import DescribedState, describe
 from raftq.spark.audits.tally import violation

@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from raftq.queue.administration.queries import DELAYED, Standing, standings
-from raftq.queue.moving.totals import totals_digest
-from raftq.queue.state.partition import Partition
+from raftq.broker.queue.administration.queries import DELAYED, Standing, standings
+from raftq.broker.queue.moving.totals import totals_digest
+from raftq.broker.queue.state.partition import Partition
 
 _ROWS_KEPT: Final = 1_000
 """This bounds the size of a summary. A difference further on is found by the digest, but not located."""

@@ -23,9 +23,9 @@ A move between clusters has one side here, so only check 2 applies to it.
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from raftq.metadata.records import PastMove
+from raftq.broker.metadata.records import PastMove
+from raftq.broker.queue.commands.move import ABORT, ACTIVATE, BEGIN, DEPART, UNFENCE, Move
 from raftq.past.catalog import Catalog
-from raftq.queue.commands.move import ABORT, ACTIVATE, BEGIN, DEPART, UNFENCE, Move
 from raftq.spark.audits import move_replay, owners
 from raftq.spark.audits.copied_batches import ComparedCopies
 from raftq.spark.audits.move_replay import MoveKey, NeededOffsets, ReplayedMoves, switches_of

@@ -20,7 +20,7 @@ audit `moves` checks that nobody needed them.
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from raftq.ids import GENERATION_OFFSETS
+from raftq.base.ids import GENERATION_OFFSETS
 from raftq.past.moves import EVERYTHING
 from raftq.spark.audits.history import CompactionBound
 from raftq.spark.audits.tally import FindingTally, violation

@@ -8,12 +8,12 @@ at the ends of both logs are compared, so this shows even after the move's comma
 from collections.abc import Collection, Iterator, Mapping
 from typing import Literal
 
-from raftq.ids import METADATA_GROUP, QueueId
-from raftq.metadata.records import PastMove
+from raftq.base.ids import METADATA_GROUP, QueueId
+from raftq.broker.metadata.records import PastMove
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.state.transit import GONE
 from raftq.past.catalog import Catalog
 from raftq.past.moves import Stay
-from raftq.queue.machine import QueueMachine
-from raftq.queue.state.transit import GONE
 
 End = Literal["not fenced", "departed", "not activated", "activated", "other"]
 """Where a group's log ends in a move. The first two are for its source, the next two for its target."""

@@ -9,11 +9,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
+from raftq.base.ids import Index, Micros
+from raftq.base.limits import MIB
+from raftq.broker.queue.machine import QueueMachine
 from raftq.errors import Busy, Corrupted
-from raftq.ids import Index, Micros
-from raftq.limits import MIB
-from raftq.log_replay import Replay
-from raftq.queue.machine import QueueMachine
+from raftq.log.log_replay import Replay
 from raftq.spark.audits.cuts import task_end
 from raftq.spark.audits.lifecycle import EventSummary
 from raftq.spark.audits.move_replay import ReplayedMoves, Switches

@@ -12,7 +12,7 @@ an intact one.
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from raftq.raft.entry import is_whole, replaced
+from raftq.log.raft.entry import is_whole, replaced
 from raftq.spark.audits import replicas
 from raftq.spark.audits.buckets import send_batches
 from raftq.spark.audits.cuts import ReplicaInterval

@@ -23,10 +23,10 @@ from functools import partial
 from itertools import chain
 from typing import Final, NamedTuple
 
-from raftq.accounting.stretches import History
-from raftq.ids import METADATA_GROUP
+from raftq.base.ids import METADATA_GROUP
+from raftq.broker.queue.structures.ranges import RangeSet, union
+from raftq.past.accounting.stretches import History
 from raftq.past.kept_comparison import ComparedReplica, differences
-from raftq.queue.structures.ranges import RangeSet, union
 from raftq.spark.audits import integrity, lifecycle, moves, offsets, replicas, sequences
 from raftq.spark.audits.acknowledged import LogExtent, acknowledged
 from raftq.spark.audits.activity import HourlyActivity

@@ -26,8 +26,8 @@ from itertools import repeat
 from struct import iter_unpack
 from typing import Any, Final, NamedTuple
 
-from raftq import batch
-from raftq.queue.structures.ranges import union
+from raftq.base import batch
+from raftq.broker.queue.structures.ranges import union
 from raftq.spark.audits.integrity import DecodedBatch, Reader, decode
 from raftq.spark.audits.tally import EntryId, FindingTally, violation
 from raftq.spark.bigint import signed

@@ -9,12 +9,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from raftq.base.ids import METADATA_GROUP
+from raftq.broker.queue.commands.move import LOAD, VERIFY
+from raftq.broker.queue.structures.ranges import union
 from raftq.errors import RaftqError
-from raftq.ids import METADATA_GROUP
+from raftq.log.raft.entry import Entry, commands
 from raftq.past.moves import steps_in
-from raftq.queue.commands.move import LOAD, VERIFY
-from raftq.queue.structures.ranges import union
-from raftq.raft.entry import Entry, commands
 from raftq.spark.audits import integrity, offsets, sequences
 from raftq.spark.audits.integrity import DecodedBatch, ReadEntry
 from raftq.spark.audits.tally import FindingTally

@@ -11,9 +11,9 @@ from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
-from raftq.backup.manifest import Manifest
+from raftq.base.limits import MIB
+from raftq.copies.backup.manifest import Manifest
 from raftq.errors import Corrupted, InvalidArgument
-from raftq.limits import MIB
 from raftq.past.coverage import Coverage
 from raftq.spark.backups import shares
 from raftq.spark.backups.location import BackupLocation

@@ -8,12 +8,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raftq.backup.manifest import Manifest
-from raftq.backup.repository import BackupRepository
-from raftq.backup.store import Store
+from raftq.copies.backup.manifest import Manifest
+from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.backup.store import Store
+from raftq.copies.stores.opening import is_s3, open_store
 from raftq.errors import InvalidArgument
 from raftq.past.inventory import data_directories
-from raftq.stores.opening import is_s3, open_store
 
 _ID: Final = r"\d{8}T\d{6}\.\d{6}Z"
 _MANIFEST_PATH: Final = re.compile(rf"(?:(.*)/)?backups/({_ID})/?")

@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 from xxhash import xxh3_64
 
-from raftq import batch
-from raftq.backup.repository import BackupRepository
+from raftq.base import batch
+from raftq.broker.queue.structures.ranges import union
+from raftq.copies.backup.repository import BackupRepository
 from raftq.errors import Corrupted, ProtocolError
-from raftq.queue.structures.ranges import union
 from raftq.spark.backups import shares
 from raftq.spark.backups.location import BackupLocation
 from raftq.spark.backups.shares import BackupPartition, BackupShare

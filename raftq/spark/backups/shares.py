@@ -9,17 +9,17 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from raftq.backup.manifest import Manifest, SavedPartition, SavedPiece, SavedQueue
-from raftq.backup.repository import BackupRepository
-from raftq.batch import Header
+from raftq.base.batch import Header
+from raftq.base.ids import Partition
+from raftq.base.limits import MIB
+from raftq.broker.queue.administration.skipped import revealed_by_batches
+from raftq.broker.queue.moving import pieces, state_stream
+from raftq.broker.queue.state.partition import Partition as PartitionState
 from raftq.client.reading.absent import AbsentOffsets, OffsetSet
+from raftq.copies.backup.manifest import Manifest, SavedPartition, SavedPiece, SavedQueue
+from raftq.copies.backup.repository import BackupRepository
 from raftq.errors import Corrupted, QueueNotFound
-from raftq.ids import Partition
-from raftq.limits import MIB
-from raftq.machine import finish
-from raftq.queue.administration.skipped import revealed_by_batches
-from raftq.queue.moving import pieces, state_stream
-from raftq.queue.state.partition import Partition as PartitionState
+from raftq.log.machine import finish
 from raftq.spark.logs.absent import absent_from
 
 TASK_BYTES: Final = 64 * MIB

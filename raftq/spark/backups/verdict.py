@@ -9,8 +9,8 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from raftq.backup.manifest import SavedPartition
-from raftq.queue.structures.ranges import RangeSet, union
+from raftq.broker.queue.structures.ranges import RangeSet, union
+from raftq.copies.backup.manifest import SavedPartition
 from raftq.spark.backups.scan import LedgerReceipt, SavedStateNeeds, ScannedPieces, SequenceRun
 from raftq.spark.backups.shares import BackupPartition
 from raftq.spark.report import FINDINGS_MAX, AuditSummary, Finding, Question

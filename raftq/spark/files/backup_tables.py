@@ -11,13 +11,13 @@ from typing import Final, cast
 
 import pyarrow as pa
 
-from raftq import batch
-from raftq.backup.manifest import SavedPiece
-from raftq.backup.repository import BackupRepository
+from raftq.base import batch
+from raftq.base.ids import Offset, Partition, QueueId
+from raftq.broker.queue.administration.skipped import may_lack_record
 from raftq.client.reading.absent import OffsetSet
+from raftq.copies.backup.manifest import SavedPiece
+from raftq.copies.backup.repository import BackupRepository
 from raftq.errors import Corrupted, InvalidArgument
-from raftq.ids import Offset, Partition, QueueId
-from raftq.queue.administration.skipped import may_lack_record
 from raftq.spark.backups import shares
 from raftq.spark.backups.location import BackupLocation
 from raftq.spark.backups.shares import BackupPartition, BackupShare

@@ -11,8 +11,8 @@ from typing import Any, Final
 import pyarrow as pa
 from xxhash import xxh3_64_intdigest
 
-from raftq.limits import MIB
-from raftq.raft.entry import commands, replaced
+from raftq.base.limits import MIB
+from raftq.log.raft.entry import commands, replaced
 from raftq.spark.bigint import signed
 from raftq.spark.logs.plan import PlannedReplica
 from raftq.spark.logs.rows import KINDS, BatchRow, EntryRow, bodies_of

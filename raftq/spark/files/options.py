@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
+from raftq.base.text.parsing import normalize_choice
 from raftq.errors import InvalidArgument
 from raftq.past.catalog import Catalog
 from raftq.spark.connection import Connection
@@ -10,7 +11,6 @@ from raftq.spark.options import COMMON, DataSourceOptions
 from raftq.spark.paths import source_path
 from raftq.spark.tables import BATCHES, EVENTS, MESSAGES, columns_of
 from raftq.spark.time_span import ALL_TIME, TimeSpan
-from raftq.text.parsing import normalize_choice
 
 FILE_OPTIONS: Final = (
     *COMMON,

@@ -12,13 +12,13 @@ removed ones among them as a gap, or bring back those that are still stored. Thi
 from collections.abc import Collection, Sequence
 from functools import partial
 
+from raftq.base.ids import Partition, QueueId
+from raftq.broker.queue.administration.skipped import skipped
+from raftq.broker.queue.administration.withholding import skip_withheld
+from raftq.broker.queue.state.partition import Partition as PartitionState
 from raftq.client.reading.absent import AbsentOffsets, OffsetSet, may_remove
-from raftq.ids import Partition, QueueId
 from raftq.past.catalog import Catalog
 from raftq.past.moves import state_of
-from raftq.queue.administration.skipped import skipped
-from raftq.queue.administration.withholding import skip_withheld
-from raftq.queue.state.partition import Partition as PartitionState
 from raftq.spark.logs.plan import PlannedReplica, by_group
 from raftq.spark.logs.skipped import AbsentInLogs, last_state
 from raftq.spark.tasks import IN_PROCESS, TaskRunner

@@ -15,14 +15,14 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-from raftq.batch import Stamp
+from raftq.base.batch import Stamp
+from raftq.base.ids import METADATA_GROUP
+from raftq.broker.queue.commands.move import ABORT, ACTIVATE, BATCHES, FOLLOW
+from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.errors import RaftqError
-from raftq.ids import METADATA_GROUP
+from raftq.log.raft.entry import Entry
 from raftq.past.catalog import Catalog
 from raftq.past.moves import MoveStep, steps_in
-from raftq.queue.commands.move import ABORT, ACTIVATE, BATCHES, FOLLOW
-from raftq.queue.structures.ranges import RangeSet
-from raftq.raft.entry import Entry
 from raftq.spark.logs.plan import LogPortion, PlannedReplica, by_group, portions
 from raftq.spark.logs.rows import Publish, entry_rows, publishes
 from raftq.spark.tasks import IN_PROCESS, TaskRunner

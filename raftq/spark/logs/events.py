@@ -11,12 +11,12 @@ from typing import Final
 import numpy as np
 import pyarrow as pa
 
+from raftq.broker.queue.machine import QueueMachine
 from raftq.errors import Corrupted
-from raftq.log_replay import AppliedCommand, Replay
+from raftq.log.log_replay import AppliedCommand, Replay
+from raftq.log.raft.entry import Entry
 from raftq.past import waits
 from raftq.past.events import KINDS, LogEvent, events_of_steps
-from raftq.queue.machine import QueueMachine
-from raftq.raft.entry import Entry
 from raftq.spark.logs.plan import SegmentChunk
 from raftq.spark.logs.rows import entry_rows
 from raftq.spark.time_span import ALL_TIME, TimeSpan

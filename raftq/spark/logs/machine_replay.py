@@ -21,13 +21,13 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
+from raftq.base.ids import Index
+from raftq.broker.queue.machine import QueueMachine
 from raftq.errors import Busy, Corrupted
-from raftq.ids import Index
+from raftq.log.storage.reader import Replica
 from raftq.past import directory as directories
 from raftq.past.location import Location
 from raftq.past.record import BEGINNING
-from raftq.queue.machine import QueueMachine
-from raftq.storage.reader import Replica
 
 
 def starts(directory: Location, replica: Replica) -> list[Index]:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from raftq.ids import METADATA_GROUP
+from raftq.base.ids import METADATA_GROUP
 from raftq.past.catalog import Catalog
 from raftq.past.events import LogEvent
 from raftq.past.inventory import NodeFiles, data_directories, local_nodes

@@ -17,8 +17,12 @@ from itertools import groupby, pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raftq.ids import METADATA_GROUP
-from raftq.limits import MIB
+from raftq.base.ids import METADATA_GROUP
+from raftq.base.limits import MIB
+from raftq.broker.queue.structures.ranges import union
+from raftq.log.raft.entry import Entry
+from raftq.log.storage.kept.format import file_name
+from raftq.log.storage.reader import LiveRange, Replica
 from raftq.past import steps
 from raftq.past.catalog import Catalog, read_catalog
 from raftq.past.directory import Chains, entry_at
@@ -26,10 +30,6 @@ from raftq.past.inventory import NodeFiles, ReplicaFiles, data_directories, loca
 from raftq.past.kept import KeptRange, distinct
 from raftq.past.kept_checks import KeptBatches
 from raftq.past.location import Location
-from raftq.queue.structures.ranges import union
-from raftq.raft.entry import Entry
-from raftq.storage.kept.format import file_name
-from raftq.storage.reader import LiveRange, Replica
 
 PORTION_BYTES: Final = 128 * MIB
 PORTION_ENTRIES: Final = 200_000

@@ -13,6 +13,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from raftq.base.limits import SECOND, SNAPSHOT_CHUNK_BYTES
+from raftq.base.task_groups import together
+from raftq.base.wire import operations as ops
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.partitions import PartitionClient
 from raftq.client.transport.url import Address, parse_url
@@ -24,11 +27,8 @@ from raftq.errors import (
     ConnectionFailed,
     RaftqError,
 )
-from raftq.limits import SECOND, SNAPSHOT_CHUNK_BYTES
 from raftq.past.inventory import NodeFiles, group_of, read_node
 from raftq.spark.connection import Connection
-from raftq.task_groups import together
-from raftq.wire import operations as ops
 
 _PROBE_SECONDS: Final = 5.0
 """A node that has not responded by then counts as missing."""

@@ -17,15 +17,15 @@ import numpy as np
 from msgspec.structs import astuple
 from xxhash import xxh3_64
 
-from raftq import batch
-from raftq.batch import Header, Stamp
+from raftq.base import batch
+from raftq.base.batch import Header, Stamp
+from raftq.base.ids import Offset, Partition, QueueId
 from raftq.errors import Corrupted, ProtocolError, RaftqError
-from raftq.ids import Offset, Partition, QueueId
+from raftq.log.raft.entry import Entry, commands, is_whole, replaced
+from raftq.log.storage.reader import FoundEntry, entries_in
+from raftq.log.storage.reading import StoredBatch
 from raftq.past.location import open_file
-from raftq.raft.entry import Entry, commands, is_whole, replaced
 from raftq.spark.logs.plan import ArchivedChunk, Chunk, KeptChunk, SegmentChunk
-from raftq.storage.reader import FoundEntry, entries_in
-from raftq.storage.reading import StoredBatch
 
 KINDS: Final = {0: "noop", 1: "commands", 2: "membership"}
 

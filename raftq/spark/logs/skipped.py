@@ -10,12 +10,12 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
+from raftq.base.ids import Partition, QueueId
+from raftq.broker.queue.administration.skipped import may_lack_record, skipped
+from raftq.broker.queue.machine import QueueMachine
 from raftq.client.reading.absent import AbsentOffsets, united
 from raftq.errors import Busy, Corrupted, RaftqError
-from raftq.ids import Partition, QueueId
 from raftq.past.moves import skip_markers_in
-from raftq.queue.administration.skipped import may_lack_record, skipped
-from raftq.queue.machine import QueueMachine
 from raftq.spark.logs import machine_replay
 from raftq.spark.logs.copies import CopyChoice
 from raftq.spark.logs.plan import PlannedReplica, by_group, portions

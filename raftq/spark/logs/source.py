@@ -14,12 +14,12 @@ from typing import NamedTuple, Protocol
 
 import pyarrow as pa
 
-from raftq.batch import Stamp
+from raftq.base.batch import Stamp
+from raftq.broker.queue.machine import QueueMachine
 from raftq.client.reading.absent import NOTHING_ABSENT
 from raftq.errors import Corrupted
-from raftq.log_replay import AppliedCommand, Replay
+from raftq.log.log_replay import AppliedCommand, Replay
 from raftq.past.catalog import Catalog
-from raftq.queue.machine import QueueMachine
 from raftq.spark.logs.copies import CopyChoice, GroupCopies
 from raftq.spark.logs.events import EventScan
 from raftq.spark.logs.plan import ArchivedChunk, LogPortion, SegmentChunk

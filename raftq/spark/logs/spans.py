@@ -4,11 +4,11 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from raftq.broker.queue.machine import QueueMachine
 from raftq.errors import Corrupted
-from raftq.log_replay import AppliedCommand, Replay
+from raftq.log.log_replay import AppliedCommand, Replay
 from raftq.past import directory as directories
 from raftq.past.record import BEGINNING, Start
-from raftq.queue.machine import QueueMachine
 from raftq.spark.logs.events import intact_entries, steps_of
 from raftq.spark.logs.plan import PlannedReplica, SegmentChunk, distinct_chunks, most_recent, within
 

@@ -17,8 +17,9 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from raftq import batch
-from raftq.batch import EncodedHeaders
+from raftq.base import batch
+from raftq.base.batch import EncodedHeaders
+from raftq.base.limits import MIB
 from raftq.client.encryption import Keyring
 from raftq.client.partitions import (
     BatchFields,
@@ -33,7 +34,6 @@ from raftq.client.producing.outgoing import full_at
 from raftq.client.reading.absent import united
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import MessageTooLarge, OffsetOutOfRange
-from raftq.limits import MIB
 from raftq.spark.batch_arrays import BatchArrays, fixed_array
 
 TIMESTAMP: Final = pa.timestamp("us", tz="UTC")

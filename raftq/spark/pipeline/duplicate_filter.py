@@ -6,11 +6,11 @@ must ask for those records. A stretch is one fetched range of offsets, with its 
 
 from collections.abc import Callable, Iterator
 
-from raftq.batch import DEDUP, NO_DEDUP, Batch, read_header
+from raftq.base.batch import DEDUP, NO_DEDUP, Batch, read_header
+from raftq.base.ids import Partition
 from raftq.client.reading.absent import united
 from raftq.client.reading.duplicates import ReaderDuplicates
 from raftq.client.reading.requests import QueueReads, Stretch
-from raftq.ids import Partition
 
 
 class DuplicateFilter:

@@ -16,10 +16,12 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from pyspark.sql import SparkSession
 
+from raftq.base.env.lookups import entries
+from raftq.base.env.offload import offload
+from raftq.base.text.parsing import LOST_AND_FOUND
 from raftq.client.partitions import PartitionClient
 from raftq.client.reading.absent import may_remove
-from raftq.env.lookups import entries
-from raftq.env.offload import offload
+from raftq.copies.stores.opening import is_s3, open_s3
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument, QueueNotFound
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.pipeline.interval_export import export_intervals, older_messages
@@ -35,8 +37,6 @@ from raftq.spark.pipeline.recordings.recording import (
 from raftq.spark.pipeline.recordings.sources import Source, open_recording
 from raftq.spark.places import local_path
 from raftq.spark.time_span import Moment, TimeSpan
-from raftq.stores.opening import is_s3, open_s3
-from raftq.text.parsing import LOST_AND_FOUND
 
 Result = TypeVar("Result")
 

@@ -18,9 +18,9 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import NamedTuple
 
+from raftq.broker.queue.structures.ranges import union
 from raftq.client.reading.absent import OffsetSet
 from raftq.errors import Corrupted, InvalidArgument
-from raftq.queue.structures.ranges import union
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings import export_files
 from raftq.spark.pipeline.recordings.export_files import ExportedQueue, ExportManifest, Location

@@ -33,6 +33,7 @@ import pyarrow as pa
 from pyspark.sql import types
 from pyspark.sql.datasource import DataSourceReader, DataSourceStreamReader, InputPartition
 
+from raftq.base.task_groups import together
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, OffsetOutOfRange, QueueNotFound
@@ -50,7 +51,6 @@ from raftq.spark.versions import (
     ReadMaxRows,
     SupportsTriggerAvailableNow,
 )
-from raftq.task_groups import together
 
 _COLUMNS: Final = {
     "queue_name": types.StringType(),

@@ -13,15 +13,15 @@ from typing import Final, Literal, NamedTuple
 
 from pyspark.sql import SparkSession
 
+from raftq.base.reserved_names import MIRRORED_FROM_CURSOR
+from raftq.base.task_groups import together
 from raftq.client.reading.absent import NO_OFFSETS, OffsetSet
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.federation.mirrors.comparison import CopiedRun, MirrorComparison, dropped_copies
 from raftq.federation.mirrors.mirror import producer_name
-from raftq.reserved_names import MIRRORED_FROM_CURSOR
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.client import PipelineClient, producer_id
 from raftq.spark.connection import Connection
-from raftq.task_groups import together
 
 _TASK_MESSAGES: Final = 1_000_000
 

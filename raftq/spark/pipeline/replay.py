@@ -18,14 +18,16 @@ from typing import Any, Final
 
 from pyspark.sql import SparkSession
 
-from raftq.calls.flow_queues import holds_flows
+from raftq.base.filters import encode_filter
+from raftq.base.limits import SECOND
+from raftq.base.queue_options import DELIVERY_OPTIONS, STORED, options_of
+from raftq.base.text.parsing import parse_choice
+from raftq.base.text.plurals import abridged
 from raftq.client.partitions import PartitionClient
 from raftq.client.results import SubscriptionCounts
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
-from raftq.filters import encode_filter
-from raftq.limits import SECOND
-from raftq.queue_options import DELIVERY_OPTIONS, STORED, options_of
+from raftq.jobs.calls.flow_queues import holds_flows
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.connection import Connection
 from raftq.spark.pipeline.consumers import playing, recorded
@@ -45,8 +47,6 @@ from raftq.spark.pipeline.replaying.player import (
 )
 from raftq.spark.replay_names import RUN, prefixed, refuse_placeholder
 from raftq.spark.time_span import Moment, TimeSpan
-from raftq.text.parsing import parse_choice
-from raftq.text.plurals import abridged
 
 _NOT_COPIED: Final = frozenset(name for name, each in STORED.items() if not each.replay)
 """The source's queue options that a new target queue does not get."""

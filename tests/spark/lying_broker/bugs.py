@@ -45,7 +45,7 @@ class Bug(NamedTuple):
 BUGS = (
     Bug(
         name="leading_wildcard_needs_a_word",
-        file="filters/__init__.py",
+        file="base/filters/__init__.py",
         right="        self._start |= (self._start & self._any_words) << 1\n",
         wrong="",
         chosen_by=Chooser.BLIND,
@@ -57,7 +57,7 @@ BUGS = (
     ),
     Bug(
         name="expiry_reaches_the_next_message",
-        file="queue/administration/expiry.py",
+        file="broker/queue/administration/expiry.py",
         right="partition.bounds.annul(start, stop)",
         wrong="partition.bounds.annul(start, stop + 1)",
         chosen_by=Chooser.BLIND,
@@ -68,7 +68,7 @@ BUGS = (
     ),
     Bug(
         name="ack_is_cumulative",
-        file="queue/consuming/settle.py",
+        file="broker/queue/consuming/settle.py",
         right="taken = cut(flight.held, item.start, item.stop)",
         wrong="taken = cut(flight.held, 0, item.stop)",
         chosen_by=Chooser.BLIND,
@@ -79,7 +79,7 @@ BUGS = (
     ),
     Bug(
         name="cancel_takes_ready_messages",
-        file="queue/administration/cancelling.py",
+        file="broker/queue/administration/cancelling.py",
         right="list(partition.timers.scheduled.waiting.covered(*part))",
         wrong="[part]",
         chosen_by=Chooser.BLIND,
@@ -92,7 +92,7 @@ BUGS = (
     ),
     Bug(
         name="overflow_drops_one_too_many",
-        file="queue/consuming/eviction.py",
+        file="broker/queue/consuming/eviction.py",
         right="fitting(start, stop, message_bytes - 1) + 1",
         wrong="fitting(start, stop, message_bytes) + 1",
         chosen_by=Chooser.BLIND,
@@ -105,7 +105,7 @@ BUGS = (
     ),
     Bug(
         name="snapshot_forgets_retries",
-        file="queue/snapshots/encoding.py",
+        file="broker/queue/snapshots/encoding.py",
         right="        yield from subscription.delayed.restore(delayed)\n",
         wrong="",
         chosen_by=Chooser.BLIND,
@@ -119,7 +119,7 @@ BUGS = (
     ),
     Bug(
         name="move_forgets_dead_letters",
-        file="queue/snapshots/encoding.py",
+        file="broker/queue/snapshots/encoding.py",
         right="        yield from subscription.dead.restore(dead)\n",
         wrong="",
         chosen_by=Chooser.BLIND,
@@ -130,7 +130,7 @@ BUGS = (
     ),
     Bug(
         name="redrive_keeps_failures",
-        file="queue/administration/operations.py",
+        file="broker/queue/administration/operations.py",
         right="span.delivery_count, 0, span.history)",
         wrong="span.delivery_count, span.delivery_count, span.history)",
         chosen_by=Chooser.BLIND,
@@ -142,7 +142,7 @@ BUGS = (
     ),
     Bug(
         name="timeout_is_no_failure",
-        file="queue/consuming/requeueing.py",
+        file="broker/queue/consuming/requeueing.py",
         right='AttemptEnd(EXPIRED, "", counts=True)',
         wrong='AttemptEnd(EXPIRED, "", counts=held.flight.started is not None)',
         chosen_by=Chooser.BLIND,
@@ -153,7 +153,7 @@ BUGS = (
     ),
     Bug(
         name="backoff_replaces_the_delay_of_a_nack",
-        file="queue/consuming/requeueing.py",
+        file="broker/queue/consuming/requeueing.py",
         right="if not due and ending.counts and partition.config.backoff_us:",
         wrong="if ending.counts and partition.config.backoff_us:",
         chosen_by=Chooser.BLIND,
@@ -164,7 +164,7 @@ BUGS = (
     ),
     Bug(
         name="retry_does_not_block_its_key",
-        file="queue/ordering/fair.py",
+        file="broker/queue/ordering/fair.py",
         right="(backlog.outstanding and backlog not in self._taking)",
         wrong="(backlog.outstanding > backlog.retrying and backlog not in self._taking)",
         chosen_by=Chooser.BLIND,
@@ -176,7 +176,7 @@ BUGS = (
     ),
     Bug(
         name="only_key_ignores_its_limit",
-        file="queue/ordering/fair.py",
+        file="broker/queue/ordering/fair.py",
         right="served = min(left, self._room(backlog), self._waiting(backlog))",
         wrong="served = min(left, self._waiting(backlog))",
         chosen_by=Chooser.BLIND,
@@ -187,7 +187,7 @@ BUGS = (
     ),
     Bug(
         name="filter_drops_every_tenth_message",
-        file="queue/producing/filtering.py",
+        file="broker/queue/producing/filtering.py",
         right="        if mask >> position & 1:\n            subscription.ready_queue.publish(",
         wrong=(
             "        if offset % 10 == 9:\n"
@@ -203,7 +203,7 @@ BUGS = (
     ),
     Bug(
         name="key_order_ignores_messages_in_flight",
-        file="queue/ordering/per_key.py",
+        file="broker/queue/ordering/per_key.py",
         right="if first is not None and not self._outstanding.has(key) and",
         wrong="if first is not None and",
         chosen_by=Chooser.INFORMED,
@@ -214,7 +214,7 @@ BUGS = (
     ),
     Bug(
         name="dedup_window_is_halved",
-        file="queue/producing/delivery_options.py",
+        file="broker/queue/producing/delivery_options.py",
         right="window = partition.config.dedup_window_us",
         wrong="window = partition.config.dedup_window_us // 2",
         chosen_by=Chooser.INFORMED,
@@ -225,7 +225,7 @@ BUGS = (
     ),
     Bug(
         name="short_delay_is_ignored",
-        file="queue/producing/delivery_options.py",
+        file="broker/queue/producing/delivery_options.py",
         right="for run in dues if run[0] > now]",
         wrong="for run in dues if run[0] > now + 5_000_000]",
         chosen_by=Chooser.INFORMED,
@@ -236,7 +236,7 @@ BUGS = (
     ),
     Bug(
         name="time_to_live_is_halved",
-        file="queue/producing/delivery_options.py",
+        file="broker/queue/producing/delivery_options.py",
         right="clock.now + min(lifetimes) if",
         wrong="clock.now + min(lifetimes) // 2 if",
         chosen_by=Chooser.INFORMED,
@@ -247,7 +247,7 @@ BUGS = (
     ),
     Bug(
         name="purge_reaches_every_subscription",
-        file="queue/administration/sweeps.py",
+        file="broker/queue/administration/sweeps.py",
         right="        messages = self._partition.discard_all(self._subscription, self._next_waiting(), PURGED)\n",
         wrong=(
             "        for each in self._partition.subscriptions.values():\n"
@@ -263,7 +263,7 @@ BUGS = (
     ),
     Bug(
         name="transaction_forgets_its_acks",
-        file="queue/consuming/transactions.py",
+        file="broker/queue/consuming/transactions.py",
         right="    if command.items:\n",
         wrong="    if command.items and not command.stamps:\n",
         chosen_by=Chooser.INFORMED,
@@ -274,7 +274,7 @@ BUGS = (
     ),
     Bug(
         name="sqs_retention_starts_early",
-        file="queue/producing/delivery_options.py",
+        file="broker/queue/producing/delivery_options.py",
         right="return [(clock.now, base, base + header.count)]",
         wrong="return [(clock.now - 30_000_000, base, base + header.count)]",
         chosen_by=Chooser.INFORMED,
@@ -285,7 +285,7 @@ BUGS = (
     ),
     Bug(
         name="forwarding_assumes_arrival",
-        file="queue/administration/operations.py",
+        file="broker/queue/administration/operations.py",
         right="if before is not None and before.has_arrived_before(command.shipment):",
         wrong="if before is not None:",
         chosen_by=Chooser.INFORMED,
@@ -296,7 +296,7 @@ BUGS = (
     ),
     Bug(
         name="limit_in_flight_is_per_receive",
-        file="queue/state/throttle.py",
+        file="broker/queue/state/throttle.py",
         right="min(self.limits.in_flight - in_flight, self._tokens())",
         wrong="min(self.limits.in_flight, self._tokens())",
         chosen_by=Chooser.INFORMED,
@@ -307,7 +307,7 @@ BUGS = (
     ),
     Bug(
         name="pause_is_ignored",
-        file="queue/state/throttle.py",
+        file="broker/queue/state/throttle.py",
         right=("        if self.limits.is_paused:\n            return 0\n        return max("),
         wrong="        return max(",
         chosen_by=Chooser.INFORMED,
@@ -318,7 +318,7 @@ BUGS = (
     ),
     Bug(
         name="delivery_limit_is_one_too_high",
-        file="queue/state/partition.py",
+        file="broker/queue/state/partition.py",
         right="return 0 if is_suspended else config.delivery_limit",
         wrong="return 0 if is_suspended else config.delivery_limit + 1",
         chosen_by=Chooser.INFORMED,

@@ -6,12 +6,12 @@ import time
 from contextlib import closing, suppress
 from typing import Final
 
+from raftq.base.env import loop
 from raftq.bench.load.generator import generate
 from raftq.bench.load.spark.assignment import Assignment
 from raftq.bench.load.spark.driver_clock import DriverClock
 from raftq.bench.load.spark.link import Hello, Link, SignedStream, TimeRequest, TimeResponse
 from raftq.bench.tasks import background
-from raftq.env import loop
 from raftq.errors import ConnectionFailed, RaftqError
 
 _CONNECT_SECONDS: Final = 20.0

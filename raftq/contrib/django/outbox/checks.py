@@ -7,9 +7,9 @@ from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.db import router
 
+from raftq.base.text.parsing import parse_duration
 from raftq.contrib.django.options import BackendOptions
 from raftq.contrib.django.outbox.rows import OutboxRows
-from raftq.text.parsing import parse_duration
 
 _WINDOW_SECONDS_MIN: Final = 600
 

@@ -2,10 +2,10 @@
 
 from typing import Any
 
-from raftq.calls.format import decode
 from raftq.contrib.django.api import base
 from raftq.contrib.django.messages import to_seconds
 from raftq.contrib.django.records import TaskRecord
+from raftq.jobs.calls.format import decode
 
 
 def record_of_row(row: Any) -> TaskRecord:

@@ -15,8 +15,7 @@ from typing import Any, Final
 
 from django import db
 
-from raftq.backoff import Backoff
-from raftq.calls.format import decode
+from raftq.base.backoff import Backoff
 from raftq.contrib.django.outbox.records import record_of_row
 from raftq.contrib.django.outbox.rows import UNSENDABLE, OutboxRows
 from raftq.contrib.django.outbox.sending import (
@@ -27,6 +26,7 @@ from raftq.contrib.django.outbox.sending import (
 from raftq.contrib.django.queues import BackendQueues
 from raftq.contrib.django.results import ResultStore
 from raftq.errors import QueueFull, RaftqError
+from raftq.jobs.calls.format import decode
 
 log: Final = logging.getLogger("raftq.django")
 

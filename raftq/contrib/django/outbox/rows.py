@@ -17,9 +17,9 @@ from django.db.models import Count, F, Min, Q
 from django.db.models.functions import Now
 from django.utils import timezone
 
-from raftq.calls.format import MalformedTask
 from raftq.contrib.django.enqueueing import OutgoingTask
 from raftq.errors import MessageTooLarge
+from raftq.jobs.calls.format import MalformedTask
 
 APP: Final = "raftq.contrib.django.outbox"
 

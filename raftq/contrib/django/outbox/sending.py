@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 from asgiref.sync import sync_to_async
 from django.utils import timezone
 
-from raftq.backoff import Backoff
+from raftq.base.backoff import Backoff
 from raftq.contrib.django import transactions
 from raftq.contrib.django.enqueueing import OutgoingTask
 from raftq.contrib.django.outbox.rows import OutboxRows

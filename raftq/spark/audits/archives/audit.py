@@ -32,9 +32,10 @@ from raftq.archive.format import ArchivedInterval, folder
 from raftq.archive.reader import verify_chain
 from raftq.archive.repository import ArchiveRepository
 from raftq.archive.strays import describe_strays, find_strays
-from raftq.env.clock import RealClock
+from raftq.base.env.clock import RealClock
+from raftq.base.limits import MIB
+from raftq.base.text.plurals import counted
 from raftq.errors import Corrupted
-from raftq.limits import MIB
 from raftq.past.coverage import Coverage
 from raftq.spark.archived_logs.layout import lay_out
 from raftq.spark.archived_logs.parts import IntervalPart, PartKey, parts_of
@@ -52,7 +53,6 @@ from raftq.spark.audits.intervals import (
 from raftq.spark.ledger import Ledgers
 from raftq.spark.report import AuditReport, AuditSummary
 from raftq.spark.tasks import TaskRunner
-from raftq.text.plurals import counted
 
 SMALL_BYTES: Final = 8 * MIB
 """Below this size, this process is done about as soon as Spark would be."""

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from raftq.archive.format import ArchivedInterval
-from raftq.backup.store import Store
+from raftq.copies.backup.store import Store
 from raftq.errors import RaftqError
 from raftq.spark.archived_logs.parts import IntervalPart
 from raftq.spark.audits.archives.parts import IntervalOutcome

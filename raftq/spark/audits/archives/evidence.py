@@ -26,8 +26,9 @@ from typing import Final, NamedTuple
 from raftq.archive.chain import RecordChain
 from raftq.archive.contents import ArchiveContents
 from raftq.archive.format import ArchivedInterval
-from raftq.ids import METADATA_GROUP, GroupId
-from raftq.limits import SECOND
+from raftq.base.ids import METADATA_GROUP, GroupId
+from raftq.base.limits import SECOND
+from raftq.base.text.parsing import exact_duration
 from raftq.past.coverage import Coverage
 from raftq.past.record import utc
 from raftq.spark.archived_logs.layout import IntervalWindow, begins_late, lay_out
@@ -35,7 +36,6 @@ from raftq.spark.archived_logs.parts import IntervalPart, PartKey
 from raftq.spark.audits.archives.expectations import Expectations
 from raftq.spark.audits.archives.parts import IntervalOutcome
 from raftq.spark.timeline import Prune, Span, Timeline, merged
-from raftq.text.parsing import exact_duration
 
 _QUEUES_NAMED: Final = 5
 _CLOCK_SKEW_MICROS: Final = 60 * SECOND

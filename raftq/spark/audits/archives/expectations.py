@@ -7,9 +7,9 @@ newest files, or whose archiver has stopped, would pass.
 import re
 from typing import NamedTuple, Self
 
+from raftq.base.text.parsing import Duration
 from raftq.errors import InvalidArgument
 from raftq.spark.time_span import Moment, TimeSpan, positive_micros
-from raftq.text.parsing import Duration
 
 
 class Expectations(NamedTuple):

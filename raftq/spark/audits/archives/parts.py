@@ -7,8 +7,8 @@ checks themselves are in `audits.intervals`.
 from typing import NamedTuple
 
 from raftq.archive.repository import check_recorded, is_missing
+from raftq.base.ids import METADATA_GROUP
 from raftq.errors import Corrupted
-from raftq.ids import METADATA_GROUP
 from raftq.spark.archived_logs.parts import IntervalPart
 from raftq.spark.audits.intervals import check_interval
 

@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Final
 
-from raftq.limits import LAZY_ACK_MICROS
+from raftq.base.limits import LAZY_ACK_MICROS
 from raftq.spark.pipeline.consumers.scripts import ACKED, RecordedAttempt
 
 _NEXT_RECEIVE_US: Final = 5_000

@@ -7,7 +7,7 @@ import math
 from collections import Counter
 from typing import Final
 
-from raftq.limits import SECOND
+from raftq.base.limits import SECOND
 from raftq.spark.pipeline.consumers.scripts import ScriptAction, ScriptStep
 from raftq.spark.pipeline.measurements import BacklogPoint, ConsumerFigures, LatencyHistogram
 

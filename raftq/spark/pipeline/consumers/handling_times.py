@@ -42,7 +42,7 @@ from itertools import accumulate, islice, pairwise
 from statistics import fmean, median
 from typing import Final, NamedTuple
 
-from raftq.limits import LAZY_ACK_MICROS
+from raftq.base.limits import LAZY_ACK_MICROS
 from raftq.spark.pipeline.consumers.deferred_acks import deferred_micros
 from raftq.spark.pipeline.consumers.scripts import ACKED, DEAD, GIVEN_BACK, NACKED, RecordedAttempt
 

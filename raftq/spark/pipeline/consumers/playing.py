@@ -23,10 +23,11 @@ from typing import Final, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from raftq.batch import read_header
+from raftq.base.batch import read_header
+from raftq.base.limits import SECOND
+from raftq.base.task_groups import together
 from raftq.client.message import Message
 from raftq.errors import InvalidArgument
-from raftq.limits import SECOND
 from raftq.spark.client import PipelineClient, producer_id
 from raftq.spark.headers import addressees
 from raftq.spark.pipeline import blocks
@@ -49,7 +50,6 @@ from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT
 from raftq.spark.pipeline.replaying.player import PublishResults, ReplaySchedule, ReplayTarget
 from raftq.spark.pipeline.replaying.publish_listener import NumberedMessage, ReplayFlow
 from raftq.spark.pipeline.replaying.wanted import SubscriptionFilters
-from raftq.task_groups import together
 
 _ACKNOWLEDGEMENT_SECONDS: Final = 1.0
 """A delivery can overtake the acknowledgement of its publish. After this long, the batch is read instead."""

@@ -20,7 +20,8 @@ from pyspark import StorageLevel
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as sql
 
-from raftq.endings import CANCELLED
+from raftq.base.endings import CANCELLED
+from raftq.base.text.plurals import counted
 from raftq.errors import InvalidArgument
 from raftq.spark.analysis.history import History, read_history
 from raftq.spark.connection import Connection
@@ -47,7 +48,6 @@ from raftq.spark.pipeline.recordings.sources import Source, open_recording
 from raftq.spark.places import is_url
 from raftq.spark.tasks import TaskRunner
 from raftq.spark.time_span import TimeSpan
-from raftq.text.plurals import counted
 
 Result = TypeVar("Result")
 Task = Callable[[Recording, Iterable[bytes]], Coroutine[Any, Any, Result]]

@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from fractions import Fraction
 from typing import Final
 
-from raftq.calls.flow_queues import holds_flows
+from raftq.base.security.permissions import SEPARATOR, split_pattern
 from raftq.errors import InvalidArgument
-from raftq.security.permissions import SEPARATOR, split_pattern
+from raftq.jobs.calls.flow_queues import holds_flows
 from raftq.spark.pipeline.consumers.slots import SLOTS_MAX
 
 Amount = int | str

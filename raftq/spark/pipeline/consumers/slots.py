@@ -24,18 +24,18 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from raftq.base.limits import MAX_RECEIVE_MESSAGES, SECOND, VISIBILITY_MICROS_MAX
+from raftq.base.queue_options import DEFAULTS
+from raftq.base.task_groups import together
+from raftq.base.text.plurals import counted
+from raftq.base.text.rates import parse_rate
 from raftq.client.consuming.pace import UNLIMITED, pace_of
 from raftq.client.message import Message
 from raftq.client.partitions import PartitionClient
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import StaleReceipt, Timeout
-from raftq.limits import MAX_RECEIVE_MESSAGES, SECOND, VISIBILITY_MICROS_MAX
-from raftq.queue_options import DEFAULTS
 from raftq.spark.pipeline.consumers.figures import SubscriptionTally
 from raftq.spark.pipeline.consumers.scripts import ScriptAction, ScriptStep
-from raftq.task_groups import together
-from raftq.text.plurals import counted
-from raftq.text.rates import parse_rate
 
 SLOTS_MAX: Final = MAX_RECEIVE_MESSAGES
 TRIP_US_MAX: Final = 20_000

@@ -10,11 +10,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from raftq.base.filters import decode_filter, encode_filter
+from raftq.base.reserved_names import REPLAY_SUBSCRIPTION
 from raftq.client.partitions import PartitionClient
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.filters import decode_filter, encode_filter
-from raftq.reserved_names import REPLAY_SUBSCRIPTION
 from raftq.spark.connection import Connection
 from raftq.spark.pipeline.consumers.playing import RecordedSubscription
 from raftq.spark.pipeline.measurements import SubscriptionReport

@@ -19,11 +19,11 @@ from contextlib import suppress
 from typing import Final
 
 from raftq.archive.format import OffsetRange
+from raftq.broker.queue.commands import layout
+from raftq.broker.queue.machine import QueueMachine
 from raftq.errors import Corrupted
+from raftq.log.raft.entry import COMMANDS, Entry, commands
 from raftq.past.events import partitions_in_service
-from raftq.queue.commands import layout
-from raftq.queue.machine import QueueMachine
-from raftq.raft.entry import COMMANDS, Entry, commands
 from raftq.spark.archived_logs.parts import IntervalPart, with_indexed_offsets
 from raftq.spark.archived_logs.selection import ArchivedLogs
 from raftq.spark.pipeline.recordings.duplicate_records import DuplicateRecord, read_machine

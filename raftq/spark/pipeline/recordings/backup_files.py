@@ -7,10 +7,10 @@ import asyncio
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from typing import NamedTuple
 
-from raftq.backup.manifest import SavedPiece
+from raftq.base.ids import Micros, Partition
 from raftq.client.partitions import PartitionClient, StoredBatch
+from raftq.copies.backup.manifest import SavedPiece
 from raftq.errors import Corrupted
-from raftq.ids import Micros, Partition
 from raftq.spark.backups import shares
 from raftq.spark.backups.location import BackupLocation
 from raftq.spark.pipeline import blocks

@@ -13,20 +13,20 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-from raftq import levels
+from raftq.base import levels
+from raftq.base.ids import Partition, QueueId
+from raftq.base.task_groups import together
+from raftq.base.wire import operations as ops
+from raftq.broker.queue.administration.unsettled import unsettled
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.state.group import QueueGroupState
+from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.broker.queue.structures.ranges import union
 from raftq.client.partitions import PartitionClient
 from raftq.client.reading.duplicate_records import DuplicateRecords
 from raftq.errors import AccessDenied, Corrupted, UnsupportedVersion
-from raftq.ids import Partition, QueueId
-from raftq.queue.administration.unsettled import unsettled
-from raftq.queue.machine import QueueMachine
-from raftq.queue.state.group import QueueGroupState
-from raftq.queue.state.partition import Partition as PartitionState
-from raftq.queue.structures.ranges import union
 from raftq.spark.logs import machine_replay
 from raftq.spark.logs.plan import PlannedReplica
-from raftq.task_groups import together
-from raftq.wire import operations as ops
 
 Ranges = list[tuple[int, int]]
 """Half-open (start, stop) pairs of offsets, which ascend and do not overlap."""

@@ -27,14 +27,14 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from raftq.base.env.lookups import entries, is_present
+from raftq.base.env.syncing import sync_path
+from raftq.base.limits import MAX_PARTITIONS, MIB, SECOND
+from raftq.base.security.permissions import SYSTEM_QUEUES
+from raftq.broker.queue.config import check_queue_name
 from raftq.client.partitions import PartitionClient
 from raftq.client.reading.absent import AbsentOffsets, OffsetSet, united
-from raftq.env.lookups import entries, is_present
-from raftq.env.syncing import sync_path
 from raftq.errors import Corrupted, InvalidArgument, RaftqError, UnsupportedVersion
-from raftq.limits import MAX_PARTITIONS, MIB, SECOND
-from raftq.queue.config import check_queue_name
-from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.spark.headers import HEADERS, header_maps
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings.duplicate_records import DuplicateRecord

@@ -14,15 +14,15 @@ from typing import Final, NamedTuple
 
 import pyarrow as pa
 
-from raftq.batch import unpacked_bytes
+from raftq.base.batch import unpacked_bytes
+from raftq.base.ids import Micros, Offset
+from raftq.base.limits import MIB
+from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.client.partitions import PartitionClient, StoredBatch
 from raftq.client.reading.absent import NOTHING_ABSENT
 from raftq.errors import Corrupted, InvalidArgument
-from raftq.ids import Micros, Offset
-from raftq.limits import MIB
 from raftq.past.catalog import Catalog
 from raftq.past.inventory import NodeFiles
-from raftq.queue.structures.ranges import RangeSet
 from raftq.spark.logs.absent import find_removed, of_queue
 from raftq.spark.logs.copies import CopyChoice, CopySeries, GroupCopies
 from raftq.spark.logs.nodes import NodeSource, open_nodes

@@ -11,10 +11,10 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import pyarrow as pa
 
+from raftq.base.security.permissions import SYSTEM_QUEUES
 from raftq.client.partitions import PartitionClient
 from raftq.client.reading.absent import NOTHING_ABSENT, AbsentOffsets, OffsetSet
 from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
-from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.spark.connection import Connection
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings.duplicate_records import DuplicateRecord

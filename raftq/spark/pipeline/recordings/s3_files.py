@@ -12,13 +12,13 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import IO, Final
 
-from raftq.backup.locks import StoreLock
-from raftq.backup.store import delete_or_replace
-from raftq.env.clock import RealClock
-from raftq.env.threads import RealThread
+from raftq.base.env.clock import RealClock
+from raftq.base.env.threads import RealThread
+from raftq.base.limits import MIB
+from raftq.copies.backup.locks import StoreLock
+from raftq.copies.backup.store import delete_or_replace
+from raftq.copies.stores.s3_store import ObjectReader, S3Store
 from raftq.errors import Busy, RaftqError
-from raftq.limits import MIB
-from raftq.stores.s3_store import ObjectReader, S3Store
 
 LOCKS: Final = "_raftq_locks"
 """Parquet readers skip a name that begins with an underscore."""

@@ -8,10 +8,12 @@ from dataclasses import replace
 from pathlib import Path
 
 from raftq.archive.repository import ArchiveRepository
+from raftq.base.limits import OFFSET_MAX
+from raftq.base.task_groups import together
 from raftq.client.partitions import PartitionClient
 from raftq.client.results import require_complete
+from raftq.copies.stores.opening import is_s3, open_s3
 from raftq.errors import InvalidArgument
-from raftq.limits import OFFSET_MAX
 from raftq.spark.backups.location import BackupLocation, find_backup
 from raftq.spark.connection import Connection
 from raftq.spark.opening import open_source
@@ -28,8 +30,6 @@ from raftq.spark.pipeline.recordings.recording import (
 from raftq.spark.pipeline.recordings.s3_files import S3Path
 from raftq.spark.places import is_url, local_path
 from raftq.spark.time_span import ALL_TIME, TimeSpan
-from raftq.stores.opening import is_s3, open_s3
-from raftq.task_groups import together
 
 Source = str | Path | Connection | BackupLocation | Sequence[str | Path]
 

@@ -11,8 +11,8 @@ from typing import Final
 import pyarrow as pa
 from xxhash import xxh3_64_intdigest
 
-from raftq.batch import ALWAYS_REPEATED, NO_DEDUP
-from raftq.limits import SECOND
+from raftq.base.batch import ALWAYS_REPEATED, NO_DEDUP
+from raftq.base.limits import SECOND
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings.duplicate_records import DuplicateRecord
 

@@ -10,9 +10,9 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from raftq.broker.queue.structures.ranges import union
 from raftq.client.results import SubscriptionCounts
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.queue.structures.ranges import union
 from raftq.spark.client import PipelineClient
 
 

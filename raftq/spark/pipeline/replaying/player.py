@@ -22,11 +22,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from xxhash import xxh3_128
 
-from raftq.batch import read_header
+from raftq.base.batch import read_header
+from raftq.base.limits import SECOND
+from raftq.base.task_groups import at_most, together
+from raftq.base.text.plurals import counted
 from raftq.client.partitions import Columns, PartitionClient, PartitionWriter, StoredBatch
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import OffsetOutOfRange
-from raftq.limits import SECOND
 from raftq.spark.client import PipelineClient
 from raftq.spark.connection import Connection
 from raftq.spark.pipeline import blocks
@@ -47,8 +49,6 @@ from raftq.spark.pipeline.replaying.publish_listener import (
 )
 from raftq.spark.pipeline.replaying.time_order import TimeOrder
 from raftq.spark.pipeline.replaying.wanted import SubscriptionFilters
-from raftq.task_groups import at_most, together
-from raftq.text.plurals import counted
 
 _UNPACED_SPLITS: Final = 4
 """At full speed, one task publishes this many input splits at a time. A timed replay publishes all together."""

@@ -7,8 +7,8 @@ from typing import Final
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure, SubFigure
 
+from raftq.base.text.plurals import counted
 from raftq.spark.pipeline.measurements import ReplayReport, SubscriptionReport
-from raftq.text.plurals import counted
 
 _SUBSCRIPTIONS_MAX: Final = 6
 _WAITS: Final = ("p50", "p90", "p99", "max")

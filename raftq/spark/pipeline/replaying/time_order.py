@@ -9,7 +9,7 @@ from typing import Final
 import numpy as np
 import pyarrow as pa
 
-from raftq.limits import MIB
+from raftq.base.limits import MIB
 from raftq.spark.pipeline import blocks
 
 _SMALL_BYTES: Final = 4 * MIB

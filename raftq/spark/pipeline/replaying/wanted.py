@@ -8,9 +8,9 @@ from collections.abc import Mapping
 
 import pyarrow as pa
 
-from raftq.batch import decode_headers
+from raftq.base.batch import decode_headers
+from raftq.base.filters import Matcher
 from raftq.errors import ProtocolError
-from raftq.filters import Matcher
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT
 

@@ -4,9 +4,9 @@ That release named them differently, and kept no counters in the cluster (see `f
 checkpoints and write ids no longer have to continue without duplicates.
 """
 
+from raftq.base.task_groups import together
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.spark.client import PipelineClient, ProducerPosition
-from raftq.task_groups import together
 
 
 class OldProducers:

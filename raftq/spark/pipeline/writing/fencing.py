@@ -25,11 +25,11 @@ from collections.abc import Sequence
 from itertools import product
 from typing import Final
 
+from raftq.base.task_groups import together
 from raftq.client.compat import older_nodes
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import ProducerFenced, ProtocolError, UnsupportedVersion
 from raftq.spark.client import PipelineClient
-from raftq.task_groups import together
 
 DRIVER: Final = -1
 """The task number under which the driver publishes."""

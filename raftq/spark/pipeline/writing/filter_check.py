@@ -9,10 +9,10 @@ from contextlib import suppress
 
 import pyarrow as pa
 
-from raftq.batch import decode_headers
+from raftq.base.batch import decode_headers
+from raftq.base.filters import encode_filter
+from raftq.base.filters.near_misses import NearMiss, NearMissFinder, explain_miss
 from raftq.errors import RaftqError
-from raftq.filters import encode_filter
-from raftq.filters.near_misses import NearMiss, NearMissFinder, explain_miss
 from raftq.spark.client import PipelineClient
 
 

@@ -23,11 +23,13 @@ from pyspark import TaskContext
 from pyspark.sql import types
 from pyspark.sql.datasource import DataSourceArrowWriter, WriterCommitMessage
 
-from raftq.batch import HeaderValue, decode_headers, encode_headers
+from raftq.base.batch import HeaderValue, decode_headers, encode_headers
+from raftq.base.filters.near_misses import NearMiss, header_text
+from raftq.base.task_groups import together
+from raftq.base.text.plurals import counted
 from raftq.client.partitions import PartitionWriter
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, OffsetOutOfRange, ProtocolError
-from raftq.filters.near_misses import NearMiss, header_text
 from raftq.spark.client import PipelineClient, ProducerPosition
 from raftq.spark.connection import Connection
 from raftq.spark.options import LIVE, DataSourceOptions
@@ -43,8 +45,6 @@ from raftq.spark.pipeline.writing.write_history import (
     WriteRun,
 )
 from raftq.spark.versions import DataSourceStreamArrowWriter
-from raftq.task_groups import together
-from raftq.text.plurals import counted
 
 _VERSIONS: Final = 1 << 30
 

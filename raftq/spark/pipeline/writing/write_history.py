@@ -22,18 +22,18 @@ from typing import Final, NamedTuple
 import pyarrow as pa
 from xxhash import xxh3_128_hexdigest
 
-from raftq.batch import read_header
+from raftq.base.batch import read_header
+from raftq.base.limits import MAX_PRODUCERS
+from raftq.base.task_groups import together
+from raftq.base.text.plurals import counted
 from raftq.client.reading.absent import united
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, OffsetOutOfRange, UnsupportedVersion
-from raftq.limits import MAX_PRODUCERS
 from raftq.spark.client import PipelineClient, ProducerPosition, producer_id
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.writing.compat import OldProducers
 from raftq.spark.pipeline.writing.fencing import DRIVER, RunFence, producer_name
 from raftq.spark.pipeline.writing.stored_rows import StoredRows
-from raftq.task_groups import together
-from raftq.text.plurals import counted
 
 ROWS_PER_VERSION: Final = 1 << 32
 

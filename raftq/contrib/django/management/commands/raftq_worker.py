@@ -16,6 +16,16 @@ from django import db
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, OutputWrapper
 
+from raftq.base.env.service_manager import ServiceManager
+from raftq.base.env.service_output import buffer_output
+from raftq.base.env.signals import survive_hangup
+from raftq.base.env.stdio import prepare_streams
+from raftq.base.env.threads import is_patched
+from raftq.base.filters.text import parse_filter_flags
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.journal import is_journal, prioritize_unhandled, with_priority
+from raftq.base.platforms import is_posix, require_posix
+from raftq.base.text.parsing import parse_duration
 from raftq.contrib.django.backend import RaftqBackend, raftq_backends
 from raftq.contrib.django.declared import tasks_of
 from raftq.contrib.django.deployment import DjangoDeployment, cache_findings
@@ -23,23 +33,13 @@ from raftq.contrib.django.queues import keyed_queues
 from raftq.contrib.django.reloading import run_reloader
 from raftq.contrib.django.running import DatabaseHook, TaskHandler
 from raftq.contrib.django.schedules import read_schedules
-from raftq.env.service_manager import ServiceManager
-from raftq.env.service_output import buffer_output
-from raftq.env.signals import survive_hangup
-from raftq.env.stdio import prepare_streams
-from raftq.env.threads import is_patched
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.filters.text import parse_filter_flags
-from raftq.ids import DEFAULT_SUBSCRIPTION
 from raftq.jobs.checking.assess import assess
 from raftq.jobs.checking.gather import gather
 from raftq.jobs.core.findings import warn_of
 from raftq.jobs.core.startup import prepare_queues, prepare_results
 from raftq.jobs.core.time_limits import require_main_thread
 from raftq.jobs.core.workload import Workload
-from raftq.journal import is_journal, prioritize_unhandled, with_priority
-from raftq.platforms import is_posix, require_posix
-from raftq.text.parsing import parse_duration
 from raftq.worker import Worker
 from raftq.worker.dispatch import WorkerStats
 from raftq.worker.flags import BadFlag, parse_function, parse_schedules

@@ -1,0 +1,137 @@
+"""Describes the process that the library runs in, and hooks into its forks and its exit."""
+
+import atexit
+import ctypes
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable
+from importlib import import_module
+from socket import gethostname
+
+from raftq.base.env import ThreadTimes
+from raftq.base.env.threads import close_descriptor
+
+process_id = os.getpid
+thread_id = threading.get_ident
+
+
+class RealProcessInfo:
+    """This process. Nothing is cached, so a forked child describes itself."""
+
+    def host(self) -> str:
+        return gethostname()
+
+    def pid(self) -> int:
+        return os.getpid()
+
+    def resident_bytes(self) -> int:
+        return resident_bytes()
+
+    def thread_times(self) -> ThreadTimes:
+        return thread_times()
+
+
+def thread_times() -> ThreadTimes:
+    """The times of the calling thread. Without /proc, as on macOS, no waiting is counted."""
+    try:
+        with open("/proc/thread-self/schedstat", "rb") as counters:  # noqa: PTH123
+            waiting_nanos = int(counters.read().split()[1])
+    except OSError:
+        waiting_nanos = 0
+    return ThreadTimes(time.thread_time_ns() // 1_000, waiting_nanos // 1_000)
+
+
+def resident_bytes() -> int:
+    """This process's resident memory. Without /proc, as on macOS, its peak."""
+    try:
+        with open("/proc/self/statm", "rb") as pages:  # noqa: PTH123 - pathlib is slow to import.
+            return int(pages.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    except OSError:
+        resource = import_module("resource")  # Windows, which imports this module, has none.
+        peak: int = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        return peak if sys.platform == "darwin" else peak * 1024
+
+
+def is_alive(pid: int) -> bool:
+    """Whether a process with this id exists."""
+    try:
+        os.kill(pid, 0)
+    except PermissionError:
+        return True
+    except (OSError, OverflowError):
+        return False
+    return pid > 0
+
+
+def pid_namespace() -> str:
+    """Hex digits that are equal for processes that can see each other's ids."""
+    from hashlib import sha256  # noqa: PLC0415 - slow to import.
+    from pathlib import Path  # noqa: PLC0415
+
+    try:
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text("ascii")
+        name = f"{boot} {Path('/proc/self/ns/pid').readlink()}"
+    except OSError:
+        name = gethostname()
+    return sha256(os.fsencode(name)).hexdigest()[:16]
+
+
+def after_fork(callback: Callable[[], object]) -> None:
+    """Call `callback` in every forked child. It must not start threads."""
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=callback)
+
+
+def after_exit_handlers(callback: Callable[[], None]) -> None:
+    """Call `callback` when every exit handler has run, and before the interpreter is torn down."""
+    atexit.register(_AfterExitHandlers(callback))
+
+
+class _AfterExitHandlers:
+    """Runs a callback from its finalizer: `atexit` frees its handlers after it has called the last."""
+
+    def __init__(self, callback: Callable[[], None]) -> None:
+        self._callback = callback
+        self._is_exiting = False
+
+    def __call__(self) -> None:
+        # A program can also run the handlers itself, and go on.
+        self._is_exiting = is_exiting()
+
+    def __del__(self) -> None:
+        if self._is_exiting:
+            self._callback()
+
+
+def at_exit(callback: Callable[[], object]) -> None:
+    """Call `callback` when this process exits normally, possibly more than once."""
+    atexit.register(callback)
+    # Workers of multiprocessing leave through os._exit, which skips atexit.
+    if util := sys.modules.get("multiprocessing.util"):
+        util.Finalize(None, callback, exitpriority=0)
+
+
+def is_exiting() -> bool:
+    """Whether the program has ended, and only exit handlers and other threads still run."""
+    return not threading.main_thread().is_alive()
+
+
+def never_finalize(inherited: object) -> None:
+    """Keep an object of the parent process alive, even through interpreter shutdown.
+
+    A forked child shares the parent's epoll instance. Finalizing an inherited loop or transport would
+    remove the parent's sockets from it.
+    """
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(inherited))
+
+
+def drop_inherited(descriptor: int) -> None:
+    """Drop a child's copy of a socket, so that the connection ends when the parent does.
+
+    The descriptor's number stays taken, because inherited objects still refer to it.
+    """
+    null = os.open(os.devnull, os.O_RDWR)
+    os.dup2(null, descriptor, inheritable=False)
+    close_descriptor(null)

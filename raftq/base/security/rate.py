@@ -1,0 +1,54 @@
+"""Token buckets, with which nodes enforce rate quotas, and nodes and gateways slow down failed logins.
+
+Times are monotonic microseconds.
+"""
+
+from collections import OrderedDict
+from typing import Final
+
+from raftq.base.limits import SECOND
+
+_TRACKED_MAX: Final = 10_000
+
+
+class TokenBucket:
+    """A token bucket that refills at `rate` per second up to `burst`.
+
+    It can go into debt, so a request of any size passes.
+    """
+
+    __slots__ = ("_at", "_balance", "_burst", "rate")
+
+    def __init__(self, rate: int, burst: int, now: int) -> None:
+        self.rate = rate
+        self._burst = self._balance = burst * SECOND
+        self._at = now
+
+    def spend(self, amount: int, now: int) -> None:
+        """Refill the bucket, and take `amount` tokens. A negative amount is a refund."""
+        refilled = min(self._balance + (now - self._at) * self.rate, self._burst)
+        self._balance, self._at = refilled - amount * SECOND, now
+
+    def wait(self, now: int) -> float:
+        """Seconds until one unit is available; 0 if it is."""
+        self.spend(0, now)
+        return max(SECOND - self._balance, 0) / self.rate / SECOND
+
+
+class FailureLimit:
+    """Limits the rate of failures, with one token bucket for each key that failed lately."""
+
+    def __init__(self, rate: int, burst: int) -> None:
+        self._rate, self._burst = rate, burst
+        self._buckets: OrderedDict[object, TokenBucket] = OrderedDict()
+
+    def wait(self, key: object, now: int) -> float:
+        bucket = self._buckets.get(key)
+        return 0 if bucket is None else bucket.wait(now)
+
+    def failed(self, key: object, now: int) -> None:
+        bucket = self._buckets.pop(key, None) or TokenBucket(self._rate, self._burst, now)
+        bucket.spend(1, now)
+        self._buckets[key] = bucket
+        if len(self._buckets) > _TRACKED_MAX:
+            self._buckets.popitem(last=False)

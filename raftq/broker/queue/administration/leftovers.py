@@ -1,0 +1,72 @@
+"""Finds leftovers: messages that were removed by key or expired by retention, but that a subscription still has.
+
+A leftover is a dead letter, is in flight, or was redriven. Its body stays on disk until it is purged or
+acknowledged, so an erasure or a deletion of its key is not complete before then.
+"""
+
+from typing import Final, NamedTuple
+
+from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.state.subscription import Subscription
+
+_STEP_LOOKUPS: Final = 128
+"""One step searches a subscription about this many times."""
+
+
+class LeftoverOffsets(NamedTuple):
+    """The ascending offsets of all leftovers from the start of a search up to `stop`."""
+
+    offsets: list[int]
+    stop: int
+
+
+def next_leftovers(partition: Partition, start: int, stop: int) -> LeftoverOffsets:
+    """Take one step of the search in [start, stop)."""
+    # A subscription that never had a consumer, like a log's "default", gets leftovers only from dead letters.
+    subscriptions = [
+        subscription
+        for subscription in partition.subscriptions.values()
+        if subscription.used or subscription.dead.messages or partition.bounds.deleted_in_use
+    ]
+    offsets: list[int] = []
+    for _ in range(1 + _STEP_LOOKUPS // len(partition.subscriptions)):
+        if start >= partition.bounds.floor:
+            start, _ = next(partition.bounds.removed.covered(start, stop), (stop, stop))
+        if start >= stop:
+            break
+        candidates = [_next_candidate(partition, each, start, stop) for each in subscriptions]
+        candidate = min(candidates, default=stop)
+        if candidate == start:
+            offsets.append(start)
+        start = max(candidate, start + 1)
+    return LeftoverOffsets(offsets, min(start, stop))
+
+
+def _next_candidate(partition: Partition, subscription: Subscription, start: int, stop: int) -> int:
+    """Return `start` if the subscription has that message, or else an offset up to which it has no leftover."""
+    first = subscription.finished.first_missing(max(start, subscription.start))
+    if start >= partition.bounds.floor:
+        # In its backlog, it has finished only the removed messages. Visiting each of those would take seconds.
+        first = max(first, partition.bounds.removed.equal_until(subscription.finished, start))
+    first = min(first, stop)
+    if subscription.dead.messages and start < first:
+        first, _ = next(subscription.dead.ranges(start, first), (first, first))
+    return max(first, start)
+
+
+def has_dead_letter(partition: Partition, start: int, stop: int) -> bool:
+    """Whether any subscription has a dead letter in [start, stop)."""
+    return any(each.dead.any_in(start, stop) for each in partition.subscriptions.values())
+
+
+def has_dead_letter_of_deleted_key(partition: Partition) -> bool:
+    """Whether `delete_key` has removed a message that is still a dead letter."""
+    end = partition.bounds.deleted_in_use.end
+    for subscription in partition.subscriptions.values():
+        start = 0
+        while subscription.dead.messages and start < end:
+            dead_start, dead_stop = next(subscription.dead.ranges(start, end), (end, end))
+            start, _ = next(partition.bounds.deleted_in_use.covered(dead_start, end), (end, end))
+            if start < min(dead_stop, end):
+                return True
+    return False

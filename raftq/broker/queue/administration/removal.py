@@ -1,0 +1,202 @@
+"""Applies REMOVE_MESSAGES, FORGET_KEYS and SET_ERASURE, which implement `keep_last`, `delete_key` and erasure.
+
+A removal is the group's decision that chosen messages are no longer retained. The leader chooses them, because
+only it can compare keys. The state records the offsets in `OffsetBounds.removed`, so that every replica agrees on
+which gaps are legal.
+
+Rules:
+1. A command is refused if the partition has moved back into the group since the leader planned it (its `arrival`
+   differs), or if `keep_last` or its progress differs from what the leader assumed. A stale plan would remove
+   messages that a higher `keep_last` keeps, or other messages that now have the same offsets.
+2. Subscriptions lose a removed message as they do by retention: at once if it waits, and at its requeue if it is
+   in flight. A dead letter stays, and a redrive delivers it. No later subscription gets the message.
+3. Offsets that are removed already, expired or truncated are ignored. A repeated command would otherwise discard
+   a dead letter that was redriven in between.
+4. A key is forgotten only if it still has the version that the leader saw. A concurrent write would otherwise
+   become unreadable.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from raftq.base.endings import SUPERSEDED
+from raftq.broker.queue.administration import folding
+from raftq.broker.queue.commands.removal import ForgetKeys, RemoveMessages, SetErasure
+from raftq.broker.queue.effects import Result
+from raftq.broker.queue.ordering.ready_queue import FifoQueue
+from raftq.broker.queue.replies import Forgotten, Removed, no_partition
+from raftq.broker.queue.state.group import QueueGroupState
+from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.state.subscription import Subscription
+from raftq.errors import RETRY_SOON_SECONDS, Busy, InvalidArgument, RaftqError
+from raftq.log.machine import Applied, Meta
+
+FORGOTTEN_KEYS_MAX: Final = 1_000
+"""A FORGET_KEYS with more keys would delay the commands behind it."""
+_STEP_RANGES: Final = 64
+"""One REMOVE_MESSAGES withdraws about this many ranges, over all subscriptions. Sends wait for that."""
+_MESSAGES_PER_RANGE: Final = 16
+"""It removes at most this many messages for each of those ranges."""
+_RANGE_APPLY_COST: Final = 4
+"""The work of removing one range from one subscription, in the units of `Costed`."""
+
+
+def ranges_max(partition: Partition) -> int:
+    """The most ranges that one REMOVE_MESSAGES should have. `in_steps` also bounds their lengths."""
+    return max(_STEP_RANGES // len(partition.subscriptions), 1)
+
+
+def in_steps(partition: Partition, offsets: Iterable[int]) -> Iterator[list[tuple[int, int]]]:
+    """Join ascending offsets into ranges, and yield those of one REMOVE_MESSAGES at a time.
+
+    A long range can be costly too, because each of its messages may have a key or a failure of its own.
+    """
+    most = ranges_max(partition)
+    ranges: list[tuple[int, int]] = []
+    messages = 0
+    for offset in offsets:
+        if len(ranges) == most or messages == _MESSAGES_PER_RANGE * most:
+            yield ranges
+            ranges = []
+            messages = 0
+        start = offset
+        if ranges:
+            last_start, last_stop = ranges[-1]
+            if last_stop == offset:
+                ranges.pop()
+                start = last_start
+        ranges.append((start, offset + 1))
+        messages += 1
+    if ranges:
+        yield ranges
+
+
+def remove_messages(state: QueueGroupState, meta: Meta, command: RemoveMessages) -> Result[Removed]:
+    """Stop retaining the command's messages, and discard those that wait in a subscription."""
+    partition = _planned_partition(state, command)
+    if isinstance(partition, RaftqError):
+        return Applied(partition)
+    refusal = _check_plan(partition, command)
+    if refusal is not None:
+        return Applied(refusal)
+    state.touch(partition)
+    if command.reason == SUPERSEDED:
+        # The progress of `keep_last`, whose removals have this reason.
+        partition.examined_to = command.examined_to
+    ranges = _not_yet_removed(partition, command.ranges)
+    for subscription in partition.subscriptions.values():
+        _discard_waiting(state, partition, subscription, ranges, command.reason)
+    messages = 0
+    for start, stop in ranges:
+        partition.note_removed(start, stop, command.reason)
+        messages += stop - start
+    state.apply_cost += _RANGE_APPLY_COST * len(command.ranges) * len(partition.subscriptions)
+    partition.trim()
+    folding.fold_removed(partition, ranges, meta.log_time)  # This reduces their records to totals.
+    return Applied(Removed(messages), partition.freed)  # `freed` wakes unblocked receives.
+
+
+def _not_yet_removed(
+    partition: Partition, ranges: Iterable[tuple[int, int]]
+) -> list[tuple[int, int]]:
+    """The parts of a command's ranges that rule 3 leaves, disjoint and ascending."""
+    first = partition.bounds.readable_from
+    parts: list[tuple[int, int]] = []
+    for start, stop in sorted(ranges):
+        start = max(start, first)
+        if partition.bounds.removed.overlaps(start, stop):
+            parts += partition.bounds.removed.missing(start, stop)
+        elif start < stop:
+            parts.append((start, stop))
+        first = max(first, stop)
+    return parts
+
+
+def _discard_waiting(
+    state: QueueGroupState,
+    partition: Partition,
+    subscription: Subscription,
+    ranges: list[tuple[int, int]],
+    reason: str,
+) -> None:
+    # Most consumers have finished an old message, and this test costs far less than a withdrawal.
+    first_unfinished = subscription.finished.first_missing
+    ranges = [
+        (start, stop)
+        for start, stop in ranges
+        if first_unfinished(max(start, subscription.start)) < stop
+    ]
+    ready_queue = subscription.ready_queue
+    # The unused "default" of a log has every message ready. `keep_last` withdraws a range from it for
+    # almost each write, so that case is handled in bulk.
+    if ranges and type(ready_queue) is FifoQueue and not subscription.delayed_messages:
+        partition.discard_ranges(subscription, ready_queue.withdraw_ranges(ranges), reason)
+        return
+    for start, stop in ranges:
+        waiting = state.withdraw(partition, subscription, start, stop)
+        partition.discard_all(subscription, waiting, reason)
+
+
+def _planned_partition(
+    state: QueueGroupState, command: RemoveMessages | ForgetKeys
+) -> Partition | RaftqError:
+    """The partition for which the leader has planned the command, or else the refusal."""
+    partition = state.partitions.get((command.queue, command.partition))
+    if partition is None:
+        return no_partition(command.queue, command.partition)
+    if not partition.config.index_keys:
+        return InvalidArgument(f"queue {command.queue} was created without index_keys")
+    if partition.arrival != command.arrival:
+        return _stale_plan(partition)
+    return partition
+
+
+def _check_plan(partition: Partition, command: RemoveMessages) -> RaftqError | None:
+    end = partition.next_offset
+    if any(stop > end for _, stop in command.ranges):
+        return InvalidArgument(f"a removal must not reach beyond the log's end, offset {end}")
+    if command.reason != SUPERSEDED:
+        return None
+    has_same_option = command.keep_last > 0 and command.keep_last == partition.config.keep_last
+    if not has_same_option or command.examined_from != partition.examined_to:
+        return _stale_plan(partition)
+    if not command.examined_from <= command.examined_to <= end:
+        return InvalidArgument(
+            f"the progress of keep_last must be {command.examined_from} to {end}, "
+            f"not {command.examined_to}"
+        )
+    return None
+
+
+def _stale_plan(partition: Partition) -> Busy:
+    return Busy(
+        f"queue {partition.queue}, partition {partition.number} has changed since its keys were "
+        "examined; retry",
+        retry_after=RETRY_SOON_SECONDS,
+    )
+
+
+def forget_keys(state: QueueGroupState, _: Meta, command: ForgetKeys) -> Result[Forgotten]:
+    """Drop the command's keys from the key index, except those that were written again (rule 4)."""
+    partition = _planned_partition(state, command)
+    if isinstance(partition, RaftqError):
+        return Applied(partition)
+    # `versions` is the key index: the offset of each key's last message.
+    if partition.versions is None or not partition.config.forget_keys:
+        return Applied(_stale_plan(partition))
+    state.touch(partition)
+    keys_before = len(partition.versions)
+    for row in command.rows:
+        partition.versions.forget(row.key_hash, row.version)
+    state.apply_cost += len(command.rows)
+    return Applied(Forgotten(keys_before - len(partition.versions)))
+
+
+def set_erasure(state: QueueGroupState, _: Meta, command: SetErasure) -> Result[None]:
+    shared = state.shared
+    state.touch(shared)
+    shared.erase_within_us = command.within_us
+    if command.within_us and not shared.has_had_erasure:
+        shared.has_had_erasure = True
+        state.opt_in_all()  # Marks every partition as one that uses erasure.
+    return Applied(None)

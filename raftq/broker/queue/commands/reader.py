@@ -1,0 +1,565 @@
+"""Decodes and validates the command headers of the queue state machine; see `layout` for their bytes.
+
+The leader calls `check` before a command enters the log, and every replica calls `decode` to apply it.
+
+Rules:
+1. Every count is checked against the header's length before it is used.
+2. Any input raises at most ProtocolError, UnsupportedVersion or InvalidArgument.
+3. A receive's message count, byte limit and visibility are clamped to their maximums. A value whose meaning
+   would change by clamping is rejected.
+4. For deliveries and acks, `check` takes constant time, so that the leader does not decode them twice.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import starmap
+from struct import Struct
+from typing import Annotated, Final, Literal, NamedTuple
+
+import msgspec
+
+from raftq.base.batch import STAMP_BYTES, read_stamp
+from raftq.base.ids import MAX_GENERATION, Partition, ProducerId, QueueId, SessionId
+from raftq.base.limits import (
+    DELAY_MICROS_MAX,
+    FORMAT_VERSION,
+    MAX_ACK_RANGES,
+    MAX_COMMANDS,
+    MAX_PARTITIONS,
+    MAX_REASON_BYTES,
+    MAX_RECEIVE_BYTES,
+    MAX_RECEIVE_MESSAGES,
+    RETENTION_MICROS_MAX,
+    VISIBILITY_MICROS_MAX,
+)
+from raftq.base.queue_options import SubscriptionSpec
+from raftq.broker.queue.commands import core, layout, leases, removal
+from raftq.broker.queue.commands.activate import ActivateLevel, read_activate_level
+from raftq.broker.queue.commands.claim import Claim, read_claim
+from raftq.broker.queue.commands.cleanup import CleanUp, read_clean_up
+from raftq.broker.queue.commands.commit import Commit
+from raftq.broker.queue.commands.core import DeliverRequest, DeliveryItem
+from raftq.broker.queue.commands.forward import (
+    DeadLetterShipment,
+    Forward,
+    SetMissingTarget,
+    read_missing_target,
+)
+from raftq.broker.queue.commands.holds import SetHold, read_set_hold
+from raftq.broker.queue.commands.item_columns import ITEMS_MIN, items_from, read_columns
+from raftq.broker.queue.commands.lead import SetLead, read_set_lead
+from raftq.broker.queue.commands.losses import DiscardLost, read_discard_lost
+from raftq.broker.queue.commands.move import Move, OpenGuest, read_move, read_open_guest
+from raftq.broker.queue.commands.offsets import Cancel, SetCursor, mask_bytes
+from raftq.broker.queue.commands.origin import CommandSender
+from raftq.broker.queue.commands.packing import OFFSET_MAX, check_end, exactly, read_names, unpacked
+from raftq.broker.queue.commands.restart import RestartPartition
+from raftq.broker.queue.commands.retention import (
+    Expire,
+    ReleaseHistory,
+    read_expire,
+    read_release_history,
+)
+from raftq.broker.queue.commands.set_filter import SetFilter, read_filter_text, read_set_filter
+from raftq.broker.queue.commands.sweep import Sweep, read_sweep
+from raftq.broker.queue.commands.tenant import split_open_as
+from raftq.broker.queue.commands.wake import Wake, read_wake
+from raftq.broker.queue.config import check_subscription_name, shared_config
+from raftq.errors import Corrupted, InvalidArgument, ProtocolError, UnsupportedVersion
+
+Command = (
+    core.Tick
+    | core.Configure
+    | core.Drop
+    | core.OpenSession
+    | core.Attach
+    | core.Release
+    | core.OpenProducer
+    | core.Deliver
+    | core.Ack
+    | core.Nack
+    | core.Extend
+    | core.Start
+    | core.Subscribe
+    | core.Unsubscribe
+    | core.RenewSubscription
+    | core.Purge
+    | core.PurgeDead
+    | core.Redrive
+    | Cancel
+    | SetCursor
+    | SetFilter
+    | SetHold
+    | Sweep
+    | Wake
+    | SetMissingTarget
+    | ReleaseHistory
+    | Expire
+    | CleanUp
+    | DiscardLost
+    | removal.RemoveMessages
+    | removal.ForgetKeys
+    | removal.SetErasure
+    | Forward
+    | ActivateLevel
+    | Claim
+    | SetLead
+    | Commit
+    | leases.TakeLeases
+    | leases.SettleLeases
+    | RestartPartition
+    | Move
+    | OpenGuest
+)
+_ConfigMap = dict[str, int | bool | str]
+
+
+def _by(values: tuple[int, ...]) -> CommandSender:
+    _, _, _, _, session, attachment, number, wanted = values
+    if wanted > number:
+        raise InvalidArgument(f"a session wants replies from number {wanted} on, but sent {number}")
+    # `attachment` numbers the session's connection, and `wanted` is the lowest command whose reply it awaits.
+    return CommandSender(SessionId(session), attachment, number, wanted)
+
+
+def _items_shape(header: bytes, extra: int, least: int = 1) -> tuple[tuple[int, ...], int]:
+    """Check the length of a command that lists ranges; return its fixed fields, and where the ranges end."""
+    values = unpacked(layout.BY_STRUCT, header)
+    count = values[3]
+    end = layout.BY_STRUCT.size + extra + count * layout.ITEM_STRUCT.size
+    if not least <= count <= MAX_ACK_RANGES or end > len(header):
+        raise ProtocolError(f"a command claims {count} ranges in {len(header)} bytes")
+    return values, end
+
+
+def _items(
+    header: bytes, extra: int, least: int = 1
+) -> tuple[CommandSender, Sequence[DeliveryItem], int]:
+    values, end = _items_shape(header, extra, least)
+    by = _by(values)
+    begin = layout.BY_STRUCT.size + extra
+    names, after = read_names(header, end, values[2])
+    if values[3] >= ITEMS_MIN and (columns := read_columns(header[begin:end], names)):
+        return by, columns, after
+    rows: list[core.ItemFields] = []
+    for queue, partition, name, delivery, start, stop in layout.ITEM_STRUCT.iter_unpack(
+        header[begin:end]
+    ):
+        if start >= stop or stop > OFFSET_MAX or name >= len(names):
+            raise InvalidArgument(
+                f"a range of queue {queue}, partition {partition} is empty, too high or unnamed: "
+                f"{start} to {stop}"
+            )
+        rows.append((queue, partition, names[name], delivery, start, stop))
+    return by, items_from(rows), after
+
+
+def _read_ack(header: bytes) -> core.Ack:
+    by, items, end = _items(header, 0)
+    check_end(header, end)
+    return core.Ack(by, items)
+
+
+def _read_commit(header: bytes) -> Commit:
+    items: Sequence[DeliveryItem]
+    end = layout.BY_STRUCT.size
+    is_append = len(header) == end + STAMP_BYTES
+    if is_append and (values := layout.BY_STRUCT.unpack_from(header))[2:4] == (0, 0):
+        by, items = _by(values), []  # No names and no ranges.
+    else:
+        by, items, end = _items(header, 0, least=0)
+    starts = range(end, len(header), STAMP_BYTES)
+    if not (items or starts) or len(starts) >= MAX_COMMANDS:
+        raise ProtocolError(f"a commit cannot have {len(items)} ranges and {len(starts)} publishes")
+    try:
+        stamps = tuple([read_stamp(header[at : at + STAMP_BYTES]) for at in starts])
+    except Corrupted as error:
+        raise ProtocolError(f"a commit has a malformed stamp: {error}") from error
+    return Commit(by, items, stamps)  # A stamp gives one publish its partition and offsets.
+
+
+def _read_nack(header: bytes) -> core.Nack:
+    by, items, end = _items(header, layout.NACK_STRUCT.size)
+    delay, flags, length = unpacked(layout.NACK_STRUCT, header, layout.BY_STRUCT.size)
+    if not 0 <= delay <= DELAY_MICROS_MAX:
+        raise InvalidArgument(f"a delay is 0 to {DELAY_MICROS_MAX} us, not {delay}")
+    if flags > 3 or length > MAX_REASON_BYTES:
+        raise ProtocolError(f"a nack has flags {flags} and a reason of {length} bytes")
+    check_end(header, end + length)
+    # The encoder may have truncated the reason inside a character.
+    reason = header[end:].decode(errors="replace")
+    return core.Nack(by, items, delay, bool(flags & 1), bool(flags & 2), reason)
+
+
+def _read_extend(header: bytes) -> core.Extend:
+    by, items, end = _items(header, layout.EXTEND_STRUCT.size)
+    (visibility,) = unpacked(layout.EXTEND_STRUCT, header, layout.BY_STRUCT.size)
+    check_end(header, end)
+    if not 1 <= visibility <= VISIBILITY_MICROS_MAX:
+        raise InvalidArgument(f"a visibility is 1 to {VISIBILITY_MICROS_MAX} us, not {visibility}")
+    return core.Extend(by, items, visibility)
+
+
+def _read_start(header: bytes) -> core.Start:
+    return core.Start(*_read_ack(header))
+
+
+def _deliver_shape(header: bytes) -> tuple[int, int, int]:
+    """Check a DELIVER's length; return its numbers of names and of receive requests, and where the latter end."""
+    _, _, names, count = unpacked(layout.DELIVER_STRUCT, header)
+    end = layout.DELIVER_STRUCT.size + count * layout.TAKER_STRUCT.size
+    if not 1 <= count <= MAX_COMMANDS or end > len(header):
+        raise ProtocolError(f"a deliver claims {count} takers in {len(header)} bytes")
+    return names, count, end
+
+
+def _read_deliver(header: bytes) -> core.Deliver:
+    name_count, _, end = _deliver_shape(header)
+    rows = list(layout.TAKER_STRUCT.iter_unpack(header[layout.DELIVER_STRUCT.size : end]))
+    partitions_end = end + 4 * sum([row[-2] for row in rows])
+    if partitions_end > len(header):
+        raise ProtocolError("a DELIVER has fewer partitions than it declares")
+    names, after = read_names(header, partitions_end, name_count)
+    check_end(header, after)
+    numbers = memoryview(header[end:partitions_end]).cast("I")
+    takers = []  # The receive requests.
+    for *row, flags in rows:
+        if flags > 1:
+            raise ProtocolError(f"a taker has unknown flags {flags}")
+        session, attachment, name, number, wanted, queue, messages, size, visibility, count = row
+        if name >= len(names) or count > MAX_PARTITIONS or wanted > number or visibility < 0:
+            raise InvalidArgument(
+                f"a taker of session {session} has no subscription, more than {MAX_PARTITIONS} "
+                "partitions, wants replies it has not asked for, or a negative visibility"
+            )
+        partitions: tuple[Partition, ...] = ()
+        if count:
+            partitions = tuple(map(Partition, numbers[:count]))
+            numbers = numbers[count:]
+        takers.append(
+            DeliverRequest(
+                SessionId(session),
+                attachment,
+                number,
+                wanted,
+                QueueId(queue),
+                names[name],
+                min(max(messages, 1), MAX_RECEIVE_MESSAGES),
+                min(max(size, 1), MAX_RECEIVE_BYTES),
+                min(visibility, VISIBILITY_MICROS_MAX),
+                partitions,
+                bool(flags),
+            )
+        )
+    return core.Deliver(tuple(takers))
+
+
+def _where(
+    header: bytes, fields: Struct, names: int
+) -> tuple[CommandSender, tuple[int, ...], list[str], int]:
+    """The parts of a command on one subscription, and where its names end."""
+    values = unpacked(layout.BY_STRUCT, header)
+    if values[2] != names or values[3]:
+        raise ProtocolError(f"a command on one subscription has {values[2]} names")
+    body = unpacked(fields, header, layout.BY_STRUCT.size)
+    found, end = read_names(header, layout.BY_STRUCT.size + fields.size, names)
+    return _by(values), body, found[1:], end
+
+
+def _read_subscribe(header: bytes) -> core.Subscribe:
+    by, (queue, partition, origin, offset, expires), (name,), end = _where(
+        header, layout.SUBSCRIBE_STRUCT, 1
+    )
+    text = ""
+    if header[0] == layout.SUBSCRIBE_FILTERED:
+        text = read_filter_text(str(header[end:], "latin-1"))
+    else:
+        check_end(header, end)
+    if not 0 <= expires <= RETENTION_MICROS_MAX:
+        raise InvalidArgument(f"expires_after is 0 to {RETENTION_MICROS_MAX} us, not {expires}")
+    if origin > 2 or offset > OFFSET_MAX:
+        raise InvalidArgument("a subscription starts at earliest, latest or an offset")
+    start = (core.EARLIEST, core.LATEST, offset)[origin]
+    name = check_subscription_name(name)
+    return core.Subscribe(by, QueueId(queue), Partition(partition), name, start, expires, text)
+
+
+def _read_cancel(header: bytes) -> Cancel:
+    values = unpacked(layout.BY_STRUCT, header)
+    queue, partition = unpacked(layout.WHERE_STRUCT, header, layout.BY_STRUCT.size)
+    begin = layout.BY_STRUCT.size + layout.WHERE_STRUCT.size
+    if len(header) - begin != values[3] * layout.RANGE_STRUCT.size or values[3] > MAX_ACK_RANGES:
+        raise ProtocolError(f"a cancel claims {values[3]} ranges in {len(header)} bytes")
+    ranges = _ranges(header[begin:])
+    ready = header[0] == layout.CANCEL_READY  # Not only scheduled messages.
+    return Cancel(_by(values), QueueId(queue), Partition(partition), ranges, ready=ready)
+
+
+def _read_cancel_filtered(header: bytes) -> Cancel:
+    _, _, name_count, range_count, *_ = unpacked(layout.BY_STRUCT, header)
+    ranges_start = layout.BY_STRUCT.size + layout.WHERE_STRUCT.size
+    names_start = ranges_start + range_count * layout.RANGE_STRUCT.size
+    command = _read_cancel(header[:names_start])
+    (_default, *names), masks_start = read_names(header, names_start, name_count)
+    width = mask_bytes(name_count)
+    if not names or len(header) - masks_start != range_count * width:
+        raise ProtocolError("a filtered cancel needs subscriptions, and one mask for each range")
+    starts = range(masks_start, len(header), width)
+    # A range's mask says which of the named subscriptions' filters it matched.
+    masks = tuple(int.from_bytes(header[start : start + width], "little") for start in starts)
+    return command._replace(ready=True, names=tuple(names), masks=masks)
+
+
+def _ranges(encoded: bytes) -> tuple[tuple[int, int], ...]:
+    ranges = tuple(layout.RANGE_STRUCT.iter_unpack(encoded))
+    for start, stop in ranges:
+        if start >= stop or stop > OFFSET_MAX:
+            raise InvalidArgument(f"a range is empty or too high: {start} to {stop}")
+    return ranges
+
+
+def _read_set_cursor(header: bytes) -> SetCursor:
+    by, (queue, partition, gone, offset), (name,), end = _where(header, layout.CURSOR_STRUCT, 1)
+    check_end(header, end)
+    if gone > 1 or offset > OFFSET_MAX:
+        raise InvalidArgument(f"a cursor must be deleted or set to at most {OFFSET_MAX}")
+    name = check_subscription_name(name)
+    return SetCursor(by, QueueId(queue), Partition(partition), name, None if gone else offset)
+
+
+def _on_one(
+    kind: Callable[[CommandSender, QueueId, Partition, str], Command],
+) -> Callable[[bytes], Command]:
+    def read(header: bytes) -> Command:
+        by, (queue, partition), (name,), end = _where(header, layout.WHERE_STRUCT, 1)
+        check_end(header, end)
+        return kind(by, QueueId(queue), Partition(partition), name)
+
+    return read
+
+
+def _read_renew(header: bytes) -> core.RenewSubscription:
+    _, _, queue = unpacked(layout.RENEW_STRUCT, header)
+    (_, name), end = read_names(header, layout.RENEW_STRUCT.size, 1)
+    check_end(header, end)
+    return core.RenewSubscription(QueueId(queue), name)
+
+
+def _read_redrive(header: bytes) -> core.Redrive:
+    by, (queue, partition, flags, limit), (name, reason), end = _where(
+        header, layout.REDRIVE_STRUCT, 2
+    )
+    count, odd = divmod(len(header) - end, layout.RANGE_STRUCT.size)
+    if odd or count > MAX_ACK_RANGES or flags > 1:
+        raise ProtocolError(f"a redrive has {len(header) - end} bytes of ranges, or unknown flags")
+    ranges = _ranges(header[end:])
+    return core.Redrive(
+        by, QueueId(queue), Partition(partition), name, reason, ranges, limit, bool(flags)
+    )
+
+
+def _read_tick(header: bytes) -> core.Tick:
+    exactly(layout.SHORT_STRUCT, header)
+    return core.Tick()
+
+
+def _read_open_session(header: bytes) -> core.OpenSession:
+    exactly(layout.SHORT_STRUCT, header)
+    return core.OpenSession()
+
+
+def _read_configure(header: bytes) -> core.Configure:
+    _, _, sealed, queue, partition, version = unpacked(layout.CONFIGURE_STRUCT, header)
+    if sealed > 1:
+        raise ProtocolError(f"the sealed flag must be 0 or 1, not {sealed}")
+    try:
+        values = msgspec.json.decode(header[layout.CONFIGURE_STRUCT.size :], type=_ConfigMap)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise ProtocolError(f"a configuration is not a flat JSON object: {error}") from error
+    config = shared_config(values)
+    if partition >= config.partitions:
+        raise InvalidArgument(
+            f"queue {queue} has {config.partitions} partitions, there is no partition {partition}"
+        )
+    return core.Configure(QueueId(queue), Partition(partition), version, config, bool(sealed))
+
+
+class _FilteredSettings(NamedTuple):
+    """The settings of a filtered subscription in an ADD_PARTITION."""
+
+    expires_us: Literal[0]
+    text: str
+    revision: Annotated[int, msgspec.Meta(ge=1, le=OFFSET_MAX)] = 0
+    former_filters: tuple[Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)], ...] = ()
+
+
+def _read_add_partition(header: bytes) -> core.Configure:
+    size = layout.CONFIGURE_STRUCT.size
+    try:
+        config, settings = msgspec.json.decode(
+            header[size:], type=tuple[msgspec.Raw, dict[str, int | _FilteredSettings]]
+        )
+    except (ValueError, RecursionError) as error:
+        raise ProtocolError(f"malformed ADD_PARTITION: {error}") from error
+    specs = tuple(starmap(_spec, settings.items()))
+    if not specs or not all(0 <= spec.expires_us <= DELAY_MICROS_MAX for spec in specs):
+        raise ProtocolError("ADD_PARTITION needs subscriptions with valid expiry times")
+    command = _read_configure(header[:size] + bytes(config))
+    return command._replace(subscriptions=specs)
+
+
+def _spec(name: str, settings: int | _FilteredSettings) -> SubscriptionSpec:
+    if isinstance(settings, int):
+        return SubscriptionSpec(name, settings)
+    read_filter_text(settings.text)
+    return SubscriptionSpec(name, *settings)
+
+
+def _read_restart_partition(header: bytes) -> RestartPartition:
+    _, _, generation = unpacked(layout.RESTART_STRUCT, header)
+    if not 1 <= generation <= MAX_GENERATION:
+        raise ProtocolError(f"a generation is 1 to {MAX_GENERATION}, not {generation}")
+    # `generation` counts how often the group was restarted empty.
+    return RestartPartition(generation, _read_add_partition(header[layout.RESTART_STRUCT.size :]))
+
+
+def _read_drop(header: bytes) -> core.Drop:
+    _, _, how, queue, partition = exactly(layout.DROP_STRUCT, header)
+    return core.Drop(QueueId(queue), Partition(partition), bool(how & 1), bool(how & 2))
+
+
+def _read_attach(header: bytes) -> core.Attach:
+    _, _, attachment, session, last = exactly(layout.ATTACH_STRUCT, header)
+    return core.Attach(SessionId(session), attachment, last)
+
+
+def _read_release(header: bytes) -> core.Release:
+    _, _, goodbye, attachment, session = exactly(layout.RELEASE_STRUCT, header)
+    # A RELEASE follows a disconnect, and `goodbye` means a clean close.
+    return core.Release(SessionId(session), attachment, bool(goodbye))
+
+
+def _read_open_producer(header: bytes) -> core.OpenProducer:
+    if header[0] == layout.OPEN_PRODUCER_AT:
+        fields = exactly(layout.OPEN_PRODUCER_AT_STRUCT, header)
+    else:
+        fields = (*exactly(layout.OPEN_PRODUCER_STRUCT, header), 0)
+    _, _, queue, partition, epoch, producer, opener, min_sequence = fields
+    if min_sequence >> 62:
+        raise InvalidArgument(f"min_sequence must be below 2**62, not {min_sequence}")
+    if not producer or not opener:
+        raise InvalidArgument("producer and opener must not be 0; use random ids")
+    return core.OpenProducer(
+        QueueId(queue), Partition(partition), ProducerId(producer), epoch, opener, min_sequence
+    )
+
+
+def _read_open_as(header: bytes) -> core.OpenSession | core.OpenProducer:
+    tenant, opening = split_open_as(header)  # The requesting user, and the wrapped command.
+    command = decode(opening)
+    assert isinstance(command, core.OpenSession | core.OpenProducer)
+    return command._replace(tenant=tenant)
+
+
+def _read_forward(header: bytes) -> Forward:
+    _, _, count, queue, partition, to_queue, to_partition, sequence = unpacked(
+        layout.FORWARD_STRUCT, header
+    )
+    (_, name), end = read_names(header, layout.FORWARD_STRUCT.size, 1)
+    if len(header) - end != count * layout.RANGE_STRUCT.size or count > MAX_ACK_RANGES:
+        raise ProtocolError(f"a FORWARD claims {count} ranges in {len(header)} bytes")
+    # This identifies the batch of dead letters that is forwarded next.
+    shipment = DeadLetterShipment(QueueId(to_queue), Partition(to_partition), sequence)
+    return Forward(QueueId(queue), Partition(partition), name, shipment, _ranges(header[end:]))
+
+
+_READERS: Final[dict[int, Callable[[bytes], Command]]] = {
+    layout.TICK: _read_tick,
+    layout.CONFIGURE: _read_configure,
+    layout.ADD_PARTITION: _read_add_partition,
+    layout.RESTART_PARTITION: _read_restart_partition,
+    layout.DROP: _read_drop,
+    layout.SUBSCRIBE: _read_subscribe,
+    layout.SUBSCRIBE_FILTERED: _read_subscribe,
+    layout.UNSUBSCRIBE: _on_one(core.Unsubscribe),
+    layout.EXPIRE_SUBSCRIPTION: _on_one(partial(core.Unsubscribe, has_expired=True)),
+    layout.RENEW_SUBSCRIPTION: _read_renew,
+    layout.OPEN_SESSION: _read_open_session,
+    layout.ATTACH: _read_attach,
+    layout.RELEASE: _read_release,
+    layout.OPEN_PRODUCER: _read_open_producer,
+    layout.OPEN_PRODUCER_AT: _read_open_producer,
+    layout.OPEN_AS: _read_open_as,
+    layout.DELIVER: _read_deliver,
+    layout.ACK: _read_ack,
+    layout.NACK: _read_nack,
+    layout.EXTEND: _read_extend,
+    layout.START: _read_start,
+    layout.PURGE: _on_one(core.Purge),
+    layout.REDRIVE: _read_redrive,
+    layout.PURGE_DEAD: _on_one(core.PurgeDead),
+    layout.CANCEL: _read_cancel,
+    layout.CANCEL_READY: _read_cancel,
+    layout.CANCEL_FILTERED: _read_cancel_filtered,
+    layout.SET_CURSOR: _read_set_cursor,
+    layout.RELEASE_HISTORY: read_release_history,
+    layout.RELEASE_PAST: read_release_history,
+    layout.CLEAN_UP: read_clean_up,
+    layout.DISCARD_LOST: read_discard_lost,
+    layout.REMOVE_MESSAGES: removal.read_remove_messages,
+    layout.FORGET_KEYS: removal.read_forget_keys,
+    layout.SET_ERASURE: removal.read_set_erasure,
+    layout.EXPIRE: read_expire,
+    layout.LEASE: leases.read_take,
+    layout.SETTLE_LEASES: leases.read_settle,
+    layout.COMMIT: _read_commit,
+    layout.FORWARD: _read_forward,
+    layout.CLAIM: read_claim,
+    layout.SWEEP: read_sweep,
+    layout.MOVE: read_move,
+    layout.OPEN_GUEST: read_open_guest,
+    layout.SET_HOLD: read_set_hold,
+    layout.SET_MISSING_TARGET: read_missing_target,
+    layout.SET_FILTER: read_set_filter,
+    layout.WAKE: read_wake,
+    layout.SET_LEAD: read_set_lead,
+    layout.ACTIVATE_LEVEL: read_activate_level,
+}
+
+_SHAPES: Final[dict[int, Callable[[bytes], object]]] = {
+    layout.DELIVER: _deliver_shape,
+    layout.ACK: lambda header: _items_shape(header, 0),
+    layout.START: lambda header: _items_shape(header, 0),
+    layout.NACK: lambda header: _items_shape(header, layout.NACK_STRUCT.size),
+    layout.EXTEND: lambda header: _items_shape(header, layout.EXTEND_STRUCT.size),
+}
+
+
+def decode(header: bytes) -> Command:
+    """Decode any header except PUBLISH. Raises: ProtocolError, UnsupportedVersion, InvalidArgument."""
+    reader = _READERS.get(_kind(header))
+    if reader is None:
+        raise ProtocolError(f"a command of unknown kind {header[0]}; upgrade raftq")
+    return reader(header)
+
+
+def check(header: bytes) -> Command | None:
+    """Validate a header before it enters the log; return the command if that required decoding it.
+
+    Raises: ProtocolError, UnsupportedVersion, InvalidArgument.
+    """
+    shape = _SHAPES.get(_kind(header))
+    if shape is None:
+        return decode(header)
+    shape(header)
+    return None
+
+
+def _kind(header: bytes) -> int:
+    if len(header) < 2:
+        raise ProtocolError("a command has at least a kind and a version")
+    if header[1] != FORMAT_VERSION:
+        raise UnsupportedVersion(
+            f"command format {header[1]} is not known, only {FORMAT_VERSION}; upgrade raftq"
+        )
+    return header[0]

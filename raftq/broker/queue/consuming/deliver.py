@@ -1,0 +1,266 @@
+"""Applies DELIVER, which assigns ready messages to consumers' receive requests.
+
+It serves the requests (each a `DeliverRequest`) in order, rotating over the queue's partitions. A request gets one
+delivery from each partition that serves it.
+
+Rules:
+1. The leader proposes DELIVER when it expects ready messages, but only apply picks the ranges. So a
+   nack or an expiry just before it in the log is taken into account.
+2. A retry gets what is left of its original's deliveries, since the response may have been lost.
+   If nothing is left, it runs again.
+3. A request that gets nothing stores no reply, so it can wait and be proposed again with its number.
+4. If a receive gets its first delivery from partition n, the next starts at n + 1, so none starves.
+
+`predictions` repeats the simplest case without changing anything. Keep the two in step.
+"""
+
+from collections.abc import Mapping
+from itertools import repeat
+from operator import attrgetter, itemgetter
+from typing import Final
+
+from raftq.base import levels
+from raftq.base.ids import Micros, QueueId
+from raftq.base.limits import MAX_IN_FLIGHT_MESSAGES
+from raftq.broker.queue.commands import CommandSender, Deliver, DeliverRequest
+from raftq.broker.queue.commands.layout import DELIVER
+from raftq.broker.queue.consuming.limited import partition_visits, take_messages
+from raftq.broker.queue.consuming.numbering import begin_command
+from raftq.broker.queue.consuming.overdue import too_many_in_flight
+from raftq.broker.queue.effects import Effect, Result
+from raftq.broker.queue.ordering.priorities import PriorityQueue
+from raftq.broker.queue.replies import Delivered, Delivery, Range, Received, TakerResult
+from raftq.broker.queue.state import deliveries as in_flight
+from raftq.broker.queue.state.deliveries import InFlight
+from raftq.broker.queue.state.group import QueueGroupState
+from raftq.broker.queue.state.key_scans import pending_scan
+from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.state.scattered import ScatteredFlight, ScatteredRanges
+from raftq.broker.queue.state.sessions import Session
+from raftq.broker.queue.state.subscription import Subscription
+from raftq.broker.queue.state.suspects import suspicion
+from raftq.broker.queue.structures.ranges import RangeSet
+from raftq.broker.queue.structures.spans import MessageSpan
+from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
+from raftq.log.machine import Applied, Meta
+
+_DELIVERY_COUNT: Final = attrgetter("delivery_count")
+_RANGE_FIELDS: Final = itemgetter(*map(MessageSpan._fields.index, Range._fields))
+"""The fields that a reply shows of a span, which is a run of adjacent messages with one delivery history."""
+_SCATTERED_MESSAGES_MIN: Final = 32
+"""For fewer messages, `_take_scattered` does not pay."""
+
+
+def deliver(state: QueueGroupState, meta: Meta, command: Deliver) -> Result[Delivered]:
+    effects: list[Effect] = []
+    results = tuple([_serve(state, meta, taker, effects) for taker in command.takers])
+    return Applied(Delivered(results), tuple(effects))
+
+
+def _serve(
+    state: QueueGroupState, meta: Meta, taker: DeliverRequest, effects: list[Effect]
+) -> TakerResult:
+    """Serve one receive request: with new deliveries, those of its original, an error, or nothing."""
+    by = CommandSender(taker.session, taker.attachment, taker.number, taker.wanted)
+    begun = begin_command(state, meta, DELIVER, by)  # The session, or a stored reply or error.
+    if isinstance(begun, RaftqError):
+        return TakerResult(taker.session, taker.number, (), begun)
+    session = begun if isinstance(begun, Session) else state.sessions[taker.session]
+    if isinstance(begun, Received):
+        again = deliveries_in_flight(state, session, begun.deliveries)
+        if again:
+            return TakerResult(taker.session, taker.number, again)
+    deliveries = _pick(state, meta, session, taker, effects)
+    if not deliveries:
+        return TakerResult(taker.session, taker.number, (), _refused(state, taker))
+    received = Received(tuple([delivery.delivery for delivery in deliveries]))
+    session.replies[taker.number] = (DELIVER, received)
+    return TakerResult(taker.session, taker.number, tuple(deliveries))
+
+
+def _refused(state: QueueGroupState, taker: DeliverRequest) -> RaftqError | None:
+    """The error for a receive that got nothing; None if it only has to wait."""
+    hosted = state.queues.get(taker.queue)
+    if not hosted:
+        missing = QueueNotFound(f"queue {taker.queue} has no partition here (any more)")
+        return moved_away(state, taker.queue) or missing
+    if not any(taker.subscription in partition.subscriptions for partition in hosted):
+        return InvalidArgument(
+            f"queue {taker.queue} has no subscription {taker.subscription!r}; subscribe first"
+        )
+    return too_many_in_flight(state, taker.queue, taker.subscription)
+
+
+def moved_away(state: QueueGroupState, queue: int) -> RaftqError | None:
+    """The error for a queue without partitions in service, if they are moving or have moved to another group."""
+    return next((each.error() for each in state.transits.values() if each.queue == queue), None)
+
+
+def in_rotation(
+    state: QueueGroupState,
+    taker: DeliverRequest,
+    session: Session,
+    rotation: Mapping[tuple[QueueId, str], int],
+) -> list[Partition]:
+    """The partitions that the receive accepts, starting with the next in the rotation."""
+    hosted = state.queues.get(taker.queue, [])
+    guest = session.guest
+    if guest:  # A proxy of another group's session moves with its partition, so it must get nothing of another.
+        own = (guest.queue, guest.partition)
+        hosted = [each for each in hosted if (each.queue, each.number) == own]
+    if taker.partitions:
+        accepted = frozenset(taker.partitions)
+        hosted = [partition for partition in hosted if partition.number in accepted]
+    if len(hosted) < 2:
+        return hosted
+    turn = rotation.get((taker.queue, taker.subscription), 0)
+    first = next((at for at, partition in enumerate(hosted) if partition.number >= turn), 0)
+    return hosted[first:] + hosted[:first]
+
+
+def _pick(
+    state: QueueGroupState,
+    meta: Meta,
+    session: Session,
+    taker: DeliverRequest,
+    effects: list[Effect],
+) -> list[Delivery]:
+    """Make a delivery from one partition after another, until the receive has enough."""
+    messages = taker.max_messages
+    message_bytes = taker.max_bytes
+    deliveries: list[Delivery] = []
+    hosted = in_rotation(state, taker, session, state.shared.rotation)
+    for turn in partition_visits(hosted, taker.subscription, messages):
+        partition, subscription, _ = turn
+        if not subscription.ready_queue.messages:
+            continue
+        first = not deliveries
+        state.touch(partition)  # Precedes every change, for snapshots in progress.
+        wanted = messages
+        is_fragmented = subscription.ready_queue.encoding_cost > 1
+        held: list[MessageSpan] | ScatteredRanges
+        scattered = _take_scattered(state, partition, subscription, messages, message_bytes)
+        if scattered:
+            held, messages, message_bytes = scattered
+        else:
+            held, messages, message_bytes = take_messages(
+                state, turn, meta.log_time, effects, wanted=(messages, message_bytes), first=first
+            )
+        if not held:
+            # A scan sorts new messages into per-key FIFOs, and may not have reached the deliverable ones.
+            if subscription.deliverable and not pending_scan(subscription):
+                break  # The next message exceeds the remaining byte budget.
+            continue
+
+        if is_fragmented:
+            # Each message may have been a span of its own, even if `held` shows them merged.
+            state.apply_cost += (wanted - messages) // 2
+        # The first delivery calls `touch` on `shared` for all, and advances the rotation (rule 4).
+        if first:
+            state.touch(state.shared)
+            if len(state.queues[taker.queue]) > 1:
+                state.shared.rotation[taker.queue, taker.subscription] = partition.number + 1
+
+        visibility = taker.visibility_us or partition.config.visibility_timeout_us
+        flight = _new_flight(session, held, now=meta.log_time, visibility=visibility)
+        if taker.prefetch and state.has(levels.PREFETCH):
+            flight.started = RangeSet()  # The messages that have reached a handler.
+        delivery = state.shared.next_delivery
+        state.shared.next_delivery = delivery + 1
+        # Build the reply first, because `add` may pack the delivery into a row.
+        deliveries.append(_as_delivery(partition, subscription, delivery, flight))
+        if partition.journal is not None:
+            for span in flight.held:
+                attempt = (delivery, session.id, span.delivery_count)
+                partition.record("delivered", subscription, span.start, span.stop, "", attempt)
+        subscription.in_flight.add(delivery, flight)
+        subscription.in_flight_messages += wanted - messages
+        if subscription.in_flight_messages > in_flight.CROWDED:
+            state.crowded[subscription] = None  # Its oldest deliveries are then compressed.
+        subscription.used = meta.log_time
+        state.hold(session, partition, subscription, delivery)
+        earliest = subscription.in_flight.first_expiry()
+        if earliest is not None and earliest.delivery == delivery:
+            state.watch_deliveries(partition, subscription)  # Sets the visibility timer.
+        if not messages or message_bytes <= 0:
+            break
+    return deliveries
+
+
+def _take_scattered(
+    state: QueueGroupState,
+    partition: Partition,
+    subscription: Subscription,
+    messages: int,
+    message_bytes: int,
+) -> tuple[ScatteredRanges, int, int] | None:
+    """A faster `take_messages` for many new messages with priorities; None if it does not apply.
+
+    It splits them into other spans, which snapshots show, so it depends on the feature level.
+    """
+    ready_queue = subscription.ready_queue
+    if not isinstance(ready_queue, PriorityQueue) or partition.config.is_sqs:
+        return None
+    if not state.has(levels.BULK_PRIORITIES):
+        return None
+    count = min(messages, ready_queue.messages)
+    if count < _SCATTERED_MESSAGES_MIN or subscription.throttle:
+        return None
+    is_full = subscription.in_flight_messages >= MAX_IN_FLIGHT_MESSAGES
+    if is_full or state.shared.unfinished_tick or subscription.is_joining:
+        return None  # This would bypass the rules of `overdue`.
+    found = ready_queue.take_new(partition.sizes, messages=count, message_bytes=message_bytes)
+    if found is None:
+        return None
+    starts, stops = found
+    if count == messages:
+        return ScatteredRanges(starts, stops), 0, 0
+    taken_bytes = partition.sizes.total_sorted(sorted(starts), sorted(stops))
+    return ScatteredRanges(starts, stops), messages - count, message_bytes - taken_bytes
+
+
+def _new_flight(
+    session: Session, held: list[MessageSpan] | ScatteredRanges, *, now: int, visibility: int
+) -> InFlight:
+    end = now + visibility
+    if isinstance(held, list):
+        return InFlight(session.id, since=now, visibility=visibility, deadline=end, held=held)
+    return ScatteredFlight(session.id, since=now, visibility=visibility, deadline=end, ranges=held)
+
+
+def deliveries_in_flight(
+    state: QueueGroupState, session: Session, numbers: tuple[int, ...]
+) -> tuple[Delivery, ...]:
+    """The deliveries among `numbers` that are still in flight to the session, with their remaining ranges."""
+    found = []
+    for number in numbers:
+        where = state.held(session, number)
+        if where is not None:
+            partition, subscription = where
+            flight = subscription.in_flight.peek(number)
+            assert flight is not None, "a session holds only what is in flight"
+            if not state.is_ending(number, flight):
+                found.append(_as_delivery(partition, subscription, number, flight))
+    return tuple(found)
+
+
+def _as_delivery(
+    partition: Partition, subscription: Subscription, number: int, flight: InFlight
+) -> Delivery:
+    """A delivery as a reply shows it, with its ranges in the order in which to handle them."""
+    where = (partition.queue, partition.number, subscription.name)
+    if isinstance(flight, ScatteredFlight) and flight.whole is not None:
+        # A copy, so that the delivery does not keep the ranges that the reply builds.
+        whole = ScatteredRanges(flight.whole.starts, flight.whole.stops)
+        return Delivery(number, *where, Micros(flight.deadline), whole)
+    held = subscription.ready_queue.in_delivery_order(flight.held)
+    ranges = tuple(map(tuple.__new__, repeat(Range), map(_RANGE_FIELDS, held)))
+    if sum(map(_DELIVERY_COUNT, held)) == len(held):  # All are delivered for the first time.
+        return Delivery(number, *where, Micros(flight.deadline), ranges)
+    suspicions: tuple[int, ...] = ()  # How likely each range has crashed a consumer.
+    if flight.started is not None and any(span.history for span in flight.held):
+        suspicions = tuple([suspicion(span, partition.config.delivery_limit) for span in held])
+    failures: tuple[int, ...] = ()
+    if any(span.failures != span.delivery_count - 1 for span in held):
+        failures = tuple([span.failures for span in held])
+    return Delivery(number, *where, Micros(flight.deadline), ranges, suspicions, failures)

@@ -1,0 +1,137 @@
+"""Predicts the replies of the simplest DELIVER and ACK commands, without changing anything.
+
+A leader may respond with these before it applies the entry (`raftq.broker.queue.prediction`). A wrong one would give a
+consumer messages that were not delivered to it, so keep them in step with `deliver` and `settle`, and return None
+in any doubt.
+"""
+
+from collections.abc import Sequence
+
+from raftq.base.ids import Micros, QueueId
+from raftq.base.limits import MAX_IN_FLIGHT_MESSAGES
+from raftq.broker.queue.commands import Ack, CommandSender, Deliver, DeliverRequest
+from raftq.broker.queue.consuming.deliver import in_rotation
+from raftq.broker.queue.consuming.delivery_lookup import find_delivery
+from raftq.broker.queue.consuming.numbering import is_new_command
+from raftq.broker.queue.ordering.priorities import PriorityQueue
+from raftq.broker.queue.ordering.ready_queue import FifoQueue
+from raftq.broker.queue.replies import Delivered, Delivery, Range, Settled, TakerResult
+from raftq.broker.queue.state.group import QueueGroupState
+from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.state.subscription import Subscription
+from raftq.broker.queue.state.sweeps import DONE
+from raftq.log.machine import Meta
+
+Arrivals = dict[Partition, tuple[int, int]]
+"""What an entry publishes before its DELIVER: the number of messages, and a bound on the size of each."""
+
+
+def predict_ack(state: QueueGroupState, command: Ack) -> Settled | None:
+    """The reply of `ack` if it names one range that is still in its delivery; otherwise None."""
+    if len(command.items) != 1:
+        return None
+    (item,) = command.items
+    held = find_delivery(state, item)
+    if held is None or not held.partition.config.is_predictable:
+        return None
+    # `flight.held` has the delivery's unacknowledged ranges.
+    is_held = any(span.start <= item.start and item.stop <= span.stop for span in held.flight.held)
+    return Settled(()) if is_held else None
+
+
+def predict_deliver(
+    state: QueueGroupState,
+    meta: Meta,
+    command: Deliver,
+    arrivals: Arrivals,
+    acks: Sequence[CommandSender],
+) -> Delivered | None:
+    """The reply of `deliver` after these publishes and acks; None unless it is certain.
+
+    It is certain if each receive request is new and gets messages, all of them for the first time,
+    in the order of their offsets, and well within its byte limit. An ack cannot change what such a request gets.
+    """
+    earlier = list(acks)
+    number = state.shared.next_delivery
+    # These stand in for the changes that the earlier requests will make to the state.
+    rotation: dict[tuple[QueueId, str], int] = {}  # The partition at which the next receive starts.
+    taken: dict[Subscription, int] = {}
+    results = []
+    for taker in command.takers:
+        by = CommandSender(taker.session, taker.attachment, taker.number, taker.wanted)
+        if not is_new_command(state, by, earlier):
+            return None
+        earlier.append(by)
+        key = (taker.queue, taker.subscription)
+        rotation.setdefault(key, state.shared.rotation.get(key, 0))
+        hosted = in_rotation(state, taker, state.sessions[taker.session], rotation)
+        picked = _predict_pick(taker, hosted, arrivals, taken)
+        if not picked:
+            return None
+        first_partition, _ = picked[0]
+        rotation[key] = first_partition.number + 1
+        deliveries = []
+        for partition, found in picked:
+            visibility = taker.visibility_us or partition.config.visibility_timeout_us
+            where = (partition.queue, partition.number, taker.subscription)
+            deadline = Micros(meta.log_time + visibility)
+            deliveries.append(Delivery(number, *where, deadline, (found,)))
+            number += 1
+        results.append(TakerResult(taker.session, taker.number, tuple(deliveries)))
+    return Delivered(tuple(results))
+
+
+def _predict_pick(
+    taker: DeliverRequest,
+    hosted: list[Partition],
+    arrivals: Arrivals,
+    taken: dict[Subscription, int],
+) -> list[tuple[Partition, Range]] | None:
+    """The ranges that `deliver` gives the request after the messages in `taken`, to which it adds them."""
+    messages = taker.max_messages
+    message_bytes = taker.max_bytes
+    picked = []
+    for partition in hosted:
+        subscription = partition.subscriptions.get(taker.subscription)
+        if subscription is None or partition.is_fair or not partition.config.is_predictable:
+            return None
+        # A throttle pauses deliveries, or limits their number or rate.
+        if subscription.throttle or (subscription.sweeps and _is_sweeping(subscription)):
+            return None
+        arrived, size_bound = arrivals.get(partition, (0, 0))
+        new = _new_range(subscription, partition.next_offset, arrived)
+        if new is None:
+            return None
+        before = taken.get(subscription, 0)
+        new_start, new_stop = new
+        start = new_start + before
+        count = min(messages, new_stop - start)
+        if not count:
+            continue
+        message_bytes -= count * max(size_bound, partition.sizes.size_bound)
+        # The first message of a receive may exceed the byte limit.
+        fits = message_bytes > 0 or taker.max_messages == 1
+        if not fits or subscription.in_flight_messages + before >= MAX_IN_FLIGHT_MESSAGES:
+            return None
+        messages -= count
+        taken[subscription] = before + count
+        picked.append((partition, Range(start, start + count, 1)))
+    return picked
+
+
+def _is_sweeping(subscription: Subscription) -> bool:
+    """Whether a purge or a redrive is unfinished. The record of a finished one stays until the next begins."""
+    return any(each.stage != DONE for each in subscription.sweeps)
+
+
+def _new_range(subscription: Subscription, start: int, arrived: int) -> tuple[int, int] | None:
+    """The offsets that are delivered next, once `arrived` messages are published at `start`; None if uncertain.
+
+    With priorities, only a lone message is certain. Its priority cannot matter, so no scheduler is needed here.
+    """
+    ready = subscription.ready_queue
+    if type(ready) is FifoQueue:
+        return ready.new_range_after(start, arrived)
+    if type(ready) is PriorityQueue and not ready.messages and arrived <= 1:
+        return start, start + arrived
+    return None

@@ -1,0 +1,249 @@
+"""Decides what becomes of messages whose delivery ends without an ack: a retry, a dead letter or an expiry.
+
+Nacks, visibility timeouts and disconnects all end here. Messages are handled as spans, runs of adjacent messages
+with one delivery history.
+
+Rules:
+1. Only failures count against the delivery limit, so that restarting consumers dead-letters
+   nothing. A failure is a nack (unless count=False), a timeout, or a disconnect without `goodbye`.
+   A disconnect counts only against the oldest message of each delivery. In a prefetched delivery,
+   timeouts and disconnects count against the started messages instead (`state.suspects`).
+2. At the limit, the same command dead-letters the message, so that no receive can take it again.
+   A lease of an SQS queue leaves that to the next receive (`receive_limit`).
+3. Retention, removal by key and times to live leave a message in flight, where it can still be
+   acknowledged. They take effect if it comes back, or it would be delivered again after its end.
+   Only in an SQS queue does an expiry end a lease at once (`administration.expiry`).
+4. A failed message waits for the nack's delay, or else for the queue's backoff, which doubles with
+   each failure.
+"""
+
+from collections.abc import Iterable
+from struct import Struct
+from typing import Final, NamedTuple
+
+from xxhash import xxh3_64_intdigest
+
+from raftq.base.endings import DELIVERY_LIMIT, REJECTED, RETENTION, TTL_EXPIRED
+from raftq.base.limits import BACKOFF_MICROS_MAX
+from raftq.broker.queue.config import DISCARD
+from raftq.broker.queue.consuming.delivery_lookup import FoundDelivery, end_delivery
+from raftq.broker.queue.effects import DeadLettered, Effect
+from raftq.broker.queue.journal import GIVEN_BACK
+from raftq.broker.queue.state.dead_letters import DeadSpan
+from raftq.broker.queue.state.group import QueueGroupState
+from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.state.subscription import Subscription
+from raftq.broker.queue.state.suspects import EXPIRED, INTERRUPTED
+from raftq.broker.queue.structures.spans import (
+    HISTORY_ATTEMPTS,
+    Attempt,
+    MessageSpan,
+    cut,
+    last_error,
+)
+from raftq.log.machine import Meta
+
+NACKED = "nacked"
+RELEASED = "released"
+"""The stored outcome of a delivery that was requeued without a nack or a timeout, as after a disconnect."""
+
+
+class AttemptEnd(NamedTuple):
+    """How a delivery attempt ended, if not with an ack."""
+
+    outcome: str
+    """The `Attempt.outcome` for the message's history."""
+    error: str
+    """Why the attempt failed, usually in the consumer's words; may be empty."""
+    counts: bool
+    """Whether it counts against the delivery limit."""
+    reject: bool = False
+    """Whether to dead-letter the message at once, whatever the limit."""
+    due: int = 0
+    """The earliest log time of the next delivery; 0 is at once."""
+
+
+NOT_FAILED: Final = AttemptEnd(RELEASED, "", counts=False)
+"""For messages that come back through no fault of their own, as when their consumer closes."""
+
+DELIVERY_WORK: Final = 5
+"""The work of ending a delivery, apart from its spans; see `tick.STEP_WORK`."""
+
+_ATTEMPT: Final = Struct("<IIQI")
+"""What decides a backoff's jitter: the queue, partition, offset and number of failures."""
+
+
+def time_out(state: QueueGroupState, meta: Meta, held: FoundDelivery) -> list[Effect]:
+    """Requeue the spans of a delivery whose deadline has passed."""
+    failure = AttemptEnd(EXPIRED, "", counts=True)
+    if held.flight.started is not None:  # It is prefetched.
+        return interrupt(state, meta, held, failure)
+    return requeue_rest(state, meta, held, failure)
+
+
+def interrupt(
+    state: QueueGroupState, meta: Meta, held: FoundDelivery, failure: AttemptEnd
+) -> list[Effect]:
+    """End a prefetched delivery: started messages get `failure`, the others only suspicion (`state.suspects`)."""
+    flight = held.flight
+    started = [span for part in flight.started or () for span in cut(flight.held, *part)]
+    effects = requeue(state, meta, held, started, failure) if started else []
+    if flight.held:
+        effects += requeue_rest(state, meta, held, AttemptEnd(INTERRUPTED, "", counts=False))
+    return effects
+
+
+def requeue_rest(
+    state: QueueGroupState, meta: Meta, held: FoundDelivery, ending: AttemptEnd = NOT_FAILED
+) -> list[Effect]:
+    """Requeue all spans that are left in the delivery, except those that are still compressed."""
+    spans = held.flight.held  # The unacknowledged ones, apart from the compressed (`stored`).
+    held.flight.held = []
+    return requeue(state, meta, held, spans, ending)
+
+
+def requeue(
+    state: QueueGroupState,
+    meta: Meta,
+    held: FoundDelivery,
+    taken: list[MessageSpan],
+    ending: AttemptEnd,
+) -> list[Effect]:
+    """Requeue, delay or dead-letter spans cut from a delivery. The caller has called `state.touch`."""
+    partition = held.partition
+    subscription = held.subscription
+    flight = held.flight
+    now = meta.log_time
+    attempt = Attempt(
+        held.delivery, flight.session, flight.since, now, ending.outcome, ending.error
+    )
+    is_sqs = partition.config.is_sqs
+    # 0 is no limit here: for an SQS lease, the next receive applies it (rule 2).
+    limit = 0 if is_sqs and not flight.session else partition.delivery_limit
+    dead: list[MessageSpan] = []
+    dead_lettered: list[DeadLettered] = []
+    reason = REJECTED if ending.reject else DELIVERY_LIMIT
+    # With per-key ordering, finishing a message may unblock others.
+    wakes_receivers = bool(partition.freed)
+    needs_timer = False
+
+    for start, stop, delivery_count, failures, history in taken:
+        failures += ending.counts
+        if is_sqs and len(history) >= HISTORY_ATTEMPTS:
+            # SQS reports the time of the first receive.
+            first, _forgotten, *later = history
+            history = (first, *later, attempt)
+        else:
+            history = (*history[1 - HISTORY_ATTEMPTS :], attempt)
+        span = MessageSpan(start, stop, delivery_count, failures, history)
+        subscription.in_flight_messages -= stop - start
+        if ending.reject or (ending.counts and limit and failures >= limit):
+            if partition.journal is not None:  # Only a replay for inspection keeps one.
+                _record_end(held, span, ending, due=None)
+            dead.append(span)
+            continue
+        due = ending.due
+        if not due and ending.counts and partition.config.backoff_us:
+            due = now + _backoff(partition, span)
+        if partition.journal is not None:
+            _record_end(held, span, ending, due=max(due, now))
+        for piece in _still_deliverable(partition, subscription, span, now, dead_lettered):
+            if due > now:
+                needs_timer |= subscription.delay(due, piece)
+                if partition.skips_retries:  # Eviction from a full queue must pass over it.
+                    partition.backlog.unevictable.include(piece.start, piece.stop)
+            else:
+                subscription.ready_queue.requeue(piece)
+                wakes_receivers = True
+
+    if needs_timer:
+        state.watch_delayed(partition, subscription)
+    # A nack requeues in two calls, and the first may have removed the delivery already.
+    if not (flight.held or flight.stored) and held.delivery in subscription.in_flight:
+        end_delivery(state, held)
+    for span in dead:
+        dead_lettered.append(dead_letter(partition, subscription, span, reason, ending.error, now))
+        subscription.ready_queue.end(span.start, span.stop)  # This unblocks its key.
+    partition.trim()
+    return [*(subscription.available if wakes_receivers else ()), *dict.fromkeys(dead_lettered)]
+
+
+def _record_end(
+    held: FoundDelivery, span: MessageSpan, ending: AttemptEnd, due: int | None
+) -> None:
+    """Add the end of an attempt to the journal. `due` is None if no other attempt follows."""
+    is_given_back = ending.outcome == NACKED and not ending.counts and not ending.error
+    kind = GIVEN_BACK if is_given_back else ending.outcome
+    ended = (held.delivery, held.flight.session, span.delivery_count)
+    held.partition.record(kind, held.subscription, span.start, span.stop, ending.error, ended, due)
+
+
+def _backoff(partition: Partition, span: MessageSpan) -> int:
+    """Exponential backoff in microseconds, less up to half as jitter.
+
+    The jitter spreads out retries. It is a hash, because every replica must compute the same time.
+    """
+    longest = min(partition.config.backoff_us << min(span.failures - 1, 40), BACKOFF_MICROS_MAX)
+    attempt = _ATTEMPT.pack(partition.queue, partition.number, span.start, span.failures)
+    return longest - xxh3_64_intdigest(attempt) % (longest // 2 + 1)
+
+
+def _still_deliverable(
+    partition: Partition,
+    subscription: Subscription,
+    span: MessageSpan,
+    now: int,
+    dead_lettered: list[DeadLettered],
+) -> list[MessageSpan]:
+    """Return the parts of a span that can be requeued; discard or dead-letter the rest (rule 3)."""
+    start = span.start
+    stop = span.stop
+    if start < partition.bounds.floor:  # A log's retention has expired what is below.
+        start = partition.bounds.skip_trimmed(start, stop)
+        partition.discard(subscription, span.start, start, RETENTION)
+        subscription.ready_queue.end(span.start, start)
+    remaining: Iterable[tuple[int, int]] = ((start, stop),)
+    if partition.bounds.removed:
+        for low, high in partition.discard_removed(subscription, start, stop):
+            subscription.ready_queue.end(low, high)
+        remaining = partition.bounds.removed.missing(start, stop)
+    deliverable = []
+    for part in remaining:
+        # Annulled messages must not be delivered again, as when they have expired in flight.
+        for low, high in partition.bounds.annulled.covered(*part):
+            expired = span._replace(start=low, stop=high)
+            dead_lettered += expire(partition, subscription, expired, now)
+            subscription.ready_queue.end(low, high)
+        for low, high in partition.bounds.annulled.missing(*part):
+            deliverable.append(span._replace(start=low, stop=high))
+    return deliverable
+
+
+def expire(
+    partition: Partition, subscription: Subscription, span: MessageSpan, now: int
+) -> tuple[DeadLettered, ...]:
+    """Discard or dead-letter messages whose time to live has passed."""
+    if partition.config.on_expiry == DISCARD:
+        partition.discard(subscription, span.start, span.stop, TTL_EXPIRED)
+        return ()
+    return (dead_letter(partition, subscription, span, TTL_EXPIRED, "", now),)
+
+
+def dead_letter(
+    partition: Partition,
+    subscription: Subscription,
+    span: MessageSpan,
+    reason: str,
+    error: str,
+    now: int,
+) -> DeadLettered:
+    """Turn a span into dead letters. The caller has taken it out of its delivery or ready queue."""
+    start, stop, delivery_count, _, history = span
+    if not error:
+        # An expiry has no error text, so keep the last one that a consumer reported.
+        error = last_error(history)
+    dead = DeadSpan(start, stop, reason, error, delivery_count, now, history)
+    subscription.dead.add(dead)
+    partition.record("dead", subscription, start, stop, reason, (0, 0, delivery_count))
+    partition.backlog.finish(subscription, start, stop)
+    return DeadLettered(partition.queue, partition.number, subscription.name, reason)

@@ -1,0 +1,223 @@
+"""Captures partitions' states for a backup or a standby's checkpoint, and prepares such a state for import.
+
+Unlike in a move between groups, the partition stays in service, and its state is taken without sessions. The
+states that are captured together are called a cut.
+"""
+
+from collections.abc import Collection, Iterator, Sequence
+from itertools import chain
+from weakref import ref
+
+from raftq.base import levels
+from raftq.base.filters.revisions import newest_of_each
+from raftq.base.ids import Index, Micros, QueueId, SessionId, Term
+from raftq.base.ids import Partition as PartitionNumber
+from raftq.base.limits import FEATURE_LEVEL, MAX_STATE_BYTES
+from raftq.base.queue_options import SubscriptionSpec
+from raftq.broker.queue.administration.operations import forward
+from raftq.broker.queue.commands.forward import Forward
+from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
+from raftq.broker.queue.moving import compat, loading, losses, source, state_stream
+from raftq.broker.queue.state.export import DetachedPartition
+from raftq.broker.queue.state.group import QueueGroupState
+from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.state.subscription import Subscription
+from raftq.broker.queue.state.transit import VERIFIED, TransitRecord
+from raftq.broker.queue.structures.chunks import run
+from raftq.broker.queue.structures.ranges import RangeSet, union
+from raftq.log.machine import Meta, finish
+
+
+class BackupCaptures:
+    """The partitions of one cut. Each is encoded only when it is read or about to change, so capturing is quick."""
+
+    def __init__(self, state: QueueGroupState) -> None:
+        self._state = state
+        self._unchanged: dict[object, DetachedPartition] = {}
+        """The partitions that are still as they were at the cut."""
+        self._streams: dict[object, Iterator[bytes]] = {}
+        """The others, whose encoding began before they changed."""
+        self._to_unfold: set[object] = set()
+        """The partitions that are encoded in the format of older releases (`compat`)."""
+        self._spare_bytes = MAX_STATE_BYTES
+        """The bytes that `compat.unfolded` may still add. Beyond that, no group could restore the backup."""
+        state.open_snapshots.append(ref(self, state.open_snapshots.remove))
+
+    def add(self, partition: Partition, now: int, *, level: int = FEATURE_LEVEL) -> None:
+        """Include a partition as it is now. `level` is the highest feature level of what will load its state."""
+        # An older release cannot load finished messages that are kept only as totals. Unfolding shows them as settled.
+        if not levels.KEPT_FILES.at(level) and compat.can_unfold(partition):
+            added_bytes = compat.added_bytes(partition)
+            if added_bytes <= self._spare_bytes:
+                self._spare_bytes -= added_bytes
+                self._to_unfold.add(partition)
+        shared = self._state.shared
+        self._unchanged[partition] = DetachedPartition(
+            partition,
+            guests=[],
+            holders={},
+            next_delivery=shared.next_delivery,
+            lease_key=b"",
+            deleted={},
+            fenced_at=now,
+            unfinished_tick=shared.unfinished_tick,
+        )
+
+    def keep(self, item: object) -> None:
+        """Capture an item that is about to change, if it belongs to the cut. `QueueGroupState.touch` calls this."""
+        if not isinstance(item, Partition) or item not in self._unchanged:
+            return
+        export = self._unchanged.pop(item)
+        if item in self._to_unfold:
+            self._to_unfold.remove(item)
+            export = export._replace(partition=compat.unfolded(item))
+        stream = state_stream.encode(export)
+        first = next(stream)  # This step captures the state. The others only encode it.
+        self._streams[item] = chain((first,), stream)
+
+    def stream(self, partition: Partition) -> Iterator[bytes]:
+        """Yield the partition's state as it was at `add`, however it has changed since. Call it once per `add`."""
+        self.keep(partition)
+        yield from self._streams.pop(partition)
+
+
+def decoded(parts: list[bytes]) -> DetachedPartition:
+    """Decode a captured state at once. Raises: Corrupted, UnsupportedVersion."""
+    return finish(state_stream.decode(parts))
+
+
+def folded(parts: list[bytes], audit_from: int) -> RangeSet:
+    """Return the messages of a captured state of which only totals remain, below `audit_from`. Raises: RaftqError."""
+    if not levels.KEPT_FILES.at(state_stream.needed_level(parts)):
+        return RangeSet()
+    return union(decoded(parts).partition.bounds.folded.covered(0, audit_from))
+
+
+def importable(
+    key: tuple[int, int],
+    captured: DetachedPartition,
+    offsets: RangeSet,
+    arrived: Collection[str],
+    shift: int = 0,
+    *,
+    lost: RangeSet | None = None,
+) -> DetachedPartition:
+    """Turn a captured state into one that an import accepts, with no delivery or forwarding in progress.
+
+    A restore and a promotion both end here. A promotion runs this in the state machine, so its result must not
+    change for an entry that is logged already.
+
+    Args:
+        key: The partition's queue id and number.
+        captured: The decoded state, which is changed.
+        offsets: The offsets of the batches that were saved with it.
+        arrived: The subscriptions whose batch being forwarded is in the dead-letter queue's captured state.
+        shift: Microseconds to add to its log times.
+        lost: Messages to discard if they are needed, as a recovery does. Their dedup ids are forgotten.
+
+    Raises: Corrupted if the state is another partition's, or needs other batches.
+    """
+    queue, number = key
+    # This is the record of a move into a group, as if it had just verified its copy.
+    transit = TransitRecord(
+        QueueId(queue), PartitionNumber(number), move=1, phase=VERIFIED, arrival=1
+    )
+    transit.offsets = offsets
+    transit.shift = shift
+    export = transit.loaded = finish(loading.adapted(transit, captured))
+    partition = export.partition
+    now = export.fenced_at
+    # The partition passes through a scratch group, so that the usual commands can end what is in flight.
+    state = QueueGroupState()
+    meta = Meta(Index(0), Term(0), Micros(now), 0)
+    state.shared.level = levels.BACKUPS.level
+    for subscription in partition.subscriptions.values():
+        for holder in sorted(subscription.in_flight.holders()):
+            if holder and holder not in state.sessions:
+                state.open_session(SessionId(holder), now)
+    state.put_transit(transit)
+    loading.install(state, transit, now)
+    partition.lease_keys = []  # Later receipt handles name delivery ids that it will reuse.
+    for name, subscription in partition.subscriptions.items():
+        shipment = subscription.dead.shipment  # The batch of dead letters being forwarded.
+        if shipment:
+            # FORWARD takes a higher sequence number as proof that the batch has arrived.
+            following = shipment._replace(sequence=shipment.sequence + (name in arrived))
+            forward(state, meta, Forward(partition.queue, partition.number, name, following, ()))
+        losses.requeue_all(state, meta, partition, subscription)
+    if lost:
+        losses.discard(state, meta, partition, lost)
+        if partition.dedup:
+            # Otherwise a sender who replaces a lost message would be told that it is a duplicate.
+            partition.dedup = partition.dedup.without(lost)
+    return _detached(state, partition, now)
+
+
+def without_lost(
+    key: tuple[int, int], captured: DetachedPartition, lost: RangeSet, arrived: Collection[str]
+) -> DetachedPartition:
+    """As `importable`, for a copy that has every needed message except the `lost` ones, which are discarded."""
+    everything = RangeSet()
+    if end := captured.partition.next_offset:
+        everything.add(0, end)
+    return importable(key, captured, everything, arrived, lost=lost)
+
+
+def lacking(
+    key: tuple[int, int], captured: DetachedPartition, offsets: RangeSet, arrived: Collection[str]
+) -> list[tuple[int, int]]:
+    """The messages that a captured state needs beyond these offsets. Arguments and errors are as for `importable`."""
+    lost_before = union(captured.partition.bounds.lost)
+    absent = union(offsets.missing(0, captured.partition.next_offset))
+    lost = without_lost(key, captured, absent, arrived).partition.bounds.lost
+    return [part for each in lost for part in lost_before.missing(*each)]
+
+
+def empty(
+    key: tuple[int, int],
+    config: QueueConfig,
+    subscriptions: Sequence[SubscriptionSpec],
+    *,
+    end: int,
+    now: int,
+) -> DetachedPartition:
+    """An importable state without messages, whose next offset is `end`. It replaces one that is lost.
+
+    It gets the newest version of each of the `subscriptions`, or else the default one.
+    """
+    queue = QueueId(key[0])
+    partition = Partition(queue, PartitionNumber(key[1]), 1, config, first_offset=end)
+    run(partition.traits.restore([each and (end, b"") for each in partition.traits.encoded()]))
+    state = QueueGroupState()
+    state.open_partition(partition)
+    for spec in newest_of_each(subscriptions or [SubscriptionSpec(DEFAULT_SUBSCRIPTION)]):
+        subscription = Subscription.of(queue, spec, end)
+        if spec.expires_us:
+            subscription.used = now
+        partition.begin(subscription, sorts_later=False)
+    return _detached(state, partition, now)
+
+
+def _detached(state: QueueGroupState, partition: Partition, now: int) -> DetachedPartition:
+    detached = source.detach(state, partition, origin=0, now=now)
+    for subscription in partition.subscriptions.values():
+        subscription.slot = 0  # It would name another subscription in the next group.
+    # The mirrors of the original cannot go on from this copy, and would never release what they hold.
+    partition.holds.clear()
+    return detached
+
+
+def delayed_messages(partition: Partition) -> int:
+    """Count the messages that wait for a due time or a retry, each once for all subscriptions."""
+    waiting = [each for each in partition.subscriptions.values() if each.delayed_messages]
+    if len(waiting) == 1:
+        return waiting[0].delayed_messages
+    found = RangeSet()
+    end = partition.next_offset
+    for subscription in waiting:
+        for retried in subscription.delayed.ranges(0, end):
+            found.include(*retried)
+        for scheduled in partition.timers.scheduled.waiting.covered(subscription.start, end):
+            for unfinished in subscription.finished.missing(*scheduled):
+                found.include(*unfinished)
+    return found.count()

@@ -1,0 +1,138 @@
+"""Dispatches each step of a MOVE command, and keeps other commands away from partitions that are moving.
+
+`QueueMachine.apply` calls it. A partition that is moving in or out, or has left, is "in transit".
+"""
+
+from collections.abc import Callable
+from itertools import islice
+from typing import Any, Final
+
+from raftq.base.batch import Buffer
+from raftq.base.ids import Partition as PartitionNumber
+from raftq.base.ids import QueueId
+from raftq.broker.queue.commands import move
+from raftq.broker.queue.commands.claim import Claim
+from raftq.broker.queue.commands.core import (
+    Ack,
+    Configure,
+    Drop,
+    Extend,
+    Nack,
+    OpenProducer,
+    Purge,
+    PurgeDead,
+    Redrive,
+    Start,
+    Subscribe,
+    Unsubscribe,
+)
+from raftq.broker.queue.commands.forward import Forward, SetMissingTarget
+from raftq.broker.queue.commands.holds import SetHold
+from raftq.broker.queue.commands.leases import SettleLeases
+from raftq.broker.queue.commands.move import Move, OpenGuest
+from raftq.broker.queue.commands.offsets import Cancel, SetCursor
+from raftq.broker.queue.commands.removal import ForgetKeys, RemoveMessages
+from raftq.broker.queue.commands.set_filter import SetFilter
+from raftq.broker.queue.commands.sweep import Sweep
+from raftq.broker.queue.commands.wake import Wake
+from raftq.broker.queue.effects import Result
+from raftq.broker.queue.moving import loading, promotion, source, standby, target
+from raftq.broker.queue.replies import Configured, Dropped, MoveStep, PartlySettled, Settled
+from raftq.broker.queue.state.group import QueueGroupState
+from raftq.broker.queue.state.transit import FENCED, GONE, ReplacedSettings, TransitRecord
+from raftq.broker.queue.structures.chunks import run
+from raftq.log.machine import Applied, Meta
+
+_ON_ONE_PARTITION: Final = (
+    Cancel, Claim, Configure, Drop, ForgetKeys, Forward, OpenGuest, OpenProducer, Purge, PurgeDead,
+    Redrive, RemoveMessages, SetCursor, SetHold, SetMissingTarget, Subscribe, Sweep, Unsubscribe,
+    SetFilter, Wake,
+)  # fmt: skip
+SETTLES: Final = (Ack, Extend, Nack, Start)
+"""The commands that name any number of partitions, so one in transit must not fail the whole command."""
+
+
+def _load(state: QueueGroupState, meta: Meta, command: Move) -> Result[MoveStep]:
+    """Decode some of the state, so that VERIFY or UNFENCE does not pause the node to decode all of it."""
+    transit = state.transits.get(command.key)
+    # In the phase GONE the partition is not here, and in FENCED it is frozen for leaving.
+    if transit is None or transit.move != command.move or transit.phase == GONE:
+        return Applied(MoveStep(GONE, is_loaded=True))
+    if transit.phase == FENCED and not transit.loaded_at:
+        state.touch(transit)
+        transit.loaded_at = meta.index  # So that a replica that restores also decodes in advance.
+    if transit.phase == FENCED or target.begin_loading(state, meta, command, transit):
+        run(islice(loading.steps(transit), loading.LOAD_STEPS))
+    return Applied(target.progress(transit))
+
+
+_ACTIONS: Final[dict[int, Callable[[QueueGroupState, Meta, Move], Result[MoveStep]]]] = {
+    move.FENCE: source.fence,
+    move.UNFENCE: source.unfence,
+    move.DEPART: source.depart,
+    move.FORGET: source.forget,
+    move.BEGIN: target.begin,
+    move.BATCHES: target.batches,
+    move.LOAD: _load,
+    move.VERIFY: target.verify,
+    move.ACTIVATE: promotion.activate,
+    move.ABORT: target.abort,
+    move.FOLLOW: standby.follow,
+}
+
+
+def apply_move(state: QueueGroupState, meta: Meta, command: Move, body: Buffer) -> Result[MoveStep]:
+    if command.action == move.STATE:
+        return target.add_state(state, command, body)
+    if command.action in (move.STAGE, move.PREPARE, move.SAVE, move.CONFIRM):
+        return standby.continue_run(state, meta, command, body)
+    return _ACTIONS[command.action](state, meta, command)
+
+
+def intercept(state: QueueGroupState, command: object) -> Result[object] | None:
+    """The result of a command that names a partition in transit; None for any other."""
+    if isinstance(command, SettleLeases):
+        keys = [(command.queue, change.partition) for change in command.changes]
+    elif isinstance(command, _ON_ONE_PARTITION):
+        keys = [(command.queue, command.partition)]
+    else:
+        return None
+    transit = next(filter(None, map(state.transits.get, keys)), None)
+    return None if transit is None else Applied(_reply(state, transit, command))
+
+
+def _reply(state: QueueGroupState, transit: TransitRecord, command: object) -> object:
+    """Refuse the command, unless it updates the queue of an import, or deletes that of an export or a standby.
+
+    Those can stay in transit indefinitely, so a retry would not help.
+    """
+    # An import from another cluster has `replaced` an empty partition. An export to one has a `destination`.
+    if isinstance(command, Configure) and transit.replaced and not command.sealed:
+        if command.version > transit.replaced.version:
+            state.touch(transit)
+            transit.replaced = ReplacedSettings(command.version, command.config)
+        return Configured(transit.replaced.version)
+    if isinstance(command, Configure) and transit.destination:
+        return Configured(command.version)
+    if isinstance(command, Drop) and (transit.destination or transit.standby):
+        state.remove_transit(transit)
+        state.note_dropped(transit.queue, transit.number)
+        return Dropped()
+    return transit.error()
+
+
+def settle_here(
+    state: QueueGroupState,
+    meta: Meta,
+    command: Any,
+    handler: Callable[[QueueGroupState, Meta, Any], Result[Any]],
+) -> Result[Settled | PartlySettled]:
+    """Apply one of the `SETTLES` to the partitions that are not in transit, and name the others."""
+    keys = ((QueueId(item.queue), PartitionNumber(item.partition)) for item in command.items)
+    away = dict.fromkeys(key for key in keys if key in state.transits)
+    if not away:
+        return handler(state, meta, command)
+    items = [item for item in command.items if (item.queue, item.partition) not in away]
+    settled, effects = handler(state, meta, command._replace(items=items))
+    assert isinstance(settled, Settled), "a settle is never refused"
+    return Applied(PartlySettled(settled.stale, tuple(away)), effects)

@@ -1,0 +1,128 @@
+"""Encodes and decodes one partition's state as the stream of bytes that moves, backups and standbys transfer.
+
+    "rqps" | version u8 | a snapshot item with its chunks (`snapshots.chunks`) | xxh3 of all before, u64
+
+The item has the partition and its guests (proxy sessions) as snapshots store them. The version says
+which feature level a group needs to load it, so that an older release refuses the state instead of dropping
+part of it:
+
+    5   level 8   the partition has a subscription whose filter has changed
+    4   level 7   it has had a subscription with a filter
+    3   level 6   it has removed or forgotten keys, or used erasure
+    2   level 5   it has replaced old messages' records by totals (`is_folded`), or has `index_keys`
+    1             any other
+"""
+
+from collections.abc import Generator, Iterable, Iterator
+from itertools import chain, islice
+from typing import Final
+
+from xxhash import xxh3_64
+
+from raftq.base import levels
+from raftq.broker.queue.snapshots import encoding
+from raftq.broker.queue.snapshots.chunks import FRAME, CapturedItem, read_item
+from raftq.broker.queue.snapshots.reader import SliceReader
+from raftq.broker.queue.state.export import DetachedPartition
+from raftq.broker.queue.state.partition import Partition
+from raftq.errors import Corrupted, RaftqError, UnsupportedVersion
+
+_MAGIC: Final = b"rqps"
+_RULES: Final = {
+    1: levels.BASE,
+    2: levels.KEPT_FILES,
+    3: levels.REMOVAL,
+    4: levels.FILTERS,
+    5: levels.FILTER_CHANGES,
+}
+"""The feature that each version needs."""
+_KIND: Final = 1
+_CHECKSUM_BYTES: Final = 8
+
+
+def _version_for(partition: Partition) -> int:
+    if partition.has_changed_filter:
+        return 5
+    if partition.has_filtered:
+        return 4
+    if partition.is_opted_in:
+        return 3
+    return 2 if partition.needs_level_5 else 1
+
+
+def level_for(partition: Partition) -> int:
+    """The feature level that the partition's state needs once it is encoded."""
+    return _RULES[_version_for(partition)].level
+
+
+def needed_level(parts: Iterable[bytes]) -> int:
+    """Return the feature level that an encoded state needs."""
+    return needed_rule(parts).level
+
+
+def needed_rule(parts: Iterable[bytes]) -> levels.Rule:
+    """The newest feature that an encoded state needs. It is `BASE` for data that `decode` refuses."""
+    head = bytes(islice(chain.from_iterable(parts), len(_MAGIC) + 1))
+    if head[:-1] != _MAGIC:
+        return levels.BASE
+    return _RULES.get(head[-1], levels.BASE)
+
+
+def encode(export: DetachedPartition) -> Iterator[bytes]:
+    """Yield the stream in parts. The first step captures the state, and an empty part only yields control."""
+    item = CapturedItem(_KIND, encoding.export_values(export), levels.CHUNKED_SNAPSHOTS.level)
+    whole = xxh3_64()
+    version = _version_for(export.partition)
+    for piece in chain((_MAGIC + bytes((version,)),), item.stream()):
+        whole.update(piece)
+        yield piece
+    yield whole.digest()
+
+
+def with_losses(stream: Iterator[bytes], lost: Iterable[tuple[int, int]]) -> Iterator[bytes]:
+    """Re-encode a state so that these discarded messages also count as lost. A part may be empty, as in `encode`."""
+    parts = []
+    for part in stream:
+        parts.append(part)
+        yield b""
+    decoding = decode(parts)
+    try:
+        while True:
+            next(decoding)
+            yield b""
+    except StopIteration as end:
+        export: DetachedPartition = end.value
+    partition = export.partition
+    partition.bounds.note_lost(lost)
+    yield from encode(export)
+
+
+def decode(parts: Iterable[bytes]) -> Generator[None, None, DetachedPartition]:
+    """Read a stream in steps, wherever its parts are divided. Raises: Corrupted, UnsupportedVersion."""
+    whole = xxh3_64()
+    last = b""  # These bytes are not hashed yet, because they may be the checksum itself.
+
+    def hashed() -> Iterator[bytes]:
+        nonlocal last
+        for part in parts:
+            data = last + part
+            whole.update(data[:-_CHECKSUM_BYTES])
+            last = data[-_CHECKSUM_BYTES:]
+            yield part
+
+    reader = SliceReader(hashed())
+    try:
+        if reader.read(len(_MAGIC)) != _MAGIC:
+            raise Corrupted("the data is not the state of a partition")
+        [version] = reader.read(1)
+        if version not in _RULES:
+            raise UnsupportedVersion(f"a partition's state has version {version}; upgrade raftq")
+        values = yield from read_item(reader, *FRAME.unpack(reader.read(FRAME.size)))
+        checksum = reader.read(_CHECKSUM_BYTES)
+        if not reader.at_end() or checksum != whole.digest():
+            raise Corrupted("the state of a partition does not match its checksum")
+        return (yield from encoding.read_export(values))
+    except RaftqError:
+        raise
+    except Exception as error:
+        raise Corrupted("the state of a partition cannot be read") from error

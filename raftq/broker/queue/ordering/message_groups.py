@@ -1,0 +1,148 @@
+"""The ready queue for ordering="key" with semantics="sqs": the message groups of an SQS FIFO queue.
+
+Like `PerKeyQueue`, it scans new messages into one FIFO per key, but it picks from them as SQS does. A message
+is outstanding while it is in flight or waits for a retry.
+
+Rules:
+1. A key is available if its first waiting message is due and precedes all its outstanding ones. A delivery
+   takes its messages up to the first that is outstanding or not yet due.
+2. A delivery takes all it can from one key before the next, so that it blocks as few keys as possible.
+3. Keys are served in the order in which they became available. That order is part of the snapshot, so
+   callers must call `wake` and `end` in an order that depends only on the log.
+4. New messages are scanned until the FIFOs have `FILL_WINDOW`. Scanning goes on to `SEARCH_WINDOW` only while
+   no key is available or messages are being retried, because each scanned message makes snapshots larger.
+"""
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+from raftq.broker.queue.ordering.per_key import ENCODED_FIELDS, PerKeyQueue
+from raftq.broker.queue.ordering.traits import MessageTraits
+from raftq.broker.queue.ordering.turns import RoundRobinKeys
+from raftq.broker.queue.structures.chunks import Steps
+from raftq.broker.queue.structures.deferred import read_rows
+from raftq.broker.queue.structures.ranges import RangeSet
+from raftq.broker.queue.structures.spans import MessageSpan, SpanFields, cut
+
+FILL_WINDOW: Final = 8_192
+SEARCH_WINDOW: Final = 120_000
+"""As far as SQS looks for an available group."""
+_SCAN_MESSAGES: Final = 1_024
+"""The number of offsets scanned at a time."""
+
+
+class MessageGroups(PerKeyQueue):
+    """A subscription's per-key FIFOs, served one key at a time."""
+
+    __slots__ = ("_available", "_chosen", "_last_taken", "_taken")
+
+    def __init__(self, traits: MessageTraits, *, scheduled: RangeSet, finished: RangeSet) -> None:
+        super().__init__(traits, scheduled=scheduled, finished=finished, levels=1)
+        self._available = RoundRobinKeys()
+        """The available keys, in the order in which they are served (rule 3)."""
+        self._chosen = MessageSpan(0, 0, 0, 0, ())
+        """The last result of `head`: a span, which is a run of adjacent messages with one delivery history."""
+        self._taken: list[tuple[int, int, int]] = []
+        """The (key, start, stop) of each range in the delivery that is being built."""
+        self._last_taken: list[tuple[int, int, int]] = []
+        """The same for the previous delivery, for `in_taken_order`."""
+
+    @property
+    def is_window_full(self) -> bool:
+        return self.in_fifos >= SEARCH_WINDOW
+
+    @property
+    def deliverable(self) -> int:
+        unscanned = 0 if self.is_window_full else self.last - self.first
+        return min(len(self._available) + unscanned, self.messages)
+
+    def head(self) -> MessageSpan | None:
+        while (self.in_fifos < FILL_WINDOW or not self._available) and self._look_ahead():
+            pass
+        key = self._available.first()
+        if key is None:
+            return None
+        start = self._fifos.first(key)
+        assert start is not None, "an available key has a message"
+        span = self._fifos.head(key, start, self._following)
+        self._chosen = self._deliverable_part(span, span.stop - start)
+        return self._chosen
+
+    def take_head(self, stop: int) -> None:
+        start = self._chosen.start
+        key = self._key_of.get(start)
+        if self._chosen.delivery_count and not self._taken:
+            self._look_ahead()  # A key that keeps failing must not hide those behind its backlog.
+        self._offer_at(key, self._fifos.cut_head(key, stop))
+        self._fifos.due.remove(start, stop)
+        self.messages -= stop - start
+        self._taken.append((key, start, stop))
+
+    def take(self, count: int, taken: list[SpanFields]) -> int:
+        del count, taken
+        return 0
+
+    def finish_delivery(self) -> None:
+        for key, start, stop in self._taken:
+            for offset in range(start, stop):
+                self._outstanding.indexed.add(key, offset)
+            self._available.discard(key)
+        self._last_taken = self._taken
+        self._taken = []
+
+    def in_taken_order(self, in_flight: list[MessageSpan]) -> list[MessageSpan]:
+        """Reorder the ascending spans of the delivery that was just built, key by key."""
+        left = in_flight.copy()
+        return [span for _, start, stop in self._last_taken for span in cut(left, start, stop)]
+
+    def _note_outstanding(self, keys: list[int], offsets: Iterable[int]) -> None:
+        """Index every outstanding message by its offset, which rule 1 needs, instead of only counting it."""
+        self._outstanding.add_to_index(keys, offsets)
+
+    def _offer_at(self, key: int, first: int | None) -> None:
+        if first is not None and self._is_due(first):
+            outstanding = self._outstanding.indexed.first(key)
+            if outstanding is None or first < outstanding:
+                self._available.add(key)
+                return
+        self._available.discard(key)
+
+    def _look_ahead(self) -> bool:
+        if self.first >= self.last or self.is_window_full:
+            return False
+        start = self._key_of.skip_folded(self.first, self.last, _SCAN_MESSAGES)
+        self.first = min(self.last, start + _SCAN_MESSAGES)
+        self._append(self._unfinished_runs(start, self.first))
+        return True
+
+    def _stores_new(self) -> bool:
+        """Never compress newly scanned messages, since `SEARCH_WINDOW` bounds their number."""
+        return False
+
+    def end(self, start: int, stop: int) -> None:
+        for low, high, key in self._runs(start, stop):
+            for offset in range(low, high):
+                self._outstanding.indexed.discard(key, offset)
+            self._offer(key)
+
+    def delay(self, start: int, stop: int) -> None:
+        """Record that ready messages have been scheduled for later. `wake` makes them ready again."""
+        self.messages -= stop - start
+        self._fifos.due.take(start, stop)
+        for _, _, key in self._runs(start, min(stop, self.first)):
+            self._offer(key)
+
+    def encoded(self) -> list[Any]:
+        return [*super().encoded(), self._available.encoded()]
+
+    def restore(self, encoded: list[Any], outstanding: Iterable[MessageSpan]) -> Steps:
+        """Load the result of `encoded`, or that of a `PerKeyQueue`, whose keys are then served by offset."""
+        yield from self._restore(encoded[:ENCODED_FIELDS], outstanding, lambda _key, _start: None)
+        if len(encoded) == ENCODED_FIELDS:
+            for span in sorted(self._fifos.spans()):
+                self._offer(self._key_of.get(span.start))
+            return
+        for keys in read_rows(encoded[ENCODED_FIELDS]):
+            for key in keys:
+                self._available.add(key)
+            yield

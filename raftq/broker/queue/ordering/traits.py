@@ -1,0 +1,451 @@
+"""Stores the per-message values by which a partition's ready queues order: key hash, priority or timestamp.
+
+Most queues need none and pay nothing. A column has one integer for each message, from the oldest that is still
+needed. One old unacknowledged message would make it grow for ever, so `fold` drops the values of later messages
+that are no longer needed. Those then read as 0, and searches skip them at no cost. The remaining values before
+them move from the array to `SparseValues`, which is called the column's folded part.
+"""
+
+import re
+from array import array
+from collections.abc import Iterable, Iterator
+from functools import cache
+from itertools import accumulate, groupby
+from typing import Any, Final, Literal
+
+from raftq.broker.queue.ordering.scan_budget import ScanBudget
+from raftq.broker.queue.ordering.sparse_values import SparseValues, ValueRun
+from raftq.broker.queue.structures import chunks
+from raftq.broker.queue.structures.chunks import SnapshotChunks, Steps
+from raftq.broker.queue.structures.deferred import LazyChunks, array_chunks, byte_chunks, read_bytes
+from raftq.broker.queue.structures.ranges import RangeSet
+from raftq.broker.queue.structures.spans import MessageSpan, SpanFields, as_spans, joined
+
+MOVED_VALUES = 1 << 20
+"""The most values that one `fold` moves out of the array."""
+_PIECE: Final = 4_096
+"""The values that a search copies at a time."""
+_MARK: Final = b"\xff"
+"""A byte that is no priority. `MessageColumn.edges` writes it over the bytes that it looks for."""
+_MARKED_RUN: Final = re.compile(b"(\xff\xff*)")
+
+
+@cache
+def _run_of(value: int) -> re.Pattern[bytes]:
+    """Return the pattern for a run of this byte value."""
+    return re.compile(re.escape(bytes([value])) + b"+")
+
+
+@cache
+def _short_run_of(value: int) -> re.Pattern[bytes]:
+    """Return the pattern for a run of at most 256, so that a match never reads a whole backlog."""
+    # A literal first byte makes the search several times faster.
+    return re.compile(re.escape(bytes([value])) * 2 + b"{0,255}")
+
+
+class MessageColumn:
+    """One number for each message from a first offset on."""
+
+    __slots__ = ("_base", "_dense", "_first", "_sparse", "_values")
+
+    def __init__(self, code: Literal["B", "Q", "q"], first: int = 0) -> None:
+        self._values: array[int] = array(code)
+        """Snapshots share the array, so it only grows, or is replaced."""
+        self._base = first
+        """The offset to which `_values[0]` belongs."""
+        self._first = first
+        """The lowest offset that may be read."""
+        self._dense = first
+        """The array is read from this offset on."""
+        self._sparse: SparseValues | None = None
+        """The values in [_first, _dense), unless that is empty."""
+
+    @property
+    def first(self) -> int:
+        """The lowest offset that may be read."""
+        return self._first
+
+    @property
+    def size(self) -> int:
+        """Its size in a snapshot, in bytes."""
+        size = (len(self._values) - (self._dense - self._base)) * self._values.itemsize
+        return size + (self._sparse.size if self._sparse else 0)
+
+    def encoded(self) -> tuple[Any, ...]:
+        folded = [(self._dense, self._sparse.encoded())] if self._sparse else []
+        return self._first, array_chunks(self._values, self._dense - self._base), *folded
+
+    @property
+    def folded_bytes(self) -> int:
+        """The size of the folded part in `encoded_unfolded`."""
+        return (self._dense - self._first) * self._values.itemsize
+
+    def encoded_unfolded(self, filler: int) -> tuple[int, SnapshotChunks]:
+        """Encode it as if nothing was folded, with `filler` for the dropped values."""
+        sparse = (self._sparse or SparseValues()).frozen()
+        code = self._values.typecode
+        dense = self._dense
+        step = chunks.CHUNK_BYTES // self._values.itemsize
+        starts = range(self._first, dense, step)
+        rest = array_chunks(self._values, dense - self._base).parts
+
+        def produce() -> Iterator[bytes]:
+            for start in starts:
+                stop = min(start + step, dense)
+                piece = array(code, (filler,)) * (stop - start)
+                for values, base, low, high in sparse.runs(start, stop):
+                    piece[low - start : high - start] = values[low - base : high - base]
+                yield piece.tobytes()
+            yield from rest
+
+        size = self.folded_bytes + self.size - sparse.size
+        return self._first, byte_chunks(LazyChunks(len(starts) + len(rest), produce), size)
+
+    def restore(
+        self,
+        first: int,
+        values: SnapshotChunks | bytes,
+        folded: tuple[int, SnapshotChunks] | None = None,
+    ) -> Steps:
+        """Load the result of `encoded` into an empty column."""
+        self._first = first
+        self._base = first
+        self._dense = first
+        if folded:
+            dense, pages = folded
+            self._base = dense
+            self._dense = dense
+            self._sparse = SparseValues()
+            yield from self._sparse.restore(self._values.typecode, pages)
+        for part in read_bytes(values):
+            self._values.frombytes(part)
+            yield
+
+    def append(self, values: Iterable[int]) -> None:
+        self._values.extend(values)
+
+    def get(self, offset: int) -> int:
+        """The value, or 0 below `first`."""
+        if offset >= self._dense:
+            return self._values[offset - self._base]
+        return self._sparse.get(offset) if self._sparse and offset >= self._first else 0
+
+    __getitem__ = get
+
+    def values(self, start: int, stop: int) -> list[int]:
+        """Return the values of [start, stop), with 0 for those that were dropped."""
+        if start >= self._dense:
+            return self._values[start - self._base : stop - self._base].tolist()
+        found = [0] * (stop - start)
+        for values, base, low, high in self._stored(start, stop):
+            found[low - start : high - start] = values[low - base : high - base]
+        return found
+
+    def arrays(self) -> list["array[int]"]:
+        """All values, to be changed in place before any snapshot shares them."""
+        return [self._values, *(page.values for page in (self._sparse or SparseValues()).pages)]
+
+    def _stored(self, start: int, stop: int) -> Iterator[ValueRun]:
+        """The parts of [start, stop) that have values, ascending."""
+        if self._sparse:
+            yield from self._sparse.runs(max(start, self._first), stop)
+        start = max(start, self._dense)
+        if start < stop:
+            yield self._values, self._base, start, stop
+
+    def _backwards(self, start: int, stop: int) -> Iterator[tuple[int, bytes]]:
+        """Yield the stored values of [start, stop) as (first offset, bytes), in short pieces and descending."""
+        dense = max(start, self._dense)
+        for high in range(stop, dense, -_PIECE):
+            low = max(high - _PIECE, dense)
+            yield low, self._bytes(low, high)
+        if self._sparse:
+            for values, base, low, high in self._sparse.runs_backwards(
+                max(start, self._first), stop
+            ):
+                yield low, values[low - base : high - base].tobytes()
+
+    def skip_folded(self, start: int, stop: int, step: int = 1) -> int:
+        """Advance `start` by whole steps over dropped values, staying below `stop`."""
+        if not self._sparse or start >= min(self._dense, stop):
+            return start
+        kept = next((low for _, _, low, _ in self._stored(start, stop)), stop - 1)
+        return kept - (kept - start) % step
+
+    def last_with(self, value: int, stop: int, most: int) -> list[int]:
+        """The last `most` offsets below `stop` that have this value, descending."""
+        size = self._values.itemsize
+        wanted = array(self._values.typecode, (value,)).tobytes()
+        found: list[int] = []
+        for start, piece in self._backwards(0, stop):
+            end = len(piece)
+            while (at := piece.rfind(wanted, 0, end)) >= 0:
+                if at % size == 0:  # Otherwise the bytes belong to two values.
+                    found.append(start + at // size)
+                end = at + size - 1
+            if len(found) >= most:
+                break
+        return found[:most]
+
+    def run_end(self, start: int, stop: int) -> int:
+        """The first offset in (start, stop) whose value differs from that at `start`, or `stop`."""
+        if start < self._dense:
+            return next((at for at in range(start, stop) if self[at] != self[start]), stop)
+        values = self._values
+        base = self._base
+        value = values[start - base]
+        while start < stop and values[start - base] == value:
+            start += 1
+        return start
+
+    def take(self, value: int, start: int, stop: int, count: int, taken: list[SpanFields]) -> int:
+        """Append the first `count` messages of [start, stop) that have this byte value.
+
+        Returns the offset of the next such message, or `stop`.
+        """
+        if start < self._dense:
+            return self._take_folded(value, start, stop, count, taken)
+        base = self._base
+        for run in _short_run_of(value).finditer(self._values, start - base, stop - base):
+            low, high = run.span()
+            if high - low > count:
+                if count:
+                    taken.append((base + low, base + low + count, 0, 0, ()))
+                return base + low + count
+            taken.append((base + low, base + high, 0, 0, ()))
+            count -= high - low
+        return stop
+
+    def _take_folded(
+        self, value: int, start: int, stop: int, count: int, taken: list[SpanFields]
+    ) -> int:
+        """Do the work of `take` for a range that begins in the folded part."""
+        for low, high in self.where(value, start, stop):
+            if count:
+                taken.append((low, min(high, low + count), 0, 0, ()))
+            if high - low > count:
+                return low + count
+            count -= high - low
+        return stop
+
+    def edges(self, value: int, start: int, stop: int, count: int) -> list[int]:
+        """Find the first `count` messages of [start, stop) with this byte value, which must exist.
+
+        Returns their runs as start, stop, start, stop and so on. For example, the first three with the value 2 in
+        `0 2 2 1 2 2` are marked as `0 ff ff 1 ff`. Splitting that at the marked runs gives parts of the lengths 1,
+        2, 1 and 1, whose running totals are the edges 1, 3, 4, 5.
+        """
+        if start < self._dense:
+            taken: list[SpanFields] = []
+            self._take_folded(value, start, stop, count, taken)
+            return [edge for part in joined(as_spans(taken)) for edge in part]
+        byte = bytes([value])
+        size = 8 * count
+        edges: list[int] = []
+        while count:
+            assert start < stop, "the range has too few such messages"
+            end = min(start + size, stop)
+            # Mark the wanted messages, and split at their runs. The lengths add up to the edges.
+            marked = self._bytes(start, end).replace(byte, _MARK, count)
+            parts = _MARKED_RUN.split(marked[: marked.rfind(_MARK) + 1])
+            found = list(accumulate(map(len, parts), initial=start))[1:-1]
+            if edges and found and edges[-1] == found[0]:  # A run continues from the last piece.
+                del edges[-1], found[0]
+            edges += found
+            count -= marked.count(_MARK)
+            start = end
+            size *= 2
+        return edges
+
+    def find(self, value: int, start: int, stop: int) -> int:
+        """The first offset in [start, stop) with this byte value, or `stop`."""
+        if start < self._dense:
+            first, _ = next(self.where(value, start, stop), (stop, stop))
+            return first
+        base = self._base
+        found = _short_run_of(value).search(self._values, start - base, stop - base)
+        return stop if found is None else base + found.start()
+
+    def end_of_last(self, value: int, start: int, stop: int) -> int:
+        """The offset after the last one in [start, stop) with this byte value, or `start`."""
+        for begin, piece in self._backwards(start, stop):
+            at = piece.rfind(value)
+            if at >= 0:
+                return begin + at + 1
+        return start
+
+    def grouped(self, spans: list[MessageSpan], groups: int) -> list[list[MessageSpan]]:
+        """The spans by value, split where it changes. Values are below `groups`."""
+        found: list[list[MessageSpan]] = [[] for _ in range(groups)]
+        values = self._values
+        base = self._base
+        dense = self._dense - self._base
+        for span in spans:
+            low = span.start - base
+            high = span.stop - base
+            if low >= dense and (
+                high - low == 1 or values[low:high].count(values[low]) == high - low
+            ):
+                found[values[low]].append(span)
+            else:
+                _, _, count, failures, history = span
+                for start, stop, value in self.runs(span.start, span.stop):
+                    found[value].append(MessageSpan(start, stop, count, failures, history))
+        return found
+
+    def runs(self, start: int, stop: int) -> Iterator[tuple[int, int, int]]:
+        """Split [start, stop) into runs of equal value: (start, stop, value)."""
+        if start < self._dense:
+            yield from self._folded_runs(start, stop)
+            return
+        if stop - start == 1:
+            yield start, stop, self._values[start - self._base]
+            return
+        for value, equal in groupby(self._values[start - self._base : stop - self._base]):
+            end = start + len(list(equal))
+            yield start, end, value
+            start = end
+
+    def _folded_runs(self, start: int, stop: int) -> list[tuple[int, int, int]]:
+        """Do the work of `runs` for a range that begins in the folded part. Dropped values are in no run."""
+        found: list[tuple[int, int, int]] = []
+        last_end = None
+        last_value = None
+        for values, base, low, high in self._stored(start, stop):
+            end = low
+            for value, equal in groupby(values[low - base : high - base]):
+                begin = end
+                if last_end == end and last_value == value:  # The run continues from another part.
+                    begin, _, _ = found.pop()
+                end += len(list(equal))
+                found.append((begin, end, value))
+                last_end = end
+                last_value = value
+        return found
+
+    def count(self, value: int, start: int, stop: int) -> int:
+        """The number of messages in [start, stop) with this value. For byte columns only."""
+        if start >= self._dense:
+            return self._bytes(start, stop).count(value)
+        return sum([piece.count(value) for _, piece in self._backwards(start, stop)])
+
+    def where(self, value: int, start: int, stop: int) -> Iterator[tuple[int, int]]:
+        """The runs in [start, stop) with this value, ascending; long ones are split. For byte columns only."""
+        pattern = _run_of(value)
+        for values, base, low, high in self._stored(start, stop):
+            for begin in range(low, high, _PIECE):
+                piece = values[begin - base : min(begin + _PIECE, high) - base]
+                for found in pattern.finditer(piece):
+                    yield begin + found.start(), begin + found.end()
+
+    def _bytes(self, start: int, stop: int) -> bytes:
+        """Return the values of [start, stop) as bytes. `start` must be in the array."""
+        return self._values[start - self._base : max(stop, start) - self._base].tobytes()
+
+    def forget_below(self, offset: int) -> None:
+        """Drop the values below `offset`."""
+        if offset >= self._dense:
+            self._first = offset
+            self._sparse = None
+            self._begin_array(offset)
+        elif self._sparse and offset > self._first:
+            self._first = offset
+            self._sparse.forget_below(offset)
+
+    def fold(self, gone: RangeSet) -> None:
+        """Drop the values of these offsets. It stops after moving `MOVED_VALUES`; another call does the rest."""
+        if self._sparse:
+            self._sparse.remove(gone)
+        end = self._dense
+        left = MOVED_VALUES
+        kept: list[ValueRun] = []
+        for start, stop in gone.covered(end, self._base + len(self._values)):
+            kept.append((self._values, self._base, end, min(start, end + left)))
+            if start - end > left:
+                end += left
+                break
+            left -= start - end
+            end = stop
+        if kept:
+            self._sparse = self._sparse or SparseValues()
+            self._sparse.extend(kept)
+            self._begin_array(end)
+
+    def _begin_array(self, offset: int) -> None:
+        """Stop reading the array below `offset`."""
+        self._dense = offset
+        # Shrink once half is unused, so that each value is moved once on average.
+        if 2 * (offset - self._base) > len(self._values):
+            self._values = self._values[offset - self._base :]
+            self._base = offset
+
+
+class MessageTraits:
+    """The columns of one partition; None for those that its ordering does not use."""
+
+    __slots__ = ("is_stepped", "keys", "levels", "scan_budget", "times")
+
+    def __init__(self, *, keys: bool, levels: bool, times: bool) -> None:
+        self.keys = MessageColumn("Q") if keys else None
+        """Hashes of keys; 0 for a message without a key."""
+        self.levels = MessageColumn("B") if levels else None
+        """Priorities, capped at the queue's highest."""
+        self.times = MessageColumn("q") if times else None
+        """Producer timestamps."""
+        self.is_stepped = False
+        """Whether feature level 3 is active, which the ready queues need to know. Not in snapshots."""
+        self.scan_budget: ScanBudget | None = None
+        """The group's budget for scanning by key; None below feature level 8. Not in snapshots."""
+
+    @property
+    def size(self) -> int:
+        return sum(column.size for column in (self.keys, self.levels, self.times) if column)
+
+    def fold(self, gone: RangeSet) -> None:
+        """Drop the values of messages that no subscription, even a later one, can receive again."""
+        for column in (self.keys, self.levels, self.times):
+            if column is not None:
+                column.fold(gone)
+
+    def requeue_work(self, spans: list[MessageSpan]) -> int:
+        """Return the work of requeuing these runs. With keys, each message may go to a FIFO of its own."""
+        return len(spans) if self.keys is None else sum([span.stop - span.start for span in spans])
+
+    def reach(self, ranges: Iterable[tuple[int, int]], stop: int, most: int) -> tuple[int, int]:
+        """Limit the work of making ascending ranges ready: return an end, at most `stop`, and the spans below it.
+
+        A ready queue splits a range into spans wherever the key or the priority changes. Below the end, that makes
+        at most `most` spans.
+        """
+        spans = 0
+        levels = self.levels
+        for low, high in ranges:
+            is_mixed = self.keys is not None or (
+                levels is not None and levels.count(levels[low], low, high) < high - low
+            )
+            more = high - low if is_mixed else 1
+            if spans + more > most:
+                return low + most - spans, most
+            spans += more
+        return stop, spans
+
+    def encoded(self) -> list[Any]:
+        return [
+            None if column is None else column.encoded()
+            for column in (self.keys, self.levels, self.times)
+        ]
+
+    def restore(self, encoded: list[Any]) -> Steps:
+        """Replace the columns with those of `encoded`."""
+        keys, levels, times = encoded
+        self.keys = None if keys is None else MessageColumn("Q")
+        self.levels = None if levels is None else MessageColumn("B")
+        self.times = None if times is None else MessageColumn("q")
+        for column, stored in zip((self.keys, self.levels, self.times), encoded, strict=True):
+            if column is not None:
+                yield from column.restore(*stored)
+
+    def forget_below(self, offset: int) -> None:
+        for column in (self.keys, self.levels, self.times):
+            if column is not None:
+                column.forget_below(offset)

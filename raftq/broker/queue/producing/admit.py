@@ -1,0 +1,760 @@
+"""Admission: the leader validates proposals and assigns offsets before they enter the Raft log.
+
+Admission is an overlay on the applied state. For each partition with proposals in flight it keeps a *tail*: the
+next offset, what those proposals add to the limits, and each producer's batches. An entry leaves the overlay
+when it is applied. An admitted publish gets a stamp, the command header with its partition and offsets. A verdict
+of `Later` defers a proposal until an earlier entry is applied.
+
+Rules:
+1. Apply never rejects an admitted publish. A message counts against the limits until its ack is applied, so a
+   queue never exceeds them, and at worst reports full slightly too long.
+2. A duplicate of a batch in flight waits for the original, and fails if that does.
+3. A command that changes state which admission reads but cannot predict (`_FENCES`) defers publishes to its
+   partition until it is applied. Commands that only free space (acks, purges, ticks) defer nothing.
+4. A full queue with `overflow` admits a batch only if enough can certainly be evicted at apply time. Delivered
+   messages cannot be evicted, and each DELIVER in flight may take all that it requests. If this worst case does
+   not fit, the publish waits until nothing is in flight, and is then checked exactly.
+5. Everything waits behind a feature level activation, so a command is admitted and applied under the same rules,
+   and behind the FENCE that starts a partition's move to another group, so nothing is admitted to a partition
+   that has left by the time it is applied.
+6. While the unapplied commands would take long to apply, all but cheap publishes wait (`apply_budget`).
+7. Publishes are refused while the per-message state is at its limit (`state_budget`).
+8. A COMMIT's body has its conditions (`conditions`), which are checked unless it is a retry. A conflict may
+   rest on publishes in flight, so its reply waits for them, without deferring other proposals.
+9. With filters, only wanted messages count against limits, and matching is charged to the apply budget
+   (`filter_admission`). A retry is recognized first, because its original may be older than a filter.
+"""
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+
+from raftq.base import levels
+from raftq.base.batch import (
+    KEEPS_AGE,
+    KEYS,
+    PUBLISH,
+    STAMP_BYTES,
+    Buffer,
+    Header,
+    column,
+    columns_bytes,
+    encode_stamp,
+    read_header,
+    read_stamp,
+)
+from raftq.base.batch.conditions import decode_conditions
+from raftq.base.ids import Index, Micros, Offset, QueueId
+from raftq.base.limits import (
+    DELAY_MICROS_MAX,
+    MAX_BATCH_BYTES,
+    MAX_FAILED_SPANS,
+    MAX_INDEXED_KEYS,
+    MAX_PRODUCERS,
+    MAX_TIMED_SPANS,
+    PRODUCER_WINDOW,
+)
+from raftq.broker.queue import feature_level
+from raftq.broker.queue.commands import move
+from raftq.broker.queue.commands.activate import ActivateLevel
+from raftq.broker.queue.commands.commit import Commit, with_stamps
+from raftq.broker.queue.commands.core import (
+    Configure,
+    Deliver,
+    DeliverRequest,
+    Drop,
+    OpenProducer,
+    Redrive,
+    Subscribe,
+)
+from raftq.broker.queue.commands.forward import SetMissingTarget
+from raftq.broker.queue.commands.layout import DELIVER
+from raftq.broker.queue.commands.leases import TakeLeases
+from raftq.broker.queue.commands.move import Move
+from raftq.broker.queue.commands.reader import check, decode
+from raftq.broker.queue.commands.removal import ForgetKeys
+from raftq.broker.queue.commands.set_filter import SetFilter
+from raftq.broker.queue.commands.sweep import Sweep
+from raftq.broker.queue.config import REJECT
+from raftq.broker.queue.consuming.transactions import Transactions
+from raftq.broker.queue.producing import filter_admission, overflow
+from raftq.broker.queue.producing.apply_budget import (
+    ApplyBudget,
+    command_micros,
+    publish_micros,
+    takers_micros,
+)
+from raftq.broker.queue.producing.conditions import ConditionChecker
+from raftq.broker.queue.producing.delivery_options import check_options
+from raftq.broker.queue.producing.gaps import declared_gap
+from raftq.broker.queue.producing.key_placement import misplaced_key
+from raftq.broker.queue.producing.largest_backlog import cause_of_refusal
+from raftq.broker.queue.producing.publish import check_batch, message_sizes
+from raftq.broker.queue.producing.state_budget import StateBudget
+from raftq.broker.queue.replies import Published, no_partition
+from raftq.broker.queue.state.group import QueueGroupState
+from raftq.broker.queue.state.join_capacity import capacity_to_join
+from raftq.broker.queue.state.key_versions import KeyVersions
+from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.state.producers import (
+    AssignedBatch,
+    not_a_retry,
+    out_of_order,
+    possibly_evicted,
+    table_full,
+)
+from raftq.broker.queue.state.subscription import Subscription
+from raftq.broker.queue.state.transit import COPYING
+from raftq.errors import RETRY_SOON_SECONDS, Busy, Conflict, InvalidArgument, QueueFull, RaftqError
+from raftq.log.machine import Admitted, DuplicateOf, Later, Verdict
+
+_Key = tuple[int, int]
+_FENCES = (Configure, Drop, Redrive, Subscribe, OpenProducer, SetFilter, SetMissingTarget, Sweep)
+_NO_INDEX = Index(0)
+
+
+_ProposedBatch = tuple[int, int, Offset, Index, int, int]
+"""A producer's batch in flight: the fields of `AssignedBatch`, then its epoch."""
+
+
+class _PartitionTail:
+    """The proposals in flight for one partition. Deleted when there are none."""
+
+    __slots__ = (
+        "fence",
+        "in_flight",
+        "message_bytes",
+        "messages",
+        "next_offset",
+        "producers",
+        "unwanted",
+    )
+
+    def __init__(self, next_offset: int) -> None:
+        self.next_offset = Offset(next_offset)
+        self.messages = 0
+        self.unwanted = 0
+        """How many of `messages` match no filter. `message_bytes` leaves them out."""
+        self.message_bytes = 0
+        self.producers: dict[int, list[_ProposedBatch]] = {}
+        """Each producer's batches in flight, ascending and all of one epoch."""
+        self.in_flight = 0
+        self.fence = _NO_INDEX
+        """Publishes wait for this index; 0 is none."""
+
+
+_ProposedCommand = tuple[
+    Index, _Key, _PartitionTail, int, int, int, int, _ProposedBatch | None, bool
+]
+"""An unapplied command: index, partition, tail, message count, unwanted messages, bytes, producer id, batch,
+and whether the producer is new to the applied state. A command of `_FENCES` has no messages.
+"""
+
+
+class QueueAdmission:
+    """Implements `raftq.log.machine.Admission`; made by `QueueMachine.admission`."""
+
+    __slots__ = (
+        "_activation",
+        "_budget",
+        "_conditions",
+        "_delivers",
+        "_filter_steps",
+        "_imported",
+        "_in_flight",
+        "_log_time",
+        "_new_producers",
+        "_state",
+        "_state_budget",
+        "_tails",
+        "_transactions",
+        "expiring",
+    )
+
+    def __init__(self, state: QueueGroupState) -> None:
+        self._state = state
+        self._tails: dict[_Key, _PartitionTail] = {}
+        self._in_flight: deque[_ProposedCommand] = deque()
+        self._delivers: deque[tuple[Index, bytes]] = deque()
+        """The DELIVER and LEASE headers in flight. They are decoded only by `_check_overflow`."""
+        self._activation = _NO_INDEX
+        """Index of a feature level activation or a move's FENCE in flight; 0 is none."""
+        self._imported: dict[_Key, int] = {}
+        """For each import, the offset after its last admitted batch."""
+        self._budget = ApplyBudget()
+        self._filter_steps = 0
+        """The cost of filtering the publish or transaction being admitted, in steps of about a microsecond."""
+        self._state_budget = StateBudget(state)
+        self._log_time = Micros(0)
+        self._new_producers = 0
+        self._conditions = ConditionChecker(state)
+        self._transactions = Transactions(state)
+        self.expiring: dict[QueueId, Index] = {}
+        """The queues with a publish in flight whose messages may have expired already, each with its last index."""
+
+    def admit(
+        self,
+        header: bytes,
+        body: Buffer,
+        index: Index,
+        log_time: Micros,
+        rest: Sequence[tuple[bytes, Buffer]] = (),
+    ) -> Verdict:
+        """Admit, defer or reject one proposal.
+
+        A publish is validated from its body. Of its header, only the kind and a sequence gap are read.
+        """
+        if self._activation:
+            return Later(self._activation)
+        self._log_time = log_time
+        self._filter_steps = 0
+        try:
+            if header and header[0] == PUBLISH:
+                gap = declared_gap(header) if len(header) > STAMP_BYTES else 0
+                return self._admit_within_budget(body, index, gap)
+            if (later := self._budget.wait()) is not None:
+                return later
+            command = check(header)
+            feature_level.check_active(self._state, header[0])
+            if isinstance(command, Commit):
+                return self._admit_commit(command, header, body, rest, index)
+            if isinstance(command, Move):
+                return self._admit_move(command, header, rest, index)
+        except RaftqError as refusal:
+            return refusal
+        if header[0] == DELIVER or isinstance(command, TakeLeases):
+            self._delivers.append((index, header))
+        elif isinstance(command, _FENCES):
+            self._fence((command.queue, command.partition), index)
+        elif isinstance(command, ForgetKeys):
+            self._conditions.note_forgetting(command, index)
+        elif isinstance(command, ActivateLevel):
+            self._activation = index
+        self._transactions.pending_settles.note(header, index, log_time)
+        self._budget.charge(command_micros(self._state, header, command), index)
+        return Admitted(header)
+
+    def admit_deliver(self, header: bytes, takers: Sequence[DeliverRequest], index: Index) -> bool:
+        """Admit a DELIVER that the leader has just encoded from these receive requests; False means try later."""
+        if self._activation or self._budget.wait() is not None:
+            return False
+        self._delivers.append((index, header))
+        self._budget.charge(takers_micros(self._state, takers), index)
+        return True
+
+    def publishing(self) -> dict[QueueId, int]:
+        """The number of messages that are admitted and not yet applied, by queue."""
+        found: dict[QueueId, int] = {}
+        for (number, _), tail in self._tails.items():
+            queue = QueueId(number)
+            found[queue] = found.get(queue, 0) + tail.messages
+        return found
+
+    def applied(self, index: Index) -> None:
+        if self._activation <= index:
+            self._activation = _NO_INDEX
+        while self._delivers and self._delivers[0][0] <= index:
+            self._delivers.popleft()
+        if self.expiring:
+            self.expiring = {each: at for each, at in self.expiring.items() if at > index}
+        queue = self._in_flight
+        while queue and queue[0][0] <= index:
+            self._forget(queue.popleft())
+        self._transactions.applied(index)
+        self._conditions.applied(index)
+        self._budget.applied(index)
+
+    def _forget(self, command: _ProposedCommand) -> None:
+        """Remove an applied or rolled-back command from the overlay."""
+        at, key, tail, messages, unwanted, size, number, batch, is_new = command
+        tail.in_flight -= 1
+        if messages:
+            tail.messages -= messages
+            tail.unwanted -= unwanted
+            tail.message_bytes -= size
+        elif tail.fence == at:
+            tail.fence = _NO_INDEX
+        if batch is not None:
+            self._new_producers -= is_new
+            batches = tail.producers[number]
+            if len(batches) > 1:
+                batches.remove(batch)
+            else:
+                del tail.producers[number]
+        if not tail.in_flight:
+            del self._tails[key]
+
+    def _admit_commit(
+        self,
+        command: Commit,
+        header: bytes,
+        conditions: Buffer,
+        publishes: Sequence[tuple[bytes, Buffer]],
+        index: Index,
+    ) -> Verdict:
+        """Admit a whole transaction, or roll back the publishes admitted so far."""
+        verdict = self._transactions.validate(command, publishes)
+        if verdict is None and conditions:
+            verdict = self._conditions.check(decode_conditions(conditions), self._proposed_end)
+            if isinstance(verdict, Conflict) and self._in_flight:
+                # This replies once that entry is applied.
+                return DuplicateOf(self._in_flight[-1][0], verdict)
+        if verdict is not None:
+            return verdict
+        before = len(self._in_flight)
+        stamps: list[bytes] = []
+        batches = [(read_header(body), body) for _, body in publishes]
+        for batch, body in batches:
+            verdict = self._admit_publish(batch, body, index, acks=bool(command.items))
+            if not isinstance(verdict, Admitted):
+                while len(self._in_flight) > before:
+                    taken = self._in_flight.pop()
+                    taken[2].next_offset = Offset(taken[2].next_offset - taken[3])
+                    self._forget(taken)
+                if isinstance(verdict, Later) and verdict.index > self._last_in_flight():
+                    return QueueFull("a transaction publishes more than there is room for at once")
+                return verdict
+            stamps.append(verdict.header)
+        self._transactions.take(command, stamps, index)
+        micros = self._filter_steps
+        for (batch, body), stamp in zip(batches, stamps, strict=True):
+            self._conditions.note(batch, body, stamp, index)
+            micros += publish_micros(self._state, batch)
+        self._budget.charge(micros + command_micros(self._state, header, command), index)
+        return Admitted(with_stamps(header, stamps), tuple(stamps), keeps_body=False)
+
+    def _proposed_end(self, key: _Key) -> int | Later | None:
+        if (tail := self._tails.get(key)) is None:
+            return None
+        return Later(tail.fence) if tail.fence else tail.next_offset
+
+    def _admit_move(
+        self, command: Move, header: bytes, batches: Sequence[tuple[bytes, Buffer]], index: Index
+    ) -> Verdict:
+        """Admit a step of a move. Storage indexes imported batches whatever apply does, so they must be in sequence."""
+        key = (command.queue, command.partition)
+        stamps = tuple([stamp for stamp, _ in batches])
+        # The first part replaces what an earlier attempt has left.
+        adds_state = command.action in {move.STATE, move.STAGE} and command.position
+        if adds_state and (full := self._state_budget.refuse_import(key, index)):
+            return full
+        if command.action != move.BATCHES:
+            if command.action == move.FENCE:
+                self._activation = index
+            self._imported.pop(key, None)
+            self._fence(key, index)
+            return Admitted(header, stamps)
+        if (tail := self._tails.get(key)) is not None and tail.fence:
+            return Later(tail.fence)
+        transit = self._state.transits.get(key)  # The record of the partition's move.
+        first, last = read_stamp(stamps[0]), read_stamp(stamps[-1])
+        if (
+            transit is None
+            or (transit.move, transit.phase, transit.loaded_at) != (command.move, COPYING, 0)
+            or transit.arrival != first.arrival
+            or not command.position <= self._imported.get(key, transit.copied) <= first.base_offset
+        ):
+            return Busy(f"the batches do not continue the import into queue {command.queue}; retry")
+        self._imported[key] = last.base_offset + last.count
+        return Admitted(header, stamps)
+
+    def _fence(self, key: _Key, index: Index) -> None:
+        tail = self._tails.get(key)
+        if tail is None:
+            partition = self._state.partitions.get(key)
+            tail = self._tails[key] = _PartitionTail(partition.next_offset if partition else 0)
+        tail.fence = index
+        tail.in_flight += 1
+        self._in_flight.append((index, key, tail, 0, 0, 0, 0, None, False))
+
+    def _admit_within_budget(self, body: Buffer, index: Index, gap: int) -> Verdict:
+        batch = read_header(body)
+        micros = publish_micros(self._state, batch)
+        if micros and (later := self._budget.wait()) is not None:
+            return later
+        verdict = self._admit_publish(batch, body, index, gap)
+        if isinstance(verdict, Admitted):
+            self._conditions.note(batch, body, verdict.header, index)
+            micros += self._filter_steps
+            if micros:
+                self._budget.charge(micros, index)
+        return verdict
+
+    def _admit_publish(
+        self, batch: Header, body: Buffer, index: Index, gap: int = 0, *, acks: bool = False
+    ) -> Verdict:
+        key = (batch.queue, batch.partition)
+        tail = self._tails.get(key)
+        if tail is not None and tail.fence:
+            return Later(tail.fence)
+        partition = self._state.partitions.get(key)
+        if partition is None:
+            transit = self._state.transits.get(key)
+            return transit.error() if transit else no_partition(batch.queue, batch.partition)
+        if partition.sealed:
+            return Busy(f"queue {batch.queue} is being deleted; ask again when that is settled")
+        config, size = partition.config, batch.body_bytes + batch.key_bytes
+        # Most batches have nothing but bodies and keys.
+        is_bare = not (batch.flags > KEYS or batch.delay or batch.ttl or batch.priority)
+        if not is_bare or batch.body_bytes > config.max_message_bytes:
+            refused = check_batch(batch, body, config)
+            if refused is not None:
+                # A retry gets its receipt, even if an option has changed since it was stored.
+                earlier = batch.producer and self._check_producer(batch, body, partition, tail, gap)
+                return earlier if isinstance(earlier, DuplicateOf) else refused
+            size = sum(message_sizes(batch, body, config)[1])
+            is_past = batch.max_expire > DELAY_MICROS_MAX and batch.min_expire <= self._log_time
+            # With KEEPS_AGE, retention counts from an earlier time, as for a forwarded dead letter.
+            if is_past or batch.ttl == KEEPS_AGE:
+                self.expiring[batch.queue] = index
+        if batch.producer:
+            verdict = self._check_producer(batch, body, partition, tail, gap)
+            if verdict is not None:
+                return verdict
+        if partition.filters.matcher is not None:
+            verdict = self._check_filtering(batch, body, partition)
+            if verdict is not None:
+                return verdict
+        return self._admit_new(batch, body, partition, index, size, acks=acks)
+
+    def _check_filtering(self, batch: Header, body: Buffer, partition: Partition) -> Verdict | None:
+        """Add the batch to `_filter_steps`. An error is returned, so that a transaction is rolled back."""
+        if (later := self._budget.wait()) is not None:
+            return later
+        spent = self._filter_steps
+        try:
+            self._filter_steps += filter_admission.checked_steps(
+                partition, batch, body, spent=spent
+            )
+        except RaftqError as refusal:
+            return refusal
+        return None
+
+    def _admit_new(
+        self,
+        batch: Header,
+        body: Buffer,
+        partition: Partition,
+        index: Index,
+        size: int,
+        *,
+        acks: bool,
+    ) -> Verdict:
+        """Admit a valid batch that is no retry, if every limit allows it."""
+        key = (batch.queue, batch.partition)
+        tail = self._tails.get(key)
+        count = batch.count
+        has_size_limit = partition.config.max_messages or partition.config.max_bytes
+        failed: Verdict | None = _too_many_spans(partition)
+        if (failed or has_size_limit) and partition.filters.matcher is not None:
+            count, size, wanted_by = filter_admission.wanted_part(partition, batch, body)
+            failed = _too_many_spans(partition, wanted_by) if wanted_by else None
+        if not failed and partition.versions is not None:  # The key index of `index_keys`.
+            failed = misplaced_key(partition, column(body, batch, "key_hash") or ())
+            failed = failed or self._check_key_limit(batch, body, partition.versions, index)
+        if not failed and not self._state_budget.has_room(key, batch.count, index):
+            failed = self._state_budget.refuse_send(partition, self._log_time, acks=acks)
+        if not failed and has_size_limit and count:
+            failed = self._check_size_limit(count, partition, tail, size)
+        if failed:
+            return failed
+        if tail is None:
+            tail = self._tails[key] = _PartitionTail(partition.next_offset)
+        return Admitted(self._take(batch, key, partition, tail, index, size, batch.count - count))
+
+    def _check_size_limit(
+        self, count: int, partition: Partition, tail: _PartitionTail | None, size: int
+    ) -> Verdict | None:
+        reserves_capacity = partition.bounds.removed or self._state.has(levels.SCATTERED_JOINS)
+        if reserves_capacity and _may_displace_new_subscription(count, partition, tail, size):
+            return Busy(
+                f"queue {partition.queue}, partition {partition.number} may need its room for the "
+                "backlog of a new subscription; retry",
+                retry_after=RETRY_SOON_SECONDS,
+            )
+        full = _full(count, partition, tail, size)
+        if full is None or partition.config.overflow == REJECT:
+            return full
+        return self._check_overflow(count, partition, tail, size)
+
+    def stamp_plain(self, batch: Header, index: Index, body: Buffer = b"") -> bytes | None:
+        """The fast path of `admit`, for an uncompressed batch without option columns: return its stamp.
+
+        None means that the caller must use `admit`. That is always so without a producer, or with a size
+        limit or `index_keys`. Only filters need the `body`.
+        """
+        key = (batch.queue, batch.partition)
+        partition = self._state.partitions.get(key)
+        tail = self._tails.get(key)
+        if partition is None or partition.sealed or (tail is not None and tail.fence):
+            return None
+        config = partition.config
+        if config.max_messages or config.max_bytes or batch.body_bytes > config.max_message_bytes:
+            return None
+        if partition.versions is not None or batch.ttl == KEEPS_AGE:
+            return None
+        if (batch.priority or batch.delay) and check_options(batch, config) is not None:
+            return None
+        if not batch.producer or self._activation or _too_many_spans(partition):
+            return None
+        if not self._state_budget.has_room(key, batch.count, index):
+            return None
+        if self._check_producer(batch, b"", partition, tail) is not None:
+            return None
+        if partition.filters.matcher is not None:
+            self._filter_steps = 0
+            if self._check_filtering(batch, body, partition) is not None:
+                return None
+            self._budget.charge(self._filter_steps, index)
+        if tail is None:
+            tail = self._tails[key] = _PartitionTail(partition.next_offset)
+        size = batch.payload_bytes - columns_bytes(batch.flags, batch.count)
+        return self._take(batch, key, partition, tail, index, size)
+
+    def _check_overflow(
+        self, count: int, partition: Partition, tail: _PartitionTail | None, size: int
+    ) -> QueueFull | Later | None:
+        """Validate a batch that fits only by evicting older messages; None if it certainly will."""
+        messages, message_bytes = 0, 0
+        if tail is not None:
+            messages += tail.messages - tail.unwanted
+            message_bytes += tail.message_bytes
+        for _, header in self._delivers:
+            deliver = decode(header)
+            if isinstance(deliver, TakeLeases):
+                if deliver.queue == partition.queue:
+                    messages += deliver.max_messages
+                    message_bytes += MAX_BATCH_BYTES
+                continue
+            assert isinstance(deliver, Deliver), "only deliveries are noted"
+            for taker in deliver.takers:
+                if taker.queue == partition.queue:
+                    messages += taker.max_messages
+                    # The first message of a receive may be longer than it asked for.
+                    message_bytes += max(taker.max_bytes, MAX_BATCH_BYTES)
+        full = None
+        for unevictable_messages, unevictable_bytes in overflow.unevictable_bounds(partition):
+            taken = (messages + unevictable_messages, message_bytes + unevictable_bytes)
+            full = _over(count, partition, *taken, size)
+            if full is None:
+                return None
+        in_flight = self._last_in_flight()
+        return Later(in_flight) if in_flight else full
+
+    def _last_in_flight(self) -> Index:
+        """The index of the last command in flight that may affect the free space; 0 is none."""
+        return max(
+            (each[-1][0] for each in (self._in_flight, self._delivers) if each), default=_NO_INDEX
+        )
+
+    def _take(
+        self,
+        batch: Header,
+        key: _Key,
+        partition: Partition,
+        tail: _PartitionTail,
+        index: Index,
+        size: int,
+        unwanted: int = 0,
+    ) -> bytes:
+        """Add the batch to the overlay, and return its stamp."""
+        base_offset, count = tail.next_offset, batch.count
+        tail.next_offset = Offset(base_offset + count)
+        tail.messages += count
+        tail.unwanted += unwanted
+        tail.message_bytes += size
+        tail.in_flight += 1
+        number, is_new = batch.producer, False
+        entered: _ProposedBatch | None = None
+        if number:
+            entered = (batch.sequence, count, base_offset, index, batch.checksum, batch.epoch)
+            batches = tail.producers.get(number)
+            if batches is None:
+                tail.producers[number] = [entered]
+                is_new = number not in partition.producers
+                self._new_producers += is_new
+            else:
+                batches.append(entered)
+        self._in_flight.append((index, key, tail, count, unwanted, size, number, entered, is_new))
+        return encode_stamp(batch.queue, batch.partition, base_offset, count, partition.arrival)
+
+    def _check_key_limit(
+        self, batch: Header, body: Buffer, versions: KeyVersions, index: Index
+    ) -> Verdict | None:
+        """Enforce the limit on indexed keys. Any message in flight may add one, so near the limit new keys wait."""
+        tail = self._tails.get((batch.queue, batch.partition))
+        room, in_flight = MAX_INDEXED_KEYS - len(versions), tail.messages if tail else 0
+        if in_flight + batch.count <= room:
+            return None
+        key_hashes = column(body, batch, "key_hash") or ()
+        new_keys = versions.new_keys(key_hashes)
+        new = len(new_keys)
+        if not new or in_flight + new <= room:
+            return None
+        if new <= room and self._in_flight[0][0] < index:
+            return Later(self._in_flight[0][0])
+        # A producer sends the other messages again. A transaction, which has no producer, fails whole.
+        excess = set(new_keys[max(room, 0) :]) if batch.producer else set()
+        return InvalidArgument(
+            f"queue {batch.queue}, partition {batch.partition} has {len(versions)} keys, and {new} "
+            f"more would exceed the limit of {MAX_INDEXED_KEYS} with index_keys; send new keys to "
+            "another queue, with more partitions, or set forget_keys and delete keys",
+            failed=tuple(at for at, key_hash in enumerate(key_hashes) if key_hash in excess),
+        )
+
+    def _check_unknown_producer(self, batch: Header, partition: Partition) -> RaftqError | None:
+        """Return the error for a batch of an unknown producer; None if it is the first of a new unnamed one."""
+        # It could be a retry by a producer that was evicted from the full table.
+        if batch.max_time <= partition.evicted.max_time(self._log_time):
+            return possibly_evicted(batch)
+        refused = out_of_order(batch, None, 0)
+        is_full = self._state.producers + self._new_producers >= MAX_PRODUCERS
+        if refused is None and is_full and not self._state.has(levels.EVICTION):
+            return table_full(MAX_PRODUCERS)
+        return refused
+
+    def _check_producer(
+        self,
+        batch: Header,
+        body: Buffer,
+        partition: Partition,
+        tail: _PartitionTail | None,
+        gap: int = 0,
+    ) -> Verdict | None:
+        """Return None if the batch is its producer's next, after the `gap` that it declares.
+
+        Otherwise return the original's reply if it is a retry, or an error.
+        """
+        number, sequence = batch.producer, batch.sequence
+        known = partition.producers.get(number)
+        in_flight = tail.producers.get(number) if tail else None
+        if in_flight is not None:
+            last = in_flight[-1]
+            next_sequence, epoch = last[0] + last[1], last[5]
+        elif known is not None:
+            next_sequence, epoch = known.next_sequence, known.epoch
+        else:
+            return self._check_unknown_producer(batch, partition)
+        if next_sequence + gap == sequence and epoch == batch.epoch:
+            if in_flight is not None and len(in_flight) >= PRODUCER_WINDOW:
+                return _window_full(batch)
+            return None
+        original = None
+        for entered in in_flight or ():
+            if entered[0] == sequence:
+                original = AssignedBatch(*entered[:5])
+        if original is None and known is not None:
+            original = known.find(sequence)
+        if original is None or not original.is_repeated_by(batch):
+            return out_of_order(batch, epoch, next_sequence) or not_a_retry(batch, original)
+        reply = Published(original.base_offset, original.messages, duplicate=True)
+        ids = column(body, batch, "dedup_hash")
+        if ids is not None:
+            reply = reply._replace(repeated=partition.dedup.repeated(ids, original.base_offset))
+        return DuplicateOf(original.index, reply)
+
+
+def foreseen_refusal(partition: Partition, *, count: int, size: int) -> QueueFull | None:
+    """The error for a new batch that does not fit the applied state, whatever is in flight."""
+    if partition.filters.matcher is not None:
+        return None  # Only the headers tell which messages count.
+    refusal = _too_many_spans(partition)
+    if refusal is not None:
+        return refusal
+    if partition.config.overflow == REJECT:
+        return _over(
+            count, partition, partition.backlog.messages, partition.backlog.message_bytes, size
+        )
+    if not partition.has_room(count, size):
+        for unevictable_messages, unevictable_bytes in overflow.unevictable_bounds(partition):
+            refusal = _over(count, partition, unevictable_messages, unevictable_bytes, size)
+            if refusal is None:
+                break
+    return refusal
+
+
+def _window_full(batch: Header) -> Busy:
+    return Busy(
+        f"producer {batch.producer} has {PRODUCER_WINDOW} batches in flight on queue {batch.queue}, "
+        f"partition {batch.partition}: the most that can be deduplicated; wait for responses"
+    )
+
+
+def _too_many_spans(
+    partition: Partition, wanted_by: Iterable[Subscription] = ()
+) -> QueueFull | None:
+    """Return the error if the partition has too many separate ranges of timed or failed messages.
+
+    Publishes are refused, and never a nack: a worker could do nothing with that error. `wanted_by` are the
+    subscriptions that would get messages; by default, all.
+    """
+    backlog = partition.sizes.end_offset - partition.bounds.needed_from
+    if backlog < MAX_FAILED_SPANS and backlog < MAX_TIMED_SPANS:
+        return None
+    if partition.timed_spans >= MAX_TIMED_SPANS:
+        return QueueFull(
+            f"queue {partition.queue}, partition {partition.number} has reached the limit of "
+            f"{MAX_TIMED_SPANS} messages with their own due time, expiry or timestamp; consume or "
+            "purge some, or add partitions"
+        )
+    for each in wanted_by or partition.subscriptions.values():
+        if each.failed_spans >= MAX_FAILED_SPANS:
+            return QueueFull(
+                f"queue {partition.queue}, partition {partition.number} has reached the limit of "
+                f"{MAX_FAILED_SPANS} failed messages: subscription {each.name!r} has "
+                f"{each.dead.messages} dead letters and {each.delayed.messages} messages awaiting a "
+                "retry; redrive or purge the dead letters, or wait for the retries"
+            )
+    return None
+
+
+def _full(
+    count: int, partition: Partition, tail: _PartitionTail | None, size: int
+) -> QueueFull | None:
+    messages, message_bytes = partition.backlog.messages, partition.backlog.message_bytes
+    if tail is not None:
+        messages += tail.messages - tail.unwanted
+        message_bytes += tail.message_bytes
+    return _over(count, partition, messages, message_bytes, size)
+
+
+def _may_displace_new_subscription(
+    count: int, partition: Partition, tail: _PartitionTail | None, size: int
+) -> bool:
+    """Whether the batch may take capacity that a new subscription's backlog needs.
+
+    Ticks add that backlog whatever the limits, so its capacity must stay free.
+    """
+    starts = [each.start for each in partition.subscriptions.values() if each.is_joining]
+    if not starts:
+        return False
+    start = max(min(starts), partition.bounds.earliest)
+    if tail is not None:
+        count += tail.messages - tail.unwanted
+        size += tail.message_bytes
+    # The rough bound costs less, and is enough unless the queue is nearly full.
+    for bound in Partition.may_count_again, capacity_to_join:
+        messages, message_bytes = bound(partition, start)
+        if not messages or partition.has_room(messages + count, message_bytes + size):
+            return False
+    return True
+
+
+def _over(
+    count: int, partition: Partition, messages: int, message_bytes: int, size: int
+) -> QueueFull | None:
+    """The error if `count` messages of `size` bytes do not fit on top of `messages` and `message_bytes`."""
+    config = partition.config
+    messages_max = config.messages_share(partition.number)
+    bytes_max = config.bytes_share(partition.number)
+    if messages_max and messages + count > messages_max:
+        held = f"{messages} of {messages_max} messages"
+        cause = cause_of_refusal(partition, in_bytes=False)
+    elif bytes_max and message_bytes + size > bytes_max:
+        held = f"{message_bytes} of {bytes_max} bytes"
+        cause = cause_of_refusal(partition, in_bytes=True)
+    else:
+        return None
+    return QueueFull(
+        f"queue {partition.queue}, partition {partition.number} holds {held}, and {count} messages "
+        f"of {size} bytes more do not fit{cause}; consume, or raise the limit"
+    )

@@ -1,0 +1,249 @@
+"""Applies a batch's delivery options: delay, time to live, priority, ordering and deduplication.
+
+`publish` calls this if the batch or its queue has any of them, or a filter applies. A batch stores a per-message
+option as a column, which takes one linear pass. The messages are then added to each subscription as ranges.
+"""
+
+from collections.abc import Iterable, Sequence
+from itertools import chain, repeat
+from typing import NamedTuple
+
+from raftq.base import levels
+from raftq.base.batch import (
+    ALWAYS_REPEATED,
+    DEDUP,
+    DUE,
+    EXPIRE,
+    KEEPS_AGE,
+    PRIORITIES,
+    Buffer,
+    Header,
+    absolute_time,
+    column,
+)
+from raftq.base.endings import LATE, REPEATED
+from raftq.base.limits import DELAY_MICROS_MAX
+from raftq.broker.queue.config import BY_TIME, QueueConfig
+from raftq.broker.queue.consuming.requeueing import dead_letter, expire
+from raftq.broker.queue.effects import Effect
+from raftq.broker.queue.producing import filtering
+from raftq.broker.queue.state.group import QueueGroupState
+from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.structures.ranges import union
+from raftq.broker.queue.structures.spans import MessageSpan
+from raftq.errors import InvalidArgument
+from raftq.log.machine import NO_LEAD, ClockLead
+
+_OPTION_FLAGS = DUE | EXPIRE | PRIORITIES | DEDUP
+_SCANNED_MIN, _SCANNED_MAX = 64, 2_048
+
+_TimedRange = tuple[int, int, int]
+"""(time, start, stop)"""
+
+
+def has_options(header: Header) -> bool:
+    """Whether the batch sets a delay, time to live, priority or dedup id."""
+    return bool(header.flags & _OPTION_FLAGS or header.delay or header.ttl or header.priority)
+
+
+def check_options(header: Header, config: QueueConfig) -> InvalidArgument | None:
+    """The error if the queue's configuration does not support the batch's options."""
+    if header.priority and config.priorities == 1:
+        return InvalidArgument(
+            "this queue has no priorities; create it with priorities=2 or more, or send without a priority"
+        )
+    if header.flags & DEDUP and not config.dedup_window_us:
+        return InvalidArgument(
+            "this queue does not deduplicate; give it a dedup_window, or send without a dedup_id"
+        )
+    if config.ordering == BY_TIME and (header.delay or header.flags & DUE):
+        return InvalidArgument(
+            "a queue with ordering='timestamp' delivers by timestamp, so it accepts neither delay nor deliver_at"
+        )
+    return None
+
+
+def apply_options(
+    state: QueueGroupState, partition: Partition, header: Header, body: Buffer, base: int, now: int
+) -> tuple[tuple[tuple[int, int], ...], tuple[Effect, ...]]:
+    """Enqueue a new batch; return (position, offset of the original) of each duplicate, and the effects."""
+    # `lead` is how far the group's log time is ahead of the wall clock.
+    end, clock = base + header.count, _BatchClock(now, state.shared.lead, header.base_time)
+    late = _note_traits(partition, header, body, base, clock)
+    _forget_finished(state, partition, header.count)
+    expiries = _expiries(partition.config, header, body, base, clock)
+    arrivals = _arrivals(header, body, base, clock) if partition.config.is_sqs else []
+    ends_at_once = state.has(levels.EXPIRY_ON_ARRIVAL)
+    stale = _stale(partition, expiries, arrivals, now) if ends_at_once else ()
+    partition.timers.lifetimes.add([run for run in expiries if run[0] > now] if stale else expiries)
+    dues = _dues(partition, header, body, base, clock)
+    partition.timers.arrivals.add(arrivals)
+    partition.timers.scheduled.add([run for run in dues if run[0] > now])
+    state.apply_cost += (len(expiries) + len(dues)) // 2
+    state.watch_schedules(partition)
+    repeated: tuple[tuple[int, int], ...] = ()
+    ids = column(body, header, "dedup_hash")
+    if ids is not None:
+        window = partition.config.dedup_window_us
+        state.apply_cost += header.count // 2
+        repeated = partition.dedup.publish(ids, base, now=now, window=window)
+        # The hash ALWAYS_REPEATED marks a message as a duplicate outright.
+        if state.has(levels.REPEAT_MARKS) and ALWAYS_REPEATED in (hashes := bytes(ids)):
+            size = len(ALWAYS_REPEATED)
+            marked = (
+                n for n in range(header.count) if hashes.startswith(ALWAYS_REPEATED, n * size)
+            )
+            repeated = tuple(sorted(({n: base + n for n in marked} | dict(repeated)).items()))
+        for position, _ in repeated:
+            # No later subscription gets it.
+            partition.bounds.annul(base + position, base + position + 1)
+    available = partition.available  # The effects that wake waiting receives.
+    if partition.filters.matcher is not None:
+        state.apply_cost += header.count // 2
+        masks = filtering.masks_of(partition, header, body)  # Which filters each message matches.
+        available = filtering.discard_unwanted(partition, masks, base, dict(repeated), now)
+    effects: dict[Effect, None] = {}
+    for subscription in partition.subscriptions.values():
+        for position, _ in repeated:
+            partition.discard(subscription, base + position, base + position + 1, REPEATED)
+        for part in late:
+            for start, stop in list(subscription.finished.missing(*part)):
+                span = MessageSpan(start, stop, 0, 0, ())
+                effects[dead_letter(partition, subscription, span, LATE, "", now)] = None
+        for part in stale:
+            partition.bounds.annul(*part)
+            for start, stop in list(subscription.finished.missing(*part)):
+                span = MessageSpan(start, stop, 0, 0, ())
+                effects |= dict.fromkeys(expire(partition, subscription, span, now))
+        if subscription.filter:
+            filtering.enqueue_wanted(partition, subscription, base, end)
+            continue
+        for start, stop in list(subscription.finished.missing(base, end)):
+            partition.enqueue(subscription, start, stop)
+    return repeated, (*available, *effects)
+
+
+def _stale(
+    partition: Partition, expiries: list[_TimedRange], arrivals: list[_TimedRange], now: int
+) -> Sequence[tuple[int, int]]:
+    """The ranges that have expired before they arrive. A receive could take them before the next tick."""
+    ranges = [run[1:] for run in expiries if run[0] <= now]
+    if partition.timers.retention_us:
+        ranges += [run[1:] for run in arrivals if run[0] + partition.timers.retention_us <= now]
+    return list(union(ranges)) if ranges else ()
+
+
+def _forget_finished(state: QueueGroupState, partition: Partition, count: int) -> None:
+    """Drop acknowledged and discarded messages from the timers, faster than a batch of `count` adds new ones."""
+    if not state.has(levels.CLEANUP_IN_STEPS):
+        partition.timers.lifetimes.forget(partition.is_gone)
+        partition.timers.scheduled.forget(partition.is_gone, partition.awaits_all_scheduled)
+        return
+    for schedule in (
+        partition.timers.lifetimes,
+        partition.timers.scheduled,
+        partition.timers.arrivals,
+    ):
+        if schedule.is_unused:
+            continue
+        if schedule is not partition.timers.scheduled or not partition.awaits_all_scheduled():
+            schedule.forget_some(partition.is_gone, min(_SCANNED_MIN + 2 * count, _SCANNED_MAX))
+
+
+class _BatchClock(NamedTuple):
+    """Converts the times in a batch to log time."""
+
+    now: int
+    lead: ClockLead
+    producer_time: int
+
+    def log_times(self, values: Iterable[int]) -> list[int]:
+        """Convert a column in which small values are durations, and the others wall-clock times."""
+        now, lead, producer_time = self
+        if lead != NO_LEAD:
+            # If the nodes' clocks are the slow ones, the producer's clock is nearer to log time.
+            shift_max = max(now - producer_time, 0)
+            values = [
+                min(lead.log_time_of(each), each + shift_max) if each > DELAY_MICROS_MAX else each
+                for each in values
+            ]
+        return [absolute_time(value, now) for value in values]
+
+
+def _runs(values: Iterable[int], start: int) -> list[_TimedRange]:
+    """Group the offsets from `start` into runs of equal value, omitting those of value 0."""
+    runs = []
+    current = 0
+    for offset, value in enumerate(chain(values, (0,)), start):
+        if value != current:
+            if current:
+                runs.append((current, start, offset))
+            current, start = value, offset
+    return runs
+
+
+def _dues(
+    partition: Partition, header: Header, body: Buffer, base: int, clock: _BatchClock
+) -> list[_TimedRange]:
+    """The due time of each delayed message."""
+    config, end = partition.config, base + header.count
+    if partition.traits.times is not None:  # It is ordered by timestamp.
+        window = config.reorder_window_us
+        return [(t + window, low, high) for low, high, t in partition.traits.times.runs(base, end)]
+    delay = header.delay or config.delay_us
+    usual = clock.now + delay if delay else 0
+    dues = column(body, header, "due")
+    if dues is None:
+        return [(usual, base, end)] if usual else []
+    return _runs([due or usual for due in clock.log_times(dues)], base)
+
+
+def _arrivals(header: Header, body: Buffer, base: int, clock: _BatchClock) -> list[_TimedRange]:
+    """When each message's retention starts. A forwarded dead letter may keep its age."""
+    dues = column(body, header, "due") if header.ttl == KEEPS_AGE else None
+    if dues is None:
+        return [(clock.now, base, base + header.count)]
+    return _runs([min(due, clock.now) or clock.now for due in clock.log_times(dues)], base)
+
+
+def _expiries(
+    config: QueueConfig, header: Header, body: Buffer, base: int, clock: _BatchClock
+) -> list[_TimedRange]:
+    """The expiry time of each message: the earliest of its own, its batch's and a native queue's."""
+    if config.is_sqs:
+        lifetimes = [header.ttl] if header.ttl not in {0, KEEPS_AGE} else []
+    else:
+        lifetimes = [ttl for ttl in (header.ttl, config.message_ttl_us) if ttl]
+    usual = clock.now + min(lifetimes) if lifetimes else 0
+    ends = column(body, header, "expire")
+    if ends is None:
+        return [(usual, base, base + header.count)] if usual else []
+    log_times = clock.log_times(ends)
+    return _runs([min(end, usual) if end and usual else end or usual for end in log_times], base)
+
+
+def _note_traits(
+    partition: Partition, header: Header, body: Buffer, base: int, clock: _BatchClock
+) -> list[tuple[int, int]]:
+    """Store the columns that the ordering uses; return the ranges that missed the reorder window."""
+    traits, count = partition.traits, header.count
+    if traits.keys is not None:
+        traits.keys.append(column(body, header, "key_hash") or repeat(0, count))
+    if traits.levels is not None:
+        top = partition.config.priorities - 1
+        priorities = column(body, header, "priority") or repeat(header.priority, count)
+        capped = bytes(range(top)).ljust(256, bytes([top]))
+        traits.levels.append(bytes(priorities).translate(capped))
+    if traits.times is None:
+        return []
+    now, window = clock.now, partition.config.reorder_window_us
+    # Cap timestamps, so that a fast producer clock neither makes others late nor delays its own for long.
+    times: Iterable[int] = column(body, header, "time") or repeat(header.base_time, count)
+    if clock.lead != NO_LEAD:
+        times = map(clock.lead.log_time_of, times)
+    traits.times.append([min(time, now + window) for time in times])
+    return [
+        (start, stop)
+        for start, stop, time in traits.times.runs(base, base + count)
+        if time < now - window
+    ]

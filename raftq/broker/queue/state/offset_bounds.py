@@ -1,0 +1,352 @@
+"""Records which of a partition's messages are still stored and deliverable, for all subscriptions alike.
+
+Retention, log truncation, readers and new subscriptions all consult it. A message is finished in a subscription
+once it is acknowledged, discarded or dead. "A log" here is a queue with retain="log". Offsets fall into four zones:
+
+    0          released        needed_from            keep_from                 end
+    |-------------|-----------------|---------------------|---------------------|
+       truncated:    finished by all;  needed while some     retained by a log,
+       only totals   stored only for   subscription has it   finished or not,
+       remain        audits, mirrors   unfinished or dead    unless removed
+
+In a log, `keep_from` is the higher of `log_start` and `floor`. In any other queue it is `end`.
+
+Two more boundaries say where the bodies are, and move independently of those above. The Raft log can be
+truncated past messages that are still needed, which each replica first copies to "kept files" beside it:
+
+    0               audit_from                passed                            end
+    |-------------------|-----------------------|-------------------------------|
+       in kept files,      in kept files,          in the Raft log
+       if still needed     also for audits
+
+Five sets have the exceptions: `annulled`, `lost`, `folded`, `removed` and `deleted_in_use`. They may overlap.
+What each subscription has finished is not known here. `Partition.gone` combines the two.
+
+Other code may pass a boundary on, compare an offset with it, or look into one set. Only this class changes a
+field, computes with a boundary or combines sets. A rule that was copied elsewhere would miss the next new set.
+`broken_invariants` has the invariants, which the simulator asserts.
+"""
+
+from collections.abc import Iterable, Iterator
+from copy import copy
+
+from raftq.broker.queue.state import empties
+from raftq.broker.queue.structures.message_bytes import MessageBytes
+from raftq.broker.queue.structures.ranges import RangeSet, union
+
+
+class OffsetBounds:
+    """The boundaries and sets that say what became of a partition's messages.
+
+    An empty set may be `empties.RANGES`, so it is replaced before anything is added.
+    """
+
+    __slots__ = (
+        "_sizes",
+        "annulled",
+        "audit_from",
+        "deleted_in_use",
+        "floor",
+        "folded",
+        "is_folded",
+        "log_start",
+        "lost",
+        "needed_from",
+        "passed",
+        "released",
+        "removed",
+        "removed_bytes",
+    )
+
+    def __init__(self, sizes: MessageBytes, *, is_log: bool) -> None:
+        """Start without messages at the end of `sizes`, which the partition extends."""
+        self._sizes = sizes
+        self.released = sizes.end_offset
+        """The truncation point. Of the messages below this offset, only the totals of their outcomes remain."""
+        self.needed_from = sizes.end_offset
+        """No subscription needs a message below this offset, and no log retains one."""
+        self.log_start = sizes.end_offset if is_log else None
+        """The offset at which retain="log" took effect; None if the partition is not a log."""
+        self.floor = 0
+        """Retention has expired the messages below this offset. It never falls while the partition is a log."""
+        self.passed = 0
+        """A RELEASE_PAST has taken the messages below this offset out of this group's Raft log."""
+        self.audit_from = 0
+        """Kept files need not store messages below this offset for audits. Apply does not cap it."""
+        self.annulled = empties.RANGES
+        """The messages that must not be delivered: expired, cancelled, duplicate, lost, or skipped in a failover.
+
+        A message that expires in flight is ended when it is requeued. Members below `needed_from` are dropped
+        whenever that rises.
+        """
+        self.lost = empties.RANGES
+        """The messages that a forced recovery has given up. Their bodies are absent, even where a log retains them."""
+        self.folded = empties.RANGES
+        """The finished messages whose outcomes are kept only as totals; see `administration.folding`."""
+        self.is_folded = False
+        """Whether records were ever folded, or messages lost. The state then needs `levels.KEPT_FILES`."""
+        self.removed = empties.RANGES
+        """The messages that `keep_last` or `delete_key` has removed; see `administration.removal`."""
+        self.removed_bytes = 0
+        """The size of the removed messages from `keep_from` on."""
+        self.deleted_in_use = empties.RANGES
+        """The messages that were in flight or dead when `delete_key` removed them. A requeue needs the reason."""
+
+    def broken_invariants(self) -> Iterator[str]:
+        """Describe each invariant that does not hold. Between two commands, all of them must."""
+        if not self.released <= self.needed_from <= self.keep_from <= self.end:
+            yield "released, needed_from, keep_from and end are out of order"
+        if self.passed > self.end:
+            yield "passed and end are out of order"
+        if self.floor and not self.is_log:
+            yield "it has a floor, but is not a log"
+        for ranges in self.annulled, self.lost, self.folded, self.removed, self.deleted_in_use:
+            if ranges.end > self.end:
+                yield "a set has an offset that a later message will get"
+        for ranges in self.folded, self.removed, self.deleted_in_use:
+            if ranges and ranges.count_below(self.released):
+                yield "a truncated message still has a record"
+        if (self.folded or self.lost) and not self.is_folded:
+            yield "is_folded is unset, so a node that cannot load the state could be sent it"
+        if self.removed_bytes != self._removed_bytes_in(0, self.end):
+            yield "removed_bytes is not the size of the removed messages"
+
+    # Questions about the boundaries.
+
+    @property
+    def is_log(self) -> bool:
+        return self.log_start is not None
+
+    @property
+    def end(self) -> int:
+        return self._sizes.end_offset
+
+    @property
+    def keep_from(self) -> int:
+        """The offset from which messages stay readable after they are finished."""
+        return self._sizes.end_offset if self.log_start is None else max(self.log_start, self.floor)
+
+    @property
+    def earliest(self) -> int:
+        """The lowest offset at which a new subscription can start."""
+        return max(self.floor, self.needed_from)
+
+    @property
+    def readable_from(self) -> int:
+        """The lowest offset that is neither truncated nor expired by a log's retention."""
+        return max(self.floor, self.released)
+
+    @property
+    def removals_known_from(self) -> int:
+        """The offset below which `removed` may have forgotten members."""
+        return max(self.released, min(self.floor, self.audit_from))
+
+    @property
+    def logged_from(self) -> int:
+        """The lowest offset whose batch may still be in the group's log."""
+        return max(self.passed, self.released)
+
+    @property
+    def foldable_below(self) -> int:
+        """The offset below which finished messages may be folded. From `keep_from` on, only removed ones may."""
+        return self.passed if self.removed else min(self.passed, self.keep_from)
+
+    @property
+    def has_passed_needed(self) -> bool:
+        """Whether a truncation has passed a message that may still be needed."""
+        return self.needed_from < self.passed
+
+    @property
+    def truncatable(self) -> int:
+        """The number of offsets that a truncation up to `needed_from` would drop."""
+        return self.needed_from - self.released
+
+    @property
+    def deleted_end(self) -> int:
+        """The offset after the newest expired or removed message that is not truncated, or else 0."""
+        end = max(self.floor, self.removed.end)
+        return end if end > self.released else 0
+
+    def skip_unneeded(self, start: int) -> int:
+        return max(start, self.needed_from)
+
+    def skip_truncated(self, start: int) -> int:
+        return max(start, self.released)
+
+    def truncated_end(self, stop: int) -> int:
+        """The end of the truncated offsets below `stop`."""
+        return min(self.released, stop)
+
+    def skip_trimmed(self, start: int, stop: int) -> int:
+        """The first offset of [start, stop) that a log's retention has not expired, or else `stop`."""
+        return start if start >= self.floor else min(stop, self.floor)
+
+    # Questions about the sets.
+
+    def first_retained(self, start: int) -> int:
+        """The lowest offset from `start` on whose message stays readable when it is finished."""
+        return self.removed.first_missing(max(start, self.keep_from))
+
+    def retains_all(self, start: int, stop: int) -> bool:
+        """Whether a log retains every message in this non-empty range. After any loss, it returns False."""
+        return start >= self.keep_from and not self.lost and not self.removed.overlaps(start, stop)
+
+    def skip_bodiless(self, start: int) -> int:
+        """Pass over removed offsets, and then lost ones. The result may be a removed one again."""
+        return self.lost.first_missing(self.removed.first_missing(start))
+
+    @property
+    def bodiless(self) -> tuple[RangeSet, ...]:
+        """The sets of messages that no replica serves, even where a log retains the others."""
+        return self.removed, self.lost
+
+    @property
+    def budgeted_ranges(self) -> int:
+        """The number of ranges that count against the state budget. Only a recovery adds to `lost`."""
+        return len(self.annulled) + len(self.folded) + len(self.removed) + len(self.deleted_in_use)
+
+    def receivable(self, start: int, stop: int) -> Iterator[tuple[int, int]]:
+        """The parts of [start, stop) that a new subscription may receive, if they are not gone."""
+        for part in self.annulled.missing(start, stop):
+            yield from self.removed.missing(*part)
+
+    @property
+    def undeliverable(self) -> tuple[RangeSet, ...]:
+        """The sets that `receivable` leaves out."""
+        return self.annulled, self.removed
+
+    @property
+    def retained_bytes(self) -> int:
+        """The size of the messages that a log retains."""
+        return self.bytes_from(self.keep_from)
+
+    def bytes_from(self, start: int) -> int:
+        """The size of the messages from `start` on, less `removed_bytes`. `start` must not exceed `keep_from`."""
+        return self._sizes.between(start, self.end) - self.removed_bytes if start < self.end else 0
+
+    def unremoved_from(self, start: int) -> tuple[int, int]:
+        """The number of messages from `start` on that are not removed, and a bound on their size."""
+        messages = self.end - start - self.count_removed_from(start)
+        size = self._sizes.between(start, self.end)
+        if start <= self.keep_from:
+            return messages, size - self.removed_bytes
+        return messages, min(size, self.retained_bytes)
+
+    @property
+    def removed_messages(self) -> int:
+        """The number of removed messages from `earliest` on."""
+        return self.count_removed_from(self.earliest)
+
+    def count_removed_from(self, start: int) -> int:
+        return self.removed.count() - self.removed.count_below(start)
+
+    def _removed_bytes_in(self, start: int, stop: int) -> int:
+        """The share of [start, stop) in `removed_bytes`."""
+        return self._sizes.total(self.removed.covered(max(start, self.keep_from), stop))
+
+    # Changes of the boundaries.
+
+    def begin_log(self) -> None:
+        """Retain messages from the end on. Earlier ones that are settled may have left the disk."""
+        self.log_start = self.end
+
+    def end_log(self) -> None:
+        self.log_start = None
+        self.floor = 0
+        self.removed_bytes = 0
+
+    def raise_floor(self, floor: int) -> None:
+        """Expire a log's messages below `floor`. The caller discards those that wait."""
+        self.removed_bytes -= self._removed_bytes_in(0, floor)
+        self.floor = floor
+        # Behind an old dead letter nothing is truncated, so these records would otherwise pile up.
+        self.removed.forget_below(min(floor, self.audit_from))
+
+    def raise_needed_from(self, lowest: int) -> bool:
+        """Note the lowest offset that a subscription needs; return whether `needed_from` rose."""
+        if self.log_start is not None:
+            lowest = min(lowest, self.keep_from)
+        if lowest <= self.needed_from:
+            return False
+        self.needed_from = lowest
+        self._sizes.forget_below(lowest)
+        if self.annulled is not empties.RANGES:
+            self.annulled.forget_below(lowest)
+        return True
+
+    def truncate_below(self, bound: int) -> None:
+        for ranges in self.folded, self.lost, self.removed, self.deleted_in_use:
+            ranges.forget_below(bound)
+        self.released = bound
+
+    def note_passed(self, passed: int, audit_from: int) -> None:
+        self.passed = max(passed, self.passed)
+        self.audit_from = audit_from
+
+    def change_group(self, passed: int) -> None:
+        """Reset the two boundaries that refer to one group's Raft log, as the partition leaves or arrives."""
+        self.passed = passed
+        self.audit_from = 0
+
+    # Changes of the sets.
+
+    def annul(self, start: int, stop: int) -> None:
+        """Prevent these messages from being delivered, even to a later subscription."""
+        if self.annulled is empties.RANGES:
+            self.annulled = RangeSet()
+        self.annulled.include(start, stop)
+
+    def reinstate(self, start: int, stop: int) -> None:
+        """Undo `annul`."""
+        self.annulled.take(start, stop)
+
+    def note_lost(self, ranges: Iterable[tuple[int, int]]) -> None:
+        self.is_folded = True
+        self.lost = union((*self.lost, *ranges))
+
+    def note_removed(self, start: int, stop: int) -> None:
+        """Record a range that was not removed before."""
+        self.removed = self.removed or RangeSet()
+        self.removed.add(start, stop)
+        first_retained = max(start, self.keep_from)
+        if first_retained < stop:
+            self.removed_bytes += self._sizes.between(first_retained, stop)
+
+    def note_deleted_in_use(self, start: int, stop: int) -> None:
+        self.deleted_in_use = self.deleted_in_use or RangeSet()
+        self.deleted_in_use.include(start, stop)
+
+    def drop_records(self, start: int, stop: int) -> int:
+        """Forget why messages that are gone were undeliverable; return the number of ranges dropped."""
+        return len(self.annulled.take(start, stop)) + len(self.deleted_in_use.take(start, stop))
+
+    def note_folded(self, start: int, stop: int) -> tuple[int, int]:
+        """Record folded messages; return the whole folded range around them, from `needed_from` on."""
+        self.is_folded = True
+        self.folded = self.folded or RangeSet()
+        self.folded.include(start, stop)
+        start, stop = self.folded.range_of(start)
+        return max(start, self.needed_from), stop
+
+    def unfolded(self) -> "OffsetBounds":
+        """A view for encoding, in which nothing was ever folded or lost."""
+        view = copy(self)
+        view.is_folded = False
+        view.folded = view.lost = empties.RANGES
+        return view
+
+    # Coarsening `MessageBytes` changes the estimated size of a range, which `removed_bytes` must follow.
+
+    def thin_sizes(self, start: int, stop: int) -> None:
+        self.removed_bytes -= self._removed_bytes_in(start, stop)
+        self._sizes.thin(start, stop)
+        self.removed_bytes += self._removed_bytes_in(start, stop)
+
+    def fold_sizes(self, ranges: list[tuple[int, int]]) -> None:
+        """Drop the details of message sizes inside these folded ranges, which ascend."""
+        # Only positions inside the ranges change. That matters if the floor has risen into one.
+        first = self.keep_from
+        stop = self.removed.first_missing(first)
+        self.removed_bytes -= self._removed_bytes_in(first, stop)
+        self._sizes.fold(ranges)
+        self.removed_bytes += self._removed_bytes_in(first, stop)

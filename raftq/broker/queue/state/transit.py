@@ -1,0 +1,138 @@
+"""A group's record of a partition that is moving into or out of it, or has left it.
+
+The steps of a move in `raftq.broker.queue.moving` advance its phase. Such a partition is not among the group's
+`partitions`, so no other command, timer or query can reach it.
+"""
+
+from collections.abc import Generator
+from typing import Final, NamedTuple
+
+from raftq.base.ids import Index, QueueId
+from raftq.base.ids import Partition as PartitionNumber
+from raftq.base.limits import MOVING_RETRY_SECONDS
+from raftq.broker.queue.config import QueueConfig
+from raftq.broker.queue.state.export import DetachedPartition
+from raftq.broker.queue.state.standby import StandbyState
+from raftq.broker.queue.structures.ranges import RangeSet
+from raftq.errors import Busy, QueueInStandby, QueueNotFound, RaftqError
+
+FENCED: Final = "fenced"
+"""In the source: the partition is out of service, while its state is copied."""
+GONE: Final = "gone"
+"""The partition has left, or its import was cancelled."""
+COPYING: Final = "copying"
+"""In the target: batches and state are arriving."""
+VERIFIED: Final = "verified"
+"""In the target: the copy is complete, and waits to be activated."""
+OPEN: Final = "open"
+"""In a reply only: the partition is in service here."""
+
+
+def in_standby(queue: QueueId) -> QueueInStandby:
+    return QueueInStandby(
+        f"queue {queue} is a standby copy; use the primary, or run `raftq queue promote` to fail over"
+    )
+
+
+class ReplacedSettings(NamedTuple):
+    """The settings of the unused partition that an import has replaced."""
+
+    version: int
+    config: QueueConfig
+
+
+class TransitRecord:
+    """The phase and the data of one partition's latest move, as one group sees it."""
+
+    __slots__ = (
+        "arrival",
+        "audit_us",
+        "copied",
+        "destination",
+        "digest",
+        "export",
+        "loaded",
+        "loaded_at",
+        "loading",
+        "lost",
+        "move",
+        "number",
+        "offsets",
+        "optional_below",
+        "parts",
+        "passed",
+        "phase",
+        "queue",
+        "released",
+        "replaced",
+        "shift",
+        "since",
+        "size",
+        "standby",
+        "stream",
+    )
+
+    def __init__(
+        self,
+        queue: QueueId,
+        number: PartitionNumber,
+        move: int,
+        phase: str,
+        arrival: int,
+        *,
+        since: int = 0,
+    ) -> None:
+        self.queue = queue
+        self.number = number
+        self.move = move
+        self.phase = phase
+        self.arrival = arrival
+        """How many imports of the partition this group has begun. The log indexes its batches by this number."""
+        self.since = since
+        """The log time at which it was fenced, began to arrive or left."""
+        self.destination = ""
+        """The cluster to which it has gone, if that is another."""
+        self.audit_us = 0
+        """Once it has left, its batches are kept as if they were settled: for this `audit_retention`."""
+        self.export: DetachedPartition | None = None
+        """The partition's state while it is fenced. Nothing in it changes."""
+        self.offsets = RangeSet()
+        """The imported messages."""
+        self.copied = 0
+        """The offset after the last of them."""
+        self.released = 0
+        self.passed = 0
+        """The offsets below which messages are truncated, and have left the Raft log. Only RELEASE_PAST sets them."""
+        self.lost = RangeSet()
+        """The messages that a forced recovery gave up after the state was frozen. They are discarded on opening."""
+        self.optional_below = 0
+        """Until a standby saves its next state, replicas may lack imported messages below this."""
+        self.stream = 0
+        """Identifies the encoding of the state that `parts` belong to."""
+        self.parts: list[bytes] = []
+        """The encoded state, as far as it has arrived."""
+        self.size = 0
+        """The bytes in `parts`."""
+        self.shift = 0
+        """This group's log time less the source's."""
+        self.loaded_at = Index(0)
+        """The index of the first LOAD or VERIFY, after which `parts` and `shift` are final."""
+        self.replaced: ReplacedSettings | None = None
+        """Set in an import from another cluster. Updates of the queue here change it."""
+        self.standby: StandbyState | None = None
+        """Set in a standby queue. `move` is then its mirror's fencing token, and the phase is COPYING."""
+        self.loading: Generator[None, None, DetachedPartition | RaftqError] | None = None
+        self.loaded: DetachedPartition | RaftqError | None = None
+        """The decoded state. It follows from the stored fields, so replicas may decode at any pace."""
+        self.digest = b""
+
+    def error(self) -> Busy | QueueNotFound | QueueInStandby:
+        """The reply to a request for the partition."""
+        if self.standby:
+            return in_standby(self.queue)
+        if self.destination:
+            return QueueNotFound(f"queue {self.queue} has moved to {self.destination}")
+        return Busy(
+            f"partition {self.number} of queue {self.queue} is moving to another group; retry",
+            retry_after=MOVING_RETRY_SECONDS,
+        )

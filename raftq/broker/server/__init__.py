@@ -1,0 +1,70 @@
+"""The server: assembles a node from the host, the state machines and the client protocol.
+
+A `Node` owns a `Host` (replicas and peer links) and a client port. A `Request` arrives on a client
+connection, or forwarded over a peer link. The `Router` takes it to its group's leader, in at most two
+hops. There a handler proposes a command and turns the applied reply into the response. The data
+path does that with callbacks. Every CONTROL operation is a coroutine, run by `routing/dispatcher.py`.
+
+The layers, highest first. Each component gets the `NodeContext` and the lower components it uses.
+
+    node.py              builds the components, and emits the events that they listen for
+    shutdown.py          graceful shutdown
+    listener.py          client connections
+    connection/          the parts of one: its deadline, waiting requests, sessions and output
+    backup/, standby/    the server side of backups, and of standby copies of another cluster's queues
+    registry/            a federation's registry of clusters and queues, and its sharding
+    access/              authentication, authorization, quotas and the audit trail
+    admin/               CONTROL operations on queues, sessions and the cluster
+    controller/          reconciles replicas, membership and leadership with the metadata
+    dead_letters/        reads dead letters and forwards them to another queue
+    erasure.py           erases deleted messages from disk within the time of `--erase-within`
+    ignored_settings.py  warns of the settings in `given_settings.py` that the cluster does not take
+    deleted_data.py      tells why deleted messages are still stored
+    handlers/            the data path: publish, receive, settle, transaction, read
+    keys/                the key index of each replica, and reads by key
+    subscriptions/       creates, deletes and expires a subscription in all its partitions
+    stats/               metrics, group health and the node status table
+    replicas/            this node's replicas on disk; recovery from quorum loss
+    compat/              what exists only for earlier releases and lower feature levels
+    routing/             requests, forwarding to leaders, the dispatcher of operations
+    buffers/             the memory budget for requests and responses
+    context.py           configuration and shared state
+    events.py            what components can listen for
+    log_leases.py        keeps logs from being compacted while audits and archivers read them
+    metadata_view.py     cached metadata for the data path
+    standby_reports.py   keeps the mirrors' reports of the queues that have no standby here
+    skip_notices.py      makes a purge wait for the messages of a hot key that workers have set aside
+    connection_limit.py  the limit on client connections
+
+Invariants:
+
+1. A node does not interpret message bodies, and decodes headers only for filters and dead letters. The
+   leader verifies each batch before it proposes it.
+2. Every request gets exactly one response: its result, or an error with a truthful `outcome`.
+3. Long polls, timers and connections are volatile. State that must survive the node is in a log.
+4. Only the node that had a client's socket requeues the client's unacknowledged messages: at once
+   after a GOODBYE, otherwise one second after the socket closes. A broken peer link requeues
+   nothing.
+5. A data request costs no task or future: handlers are plain functions that respond by callback.
+   Only requests for partitions that are moving or have moved use tasks (`handlers/relay`).
+"""
+
+from raftq.base.env.network import Address
+from raftq.broker.server.admin.discovery import REQUEST_SECONDS as SEED_SECONDS
+from raftq.broker.server.buffers import read_buffer_memory
+from raftq.broker.server.context import NodeConfig
+from raftq.broker.server.node import Node
+from raftq.log.host import Member
+from raftq.log.host.roster import is_removal
+from raftq.log.host.tuning import read_tuning
+
+__all__ = [
+    "SEED_SECONDS",
+    "Address",
+    "Member",
+    "Node",
+    "NodeConfig",
+    "is_removal",
+    "read_buffer_memory",
+    "read_tuning",
+]

@@ -1,0 +1,455 @@
+"""Checks the login, permissions and quotas of one client connection's requests, and accounts for the responses.
+
+`listener.py` calls it before it routes a request. A node checks against its own copy of the metadata, which
+counts only while a recent linearizable read has confirmed it (`confirmation.py`). Otherwise the guard raises
+`NeedsConfirmation`, and the connection repeats the check later. Responses feed the usage records and the
+audit trail.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final
+
+from raftq.base import batch
+from raftq.base.ids import QueueId
+from raftq.base.security.permissions import (
+    NOBODY,
+    REGISTRY_USER,
+    SEPARATOR,
+    SYSTEM_QUEUES,
+    UNRESTRICTED,
+    names_subscription,
+)
+from raftq.base.security.scram import TOKEN_LOGIN, ServerExchange
+from raftq.base.text.commands import raftq_command, with_options
+from raftq.base.wire import cbor, errors, handshake, reading, requests, transactions
+from raftq.base.wire import operations as ops
+from raftq.base.wire.frames import Frame, FrameKind
+from raftq.base.wire.planned import decode_planned
+from raftq.broker.server.access import metering
+from raftq.broker.server.access.confirmation import unconfirmed
+from raftq.broker.server.access.login import Authenticator
+from raftq.broker.server.access.ownership import OwnershipChecks
+from raftq.broker.server.access.policy import AccessPolicy, VerifiedLogin
+from raftq.broker.server.access.quotas import Quotas
+from raftq.broker.server.access.requirements import DESCRIBE, RequiredPermission, control_needs
+from raftq.broker.server.access.trail import (
+    RECEIVED,
+    SENT,
+    THROTTLED,
+    AuditTrail,
+    UsageMeter,
+    details_of,
+)
+from raftq.broker.server.context import NodeContext
+from raftq.broker.server.routing.confirmation import MetadataConfirmation
+from raftq.broker.server.routing.router import Router
+from raftq.errors import AccessDenied, ConnectionFailed, QueueNotFound, RaftqError, Throttled
+from raftq.log.machine import Buffer
+
+_ROWS_MIN: Final = 64
+"""From this size on, a connection forgets deleted queues whenever its tables have doubled."""
+_LOG_READS_MAX: Final = 1_000
+_SUBSCRIPTIONS_MAX: Final = 256
+"""A connection remembers this many allowed subscriptions. A wildcard allows endless names."""
+
+
+class NeedsConfirmation(Exception):
+    """The metadata may be stale. Repeat the call with the outcome of `MetadataConfirmation.confirm`."""
+
+
+@dataclass(frozen=True, slots=True)
+class AccessServices:
+    """What the guards of a node share."""
+
+    context: NodeContext
+    router: Router
+    policy: AccessPolicy
+    confirmation: MetadataConfirmation
+    authenticator: Authenticator
+    ownership: OwnershipChecks
+    quotas: Quotas
+    trail: AuditTrail
+    usage: UsageMeter
+
+
+class _CheckedRequest:
+    """A request between its check and its response. The defaults keep a publish cheap."""
+
+    action = "send"
+    queue = ""
+    sent: tuple[tuple[str, int, int], ...] = ()
+    """Queue, messages and bytes of each batch."""
+    operation: ops.AnyOperation | None = None
+    fields: dict[str, Any] | None = None
+
+
+class ConnectionGuard:
+    """The login of one connection, and what it may do."""
+
+    def __init__(self, services: AccessServices, peer: str) -> None:
+        self._services = services
+        self._peer = peer
+        self._now = services.context.environment.clock.monotonic
+        self._exchange: ServerExchange | None = None
+        self._confirmed: bool | None = None
+        self._login: VerifiedLogin | None = None
+        self._revision = -1  # Of the users and grants, when `user` was looked up.
+        self._has_changed = False
+        self._name = ""
+        self._allowed: dict[tuple[str, int], str] = {}
+        """The queue's name, by permission and queue id. Only grants on the whole queue count."""
+        self._allowed_subscriptions: dict[tuple[int, str], str] = {}
+        """The queue's name, by queue id and a subscription from which the user may receive."""
+        # The "user:NAME" and "queue:NAME" whose connection quotas it counts against.
+        self._subjects: set[str] = set()
+        self._rows_kept = 0
+        self._log_reads: set[tuple[str, int | None]] = set()
+        self._pending: dict[int, _CheckedRequest] = {}
+        self.user = NOBODY
+        self.user_id = 0
+
+    def greet(self, hello: handshake.Hello, confirmed: bool | None) -> tuple[bool, str | None]:
+        """One step of the handshake: whether it is complete, and the SCRAM message to send.
+
+        Raises: NeedsConfirmation, RaftqError.
+        """
+        policy, authenticator = self._services.policy, self._services.authenticator
+        policy.refresh()
+        if self._confirmed is None:
+            if policy.needs_confirmation and confirmed is None:
+                raise NeedsConfirmation
+            if not policy.requires_login:
+                if confirmed is False:
+                    raise unconfirmed()
+                return True, None
+            self._confirmed = confirmed
+            authenticator.check_hello(hello, self._peer)
+            return False, None
+        if self._exchange is None:
+            self._exchange = authenticator.begin(hello.scram or "")
+            return False, self._exchange.challenge
+        self._login, signature = authenticator.finish(
+            self._exchange, hello, self._peer, confirmed=self._confirmed
+        )
+        self.review()
+        # An administrator may act as another user.
+        self.user_id, self._name = self._login.acting_id, self.user.name or ""
+        self._connect(f"user:{self._name}")
+        return True, signature
+
+    def review(self) -> bool:
+        """Whether the user has changed since the last call, even if a request noticed it first."""
+        has_changed, self._has_changed = self._refresh() or self._has_changed, False
+        return has_changed
+
+    def _refresh(self) -> bool:
+        """Apply changes to the user and the expiry of a token; returns whether there were any."""
+        login, policy = self._login, self._services.policy
+        if login is None or (self._revision == policy.revision and login.name == login.user):
+            return False
+        self._revision, before = policy.revision, self.user
+        self.user = policy.resolve(login)
+        if self.user == before:
+            return False
+        self._allowed.clear()
+        self._allowed_subscriptions.clear()
+        return True
+
+    @property
+    def is_logging_in(self) -> bool:
+        return self._confirmed is not None and self._login is None
+
+    @property
+    def is_revoked(self) -> bool:
+        return self._services.policy.requires_login and self.user.name is None
+
+    def close(self) -> None:
+        while self._subjects:
+            self._services.quotas.disconnect(self._subjects.pop())
+
+    def _connect(self, subject: str) -> None:
+        if len(self._allowed) + len(self._subjects) >= max(2 * self._rows_kept, _ROWS_MIN):
+            self._forget_deleted()
+        if subject not in self._subjects:
+            self._services.quotas.connect(subject)
+            self._subjects.add(subject)
+
+    def _forget_deleted(self) -> None:
+        metadata = self._services.router.metadata()
+        self._allowed = {
+            (permission, queue): name
+            for (permission, queue), name in self._allowed.items()
+            # `departures` are the queues that leave for other clusters.
+            if queue in metadata.queue_rows or queue in metadata.departures
+        }
+        for subject in list(self._subjects):
+            kind, _, name = subject.partition(":")
+            if kind == "queue" and metadata.queue_by_name(name) is None:
+                self._subjects.remove(subject)
+                self._services.quotas.disconnect(subject)
+        self._rows_kept = len(self._allowed) + len(self._subjects)
+
+    # --- Requests -----------------------------------------------------------------------------
+
+    def check(self, frame: Frame, confirmed: bool | None) -> None:
+        """Return if the request may proceed. `confirmed` is None on the first call.
+
+        A refusal is final only with confirmed metadata, so a new grant or queue works at once.
+
+        Raises: NeedsConfirmation, RaftqError.
+        """
+        services = self._services
+        if self._revision != services.policy.revision:
+            self._has_changed |= self._refresh()
+        if self.user.name is None:
+            self._check_anonymous(frame, confirmed)
+            return
+        if (
+            not confirmed
+            and self._now() >= services.confirmation.confirmed_until
+            and not _is_status(frame)
+        ):
+            raise NeedsConfirmation if confirmed is None else unconfirmed()
+        pending = self._pending[frame.stream] = _CheckedRequest()
+        try:
+            CHECKS[frame.kind](self, frame.body, pending)
+        except (AccessDenied, QueueNotFound):
+            if confirmed:
+                raise
+            raise (NeedsConfirmation if confirmed is None else unconfirmed()) from None
+
+    def _check_anonymous(self, frame: Frame, confirmed: bool | None) -> None:
+        policy = self._services.policy
+        policy.refresh()
+        self.user = NOBODY
+        if policy.requires_login:
+            raise ConnectionFailed("this connection is no longer authenticated; log in again")
+        if policy.is_open or confirmed or self._now() < self._services.confirmation.confirmed_until:
+            self.user = UNRESTRICTED
+        elif not _is_status(frame):
+            self._services.router.metadata()  # Raises a more specific error if this node has no metadata.
+            raise NeedsConfirmation if confirmed is None else unconfirmed()
+
+    def check_publish(self, body: memoryview, pending: _CheckedRequest) -> None:
+        header = batch.read_header(requests.decode_publish(body).batch)
+        queue = self._use("send", header.queue, pending)
+        self._services.ownership.check_batch(self.user_id, header)  # It may bypass the router.
+        self._spend(((queue, header.count, header.payload_bytes),), pending)
+
+    def check_receive(self, body: memoryview, pending: _CheckedRequest) -> None:
+        pending.action = "receive"
+        receive = requests.decode_receive(body)
+        self._consume(receive.queue, receive.subscription, pending)
+
+    def check_settle(self, body: memoryview, pending: _CheckedRequest) -> None:
+        pending.action = "settle"
+        settle = requests.decode_settle(body)
+        self._consume(settle.queue, settle.subscription, pending)
+
+    def check_read(self, body: memoryview, pending: _CheckedRequest) -> None:
+        pending.action = "read"
+        self._use("receive", reading.decode_read(body).queue, pending)
+
+    def check_commit(self, body: memoryview, pending: _CheckedRequest) -> None:
+        pending.action = "commit"
+        commit = transactions.decode_commit(body)
+        for acks in commit.acks:
+            self._consume(acks.queue, acks.subscription, pending)
+        for condition in commit.conditions:
+            self._use("send", condition.queue, pending)
+        sent = tuple(
+            (self._use("send", header.queue, pending), header.count, header.payload_bytes)
+            for header in map(batch.read_header, commit.batches)
+        )
+        self._spend(sent, pending)
+
+    def check_control(self, body: memoryview, pending: _CheckedRequest) -> None:
+        fields = cbor.decode(body)
+        operation = ops.check_request(fields)  # This also refuses node-only operations.
+        pending.action, pending.operation, pending.fields = operation.name, operation, fields
+        is_for_clusters = operation.permission == "registry" or operation is ops.METADATA
+        # That user is another cluster (shard) that stores part of a federation's registry of queues.
+        if self.user_id == REGISTRY_USER and not is_for_clusters:
+            raise AccessDenied("the registry's token allows only the operations between shards")
+        queues = [self._require(need, pending) for need in control_needs(operation, fields)]
+        pending.queue = queues[0] if queues else ""
+        if operation is ops.LEASE:  # A receive without a session, as over HTTP.
+            self._connect(f"queue:{pending.queue}")
+        elif operation is ops.WAIT_FOR_ROOM:
+            for planned in decode_planned(fields.get("batches")):
+                queue = self._use("send", planned.queue, pending)
+                self._services.quotas.check(self._name, queue)
+        assert self._login is not None
+        is_token = self._login.name.startswith(TOKEN_LOGIN)
+        if is_token and operation.needs_password and not self.user.may("admin"):
+            raise AccessDenied(f"{pending.action} needs a login by password, not by token")
+
+    def _use(self, permission: str, queue: QueueId, pending: _CheckedRequest) -> str:
+        name = self._allowed.get((permission, queue))
+        if name is None:
+            name = self._require(RequiredPermission(permission, queue), pending)
+            self._connect(f"queue:{name}")
+            self._allowed[permission, queue] = name
+        pending.queue = name
+        return name
+
+    def _consume(self, queue: QueueId, subscription: str, pending: _CheckedRequest) -> None:
+        """Require `receive` on a subscription.
+
+        A grant on only that one is remembered separately. In `_allowed` it would open the log and
+        the other subscriptions to this connection's later requests.
+        """
+        subscriptions = self._allowed_subscriptions
+        name = self._allowed.get(("receive", queue)) or subscriptions.get((queue, subscription))
+        if name is None:
+            name = self._require(
+                RequiredPermission("receive", queue, subscription=subscription), pending
+            )
+            self._connect(f"queue:{name}")
+            if self.user.may("receive", name):
+                self._allowed["receive", queue] = name
+            else:
+                if len(subscriptions) >= _SUBSCRIPTIONS_MAX:
+                    subscriptions.clear()
+                subscriptions[queue, subscription] = name
+        pending.queue = name
+
+    def _require(self, need: RequiredPermission, pending: _CheckedRequest) -> str:
+        """Refuse with AccessDenied unless the user has the permission. Return the queue's name, if any."""
+        shown = queue = need.queue
+        if isinstance(queue, int):
+            found = self._services.router.metadata().queue_by_id(QueueId(queue))
+            if found is None:
+                raise QueueNotFound(f"the queue with id {queue} was deleted, or never created")
+            queue = found.name
+            if self.user.sees(queue) or f"queue:{queue}" in self._subjects:
+                shown = queue  # Otherwise guessing ids would list the queues.
+        name = pending.queue = queue or ""
+        if need.is_met(self.user, name):
+            return name
+        # Only a cluster that has opted in to grants on subscriptions is advised to add one.
+        is_subscriber = any(names_subscription(each.queues) for each in self.user.grants)
+        raise denied(
+            self._name, need.permission, shown, need.subscription if is_subscriber else None
+        )
+
+    def _spend(self, sent: tuple[tuple[str, int, int], ...], pending: _CheckedRequest) -> None:
+        quotas = self._services.quotas
+        if quotas.buckets:
+            for queue, _, _ in sent:
+                pending.queue = queue
+                quotas.check(self._name, queue)
+            for each in sent:
+                quotas.spend(self._name, *each)
+        pending.sent = sent
+
+    # --- Responses ----------------------------------------------------------------------------
+
+    def published(self, streams: dict[int, Buffer]) -> None:
+        """Record the usage of coalesced publishes that were stored."""
+        for stream in streams:
+            queue, messages, size = self._pending.pop(stream).sent[0]
+            self._services.usage.add(self._name, queue, SENT, messages, size)
+
+    def responded(self, stream: int, kind: int, parts: tuple[Buffer, ...]) -> None:
+        pending, usage = self._pending.pop(stream, None), self._services.usage
+        if pending is None:
+            return
+        if kind == FrameKind.CONTROLLED and pending.operation is ops.LEASE:
+            reply = ops.LEASE.decode_reply(b"".join(parts))
+            kind, parts = FrameKind.DELIVERED, (reply["delivered"],)
+        if kind == FrameKind.ERROR:
+            self._failed(pending, errors.decode_error(b"".join(parts)))
+        elif kind == FrameKind.CONTROLLED:
+            self._audit(pending, "ok")
+        elif kind in {FrameKind.DELIVERED, FrameKind.BATCHES}:
+            messages, size = metering.received(kind, parts)
+            if messages and pending.queue not in SYSTEM_QUEUES:
+                usage.add(self._name, pending.queue, RECEIVED, messages, size)
+        elif not metering.is_duplicate(kind, parts):
+            for queue, messages, size in pending.sent:
+                usage.add(self._name, queue, SENT, messages, size)
+
+    def _failed(self, pending: _CheckedRequest, error: errors.WireError) -> None:
+        if isinstance(error, RaftqError) and error.outcome == "unknown":
+            self._audit(pending, "unknown", str(error))
+            return
+        for queue, messages, size in pending.sent:
+            self._services.quotas.spend(self._name, queue, -messages, -size)
+        if isinstance(error, Throttled):
+            self._services.usage.add(self._name, pending.queue, THROTTLED, 1)
+        elif isinstance(error, RaftqError) and not error.retriable:
+            self._audit(
+                pending, "denied" if isinstance(error, AccessDenied) else "failed", str(error)
+            )
+
+    def _audit(self, pending: _CheckedRequest, outcome: str, reason: str = "") -> None:
+        action, fields, trail = pending.action, pending.fields or {}, self._services.trail
+        rule = pending.operation.audit_rule if pending.operation else "denials"
+        if outcome != "denied" and rule == "denials":
+            return
+        if outcome == "ok" and rule == "first read":
+            # An export takes many requests; the first for each group stands for them all.
+            read = (action, fields.get("group"))
+            if read in self._log_reads:
+                return
+            if len(self._log_reads) < _LOG_READS_MAX:
+                self._log_reads.add(read)
+        assert self._login is not None
+        record = {
+            "user": self._name,
+            "via": self._login.name if self._login.name != self._name else None,
+            "client": self._peer,
+            "queue": pending.queue,
+            "details": details_of(fields),
+            "reason": reason,
+        }
+        if rule == "always" and outcome in {"ok", "unknown"}:
+            trail.record(action, outcome, **record)
+        else:
+            trail.record_limited(self._name, action, outcome, **record)
+
+
+CHECKS: Final[dict[int, Callable[[ConnectionGuard, memoryview, _CheckedRequest], None]]] = {
+    FrameKind.PUBLISH: ConnectionGuard.check_publish,
+    FrameKind.RECEIVE: ConnectionGuard.check_receive,
+    FrameKind.SETTLE: ConnectionGuard.check_settle,
+    FrameKind.READ: ConnectionGuard.check_read,
+    FrameKind.COMMIT: ConnectionGuard.check_commit,
+    FrameKind.CONTROL: ConnectionGuard.check_control,
+}
+"""The check for each kind of request."""
+
+
+def denied(
+    user: str | None,
+    permission: str,
+    queue: str | int | None = None,
+    subscription: str | None = None,
+) -> AccessDenied:
+    if queue in SYSTEM_QUEUES:
+        if permission in {"send", "manage"}:
+            return AccessDenied(f"only the nodes write to {queue}; admin can change its retention")
+        permission, queue = "audit", None
+    permission = "admin" if permission == "registry" else permission
+    # DESCRIBE is no grant of its own: any permission on the queue allows it.
+    lacks = "has no permission" if permission == DESCRIBE else f"lacks the {permission} permission"
+    command = raftq_command(
+        "user grant", str(user), "receive" if permission == DESCRIBE else permission
+    )
+    choice = ", or grant send or manage instead" if permission == DESCRIBE else ""
+    if isinstance(queue, int):
+        return AccessDenied(f"user {user!r} {lacks} on the queue with id {queue}")
+    if queue is not None and subscription is not None:
+        lacks += f" on subscription {subscription!r} of queue {queue!r}"
+        command = with_options(command, ["--queues", queue + SEPARATOR + subscription])
+    elif queue is not None:
+        lacks += f" on queue {queue!r}"
+        command = with_options(command, ["--queues", queue])
+    return AccessDenied(f"user {user!r} {lacks}; an administrator can run `{command}`{choice}")
+
+
+def _is_status(frame: Frame) -> bool:
+    """Whether this requests the cluster status, which works on stale metadata so that it can show the cause."""
+    return frame.kind == FrameKind.CONTROL and cbor.decode(frame.body).get("do") == ops.STATUS.name

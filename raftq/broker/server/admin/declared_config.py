@@ -1,0 +1,28 @@
+"""Keeps the labels that raftq writes by itself from making a program's `create_queue` fail.
+
+Creating a queue that exists succeeds only if the configurations are equal. But raftq records filtered
+subscriptions and redrives in a queue's labels (like SQS tags), which the declaring program cannot know.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+from raftq.base.queue_options import LABEL_PREFIX
+from raftq.base.reserved_names import is_compared
+from raftq.broker.queue.config import QueueConfig
+from raftq.broker.server.subscriptions import filter_label
+
+
+def with_records_of(declared: dict[str, Any], present: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a declared configuration with the present records of filters and redrives.
+
+    Raises: InvalidArgument.
+    """
+    config = {key: value for key, value in declared.items() if not _is_record(key)}
+    config |= {key: value for key, value in present.items() if _is_record(key)}
+    in_stored_order = QueueConfig.from_map(config).to_map()
+    return filter_label.with_names_of(in_stored_order, present)
+
+
+def _is_record(key: str) -> bool:
+    return not is_compared(key.removeprefix(LABEL_PREFIX))

@@ -1,0 +1,258 @@
+"""Serves the `log_*` operations, which export Raft logs and snapshots in chunks for replays and audits.
+
+A group's leader serves committed entries. Any node serves its own files, which a reader protects from
+compaction with a log lease (`log_leases.py`). Requests are served in order, within the node's bandwidth
+budget for replicas that catch up, so a long audit costs no more than a lagging replica.
+"""
+
+import re
+from contextlib import closing
+from typing import Final
+
+from raftq.base import levels
+from raftq.base.ids import GroupId, Index, Micros, Offset, Partition, QueueId
+from raftq.base.limits import REPAIR_RESPONSE_BYTES, SNAPSHOT_CHUNK_BYTES
+from raftq.base.wire import operations as ops
+from raftq.broker.server.compat import old_audits, old_replays, old_tables
+from raftq.broker.server.context import NodeContext
+from raftq.broker.server.controller.feature_level import applied_level
+from raftq.broker.server.log_leases import LogLeaseKey
+from raftq.broker.server.routing.calls import NodeCalls
+from raftq.broker.server.routing.dispatcher import serves
+from raftq.broker.server.routing.read_budget import ReadBudget
+from raftq.broker.server.routing.server_call import ServerCall
+from raftq.errors import Corrupted, InvalidArgument, MomentOutOfRange, ReplicaDamaged
+from raftq.log.host import Group
+from raftq.log.host.history import history_since, replay_starts
+from raftq.log.host.identity import PATH as IDENTITY_PATH
+from raftq.log.host.identity import group_directory
+from raftq.log.storage.kept.entries import as_entry
+from raftq.log.storage.segment import segment_name
+
+_NODE_FILES: Final = re.compile(r"node|replicas|group-[0-9]+")
+_REPLICA_FILES: Final = re.compile(
+    r"segment-[0-9]+\.(log|index)|patch-[0-9]+-[0-9]+\.log|snapshot-[0-9]+|horizon"
+    r"|kept|[0-9]+\.kept"
+)
+"""No other file is listed or read: a data directory may also hold keys."""
+
+_NAMES_MAX: Final = 10_000
+
+
+class LogExport:
+    """Serves the `log_*` operations on one node."""
+
+    def __init__(self, context: NodeContext, calls: NodeCalls) -> None:
+        self._calls = calls
+        self._context = context
+        self._budget = ReadBudget(context)
+        # The `old_` modules adapt to tools of earlier releases.
+        old_replays.prolong_stored_leases(
+            context.log_leases,
+            agreed_level=context.host.identity.level,
+            supported_level=context.config.max_feature_level,
+        )
+
+    @serves(ops.LOG_LEASE)
+    async def _set_log_lease(self, call: ServerCall, fields: ops.SetLease) -> ops.LeaseReply:
+        if not fields["holder"].isprintable():
+            raise InvalidArgument("holder of log_lease must be printable")
+        key = LogLeaseKey(user_id=call.request.user_id, number=fields["lease"])
+        if not call.request.knows_levels:  # An old tool, which replays logs of any feature level.
+            supported_level = self._context.config.max_feature_level
+            fields["ttl_us"] = old_replays.lease_micros(fields, supported_level)
+        metadata = self._context.metadata.machine
+        revision = 0
+        if metadata is not None:
+            revision = metadata.directory.security.revision
+            # A request may name thousands of groups that do not exist, which would only take memory.
+            hosted = self._context.host.groups
+            fields["after"] = [
+                (group, index)
+                for group, index in fields.get("after") or ()
+                if group in hosted or metadata.group(group) is not None
+            ]
+        return self._context.log_leases.set(key, fields, call.request.principal, revision)
+
+    def _log_lease(
+        self, call: ServerCall, fields: ops.ListFiles | ops.ReadFile
+    ) -> LogLeaseKey | None:
+        """Renew the log lease that a request names. None if it does not exist."""
+        if (number := fields.get("lease")) is None:
+            return None
+        key = LogLeaseKey(user_id=call.request.user_id, number=number)
+        return key if self._context.log_leases.use(key) else None
+
+    def _replica(self, fields: ops.ListFiles | ops.ReadFile) -> Group | None:
+        number = fields.get("group")
+        return None if number is None else self._context.host.groups.get(number)
+
+    async def _prepare_for_old_table(self, call: ServerCall, fields: ops.ListFiles) -> None:
+        group = self._replica(fields)
+        key = self._log_lease(call, fields)
+        if group is None or fields.get("after") or group.log.listings.get(key):
+            return
+        log_lease = None if key is None else self._context.log_leases.leases[key]
+        await old_tables.split_before_listing(group, log_lease, self._calls)
+
+    @serves(ops.LOG_FILES)
+    async def _list_files(self, call: ServerCall, fields: ops.ListFiles) -> ops.FileNames:
+        await self._budget.admit(call)
+        # An old tool, which does not know that stored batches can be split.
+        if not call.request.knows_singles:
+            await self._prepare_for_old_table(call, fields)
+        directory, allowed = _exported(fields.get("group"))
+        host, after = self._context.host, fields.get("after") or ""
+        group, log_lease = self._replica(fields), self._log_lease(call, fields)
+        tail = None
+        # A listing keeps the files that a lease has listed readable, even after compaction deletes them.
+        if group and (listing := group.log.listings.get(log_lease)):
+            names, tail = list(listing.names), listing.tail
+        else:
+            try:
+                stored = self._context.environment.disk.names(directory)
+                names = list(filter(allowed.fullmatch, stored))
+                if group:
+                    sequence, written = group.log.tail
+                    tail = (segment_name(sequence), written)
+                    if log_lease:
+                        group.log.listings.add(log_lease, names, tail)
+            except OSError as error:
+                raise ReplicaDamaged(f"cannot list {directory!r}: {error.strerror}") from error
+        number = fields.get("group")
+        if names and number is not None and not call.request.knows_levels:
+            await old_replays.check_listed(number, group, host.identity.level)
+        names = [name for name in names if name > after]
+        return {
+            "node": host.identity.name,
+            "incarnation": host.identity.incarnation,
+            "names": names[:_NAMES_MAX],
+            "more": len(names) > _NAMES_MAX,
+            "tail": tail,
+        }
+
+    @serves(ops.LOG_READ)
+    async def _read_file(self, call: ServerCall, fields: ops.ReadFile) -> ops.FileChunk:
+        await self._budget.admit(call)
+        directory, allowed = _exported(fields.get("group"))
+        name = fields["file"]
+        if not allowed.fullmatch(name) or name.startswith("group-"):
+            raise InvalidArgument(f"{name!r} is not a log file")
+        group, log_lease = self._replica(fields), self._log_lease(call, fields)
+        incarnation = self._context.host.identity.incarnation
+        if group and (listing := group.log.listings.get(log_lease)):
+            if (copy := listing.copies.get(name)) is not None:
+                part = copy[fields["position"] :][: fields["length"]]
+                self._budget.spent(len(part))
+                return {"incarnation": incarnation, "data": part, "size": len(copy)}
+            name = listing.names.get(name, name)
+        path = f"{directory}/{name}" if directory else name
+        data, size = b"", None
+        try:
+            with closing(self._context.environment.disk.open(path)) as file:
+                if path == IDENTITY_PATH:
+                    stored = bytes(file.read(0, file.size()))
+                    log_levels = [
+                        old_audits.log_level(applied_level(each), each.log)
+                        for each in self._context.host.groups.values()
+                    ]
+                    whole = old_audits.identity_file(stored, log_levels)
+                    data, size = whole[fields["position"] :][: fields["length"]], len(whole)
+                else:
+                    data, size = file.read(fields["position"], fields["length"]), file.size()
+        except FileNotFoundError:
+            pass
+        except OSError as error:
+            raise ReplicaDamaged(f"cannot read {path}: {error.strerror}") from error
+        self._budget.spent(len(data))
+        return {"incarnation": incarnation, "data": data, "size": size}
+
+    @serves(ops.LOG_EXTENT)
+    async def _extent(self, call: ServerCall, fields: ops.GetExtent) -> ops.LogExtent:
+        """Report the range of entries that can be replayed. It includes all that were acknowledged before."""
+        await self._budget.admit(call)
+        await call.read()
+        group, log = call.group, call.group.log
+        starts = replay_starts(log)  # The beginning of the log, and its snapshots.
+        if not starts:
+            raise ReplicaDamaged(f"no snapshot of group {group.group} can be read here")
+        last = group.applied_index
+        reply: ops.LogExtent = {
+            "starts": starts,
+            "since": history_since(log) or Micros(0),
+            "last": last,
+            "until": max(group.raft.log_time(), log.log_time(last) or Micros(0)),
+        }
+        level = applied_level(group)
+        # From this feature level on, tools state the level that they support. An older tool skips the
+        # commands that it does not know, so it would show, or archive, a state that never existed.
+        if levels.FILTERS.at(level):
+            if (fields.get("level") or 0) < level:
+                raise old_replays.refusal(group.group, level)
+            reply["level"] = level
+        return reply
+
+    @serves(ops.LOG_ENTRIES)
+    async def _entries(self, call: ServerCall, fields: ops.GetEntries) -> ops.Entries:
+        await self._budget.admit(call)
+        first, group, log = Index(fields["first"]), call.group, call.group.log
+        gone = log.extent.gone_through
+        if not gone < first <= group.applied_index:
+            raise MomentOutOfRange(
+                f"group {group.group} has the entries {gone + 1} to {group.applied_index}, "
+                f"not {first}; if the log was truncated meanwhile, start again"
+            )
+        try:
+            found = log.held(first, Index(group.applied_index + 1), REPAIR_RESPONSE_BYTES)
+        except (Corrupted, OSError) as error:
+            raise ReplicaDamaged(f"entry {first} cannot be read here: {error}") from error
+        self._budget.spent(sum(entry.size for entry in found))
+        return {"entries": b"".join(vector for entry in found for vector in entry.vectors)}
+
+    @serves(ops.LOG_SNAPSHOT)
+    async def _snapshot(self, call: ServerCall, fields: ops.GetSnapshot) -> ops.SnapshotChunk:
+        await self._budget.admit(call)
+        index, group = Index(fields["index"]), call.group
+        try:
+            data, done = group.log.snapshots.read_bytes(
+                index, fields["position"], SNAPSHOT_CHUNK_BYTES
+            )
+        except LookupError as error:
+            raise MomentOutOfRange(
+                f"snapshot {index} of group {group.group} was replaced by a newer one; start again"
+            ) from error
+        except (Corrupted, OSError) as error:
+            raise ReplicaDamaged(f"snapshot {index} cannot be read here: {error}") from error
+        self._budget.spent(len(data))
+        return {"data": data, "done": done}
+
+    @serves(ops.LOG_FIND)
+    async def _find_entry(self, call: ServerCall, fields: ops.FindEntry) -> ops.FoundEntry:
+        await self._budget.admit(call)
+        await call.read()
+        queue, partition = fields["queue"], Partition(fields["partition"])
+        offset, entry = Offset(fields["offset"]), b""
+        if offset < (call.machine.next_offset(queue, partition) or 0):
+            try:
+                entry = _entry_of(call.group, queue, partition, offset)
+            except (Corrupted, OSError) as error:
+                raise ReplicaDamaged(f"offset {offset} cannot be read: {error}") from error
+        self._budget.spent(len(entry))
+        return {"entry": entry}
+
+
+def _entry_of(group: Group, queue: QueueId, partition: Partition, offset: Offset) -> bytes:
+    batches = group.log.batches(queue, partition, offset, Offset(offset + 1), 1)
+    if not batches:
+        return b""
+    index = batches[0].index
+    if index <= group.log.compaction.base.index:
+        # The entry is truncated, so it is rebuilt from the batch in a kept file.
+        return b"".join(as_entry(group.log.below.key(queue, partition), batches[0]).vectors)
+    (entry,) = group.log.held(index, Index(index + 1), 1)
+    return b"".join(entry.vectors)
+
+
+def _exported(group: GroupId | None) -> tuple[str, re.Pattern[str]]:
+    """The directory that a request names, and the names in it that may be read."""
+    return ("", _NODE_FILES) if group is None else (group_directory(group), _REPLICA_FILES)

@@ -1,0 +1,232 @@
+"""Serves the operations on offsets: lookup by time, removed ranges, subscriptions, cursors and cancellation.
+
+A cursor is a reader's stored position, like a committed offset in Kafka. Most of these handlers run on any
+node, and send a request to the leader of each partition concerned.
+"""
+
+from functools import partial
+from itertools import islice
+from typing import Any
+
+from raftq.base import levels
+from raftq.base.ids import Partition
+from raftq.base.placement.federation import subscription_note_prefix
+from raftq.base.queue_options import SubscriptionSpec
+from raftq.base.reserved_names import node_only_prefix
+from raftq.base.wire import operations as ops
+from raftq.base.wire.errors import NotLeader
+from raftq.base.wire.operations.queues import check_filtered
+from raftq.base.wire.reading import RANGE_BYTES, encode_ranges
+from raftq.broker.metadata import Queue
+from raftq.broker.queue.commands import SESSIONLESS
+from raftq.broker.queue.commands.offsets import encode_cancel, encode_set_cursor
+from raftq.broker.server.admin.paging import PAGE_CURSOR_PARTITIONS
+from raftq.broker.server.routing.dispatcher import serves
+from raftq.broker.server.routing.executors import check_partitions, require
+from raftq.broker.server.routing.fan_out import by_group, each_partition
+from raftq.broker.server.routing.server_call import ServerCall
+from raftq.broker.server.stats.hosted import open_partition
+from raftq.broker.server.subscriptions.coordinator import change_subscription, check_reachable
+from raftq.broker.server.subscriptions.existing import renew_if_complete
+from raftq.broker.server.subscriptions.filtered import canonical_filter
+from raftq.errors import Busy, InvalidArgument, NoQuorum, OffsetOutOfRange, QueueNotFound
+
+PAGE_REMOVED_RANGES = ops.REMOVED_OFFSETS.page_bytes // RANGE_BYTES
+
+
+def known_queue(call: ServerCall, fields: ops.KnownQueue) -> Queue:
+    """Return the queue that the caller means: the same id, and at least the partitions that it knows.
+
+    Raises: QueueNotFound if the name now has a higher id; Busy if this node's metadata lags.
+    """
+    queue = call.queue(fields["name"])
+    wanted = fields.get("id") or queue.queue
+    if queue.queue > wanted:
+        call.fail(QueueNotFound(f"queue {queue.name!r} was deleted and recreated"))
+    if queue.queue < wanted or len(queue.groups) < (fields.get("partitions") or 0):
+        raise Busy(f"this node does not know the latest change of queue {queue.name!r} yet")
+    return queue
+
+
+@serves(ops.OFFSETS_AT)
+async def _offsets_at(call: ServerCall, fields: ops.FindOffsets) -> ops.FoundOffsets:
+    rows = await _find_offsets(call, known_queue(call, fields), fields["time"])
+    return {"offsets": [row[:3] for row in rows]}
+
+
+async def _find_offsets(call: ServerCall, queue: Queue, time: int) -> list[ops.GroupOffset]:
+    parts = [ops.GROUP_OFFSETS_AT(**part, time=time) for part in by_group(queue)]
+    return sorted(row for reply in await call.cluster.gather(parts) for row in reply["offsets"])
+
+
+@serves(ops.REMOVED_OFFSETS)
+async def _removed_offsets(call: ServerCall, fields: ops.GetRemoved) -> ops.RemovedPage:
+    known_queue(call, fields)
+    partition = open_partition(call.machine, *call.partition)
+    # The offsets below the first readable one are one gap, whatever became of each.
+    first = call.machine.readable_from(*call.partition)
+    # `removed` are the offsets that `keep_last` or `delete_key` has removed.
+    overlaps = partition.bounds.removed.covered(max(fields["start"], first), fields["stop"])
+    ranges = []
+    for member, _ in islice(overlaps, PAGE_REMOVED_RANGES):
+        start, stop = partition.bounds.removed.range_of(member)
+        ranges.append((max(start, first), stop))
+    following, _ = next(overlaps, (None, None))
+    return {"ranges": encode_ranges(ranges), "next": following, "end": partition.next_offset}
+
+
+@serves(ops.SUBSCRIBE)
+async def _subscribe(call: ServerCall, fields: ops.Subscribe) -> ops.Subscription:
+    queue = call.queue(fields["name"])
+    spec = SubscriptionSpec(fields["subscription"], fields.get("expires_after") or 0)
+    if filter_text := fields.get("filter"):
+        check_filtered(fields)
+        spec = spec._replace(filter=canonical_filter(filter_text))
+        require(call.context, levels.FILTERS, call.context.host.identity.level)
+    try:
+        check_reachable(call.cluster, queue, spec.name)
+        return await _create_subscription(call, queue, spec, fields["start"])
+    except (Busy, NoQuorum, NotLeader):
+        # An application declares its subscriptions when it starts, also while a group is down.
+        # It succeeds if every partition is known to have the subscription.
+        if not await renew_if_complete(call, queue, spec):
+            raise
+    return {}
+
+
+async def _create_subscription(
+    call: ServerCall, queue: Queue, spec: SubscriptionSpec, start: str | int | dict[str, int]
+) -> ops.Subscription:
+    starts: list[Any] = [start] * len(queue.groups)
+    if isinstance(start, dict):
+        # The first offset may advance before the command applies, so propose "earliest".
+        rows = await _find_offsets(call, queue, start["time"])
+        starts = ["earliest" if is_earliest else offset for _, offset, _, is_earliest in rows]
+    elif isinstance(start, int):
+        replies = await call.cluster.gather([ops.GROUP_DESCRIBE(**p) for p in by_group(queue)])
+        _check_start(
+            queue, spec.name, start, [row for each in replies for row in each["partitions"]]
+        )
+    return await change_subscription(
+        call.context, call.cluster, queue.queue, "create", spec, starts
+    )
+
+
+@serves(ops.UNSUBSCRIBE)
+async def _unsubscribe(call: ServerCall, fields: ops.OfSubscription) -> ops.Empty:
+    queue, spec = call.queue(fields["name"]), SubscriptionSpec(fields["subscription"])
+    await change_subscription(call.context, call.cluster, queue.queue, "delete", spec)
+    return {}
+
+
+@serves(ops.CANCEL)
+async def _cancel(call: ServerCall, fields: ops.Cancel) -> ops.Cancelled:
+    queue = known_queue(call, ops.KnownQueue(name=fields["name"], id=fields.get("id")))
+    chosen: dict[Partition, list[int]] = {}
+    for partition, offset in fields["offsets"]:
+        chosen.setdefault(Partition(partition), []).append(offset)
+    check_partitions(queue, chosen)
+    ready = bool(fields.get("ready"))  # Without it, only scheduled messages are cancelled.
+    if ready:
+        require(call.context, levels.READY_CANCELS, call.context.host.identity.level)
+    encode = partial(encode_cancel, SESSIONLESS, queue=queue.queue, ready=ready)
+    parts = [
+        ops.GROUP_PROPOSE(group=queue.groups[at], header=encode(partition=at, offsets=offsets))
+        for at, offsets in chosen.items()
+    ]
+    replies = await call.cluster.gather(parts, writes=True)
+    return {"cancelled": sum(reply["count"] for reply in replies)}
+
+
+@serves(ops.CURSORS)
+async def _cursors(call: ServerCall, fields: ops.GetCursors) -> ops.Cursors:
+    if not fields.get("id"):
+        await call.catch_up_on(fields["name"])
+    queue, after = known_queue(call, fields), fields.get("after")
+    parts, found = by_group(queue), ops.Cursors(cursors={})
+    if after is not None:
+        last = after + PAGE_CURSOR_PARTITIONS
+        found["next"] = last if last + 1 < len(queue.groups) else None
+        for part in parts:
+            part["partitions"] = [each for each in part["partitions"] if after < each <= last]
+    replies = await call.cluster.gather([ops.GROUP_CURSORS(**p) for p in parts if p["partitions"]])
+    for partition, cursor, offset in sorted(row for reply in replies for row in reply["cursors"]):
+        found["cursors"].setdefault(cursor, []).append([partition, offset])
+    # A federation's notes are marker cursors, which record that all its clusters have a subscription.
+    if subscription := fields.get("notes_of"):
+        prefix = subscription_note_prefix(subscription)
+        found["cursors"] = {
+            name: at for name, at in found["cursors"].items() if name.startswith(prefix)
+        }
+        return found
+    for partition, cursor, lag in (row for reply in replies for row in reply.get("lags", ())):
+        found.setdefault("lags", {}).setdefault(cursor, []).append((partition, lag))
+    if reading_all := [cursor for reply in replies for cursor in reply.get("reading_all", ())]:
+        found["reading_all"] = reading_all
+    return found
+
+
+@serves(ops.COMMIT_CURSOR)
+async def _commit_cursor(call: ServerCall, fields: ops.CommitCursor) -> ops.Empty:
+    queue, number = known_queue(call, fields), Partition(fields["partition"])
+    check_partitions(queue, [number])
+    header = _set_cursor(queue, fields["cursor"], fields["offset"], number)
+    request = ops.GROUP_PROPOSE(group=queue.groups[number], header=header)
+    if not fields.get("reads_all"):  # Set by a reader of all partitions, also of later ones.
+        await call.cluster.gather([request])
+        return {}
+    if number != 0:
+        raise InvalidArgument("reads_all belongs in a commit to partition 0")
+    await call.cluster.gather([ops.Call[ops.Count](request, reads_all=True)])
+    await _begin_in_added(call, fields)
+    return {}
+
+
+async def _begin_in_added(call: ServerCall, fields: ops.CommitCursor) -> None:
+    """Put the cursor at offset 0 in partitions that its reader does not know yet, if `retain` is "log".
+
+    They did not inherit it if they were added before its first commit, and its lag would leave them out.
+    The cursor is safe from trims without this, so a group that is down does not fail the commit.
+    """
+    queue = known_queue(call, fields)
+    if queue.config.get("retain") != "log":
+        return
+    added = range(fields.get("partitions") or len(queue.groups), len(queue.groups))
+    header = partial(_set_cursor, queue, fields["cursor"], 0)
+    await call.cluster.each(
+        [
+            ops.GROUP_PROPOSE(group=queue.groups[number], header=header(Partition(number)))
+            for number in added
+            if call.cluster.can_reach([queue.groups[number]])
+        ]
+    )
+
+
+@serves(ops.DROP_CURSOR)
+async def _drop_cursor(call: ServerCall, fields: ops.DropCursor) -> ops.Empty:
+    queue = call.queue(fields["name"])
+    header = partial(_set_cursor, queue, fields["cursor"], None)
+    await call.cluster.gather(each_partition(queue, header), writes=True)
+    return {}
+
+
+def _set_cursor(queue: Queue, cursor: str, offset: int | None, partition: Partition) -> bytes:
+    if prefix := node_only_prefix(cursor):
+        raise InvalidArgument(f"cursor names that begin with {prefix!r} are reserved")
+    return encode_set_cursor(
+        SESSIONLESS, queue=queue.queue, partition=partition, cursor=cursor, offset=offset
+    )
+
+
+def _check_start(
+    queue: Queue, subscription: str, start: int, partitions: list[ops.PartitionStatus]
+) -> None:
+    """Refuse with OffsetOutOfRange unless `start` fits each partition that lacks the subscription."""
+    for row in partitions:
+        first, end = row["first_offset"], row["next_offset"]
+        if subscription not in row["subscriptions"] and not first <= start <= end:
+            raise OffsetOutOfRange(
+                f"partition {row['partition']} of queue {queue.name!r} has offsets {first} to "
+                f"{end}: a subscription cannot start at {start} in every partition; use a "
+                "time, 'earliest' or 'latest'"
+            )

@@ -1,0 +1,274 @@
+"""Serves `raftq queue why`: collects a queue's state from the cluster, for `reasons.py` to explain.
+
+Each group's leader describes its partitions, as for `describe_queue`. A group that does not respond is
+reported as a reason instead of failing the request. Consumers, disks and slowness come from the node status
+table, the reports that all nodes exchange periodically (`stats/node_stats.py`).
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+
+from raftq.base.filters.near_misses import NearMiss
+from raftq.base.ids import METADATA_GROUP, GroupId
+from raftq.base.limits import MAX_CURSORS
+from raftq.base.reserved_names import is_internal_cursor
+from raftq.base.wire import errors
+from raftq.base.wire import operations as ops
+from raftq.base.wire.cursors import cursor_lag
+from raftq.broker.metadata import Queue
+from raftq.broker.presence.facts import TROUBLE, Consumers, consumers_of, key, load_of
+from raftq.broker.queue.config import QueueConfig
+from raftq.broker.server.admin.consumer_list import joined_consumers
+from raftq.broker.server.admin.reasons import (
+    ConnectedConsumers,
+    LeaderlessGroup,
+    LogRetention,
+    ReplicaProblem,
+    SubscriptionSituation,
+    reasons,
+    restoring,
+    standby,
+)
+from raftq.broker.server.admin.subscription_status import joined_by_name
+from raftq.broker.server.admin.topic_reasons import fullest
+from raftq.broker.server.context import NodeContext
+from raftq.broker.server.routing.dispatcher import serves
+from raftq.broker.server.routing.fan_out import by_group
+from raftq.broker.server.routing.server_call import ServerCall
+from raftq.broker.server.stats.failures import RecentFailures
+from raftq.broker.server.stats.group_health import GroupHealth
+from raftq.broker.server.stats.node_stats import FRESH_MICROS, NodeStats
+from raftq.errors import Busy, InvalidArgument, QueueNotFound
+
+Reply = ops.GroupPart | errors.WireError
+
+
+@dataclass
+class WhyOperation:
+    """Handles `why`."""
+
+    stats: NodeStats
+    health: GroupHealth
+
+    @serves(ops.WHY)
+    async def _why(self, call: ServerCall, fields: ops.OfSubscription) -> ops.Findings:
+        queue, name = call.queue(fields["name"]), fields["subscription"]
+        backup = call.context.metadata.restoring_from(queue)
+        consumers: list[ops.NamedConsumer] = []
+        # A standby is a copy of another cluster's queue, and delivers nothing.
+        if backup or queue.queue in call.context.metadata.standbys:
+            call.lead(METADATA_GROUP)  # Another node may not know yet that the queue is in service.
+            found = [restoring(queue.name, backup) if backup else standby(queue.name)]
+        else:
+            collector = _SituationCollector(call.context, self.stats, self.health, queue)
+            parts = by_group(queue)
+            replies = await call.cluster.each([ops.GROUP_DESCRIBE(**p, only=name) for p in parts])
+            situation = collector.situation(name, list(zip(parts, replies, strict=True)))
+            consumers = list(situation.consumers)
+            found = list(reasons(situation._replace(log=await _log(call, queue, replies))))
+        return {
+            "reasons": [
+                {"code": code, "text": text, "facts": facts} for code, text, facts in found
+            ],
+            "consumers": consumers,
+        }
+
+
+def _failures(parts: Iterable[ops.GroupPart]) -> RecentFailures:
+    """The sum over the groups whose leaders report failures."""
+    total = RecentFailures()
+    for part in parts:
+        if (failures := part.get("failures")) is not None:
+            total.retrying += failures["retrying"]
+            total.repeating += failures["repeating"]
+            total.died += failures["died"]
+            total.postponed += failures["postponed"]
+            total.errors.update(dict(failures["errors"]))
+    return total
+
+
+def _near_miss(parts: Iterable[ops.GroupPart]) -> NearMiss | None:
+    """Find a filter that has rejected a message only for the type of a header."""
+    for part in parts:
+        if miss := part.get("near_miss"):
+            return NearMiss(header=miss["header"], sent=miss["sent"], wanted=miss["wanted"])
+    return None
+
+
+async def _log(call: ServerCall, queue: Queue, replies: list[Reply]) -> LogRetention | None:
+    """Sum up what a log retains, and its cursors' lags, over the available partitions.
+
+    Returns None unless the queue has `retain="log"`, and their leaders report that.
+    """
+    rows = {
+        r["partition"]: r for each in replies if isinstance(each, dict) for r in each["partitions"]
+    }
+    if not rows or not all("log" in row for row in rows.values()):
+        return None
+    read = {
+        n for n, row in rows.items() if row["log"]["cursor_lag"] is not None and "moving" not in row
+    }
+    parts = by_group(queue)
+    for part in parts:
+        part["partitions"] = [each for each in part["partitions"] if each in read]
+    lags = Counter[str]()
+    for reply in await call.cluster.each(
+        [ops.GROUP_CURSORS(**p) for p in parts if p["partitions"]]
+    ):
+        if not isinstance(reply, dict):
+            continue
+        exact = {(number, cursor): lag for number, cursor, lag in reply.get("lags", ())}
+        for number, cursor, offset in reply["cursors"]:
+            if not is_internal_cursor(queue=queue.name, cursor=cursor):
+                row = rows[number]
+                lag = cursor_lag(offset, first=row["first_offset"], end=row["next_offset"])
+                if row.get("removed"):
+                    # A leader of 0.6.0 reports only the largest lag.
+                    lag = min(lag, row["log"]["cursor_lag"] or 0)
+                lags[cursor] += exact.get((number, cursor), lag)
+    return LogRetention(
+        sum(
+            row["next_offset"] - row["first_offset"] - row.get("removed", 0)
+            for row in rows.values()
+        ),
+        sum(row["log"]["retained_bytes"] for row in rows.values()),
+        dict(lags.most_common(MAX_CURSORS)),
+        all(row["log"]["default_is_unused"] for row in rows.values()),
+    )
+
+
+class _SituationCollector:
+    """Builds the input of `reasons` from the groups' replies and the node status table."""
+
+    def __init__(
+        self, context: NodeContext, stats: NodeStats, health: GroupHealth, queue: Queue
+    ) -> None:
+        self._health = health
+        self.queue = queue
+        self._context = context
+        self._stats = stats
+        self._rows = self._stats.rows()
+        self._reachable = (*context.host.links.up(), context.config.name)
+
+    def situation(
+        self, subscription: str, responses: list[tuple[ops.InGroup, Reply]]
+    ) -> SubscriptionSituation:
+        """Merge the replies. Raises: Busy while a partition is being opened, QueueNotFound, InvalidArgument."""
+        rows: list[ops.PartitionStatus] = []
+        group_statuses: list[dict[str, ops.SubscriptionStatus]] = []
+        names: set[str] = set()
+        leaderless = []
+        for part, reply in responses:
+            if isinstance(reply, dict):
+                rows += reply["partitions"]
+                group_statuses.append(reply["outlooks"])  # The status of each subscription.
+                # An older node ignores `only` and sends the status of every subscription.
+                names.update(reply.get("subscriptions") or reply["outlooks"])
+            elif isinstance(reply, Busy | QueueNotFound):
+                raise reply
+            else:
+                leaderless.append(self._leaderless(part["group"], part["partitions"]))
+        statuses = joined_by_name(group_statuses)
+        replies = {part["group"]: reply for part, reply in responses if isinstance(reply, dict)}
+        full = fullest(each["full"] for each in replies.values() if "full" in each)
+        if names and subscription not in names:
+            # A sender who asks about a full topic has no subscription to name.
+            cause = f". Subscription {full['subscription']!r} fills the queue" if full else ""
+            raise InvalidArgument(
+                f"queue {self.queue.name!r} has no subscription {subscription!r}, only "
+                f"{', '.join(sorted(names))}; name one of those{cause}"
+            )
+        groups = [part["group"] for part, _ in responses]
+        leaders = {row["group"]: row["leader"] for row in rows}
+        connected = self._connected(subscription, groups)
+        reported = {session: each.address for session, each in connected.idle.items()}
+        return SubscriptionSituation(
+            self.queue.name,
+            subscription,
+            [
+                row["subscriptions"][subscription]
+                for row in rows
+                if subscription in row["subscriptions"] and not row.get("moving")
+            ],
+            statuses.get(subscription),
+            leaderless,
+            list(self._damages(groups, leaders)),
+            [name for name in self._rows if name in leaders.values() and self._is_full(name)],
+            connected,
+            self._deletion_target(),
+            {
+                row["partition"]: problem
+                for row in rows
+                if (problem := row.get("not_forwarded", {}).get(subscription))
+            },
+            self.queue.config.get("dead_letter_queue", ""),
+            sorted(row["partition"] for row in rows if row.get("moving")),
+            QueueConfig.from_map(self.queue.config),
+            self._slow(groups),
+            consumers=joined_consumers(replies, subscription, reported),
+            failures=_failures(replies.values()),
+            fullest=full,
+            near_miss=_near_miss(replies.values()),
+        )
+
+    def _slow(self, groups: list[GroupId]) -> list[ops.Slow]:
+        nodes = {None, *(n for group in groups for n in self._context.metadata.nodes_of(group))}
+        return [each for each in self._stats.slowness() if {each["node"], each["peer"]} <= nodes]
+
+    def _deletion_target(self) -> str | None:
+        # "sealing" begins a deletion: sends are refused while the queue is checked for messages.
+        if self.queue.state not in {"sealing", "deleting"}:
+            return None
+        return self.queue.config.get("dead_letter_queue") or ""
+
+    def _leaderless(self, group: GroupId, partitions: list[int]) -> LeaderlessGroup:
+        since = self._stats.leaderless_since(group)
+        nodes = tuple(sorted(self._context.metadata.nodes_of(group)))
+        dead = self._health.dead(group)  # Its voters, if waiting will not get it a leader.
+        return LeaderlessGroup(
+            group,
+            tuple(partitions),
+            0 if since is None else self._context.now() - since,
+            self._context.config.name,
+            nodes,
+            tuple(name for name in nodes if name not in self._reachable),
+            dead.cannot_vote() if dead is not None and dead.is_lost else {},
+        )
+
+    def _damages(
+        self, groups: list[GroupId], leaders: dict[GroupId, str]
+    ) -> Iterator[ReplicaProblem]:
+        for name, row in self._rows.items():
+            for group in groups:
+                text = row.facts.get(key(TROUBLE, group))
+                if text is not None:
+                    yield ReplicaProblem(name, group, text, leaders.get(group, name) != name)
+
+    def _is_full(self, name: str) -> bool:
+        load = load_of(self._rows[name].facts)
+        return load is not None and bool(load.is_full)
+
+    def _connected(self, subscription: str, groups: list[GroupId]) -> ConnectedConsumers:
+        """Count the consumers. Each polls every group of the queue, so take the largest count."""
+        unreported: list[str] = []
+        unreachable: list[str] = []
+        in_group: dict[GroupId, list[Consumers]] = {group: [] for group in groups}
+        for name, row in self._rows.items():
+            if row.age_micros is None or row.age_micros > FRESH_MICROS:
+                (unreported if name in self._reachable else unreachable).append(name)
+                continue
+            for group, found in in_group.items():
+                found.append(consumers_of(row.facts, group, self.queue.queue, subscription))
+        return ConnectedConsumers(
+            max(sum(each.connected for each in found) for found in in_group.values()),
+            max(sum(each.waiting for each in found) for found in in_group.values()),
+            {
+                (group, each.session): each
+                for group, found in in_group.items()
+                for some in found
+                for each in some.idle
+            },
+            tuple(unreported),
+            tuple(unreachable),
+        )

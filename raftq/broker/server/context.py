@@ -1,0 +1,146 @@
+"""A node's configuration, and the state that all its components share."""
+
+from asyncio import AbstractEventLoop
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Literal
+
+from raftq.base import levels
+from raftq.base.env import Environment
+from raftq.base.env.network import Address, is_wildcard, own_host
+from raftq.base.ids import Micros
+from raftq.base.limits import FEATURE_LEVEL
+from raftq.base.wire.operations import TlsFacts
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.server.buffers import BUFFER_BYTES_DEFAULT, BufferBudget
+from raftq.broker.server.events import NodeEvents
+from raftq.broker.server.given_settings import GivenSettings
+from raftq.broker.server.log_leases import LogLeases
+from raftq.broker.server.metadata_view import MetadataView
+from raftq.broker.server.skip_notices import SkipNotices
+from raftq.broker.server.standby_reports import StandbyReports
+from raftq.log.host import Group, Host, Member
+from raftq.log.host.group import GroupHooks
+from raftq.log.host.tuning import DEFAULT_TUNING, Tuning
+
+
+@dataclass(frozen=True, slots=True)
+class NodeConfig:
+    """The settings that a node starts with.
+
+    `members` lists the initial members and their peer addresses, identically on every node; it is
+    ignored once the data directory belongs to a cluster. `groups` is the number of queue groups in
+    a new cluster (0: one per initial member). `hooks` are for tests and the simulator.
+    """
+
+    name: str
+    listen: Address
+    members: tuple[Member, ...]
+    groups: int = 0
+    labels: dict[str, str] = field(default_factory=dict)
+    advertise: Address | None = None
+    """The address that clients dial; port 0 means the bound port. By default the bound address."""
+    peer_listen: Address | None = None
+    """Where the peer port is bound; by default this node's address in the member list."""
+    new_peer_address: Address | None = None
+    """Replaces the peer address that the cluster has stored for this node."""
+    is_joining: bool = False
+    """An empty data directory waits to be added to a cluster instead of bootstrapping one."""
+    has_seeds: bool = False
+    """`members` are seeds: they say where each node is now, whatever the cluster has stored."""
+    pinned_peer_address: Address | None = None
+    """--peer-listen, if it was given without --peer-advertise. A member that is stored there has not moved."""
+    is_seed_in_certificate: bool = True
+    """False if the node's peer certificate is not valid for the host of its own seed."""
+    replication_factor: Literal[1, 3, 5] = 3
+    """Applies to a new cluster only."""
+    max_feature_level: int = FEATURE_LEVEL
+    tuning: Tuning = DEFAULT_TUNING
+    """Election timing, file sizes, and when groups take snapshots and compact."""
+    open_files: int = 1 << 20
+    """The process's limit on open files, from which the connection limit follows."""
+    buffer_bytes: int = BUFFER_BYTES_DEFAULT
+    """The budget for requests and responses in progress."""
+    ballast_bytes: int = 0
+    """The size of a file that only takes disk space, and is deleted when the disk is exhausted."""
+    hooks: GroupHooks | None = None
+    admin_verifier: str | None = field(default=None, repr=False)
+    """The hashed password of the user `admin`, which is created if the cluster has no users."""
+    reset_admin_password: bool = False
+    tls_facts: Callable[[], TlsFacts] | None = None
+    """Describes the certificates in use, if the node has TLS."""
+    given: GivenSettings = field(default_factory=GivenSettings)
+    """What the operator asked for, without defaults. The node warns where its cluster differs."""
+
+
+@dataclass(slots=True, eq=False)
+class NodeContext:
+    """What every component may use. It holds no component: those are constructor arguments."""
+
+    config: NodeConfig
+    environment: Environment
+    loop: AbstractEventLoop
+    host: Host
+    """Runs this node's Raft replicas, and its links to the other nodes."""
+    metadata: MetadataView
+    """This node's copy of the cluster's queues, groups and nodes. It may lag."""
+    client_address: Address
+    """The configured address, and the bound one once the node listens."""
+    events: NodeEvents
+    stopping: bool = False
+    """A graceful shutdown has begun."""
+    stopped: bool = False
+    skip_notices: SkipNotices = field(default_factory=SkipNotices)
+    """Workers' notices that they have set a hot key's backlog aside. A purge waits for those."""
+    damaged_backup_files: int = 0
+    """The sum of the damaged files that backups have reported to this process."""
+    log_leases: LogLeases = field(init=False)
+    """The claims with which audits and archivers keep the logs from being compacted."""
+    buffers: BufferBudget = field(init=False)
+    standby_reports: StandbyReports = field(init=False)
+    """What mirrors have said about the queues that have no standby here."""
+
+    def __post_init__(self) -> None:
+        sizes = self.config.tuning.sizes
+        self.log_leases = LogLeases(self.host, self.environment, self.loop, sizes)
+        self.events.closing.listen(self.log_leases.close)
+        self.buffers = BufferBudget(self.config.name, self.config.buffer_bytes, self.loop, self.now)
+        self.events.closed.listen(self.buffers.responses.stop)
+        self.standby_reports = StandbyReports(self.environment.disk)
+
+    def peer_address(self) -> Address:
+        """What the other nodes should dial."""
+        config = self.config
+        own = self.host.identity.member(config.name)
+        assert own is not None, "a node is one of its members"
+        if config.has_seeds and self._may_leave(Address(own.host, own.port)):
+            own = next(seed for seed in config.members if seed.name == config.name)
+        return config.new_peer_address or Address(own.host, own.port)
+
+    def _may_leave(self, stored: Address) -> bool:
+        """Whether the node may take its seed's address. One that the others cannot use would cut it off."""
+        config, identity = self.config, self.host.identity
+        is_usable = config.is_seed_in_certificate and stored != config.pinned_peer_address
+        return levels.SCALING.at(identity.level) and (is_usable or len(identity.members) == 1)
+
+    def peer_listen(self) -> Address:
+        """Where the peer port is bound."""
+        return self.config.peer_listen or self.peer_address()
+
+    def advertised_address(self) -> Address:
+        """The address that clients should dial; never a wildcard."""
+        host, port = self.config.advertise or self.client_address
+        if is_wildcard(host):
+            own = self.peer_address()
+            host = own_host() if is_wildcard(own.host) else own.host
+        return Address(host, port or self.client_address.port)
+
+    def now(self) -> Micros:
+        """The monotonic clock."""
+        return self.environment.clock.monotonic()
+
+
+def machine_of(group: Group) -> QueueMachine:
+    """The state machine of a queue group."""
+    assert isinstance(group.machine, QueueMachine)
+    return group.machine

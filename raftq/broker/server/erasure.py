@@ -1,0 +1,353 @@
+"""Drives erasure on this node: deleted messages leave every replica's disk within `--erase-within`.
+
+Each replica works in rounds, which `raftq.log.host.erasure` implements. A round erases whatever was no longer
+needed at its cutoff, a time on the group's replicated clock that the replica gets from its leader. This module
+steps the rounds, sends each replica's progress report to the leader, and on a leader proposes the commands
+that the reports call for.
+
+A replica takes part if its node has `--erase-within`, or if its group has recorded that period because
+another replica's node has. Other groups cost nothing.
+
+Rules:
+
+1. Nothing is sent until every node supports erasure, because an older one does not know the operation.
+2. A leader reads a round's cutoff before it confirms its leadership. A deposed leader could otherwise
+   name a time before which its successor has deleted messages that the replica has not heard of.
+3. A leader forgets a node's reports when the link to it breaks. That node may restart, and its
+   `erased_before` is then unknown. So a replica reports again after a broken link or an election.
+"""
+
+from asyncio import TimerHandle, sleep
+from typing import Final, NamedTuple
+
+from raftq.base import levels
+from raftq.base.ids import METADATA_GROUP, GroupId, Micros, Partition, QueueId, ReplicaId, Term
+from raftq.base.limits import SECOND
+from raftq.base.observability.logs import logger
+from raftq.base.wire import operations as ops
+from raftq.broker.queue.config import QueueConfig
+from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.broker.queue.state.transit import GONE, TransitRecord
+from raftq.broker.server.context import NodeContext, machine_of
+from raftq.broker.server.deleted_data import ErasureDueTimes
+from raftq.broker.server.routing.calls import NodeCalls
+from raftq.broker.server.routing.dispatcher import serves
+from raftq.broker.server.routing.server_call import ServerCall
+from raftq.errors import RaftqError
+from raftq.log.host import Group
+from raftq.log.host.erasure.eraser import Eraser
+from raftq.log.host.erasure.reports import ErasureReport, ErasureReports, GroupErasure
+from raftq.log.host.erasure.rounds import RoundStart
+from raftq.log.host.snapshots.truncation import truncation_point
+
+_log = logger("raftq.server")
+
+_STEPS_PER_PERIOD: Final = 200
+_STEP_MICROS_MIN: Final = 20_000
+_STEP_MICROS_MAX: Final = SECOND
+_IDLE_STEP_MICROS: Final = SECOND
+"""The interval between the steps of a replica that has no round in progress."""
+_REPEAT_MICROS: Final = 30 * SECOND
+"""An unchanged report is sent again after this long, in case the leader has forgotten it."""
+_WARNING_DELAY_MICROS: Final = 10 * SECOND
+"""A new cluster takes a moment to agree on its feature level, which is no reason for a warning."""
+_BELOW_LEVEL: Final = f"{levels.ERASURE.requirement}; upgrade every node"
+
+
+class ReplicaErasure(NamedTuple):
+    """How far erasure has come in one of this node's replicas."""
+
+    group: GroupId
+    within_micros: int
+    erased_before: Micros | None
+    lag_micros: int
+
+
+class _SentReport(NamedTuple):
+    """A report that the leader of `term` has received."""
+
+    report: ErasureReport
+    term: Term
+    at: Micros
+
+
+class _ErasingReplica:
+    """The erasure of one of this node's replicas."""
+
+    def __init__(self, group: Group, eraser: Eraser) -> None:
+        self.group = group
+        self.eraser = eraser  # Does the rounds' work on the replica's files.
+        self.next_step = Micros(0)
+        self.sent: _SentReport | None = None
+        self.is_sending = False
+        self.reports = ErasureReports()
+        """The reports of all replicas, while this one leads."""
+        self.due_times = ErasureDueTimes(group)
+        self.is_proposing = False
+
+
+class ErasureDriver:
+    """Steps the erasure rounds of one node's replicas, and collects the reports of the groups that it leads."""
+
+    def __init__(self, context: NodeContext, calls: NodeCalls) -> None:
+        self._context = context
+        self._calls = calls
+        self._own_micros = context.config.tuning.erase_within_micros
+        self._replicas: dict[GroupId, _ErasingReplica] = {}
+        self._timer: TimerHandle | None = None
+        self._warn_at: int | None = context.now() + _WARNING_DELAY_MICROS
+        context.events.tick.listen(self._tick)
+        context.events.deposed.listen(self._deposed)
+        context.events.link_lost.listen(self._link_lost)
+        context.events.closing.listen(self._cancel_timer)
+
+    def status(self, group: Group) -> GroupErasure | None:
+        """Return the progress of all replicas of a group that this node leads; None without erasure."""
+        within_micros = self._period(group)
+        if not within_micros:
+            return None
+        if not self._is_supported:
+            return GroupErasure(within_micros, erased_before=None, blocker=_BELOW_LEVEL)
+        replica = self._replica_of(group)
+        replica.reports.add(group.replica, replica.eraser.report(self._own_micros))
+        status = replica.reports.summary(within_micros, _members(group))
+        if group.maintenance.retention.paused_by and replica.eraser.is_busy:
+            return status._replace(blocker="a backup or a standby is reading the group")
+        return status
+
+    def due_since(self, group: Group, partition: PartitionState) -> Micros | None:
+        """Return since when the partition's deleted messages may be erased. The group must have a `status`."""
+        return self._replica_of(group).due_times.of(partition)
+
+    def note_deletion(self, group: Group, partition: PartitionState) -> None:
+        if self._period(group):
+            self._replica_of(group).due_times.note_deletion(partition)
+
+    def replicas(self) -> list[ReplicaErasure]:
+        now = self._context.now()
+        return [
+            ReplicaErasure(
+                group=number,
+                within_micros=self._period(replica.group),
+                erased_before=replica.eraser.rounds.erased_before,
+                lag_micros=replica.eraser.rounds.lag_micros(now),
+            )
+            for number, replica in self._replicas.items()
+        ]
+
+    @property
+    def _is_supported(self) -> bool:
+        return levels.ERASURE.at(self._context.host.identity.level)
+
+    def _period(self, group: Group) -> int:
+        """The recorded period, or else this node's own, which the group has yet to record."""
+        return machine_of(group).erase_within_us or self._own_micros
+
+    def _replica_of(self, group: Group) -> _ErasingReplica:
+        replica = self._replicas.get(group.group)
+        if replica is None or replica.group is not group:
+            disk = self._context.environment.disk
+            replica = _ErasingReplica(
+                group, Eraser(group, machine_of(group), disk, self._context.now())
+            )
+            self._replicas[group.group] = replica
+        return replica
+
+    # --- Events ---------------------------------------------------------------------------------
+
+    def _tick(self, now: Micros) -> None:
+        self._replicas = {
+            number: self._replica_of(group)
+            for number, group in self._context.host.groups.items()
+            if number != METADATA_GROUP and self._period(group)
+        }
+        if self._is_supported:  # Rule 1.
+            self._step_all()
+        elif self._replicas and self._warn_at is not None and now >= self._warn_at:
+            self._warn_at = None
+            _log.warning("nothing is erased yet", reason=_BELOW_LEVEL)
+
+    def _deposed(self, group: Group) -> None:
+        if (replica := self._replicas.get(group.group)) is not None:
+            replica.reports = ErasureReports()
+            replica.due_times = ErasureDueTimes(group)
+
+    def _link_lost(self, node: str) -> None:
+        for replica in self._replicas.values():  # Rule 3.
+            members = _members(replica.group)
+            replica.reports.retain({each: name for each, name in members.items() if name != node})
+            replica.sent = None
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    # --- Every replica --------------------------------------------------------------------------
+
+    def _step_all(self) -> None:
+        """Step the replicas that are due. With a short period, the node's ticks are too rare for that."""
+        self._cancel_timer()
+        now = self._context.now()
+        for replica in list(self._replicas.values()):
+            is_due = now >= replica.next_step or replica.eraser.wants_round(now)
+            if is_due and not replica.group.stopped:
+                self._step(replica, now)
+        busy = [each for each in self._replicas.values() if each.eraser.is_busy]
+        if busy and not self._context.stopped:
+            pause = max(min(each.next_step for each in busy) - now, _STEP_MICROS_MIN)
+            self._timer = self._context.loop.call_later(pause / SECOND, self._step_all)
+
+    def _step(self, replica: _ErasingReplica, now: Micros) -> None:
+        group = replica.group
+        eraser = replica.eraser
+        eraser.step()
+        eraser.hurry_if_late(now)
+        pause = _IDLE_STEP_MICROS
+        if eraser.is_busy:
+            pause = min(self._period(group) // _STEPS_PER_PERIOD, _STEP_MICROS_MAX)
+        replica.next_step = Micros(now + pause)
+        if group.leading:
+            self._serve_reports(replica)
+        if replica.is_sending or group.leader_node is None:
+            return
+        report = eraser.report(self._own_micros)
+        sent = replica.sent
+        is_known = (
+            sent is not None
+            and sent.report == report
+            and sent.term == group.raft.term
+            and now - sent.at < _REPEAT_MICROS
+        )
+        begins_round = eraser.wants_round(now)
+        if begins_round or not is_known:
+            replica.is_sending = True
+            self._calls.spawn(self._send(replica, report, begins_round=begins_round))
+
+    async def _send(
+        self, replica: _ErasingReplica, report: ErasureReport, *, begins_round: bool
+    ) -> None:
+        group = replica.group
+        asked_at = self._context.now()
+        request = ops.ERASURE_REPORT(
+            group=group.group,
+            replica=group.replica,
+            within_us=report.within_micros,
+            erased_before=report.erased_before,
+            blocker=report.blocker,
+            truncate_through=report.truncate_through,
+            needs_entry_after=report.needs_entry_after,
+            begins_round=begins_round,
+        )
+        obsolete: set[tuple[QueueId, Partition]] = set()
+        try:
+            reply = await self._calls.call(request)
+            if begins_round:
+                obsolete = await self._obsolete(group)
+        except RaftqError:
+            replica.sent = None  # The next step tries again.
+            return
+        finally:
+            replica.is_sending = False
+        replica.sent = _SentReport(report, term=reply["term"], at=asked_at)
+        if begins_round and not group.stopped:
+            start = RoundStart(
+                cutoff=reply["cutoff"],
+                last_index=reply["last_index"],
+                term=reply["term"],
+                lead_micros=reply["lead_us"],  # How far the cutoff is ahead of the wall clock.
+            )
+            replica.eraser.begin(start, asked_at=asked_at, obsolete=obsolete)
+            replica.next_step = Micros(0)
+            self._step_all()
+
+    async def _obsolete(self, group: Group) -> set[tuple[QueueId, Partition]]:
+        """The partitions that have left the group, and whose queues have a shorter audit retention by now.
+
+        Only the metadata knows that, because updates do not reach such a group. Raises: RaftqError.
+        """
+        if not _departed(group):
+            return set()
+        # Stale metadata could lack an update from before the round's cutoff.
+        routes = await self._calls.call(ops.METADATA(fresh=True))
+        view = self._context.metadata
+        while view.machine is None or view.machine.version < routes["version"]:  # noqa: ASYNC110
+            await sleep(_STEP_MICROS_MIN / SECOND)
+        obsolete = set()
+        for transit in _departed(group):
+            queue = view.machine.queue_by_id(transit.queue)
+            if (
+                queue is None
+                or QueueConfig.from_map(queue.config).audit_retention_us < transit.audit_us
+            ):
+                obsolete.add((transit.queue, transit.number))
+        return obsolete
+
+    # --- A leader -------------------------------------------------------------------------------
+
+    @serves(ops.ERASURE_REPORT)
+    async def _report(self, call: ServerCall, fields: ops.ErasureReport) -> ops.RoundStart:
+        group = call.group
+        replica = self._replica_of(group)
+        report = ErasureReport(
+            within_micros=fields["within_us"],
+            erased_before=fields["erased_before"],
+            blocker=fields["blocker"],
+            truncate_through=fields["truncate_through"],
+            needs_entry_after=fields["needs_entry_after"],
+        )
+        replica.reports.add(fields["replica"], report)
+        self._serve_reports(replica)
+        cutoff = group.raft.log_time()
+        lead_micros = group.raft.lead_micros()
+        if fields["begins_round"]:
+            await call.read()  # Rule 2.
+            replica.due_times.note_round(Micros(cutoff - lead_micros))
+        return {
+            "cutoff": cutoff,
+            "lead_us": lead_micros,
+            "last_index": group.raft.last_index,
+            "term": group.raft.term,
+        }
+
+    def _serve_reports(self, replica: _ErasingReplica) -> None:
+        group = replica.group
+        machine = machine_of(group)
+        reports = replica.reports
+        members = _members(group)
+        reports.retain(members)
+        # A replica may need the log truncated, or one more entry, to finish its round.
+        if reports.truncate_through > truncation_point(machine):
+            group.maintenance.retention.truncate_soon(reports.truncate_through)
+        period = reports.period(machine.erase_within_us, members)
+        if period != machine.erase_within_us:
+            command = machine.activation_command(levels.ERASURE) or machine.erasure_command(period)
+            self._propose(replica, command)
+        elif reports.needs_entry_after(group.raft.last_index):
+            self._propose(replica, machine.tick_command())
+
+    def _propose(self, replica: _ErasingReplica, command: bytes) -> None:
+        def done(reply: object, _position: object) -> None:
+            replica.is_proposing = False
+            if replica.group.leading and not isinstance(reply, Exception):
+                # The period follows the activation of its feature level, and a report may have come.
+                self._context.loop.call_soon(self._serve_if_leading, replica)
+
+        if not replica.is_proposing:
+            replica.is_proposing = True
+            replica.group.propose(command, b"", done, reserve=True)
+
+    def _serve_if_leading(self, replica: _ErasingReplica) -> None:
+        if replica.group.leading and not replica.group.stopped:
+            self._serve_reports(replica)
+
+
+def _departed(group: Group) -> list[TransitRecord]:
+    """The records of the partitions that have left the group with an audit retention."""
+    transits = machine_of(group).transits.values()
+    return [transit for transit in transits if transit.phase == GONE and transit.audit_us]
+
+
+def _members(group: Group) -> dict[ReplicaId, str]:
+    """The node of each voter and learner. `Group.nodes` also has those that have left."""
+    return {replica: group.nodes.get(replica, "?") for replica in group.raft.membership.members()}

@@ -1,0 +1,343 @@
+"""Reads from the log the batches that contain a delivery's messages, for the responses to receives and leases.
+
+A batch is normally sent whole, as it is stored, and the client picks out the delivered offsets. Where that
+would waste bandwidth or memory, the messages are cut out into a re-encoded partial batch (an `excerpt`).
+"""
+
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import chain, pairwise
+from typing import Final, NamedTuple, cast
+
+from raftq.base import batch
+from raftq.base.batch import Buffer
+from raftq.base.ids import Micros, Offset, Partition
+from raftq.base.limits import MAX_RECEIVE_BYTES
+from raftq.base.wire import reading, requests
+from raftq.broker.queue.replies import Delivery, Range
+from raftq.broker.queue.structures.spans import START
+from raftq.broker.server.context import machine_of
+from raftq.broker.server.handlers.matching_messages import Positions, plan_excerpts
+from raftq.errors import RaftqError, ReplicaDamaged
+from raftq.log.host import Group
+from raftq.log.raft import Command
+from raftq.log.storage.group_log import StoredBatch
+
+_NO_LIMIT: Final = 1 << 62
+_AFTER_FLAGS: Final = 4
+
+_EXCERPT_FROM_BYTES: Final = 32 * 1024
+_EXCERPT_MESSAGES: Final = 128
+"""Up to this many messages are cut out of a batch of at least that size."""
+
+_LARGE_MESSAGE_BYTES: Final = 32 * 1024
+"""Messages of this size are never sent unless delivered: on a slow link they would cross it twice."""
+
+_WHOLE_BYTES_MAX: Final = MAX_RECEIVE_BYTES + MAX_RECEIVE_BYTES // 4
+"""Uncompressed bytes per response, leaving room for the ranges. A larger batch is sent alone."""
+
+_UNPACKED_BYTES_MAX: Final = _WHOLE_BYTES_MAX
+"""A node unpacks this much for one response, while its other clients wait.
+
+With less, a filter would end a response earlier than whole batches do, and raise more delivery counts.
+"""
+
+_OPEN_BATCHES_MAX: Final = 32
+_OPEN_BYTES_MAX: Final = 512 * 1024
+
+_Open = tuple[StoredBatch, batch.Batch]
+
+
+class OpenBatches:
+    """Caches the batch that messages were last cut out of, for each of a few partitions.
+
+    A consumer with a small prefetch takes a large batch in thousands of deliveries. Without this,
+    each would read the whole batch, verify it, and add up its lengths.
+    """
+
+    def __init__(self) -> None:
+        self._open: dict[tuple[int, ...], _Open] = {}
+
+    def find(self, group: Group, delivery: Delivery, start: int, stop: int) -> _Open | None:
+        known = self._open.get(_key(group, delivery))
+        return known if known is not None and _contains(known[0], start, stop) else None
+
+    def keep(
+        self, group: Group, delivery: Delivery, found: StoredBatch, whole: batch.Batch
+    ) -> None:
+        if len(whole.data) <= _OPEN_BYTES_MAX:
+            key = _key(group, delivery)
+            self._open.pop(key, None)
+            self._open[key] = (found, whole)
+            if len(self._open) > _OPEN_BATCHES_MAX:
+                del self._open[next(iter(self._open))]
+
+
+def _key(group: Group, delivery: Delivery) -> tuple[int, ...]:
+    return group.group, group.raft.term, delivery.queue, delivery.partition
+
+
+class OwnEntry(NamedTuple):
+    """The entry that holds a DELIVER command, whose publishes are still in memory."""
+
+    commands: Sequence[Command]
+    log_time: Micros
+
+
+def just_published(entry: OwnEntry, deliveries: tuple[Delivery, ...]) -> requests.Delivered | None:
+    """As `stored`, without reading the log; None unless exactly one batch of `entry` is delivered."""
+    if len(deliveries) != 1 or len(deliveries[0].ranges) != 1:
+        return None
+    (delivery,) = deliveries
+    ((start, stop, _),) = delivery.ranges
+    # The header of the publish command that would have exactly these offsets.
+    stamp = batch.encode_stamp(delivery.queue, delivery.partition, Offset(start), stop - start)
+    for header, body in entry.commands:
+        if header[0] == batch.PUBLISH and header[_AFTER_FLAGS:] == stamp[_AFTER_FLAGS:]:
+            found = reading.StoredBatch(delivery.partition, Offset(start), entry.log_time, body)
+            return requests.Delivered(_as_sent(deliveries), (found,))
+    return None
+
+
+def stored(
+    group: Group,
+    deliveries: tuple[Delivery, ...],
+    recent: OpenBatches,
+    room: int = _WHOLE_BYTES_MAX,
+) -> requests.Delivered:
+    """The deliveries with the batches that hold their messages, each batch once.
+
+    A receive limits message bytes, but its messages may be spread thinly over many batches, for
+    example after single nacks. If the whole batches would not fit in a response, or in the `room`
+    that the node's memory has for it, the messages are cut out. Compressed batches then stay whole:
+    a node sends as many as fit in a response, at least one, and the client requeues the rest. They count
+    at their uncompressed size, which the client must hold.
+
+    A subscription with a filter gets partial batches wherever that saves enough, also of compressed batches.
+
+    Raises: ReplicaDamaged if this replica cannot read the batches.
+    """
+    is_filtered = bool(deliveries) and _is_filtered(group, deliveries[0])
+    choose = _matching_batches if is_filtered else _whole_or_cut_batches
+    batches = choose(group, deliveries, recent, min(room, _WHOLE_BYTES_MAX))
+    if batches is None:
+        return requests.Delivered(_as_sent(deliveries), _excerpts(group, deliveries))
+    return requests.Delivered(_as_sent(deliveries), reading.LazyBatches(batches))
+
+
+def _is_filtered(group: Group, delivery: Delivery) -> bool:
+    partition = machine_of(group).partition_state(delivery.queue, delivery.partition)
+    subscription = partition.subscriptions.get(delivery.subscription) if partition else None
+    return subscription is not None and bool(subscription.filter)
+
+
+def _by_partition(deliveries: tuple[Delivery, ...]) -> list[tuple[Delivery, list[Range]]]:
+    """For each partition: its first delivery, and the ascending ranges of all its deliveries."""
+    by_partition: dict[int, list[Delivery]] = {}
+    for delivery in deliveries:
+        by_partition.setdefault(delivery.partition, []).append(delivery)
+    return [
+        (same[0], sorted(chain.from_iterable(each.ranges for each in same), key=START))
+        for same in by_partition.values()
+    ]
+
+
+def _matching_batches(
+    group: Group, deliveries: tuple[Delivery, ...], recent: OpenBatches, room: int
+) -> list[reading.BatchFields] | None:
+    """The batches for a filtered subscription; None if they do not fit in `room`.
+
+    They end early once enough is unpacked, and the client then requeues the other messages. That keeps the
+    lowest offsets, so it returns None instead if others come first, as those of a higher priority do.
+    """
+    batches: list[reading.BatchFields] = []
+    size = unpacked_size = 0
+    for delivery, ranges in _by_partition(deliveries):
+        for found, whole, wanted in _batches_of(group, delivery, ranges, recent):
+            rows = _whole_batches(delivery.partition, [found])
+            if (excerpts := plan_excerpts(found.data, wanted)) is not None:
+                if whole is None and found.data[batch.CODEC_AT]:
+                    unpacked_size += batch.unpacked_bytes(found.data)
+                    if batches and unpacked_size > _UNPACKED_BYTES_MAX:
+                        return batches if all(map(_is_ascending, deliveries)) else None
+                with suppress(RaftqError):  # A batch that cannot be rebuilt can still go whole.
+                    whole = whole or _opened(found)
+                    rows = [
+                        _excerpt_row(delivery.partition, found, whole, each) for each in excerpts
+                    ]
+                    recent.keep(group, delivery, found, whole)
+            size += _unpacked_bytes(rows)
+            if size > room:
+                return None
+            batches += rows
+    return batches
+
+
+def _is_ascending(delivery: Delivery) -> bool:
+    return all(before < after for before, after in pairwise(map(START, delivery.ranges)))
+
+
+def _batches_of(
+    group: Group, delivery: Delivery, ranges: list[Range], recent: OpenBatches
+) -> Iterator[tuple[StoredBatch, batch.Batch | None, list[Positions]]]:
+    """Yield each batch that has some of `ranges`, its reader if it is open, and their positions in it."""
+    read_until = 0
+    for at, (start, stop, _) in enumerate(ranges):
+        if stop <= read_until:
+            continue
+        begin = max(start, read_until)
+        known, whole = recent.find(group, delivery, begin, stop) or (None, None)
+        for found in [known] if known else _read(group, delivery, begin, stop):
+            base = found.base_offset
+            read_until = base + found.count
+            inside = ranges[at : bisect_left(ranges, read_until, at, key=START)]
+            wanted = [
+                (max(low, base) - base, min(high, read_until) - base) for low, high, _ in inside
+            ]
+            yield found, whole, wanted
+
+
+def _excerpt_row(
+    partition: Partition, found: StoredBatch, whole: batch.Batch, ranges: list[Positions]
+) -> reading.BatchFields:
+    first = Offset(found.base_offset + ranges[0][0])
+    return partition, first, found.log_time, whole.excerpt(ranges)
+
+
+def _opened(found: StoredBatch) -> batch.Batch:
+    """Return a reader of the batch. Raises: NotInstalled or ProtocolError if it cannot be decompressed."""
+    return batch.Batch(memoryview(found.data), batch.read_header(found.data))
+
+
+def _whole_or_cut_batches(
+    group: Group, deliveries: tuple[Delivery, ...], recent: OpenBatches, room: int
+) -> list[reading.BatchFields] | None:
+    """The batches for a subscription without a filter; None if they do not fit in `room`."""
+    batches: list[reading.BatchFields] = []
+    size = 0
+    for delivery, ranges in _by_partition(deliveries):
+        at = read_until = 0
+        while at < len(ranges):
+            start, stop, _ = ranges[at]
+            while (at := at + 1) < len(ranges) and ranges[at][0] == stop:
+                stop = ranges[at][1]
+            if stop <= read_until:
+                continue
+            begin = max(start, read_until)
+            known, whole = recent.find(group, delivery, begin, stop) or (None, None)
+            if not (read := [known] if known else _read(group, delivery, begin, stop)):
+                continue
+            read_until = read[-1].base_offset + read[-1].count
+            at = max(at, last := bisect_left(ranges, (read_until,)) - 1)
+            rows = _whole_batches(delivery.partition, read)
+            # Only the first and the last batch can have messages that are not delivered.
+            for edge in (0, -1)[: len(read)]:
+                found = read[edge]
+                first, data = _excerpt(found, start, ranges[last][1], whole)
+                if data is not found.data:
+                    rows[edge] = (delivery.partition, first, found.log_time, data)
+                    if known is None and len(read) == 1:
+                        recent.keep(group, delivery, found, _opened(found))
+            size += _unpacked_bytes(rows)
+            batches += rows
+            if size > room:
+                return None
+    return batches
+
+
+def _whole_batches(partition: Partition, found: list[StoredBatch]) -> list[reading.BatchFields]:
+    """The batches as the rows of a response."""
+    return [(partition, each.base_offset, each.log_time, each.data) for each in found]
+
+
+def _unpacked_bytes(rows: list[reading.BatchFields]) -> int:
+    """The rows' uncompressed size. Only a compressed batch costs a call."""
+    unpacked, codec_at = batch.unpacked_bytes, batch.CODEC_AT
+    return sum([unpacked(data) if data[codec_at] else len(data) for _, _, _, data in rows])
+
+
+def _excerpt(
+    found: StoredBatch, start: int, stop: int, whole: batch.Batch | None
+) -> tuple[Offset, Buffer]:
+    """Cut out the messages if that is cheaper than sending the whole batch, as it is for a small prefetch."""
+    count = min(stop, found.base_offset + found.count) - max(start, found.base_offset)
+    are_large = len(found.data) >= _LARGE_MESSAGE_BYTES * found.count
+    most = found.count - 1 if are_large else min(_EXCERPT_MESSAGES, found.count // 4)
+    if len(found.data) >= _EXCERPT_FROM_BYTES and count <= most:
+        with suppress(RaftqError):  # A batch that cannot be rebuilt can still go whole.
+            return cut_out(found, start, stop, whole)
+    return found.base_offset, found.data
+
+
+def _excerpts(group: Group, deliveries: tuple[Delivery, ...]) -> tuple[reading.StoredBatch, ...]:
+    """Partial batches with only the delivered messages, as many as fit in a response."""
+    batches: dict[tuple[int, int], reading.StoredBatch] = {}
+    size = 0
+    for delivery in deliveries:
+        read: list[tuple[StoredBatch, batch.Batch | None]] = []
+        for start, stop, _ in delivery.ranges:
+            read = [each for each in read[-1:] if _contains(each[0], start, stop)]
+            read = read or [(each, _reader(each)) for each in _read(group, delivery, start, stop)]
+            for found, whole in read:
+                first, data = cut_out(found, start, stop, whole)
+                key = (delivery.partition, first)
+                if key in batches:
+                    continue
+                size += batch.unpacked_bytes(data)
+                if batches and size > _WHOLE_BYTES_MAX:
+                    return tuple(batches.values())
+                batches[key] = reading.StoredBatch(delivery.partition, first, found.log_time, data)
+    return tuple(batches.values())
+
+
+def _reader(found: StoredBatch) -> batch.Batch | None:
+    """A reader for all cuts of a batch, so that its lengths are added up once; None if it is never cut."""
+    if found.count == 1:
+        return None
+    header = batch.read_header(found.data)
+    return None if header.codec else batch.Batch(memoryview(found.data), header)
+
+
+def _contains(found: StoredBatch, start: int, stop: int) -> bool:
+    return found.base_offset <= start and stop <= found.base_offset + found.count
+
+
+def cut_out(
+    found: StoredBatch, start: int, stop: int, whole: batch.Batch | None = None
+) -> tuple[Offset, Buffer]:
+    """Re-encode offsets [start, stop) as a batch; returns its first offset and its bytes.
+
+    A compressed batch is returned whole. `whole` is the batch's reader, if there is one already.
+    """
+    base, end = found.base_offset, found.base_offset + found.count
+    low, high = max(start, base), min(stop, end)
+    header = whole.header if whole else batch.read_header(found.data)
+    if header.codec or (low, high) == (base, end):
+        return base, found.data
+    whole = whole or batch.Batch(memoryview(found.data), header)
+    return Offset(low), whole.cut(low - base, high - base)
+
+
+def _as_sent(deliveries: tuple[Delivery, ...]) -> tuple[requests.Delivery, ...]:
+    return tuple(
+        requests.Delivery(d.partition, d.delivery, d.deadline, _ranges(d), d.suspicions, d.failures)
+        for d in deliveries
+    )
+
+
+def _ranges(delivery: Delivery) -> tuple[requests.DeliveredRange, ...]:
+    # Both kinds of range have the same fields, and there may be one per message.
+    return cast("tuple[requests.DeliveredRange, ...]", delivery.ranges)
+
+
+def _read(group: Group, delivery: Delivery, start: int, stop: int) -> list[StoredBatch]:
+    try:
+        return group.log.batches(
+            delivery.queue, delivery.partition, Offset(start), Offset(stop), _NO_LIMIT
+        )
+    except (RaftqError, OSError) as error:
+        raise ReplicaDamaged(
+            f"offsets {start} to {stop} of partition {delivery.partition} cannot be read "
+            f"here: {error}; they are redelivered after the visibility timeout"
+        ) from error

@@ -1,0 +1,286 @@
+"""Inspects the replicas in a stopped node's data directory, for `raftq cluster recover`.
+
+Every entry is read and verified against the hash chain; nothing is changed. Damage never rules a replica out:
+the report lists what a recovery from it would lose. `obstacle` gives the reason if it cannot stand for its group.
+A learner can, because its log is a prefix of the group's and may be all that is left.
+"""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cache, partial
+from typing import Final, NamedTuple
+
+from raftq.base import levels
+from raftq.base.env import Disk, File
+from raftq.base.ids import METADATA_GROUP, NOBODY, GroupId, Index, QueueId, ReplicaId, Term
+from raftq.base.limits import KIB, MIB
+from raftq.broker.metadata import MetadataMachine
+from raftq.broker.server.replicas import manifest
+from raftq.broker.server.replicas.bodies import SalvagedBodies, replayed, salvage_log
+from raftq.broker.server.replicas.copying import copy_bytes
+from raftq.broker.server.replicas.losses import LostMessages, by_partition
+from raftq.broker.server.replicas.manifest import ManifestEntry
+from raftq.errors import RaftqError
+from raftq.log.host.identity import Identity, group_directory
+from raftq.log.raft import Membership
+from raftq.log.storage.reader import read_replica
+from raftq.log.storage.salvage import SalvagedLog
+from raftq.log.storage.walk import Condition
+
+_APPENDED_BYTES: Final = 64 * KIB
+"""The room for the recovery's own entries and small files, in each group."""
+_COPY_SLACK_BYTES: Final = 2 * MIB
+_BYTES_PER_LOST_RANGE: Final = 32
+
+
+class ReplicaReport(NamedTuple):
+    """What the inspection found in one replica's directory. The log is described as a recovery would keep it."""
+
+    group: GroupId
+    replica: ReplicaId
+    condition: str
+    """The state of its files: "ok", "damaged" or "amnesiac" (it lost durable state)."""
+    term: Term
+    first_index: Index
+    last_index: Index
+    last_term: Term
+    last_chain: bytes
+    commit_index: Index
+    membership: Membership
+    """The last one that it knows, committed or not."""
+    problems: tuple[str, ...]
+    obstacle: str
+    """Why it cannot be recovered; empty if it can."""
+    is_in_transit: bool = False
+    """A queue group's replica that was still arriving on this node, or had left it."""
+    losses: LostMessages = LostMessages()
+    was_voter: bool = False
+    """Whether it is a voter in its newest snapshot, or in any entry that its log still has."""
+    needs_consent: bool = False
+    """Whether a recovery gives up data that this replica should have, and so needs `--accept-loss`."""
+    needed_bytes: int = 0
+    """The free disk space that its recovery takes."""
+    published: int = 0
+    """The number of offsets that its partitions have assigned, by which survivors are compared."""
+    is_log_sound: bool = True
+    """Whether its log has no damage. It may still have lost messages from its kept files."""
+
+    @property
+    def unmarked(self) -> int:
+        """The number of entries after the commit index. They may or may not have been acknowledged."""
+        return self.last_index - self.commit_index
+
+    @property
+    def is_voter(self) -> bool:
+        return self.membership.is_voter(self.replica)
+
+    @property
+    def is_established(self) -> bool:
+        """Whether it votes, or has voted until a move passed its vote on, and still gets every entry.
+
+        Any other learner may be far behind, and its recovery would overrule a voter that turns up later.
+        """
+        return self.is_voter or (self.was_voter and self.replica in self.membership.learners)
+
+
+class SalvagedReplica:
+    """What a recovery keeps of one replica: its log and, in a queue group, its messages.
+
+    Raises: RaftqError if its state cannot be loaded; OSError.
+    """
+
+    def __init__(self, group: GroupId, log: SalvagedLog) -> None:
+        self.log = log
+        self.bodies = bodies = None if group == METADATA_GROUP else SalvagedBodies(log)
+        self.losses = LostMessages(
+            ranges=bodies.lost if bodies else (),
+            dropped=bodies.dropped() if bodies else (),
+            dropped_entries=range(log.last.index + 1, log.known_index + 1),
+        )
+        # Any recovery loses what the replica never had, or has lost with the end of its log.
+        is_log_cut = log.last.index < log.stored.last_index or not log.stored.segments
+        may_be_cut = bool(log.read_errors) and not log.is_as_stored
+        self.needs_consent = is_log_cut or may_be_cut or bool(self.losses.ranges)
+        is_elsewhere = log.directory != group_directory(group)
+        moves_bodies = bodies is not None and (bodies.truncates or bool(bodies.unreadable_files))
+        self.needs_copy = is_elsewhere or not log.is_as_stored or moves_bodies
+
+    def needed_bytes(self) -> int:
+        """The free disk space that the recovery takes. Raises: OSError."""
+        size = _APPENDED_BYTES + _BYTES_PER_LOST_RANGE * len(self.losses.ranges)
+        if self.bodies is not None:
+            size += self.bodies.moved_bytes + self.bodies.moved_bytes // 20
+        if self.needs_copy:
+            size += _COPY_SLACK_BYTES + copy_bytes(self.log, self.bodies)
+            if not self.log.is_replayable:
+                size += self._second_snapshot_bytes()
+        return size
+
+    def _second_snapshot_bytes(self) -> int:
+        if self.bodies is None:  # The metadata is no larger than its snapshot and its log.
+            return copy_bytes(self.log, None)
+        return sum(map(len, self.bodies.replay.machine.snapshot()))
+
+
+def loses_users(disk: Disk, log: SalvagedLog, identity: Identity) -> bool:
+    """Whether damage to this metadata log has taken all users of a cluster that had some. Raises: OSError."""
+    if "access-control" not in disk.names("") or log.is_as_stored:
+        return False
+    machine = MetadataMachine(identity.first_cluster, identity.first_members())
+    with suppress(RaftqError):
+        replayed(log, machine)
+    return not machine.is_secured
+
+
+def stored_copies(disk: Disk, group: GroupId, *, aside_only: bool) -> Iterator[tuple[str, Index]]:
+    """Name and last index of each directory of the group, those moved aside included."""
+    own = group_directory(group)
+    names = [name for name in manifest.list_moved_aside(disk) if name.startswith(f"{own}.")]
+    for name in names if aside_only or not disk.names(own) else [own, *names]:
+        yield name, read_replica(disk.names(name), partial(_open_in, disk, name)).last_index
+
+
+def _open_in(disk: Disk, directory: str, name: str) -> File:
+    return disk.open(f"{directory}/{name}")
+
+
+def inspect_all(
+    disk: Disk, identity: Identity, entries: dict[GroupId, ManifestEntry]
+) -> list[ReplicaReport]:
+    """Inspect every replica, in group order. Reads each log to its end. Raises: OSError."""
+    inspection = Inspection(disk, identity, entries)
+    return [inspection.own_replica(group) for group in manifest.groups_here(disk)]
+
+
+class Inspection:
+    """Reports on the replicas of one data directory, whose manifest has `entries`."""
+
+    def __init__(
+        self, disk: Disk, identity: Identity, entries: dict[GroupId, ManifestEntry]
+    ) -> None:
+        self._disk = disk
+        self._identity = identity
+        self._entries = entries
+        self._metadata_log = cache(partial(self._log, METADATA_GROUP))
+        self._metadata = cache(self._replay_metadata)
+
+    def own_replica(self, group: GroupId) -> ReplicaReport:
+        """Inspect the group's own directory. Raises: OSError."""
+        row = self._entries.get(group, manifest.NOTHING)
+        if group == METADATA_GROUP:
+            return self._report(
+                group, row.replica or self._identity.metadata_replica(), self._metadata_log()
+            )
+        report = self._report(group, row.replica, self._log(group))
+        if not row.is_finished:
+            obstacle = "its directory was still being created, or was being deleted"
+            return report._replace(obstacle=obstacle, is_in_transit=group in self._entries)
+        # A voter whose damage hides its vote must not be left out unnoticed.
+        knows_members = bool(report.membership.voters) and not report.losses.dropped_entries
+        is_sure = knows_members or report.condition == "ok"
+        return report._replace(is_in_transit=is_sure and not report.is_established)
+
+    def moved_aside(self, group: GroupId, directory: str) -> ReplicaReport:
+        """Inspect a directory that was moved aside. Raises: OSError."""
+        log = salvage_log(self._disk, directory, incarnation=manifest.incarnation_in(directory))
+        return self._report(group, NOBODY, log)
+
+    def _log(self, group: GroupId) -> SalvagedLog:
+        own = self._entries.get(group, manifest.NOTHING).incarnation
+        incarnation = own or self._identity.incarnation
+        return salvage_log(self._disk, group_directory(group), incarnation=incarnation)
+
+    def _report(self, group: GroupId, replica: ReplicaId, log: SalvagedLog) -> ReplicaReport:
+        stored = log.stored
+        history = log.memberships()
+        _, membership = history[-1]
+        is_amnesiac = stored.condition is Condition.AMNESIAC or manifest.AMNESIAC in log.names
+        is_amnesiac |= log.has_lost_newest_segment
+        gaps = [f"entries {first} to {last} are lost here" for first, last in log.gaps()]
+        if log.has_lost_newest_segment:
+            gaps.append(f"its newest segment is missing, with any entries after {log.known_index}")
+        report = ReplicaReport(
+            group=group,
+            replica=replica,
+            condition="amnesiac" if is_amnesiac else stored.condition.value,
+            term=log.term,
+            first_index=Index(log.base.index + 1),
+            last_index=log.last.index,
+            last_term=log.last.term,
+            last_chain=log.last.chain,
+            commit_index=log.commit_index,
+            membership=membership,
+            problems=(*stored.problems, *(() if log.is_as_stored else gaps)),
+            obstacle="",
+            was_voter=any(each.is_voter(replica) for _, each in history),
+            is_log_sound=log.is_as_stored,
+        )
+        if not membership.voters:
+            return report._replace(obstacle="it does not know the members of its group")
+        if group == METADATA_GROUP:
+            kept = [each for index, each in history if index <= log.last.index]
+            if replica not in kept[-1].members():
+                return report._replace(obstacle="its log ends before this node joined")
+        try:
+            salvaged = SalvagedReplica(group, log)
+        except RaftqError as error:
+            return report._replace(obstacle=f"its state cannot be loaded: {error}")
+        is_damaged = report.condition == "ok" and salvaged.needs_consent
+        return report._replace(
+            condition="damaged" if is_damaged else report.condition,
+            problems=(*report.problems, *self._consequences(salvaged)),
+            losses=salvaged.losses,
+            needs_consent=salvaged.needs_consent,
+            needed_bytes=salvaged.needed_bytes(),
+            published=salvaged.bodies.published if salvaged.bodies else 0,
+        )
+
+    def _consequences(self, salvaged: SalvagedReplica) -> Iterator[str]:
+        for path, error in salvaged.log.read_errors.items():
+            yield (
+                f"{path} cannot be read ({error}), and counts as damaged. If the error can pass or "
+                "be fixed, do that before you accept any loss"
+            )
+        yield from salvaged.losses.describe(self._queue_name)
+        if salvaged.bodies is None and salvaged.losses.dropped_entries:
+            yield (
+                "queues and users that the dropped entries created or changed go back to their "
+                "earlier state; check them before clients connect"
+            )
+        if salvaged.bodies is None and loses_users(self._disk, salvaged.log, self._identity):
+            yield "all users are lost: the node admits nobody until you start it with --admin-password-file"
+        if salvaged.bodies is not None:
+            yield from self._forgotten_queues(salvaged.bodies)
+        rule = levels.KEPT_FILES
+        if salvaged.bodies and salvaged.bodies.commands() and not rule.at(self._identity.level):
+            yield f"its recovery raises the feature level to {rule.level}, which every node must then support"
+
+    def _forgotten_queues(self, bodies: SalvagedBodies) -> Iterator[str]:
+        """Describe the messages of queues whose creation is among the dropped entries of group 0."""
+        if METADATA_GROUP not in manifest.groups_here(self._disk):
+            return
+        try:
+            log = self._metadata_log()
+        except OSError:  # Group 0 cannot be recovered here then.
+            return
+        if log.last.index == log.known_index:
+            return
+        metadata = self._metadata()
+        forgotten = tuple(
+            each
+            for each in bodies.retained()
+            if metadata.queue_by_id(each.queue) is None and not metadata.was_deleted(each.queue)
+        )
+        for partition, offsets in by_partition(forgotten, self._queue_name):
+            yield f"lost with their queue if group 0 is recovered here: {partition}: {offsets}"
+
+    def _queue_name(self, queue: QueueId) -> str:
+        found = self._metadata().queue_by_id(queue)
+        return "" if found is None else found.name
+
+    def _replay_metadata(self) -> MetadataMachine:
+        """The metadata as far as this directory has them."""
+        machine = MetadataMachine(self._identity.first_cluster, self._identity.first_members())
+        with suppress(RaftqError, OSError):
+            replayed(self._metadata_log(), machine)
+        return machine

@@ -1,0 +1,111 @@
+"""Chooses the best surviving replica of each group, from the reports of stopped nodes. Pure.
+
+`raftq cluster recover` uses it to recover a whole cluster from several nodes. Each node runs it on the same
+reports, and so learns which groups it must recover itself.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from raftq.base.ids import METADATA_GROUP, GroupId
+from raftq.broker.server.replicas.inspection import ReplicaReport
+from raftq.errors import InvalidArgument
+
+
+class SurvivorReport(NamedTuple):
+    """What one data directory can contribute to a recovery."""
+
+    node: str
+    origin: str
+    """The id that its cluster was created with."""
+    positions: dict[GroupId, tuple[int, int]]
+    """Last term and last index of each replica that can be recovered."""
+    lost: Mapping[GroupId, int] = {}
+    """The number of messages that each replica needs and lacks."""
+    published: Mapping[GroupId, int] = {}
+    """The number of offsets that each replica has assigned. An older release does not report it."""
+
+
+class RecoveryAssignment(NamedTuple):
+    """One survivor's part in the recovery of a whole cluster."""
+
+    groups: list[GroupId]
+    """To recover here. With the metadata group the cluster continues from this node; otherwise it rejoins."""
+    sources: dict[GroupId, str]
+    """The node that each group is taken from."""
+
+
+def survivor(node: str, origin: int, reports: Sequence[ReplicaReport]) -> SurvivorReport:
+    usable = [each for each in reports if not each.obstacle]
+    return SurvivorReport(
+        node,
+        f"{origin:032x}",
+        positions={each.group: (each.last_term, each.last_index) for each in usable},
+        lost={each.group: each.losses.discarded_messages for each in usable},
+        published={each.group: each.published for each in usable if each.published},
+    )
+
+
+def share_of(own: SurvivorReport, survivors: Sequence[SurvivorReport]) -> RecoveryAssignment:
+    """Return what `own` must recover. The same reports give every survivor the same sources.
+
+    Raises: InvalidArgument.
+    """
+    names = [each.node for each in survivors]
+    if twice := [name for name in names if names.count(name) > 1]:
+        raise InvalidArgument(f"node {twice[0]!r} is reported twice; keep its newest report only")
+    if empty := [each.node for each in survivors if not each.origin.strip("0")]:
+        raise InvalidArgument(
+            f"node {empty[0]!r} is empty or waits to be replaced; leave its report out. If it was "
+            "prepared to rejoin, use --undo-rejoin on it and collect its report again"
+        )
+    if foreign := [each.node for each in survivors if each.origin != own.origin]:
+        raise InvalidArgument(
+            f"node {foreign[0]!r} belongs to another cluster than node {own.node!r}; leave its "
+            "report out"
+        )
+    if own.node not in names:
+        raise InvalidArgument(
+            f"node {own.node!r} is not among the survivors ({', '.join(names) or 'none'}); add the "
+            "output of `raftq cluster recover --data DIR --json`, and use one file on every node"
+        )
+    reported = survivors[names.index(own.node)]
+    if (own.positions, own.lost) != (reported.positions, reported.lost):
+        raise InvalidArgument(
+            f"the data directory of node {own.node!r} has changed since its report. If it was "
+            "recovered, start it; otherwise stop all survivors and collect their reports again"
+        )
+    first = _best(survivors, METADATA_GROUP, preferred="")
+    if not first:
+        raise InvalidArgument(
+            "no survivor has a usable replica of group 0; keep their data directories, from which "
+            "`raftq export` can still read messages"
+        )
+    groups = sorted({group for each in survivors for group in each.positions})
+    sources = {group: _best(survivors, group, preferred=first) for group in groups}
+    return RecoveryAssignment([group for group in groups if sources[group] == own.node], sources)
+
+
+def _best(survivors: Sequence[SurvivorReport], group: GroupId, *, preferred: str) -> str:
+    """The node whose replica loses the least; empty if none has the group.
+
+    Without damage, that is the newest log by Raft's rule. A replica loses the messages whose bodies it lacks,
+    and what the newest log has beyond its own.
+    """
+    holders = sorted(
+        (each for each in survivors if group in each.positions), key=lambda each: each.node
+    )
+    if not holders:
+        return ""
+    newest = max(holders, key=lambda each: each.positions[group])
+
+    def rank(survivor: SurvivorReport) -> tuple[int, tuple[int, int], bool]:
+        position = survivor.positions[group]
+        _, last_index = position
+        _, newest_index = newest.positions[group]
+        behind = max(newest_index - last_index, 0)
+        if group in survivor.published:
+            behind = max(behind, newest.published.get(group, 0) - survivor.published[group])
+        return -(survivor.lost.get(group, 0) + behind), position, survivor.node == preferred
+
+    return max(holders, key=rank).node

@@ -1,0 +1,59 @@
+"""Reads and writes the label in which a queue remembers which subscription names have had a filter.
+
+Partitions know that too, but they can be lost, or recovered from a replica that lags. A consumer's next receive
+would then create its subscription again, without the filter. The label is in the metadata, and is written
+before any partition has the subscription. Backups, standbys and mirrors copy it with the configuration.
+
+Its value is a Bloom filter in Base64, so its size is fixed. It never misses a name. After 100 names it
+mistakes one other name in a thousand for one of them, and such a subscription needs an explicit `subscribe`.
+The value is stored, so the size and the hash must not change.
+"""
+
+from base64 import b64encode
+from collections.abc import Mapping
+from typing import Any, Final
+
+from xxhash import xxh3_64_intdigest
+
+from raftq.base.queue_options import FILTERS_KEY, LABEL_PREFIX, filter_bits
+from raftq.broker.queue.config import MAX_LABELS, QueueConfig
+from raftq.errors import InvalidArgument
+
+_BYTES: Final = 192
+"""In Base64 this is the longest value that a label may have."""
+_BITS_PER_NAME: Final = 7
+
+
+def has_name(config: Mapping[str, Any], subscription: str) -> bool:
+    """Return whether a queue with this stored configuration may have had a filter under this name."""
+    missing_bits = _bits_of_name(subscription) & ~filter_bits(config)
+    return not missing_bits
+
+
+def with_name(config: dict[str, Any], subscription: str) -> dict[str, Any]:
+    """Return the configuration with one more name. Raises: InvalidArgument."""
+    return _with_bits(config, _bits_of_name(subscription))
+
+
+def with_names_of(config: dict[str, Any], present: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a requested configuration with the names of the present one. Raises: InvalidArgument."""
+    bits = filter_bits(present)
+    return _with_bits(config, bits) if bits else config
+
+
+def _with_bits(config: dict[str, Any], bits: int) -> dict[str, Any]:
+    bits |= filter_bits(config)
+    changed = config | {FILTERS_KEY: b64encode(bits.to_bytes(_BYTES)).decode()}
+    if sum(key.startswith(LABEL_PREFIX) for key in changed) > MAX_LABELS:
+        raise InvalidArgument(
+            f"a queue with filters has room for {MAX_LABELS - 1} labels; remove one"
+        )
+    return QueueConfig.from_map(changed).to_map()  # This puts the keys in their stored order.
+
+
+def _bits_of_name(subscription: str) -> int:
+    bits = 0
+    for seed in range(_BITS_PER_NAME):
+        position = xxh3_64_intdigest(subscription.encode(), seed) % (8 * _BYTES)
+        bits |= 1 << position
+    return bits

@@ -1,0 +1,116 @@
+"""Finds the risks of subscriptions, for `raftq cluster check`.
+
+These are messages that nobody consumes, and messages that are dropped because they match no filter.
+It also notes the queues that acknowledge sends early.
+"""
+
+import shlex
+from collections.abc import Iterator
+from typing import Final
+
+from raftq.base.limits import SECOND
+from raftq.base.reserved_names import MOVE_GUARD_PREFIX
+from raftq.base.text.plurals import counted
+from raftq.base.wire import operations as ops
+from raftq.checks.facts import Facts, Missing, Unknown, known
+from raftq.checks.remedies import Remedies
+from raftq.checks.report import SHOWN_MAX, Finding, Risk
+from raftq.checks.thresholds import UNCONSUMED_SECONDS
+
+_INTERNAL_PREFIX: Final = "__"
+
+
+def unconsumed_subscription(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
+    for queue in filter(_needs_consumers, facts.each_queue()):
+        names = [
+            name
+            for name, subscription in queue["subscriptions"].items()
+            if _is_unconsumed(subscription, is_growing=queue["publish_rate"] > 0)
+            and not name.startswith(MOVE_GUARD_PREFIX)
+        ]
+        # The default subscription, which nobody created on purpose, goes first.
+        names.sort(key=lambda name: (name != "default", name))
+        for count, name in enumerate(names, 1):
+            yield _unconsumed(queue, name, remedies, is_last=count == len(queue["subscriptions"]))
+
+
+def _unconsumed(queue: ops.NamedSample, name: str, remedies: Remedies, *, is_last: bool) -> Risk:
+    subscription = queue["subscriptions"][name]
+    text = (
+        f"Subscription {name} of queue {queue['name']} has {counted(subscription['ready'], 'message')} "
+        "waiting and no consumer. Start its consumer."
+    )
+    if not is_last:
+        command = remedies.raftq("queue unsubscribe", queue["name"], name)
+        return Risk(f"{text} If nobody needs it, delete it with its messages:", command)
+    # Without its last subscription, the queue would drop all later messages.
+    options = f"--subscription={shlex.quote(name)} --max {subscription['ready']} --wait 1 --json"
+    file = shlex.quote(f"unconsumed-{queue['name']}.jsonl")
+    command = remedies.raftq(f"receive {options}", queue["name"])
+    return Risk(f"{text} If there is none, move the messages to a file:", f"{command} >> {file}")
+
+
+def _needs_consumers(queue: ops.NamedSample) -> bool:
+    return _is_live_queue(queue) and not queue.get("dead_letter_sources")
+
+
+def _is_live_queue(queue: ops.NamedSample) -> bool:
+    """Return whether it is an application's queue in service. A log keeps its messages for readers."""
+    return not (
+        queue["name"].startswith(_INTERNAL_PREFIX)
+        or queue.get("log_partitions")
+        or "standby_lag_us" in queue
+        or "restoring_from" in queue
+    )
+
+
+def _is_unconsumed(subscription: ops.SubscriptionSample, *, is_growing: bool) -> bool:
+    is_served = (
+        subscription["consumers"] or subscription["in_flight"] or subscription["deliver_rate"]
+    )
+    if is_served or not subscription["ready"] or subscription.get("limit") == "paused":
+        return False
+    is_overdue = subscription["oldest_age_us"] >= UNCONSUMED_SECONDS * SECOND
+    return is_growing or is_overdue or not subscription["settled"]
+
+
+def unmatched_messages(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
+    for queue in filter(_drops_unmatched, facts.each_queue()):
+        if queue["unmatched"] > queue.get("old_unmatched", 0):
+            text = (
+                f"Queue {queue['name']} has dropped {counted(queue['unmatched'], 'message')} that matched no "
+                "filter. Correct the headers, change a filter with `raftq queue update-subscription`, "
+                "or consume a subscription that gets everything:"
+            )
+            # This name is free, because "default" never has a filter.
+            command = remedies.raftq("queue subscribe --start latest", queue["name"], "default")
+            yield Risk(text, command)
+
+
+def early_acks(facts: Facts) -> Iterator[Finding]:
+    """Note the queues that acknowledge a send before a quorum has it. Raises: Unknown."""
+    early = known(facts.cluster).get("early_acks")
+    if early is None:
+        raise Unknown("The release on the metadata leader does not report this.")
+    if not early["count"]:
+        return
+    shown = [f"{name} (acks={acks})" for name, acks in early["queues"].items()][:SHOWN_MAX]
+    rest = early["count"] - len(shown)
+    text = (
+        f"Sends to {', '.join(shown)}{f' and {rest} more' if rest else ''} are acknowledged before a "
+        "quorum has them, so losing one node can lose them. `raftq queue update QUEUE --acks quorum` ends that."
+    )
+    yield Finding("early_acks", text)
+
+
+def formerly_unmatched(facts: Facts) -> list[str]:
+    """Return the names of the queues that have dropped unmatched messages, but none lately."""
+    if isinstance(facts.queues, Missing):
+        return []
+    dropping = filter(_drops_unmatched, facts.queues)
+    return [each["name"] for each in dropping if each["unmatched"] == each.get("old_unmatched")]
+
+
+def _drops_unmatched(queue: ops.NamedSample) -> bool:
+    has_only_filters = all(each.get("filter") for each in queue["subscriptions"].values())
+    return _is_live_queue(queue) and has_only_filters and bool(queue.get("unmatched"))

@@ -1,0 +1,383 @@
+"""Makes a backup of a running cluster (`raftq backup create`).
+
+It first copies the messages while the cluster runs on, reusing the *pieces* (objects with a range of one
+partition's batches) of the previous backup. Then it takes a consistent cut, which captures the state of all
+partitions (`cut.py`), and stores that with the remaining messages. Writing the manifest commits
+the backup. Meanwhile a lease in the cluster blocks new backups, and moves of partitions between groups.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import takewhile
+from typing import Final
+
+from raftq.base.env.offload import offload
+from raftq.base.ids import GroupId
+from raftq.base.limits import SECOND
+from raftq.base.task_groups import at_most
+from raftq.base.text.plurals import abridged, counted
+from raftq.base.wire import operations as ops
+from raftq.client.client import AsyncClient
+from raftq.client.compat.older_nodes import lacks_field
+from raftq.client.results import require_complete
+from raftq.copies.backup.cluster import (
+    RENEW_SECONDS,
+    ClusterRequests,
+    Progress,
+    no_progress,
+    renewing,
+)
+from raftq.copies.backup.credentials import CredentialProtector
+from raftq.copies.backup.cut import ConsistentCut, FreezeTimeout, Key, partitions_by_group
+from raftq.copies.backup.locks import StoreLock
+from raftq.copies.backup.manifest import (
+    Manifest,
+    Needs,
+    SavedPartition,
+    SavedPiece,
+    SavedQueue,
+    check_complete,
+    time_in,
+)
+from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.backup.saving import PartitionSaver
+from raftq.copies.backup.transfers import Uploads
+from raftq.copies.backup.unfinished import backups_of, restore_notes
+from raftq.errors import (
+    Busy,
+    ClusterMismatch,
+    Corrupted,
+    InvalidArgument,
+    QueueNotFound,
+    RaftqError,
+    SessionExpired,
+)
+
+_ATTEMPTS: Final = 10
+_MISSES_MAX: Final = 3
+"""A queue that this many cuts have missed is left out, so that the others are saved."""
+_PAUSE_SECONDS: Final = 0.25
+_PARTITIONS_AT_ONCE: Final = 4
+_FILES_SHOWN: Final = 3
+
+
+async def create(
+    client: AsyncClient,
+    repository: BackupRepository,
+    *,
+    is_full: bool = False,
+    passphrase: str | None = None,
+    with_users: bool = True,
+    needs: Needs = "none",
+    progress: Progress = no_progress,
+) -> Manifest:
+    """Back up the client's cluster. With `is_full`, nothing of an earlier backup is reused.
+
+    A `passphrase` encrypts the users. `needs` says how many queues must be complete; with fewer, no
+    backup is made. Afterwards, `repository.marked` has the files that were known to be damaged.
+
+    Raises: RaftqError, OSError.
+    """
+    cluster, protector = (
+        ClusterRequests(client),
+        CredentialProtector(repository.store, passphrase, with_users),
+    )
+    catalog, _ = await cluster.catalog()
+    protector.choose(has_users=catalog["is_secured"])
+    lock = repository.lock("create", cluster.outside.clock.wall, cluster.outside.entropy.bits(64))
+    # Read before locking: on a store that is down, the attempt to release the lock would double the wait.
+    damaged = await offload(repository.damaged)
+    uploads = Uploads(repository, damaged)
+    try:
+        await offload(lock.renew)
+        newest, unreadable = await offload(_newest, repository, catalog["cluster"])
+        _report_damage(repository, damaged, unreadable)
+        earlier = await offload(_earlier_pieces, repository, newest, damaged)
+        run = _BackupRun(cluster, uploads, protector, {} if is_full else earlier, progress)
+        return await run.under_backup_lease(lock, needs)
+    finally:
+        uploads.cancel()
+        await offload(lock.release)
+
+
+def _report_damage(repository: BackupRepository, damaged: set[str], unreadable: list[str]) -> None:
+    """Report the marked objects and the unreadable backups. Only repairing them would hide a failing store."""
+    files = [f"objects/{digest}" for digest in sorted(damaged)]
+    files += [f"backups/{name}" for name in unreadable]
+    repository.marked = files
+    if files:
+        repository.warnings.append(
+            f"{repository.store} has {counted(len(files), 'damaged or missing file')}: "
+            f"{abridged(files, _FILES_SHOWN)}. A new backup copies again what it needs, but older "
+            "ones may stay damaged; check the storage"
+        )
+
+
+def _earlier_pieces(
+    repository: BackupRepository, manifest: Manifest | None, damaged: set[str]
+) -> dict[Key, list[SavedPiece]]:
+    """Return each partition's reusable pieces from the newest readable backup.
+
+    They end before the first that is missing, of the wrong size or marked as damaged.
+    """
+    if manifest is None:
+        return {}
+    sizes = {name: size for name, size in repository.sizes().items() if name not in damaged}
+    return {
+        (queue.id, number): _intact(partition.pieces, sizes)
+        for queue in manifest.queues
+        for number, partition in enumerate(queue.partitions)
+    }
+
+
+def _newest(repository: BackupRepository, cluster: str) -> tuple[Manifest | None, list[str]]:
+    """The newest readable backup, and the ids of the later ones. Raises: ClusterMismatch."""
+    unreadable: list[str] = []
+    for name in reversed(repository.backups()):
+        try:
+            manifest = repository.manifest(name)
+        except Corrupted:
+            unreadable.append(name)
+            continue
+        if manifest.cluster != cluster:
+            raise ClusterMismatch(
+                f"{repository.store} has the backups of another cluster; give each cluster its own "
+                "directory or prefix, also one that was restored from these backups or promoted"
+            )
+        return manifest, unreadable
+    return None, unreadable
+
+
+def _place_last(repository: BackupRepository, manifest: Manifest) -> None:
+    """Make the backup's id sort after all others. Raises: ClusterMismatch if another cluster has come first."""
+    if names := repository.backups():
+        _newest(repository, manifest.cluster)
+        manifest.follows = time_in(names[-1])
+
+
+def _intact(pieces: list[SavedPiece], sizes: dict[str, int]) -> list[SavedPiece]:
+    return list(takewhile(lambda piece: sizes.get(piece.digest) == piece.size, pieces))
+
+
+async def _keep_locked(lock: StoreLock) -> None:
+    """Renew the lock until cancelled. A failure here is noticed by the commit."""
+    while True:
+        await asyncio.sleep(RENEW_SECONDS)
+        with suppress(RaftqError, OSError):
+            await offload(lock.renew)
+
+
+class _BackupRun:
+    """One backup in progress. It repeats the cut if a move or a timeout spoils it."""
+
+    def __init__(
+        self,
+        cluster: ClusterRequests,
+        uploads: Uploads,
+        protector: CredentialProtector,
+        earlier: dict[Key, list[SavedPiece]],
+        progress: Progress,
+    ) -> None:
+        self._cluster = cluster
+        self._uploads = uploads
+        self._protector = protector
+        self._earlier = earlier
+        self._progress = progress
+        self._number = cluster.outside.entropy.bits(62)  # Identifies this run's backup lease.
+        self._savers: dict[Key, PartitionSaver] = {}
+        self._hold = FreezeTimeout()  # How long a cut may freeze the groups.
+        self._misses: Counter[int] = Counter()
+        self._step = ("", 0, 0)
+        self._first_new_queue: int | None = None
+        """Queues with this id or a higher one were created after the backup began."""
+        self._cuts_during_forwarding = 0
+
+    def _backup_lease(self, *, is_running: bool, cut_at: int = 0) -> ops.Call[ops.Empty]:
+        return ops.BACKUP_LEASE(run=self._number, is_running=is_running, cut_at=cut_at)
+
+    async def _take_backup_lease(self) -> None:
+        """Take the lease, and tell the cluster of the damaged files before this backup repairs them."""
+        # Long enough for the backup lease of a command that was killed to expire.
+        wait_seconds = self._cluster.client.timeout + ops.BACKUP_LEASE_MICROS / SECOND
+        if damaged_files := len(self._uploads.repository.marked):
+            request = ops.BACKUP_LEASE(
+                run=self._number, is_running=True, cut_at=0, damaged_files=damaged_files
+            )
+            try:
+                await self._cluster.call(request, wait_seconds)
+            except InvalidArgument as error:
+                if not lacks_field(error, "damaged_files"):  # Nodes before 0.9.0 lack the metric.
+                    raise
+            else:
+                return
+        await self._cluster.call(self._backup_lease(is_running=True), wait_seconds)
+
+    async def under_backup_lease(self, lock: StoreLock, needs: Needs) -> Manifest:
+        await self._take_backup_lease()
+        locking, cut_at = asyncio.ensure_future(_keep_locked(lock)), 0
+        try:
+            with renewing(lambda: self._cluster.call(self._backup_lease(is_running=True))):
+                manifest = await self._save()
+                check_complete(manifest, needs, "no backup was made, because it would lack")
+                await self._uploads.finish()
+            await offload(_place_last, self._uploads.repository, manifest)
+            await offload(lock.renew)
+            try:
+                await offload(self._uploads.repository.commit, manifest)
+            except (asyncio.CancelledError, ConnectionError, TimeoutError):
+                lock.abandon()  # Leave it to expire, because the write may still arrive.
+                raise
+            cut_at = manifest.cut_at
+            return manifest
+        finally:
+            locking.cancel()
+            with suppress(RaftqError):  # The backup lease expires.
+                ended = self._backup_lease(is_running=False, cut_at=cut_at)
+                await self._cluster.call(ended, None if cut_at else RENEW_SECONDS)
+
+    async def _save(self) -> Manifest:
+        for attempt in range(1, _ATTEMPTS + 1):
+            before = await self._settled_catalog()
+            groups = partitions_by_group(before)
+            copies = [partial(self._copy, key, group) for group in groups for key in groups[group]]
+            await self._each("copying messages", copies)
+            cut = ConsistentCut(self._cluster)
+            try:
+                with renewing(cut.renew):
+                    catalog, time = await cut.take(before, self._hold)
+                    return await self._finish(cut, self._without_unsettled(cut, catalog), time)
+            except (SessionExpired, QueueNotFound) as error:
+                problem = str(error)
+            finally:
+                await cut.end()
+            await asyncio.sleep(attempt * _PAUSE_SECONDS)
+        raise Busy(f"no consistent cut in {_ATTEMPTS} attempts; the last ended with: {problem}")
+
+    async def _settled_catalog(self) -> ops.Catalog:
+        """Fetch the catalog, waiting a while for earlier moves and forced deletes, which can spoil a cut."""
+        now = self._cluster.outside.clock.monotonic
+        until = now() + self._cluster.client.timeout * SECOND
+        while True:
+            catalog, _ = await self._cluster.catalog()
+            if self._first_new_queue is None:
+                self._first_new_queue = catalog["next_queue"]
+            # The obstacle is the reason why a cut may miss a queue now.
+            is_settled = not (catalog["obstacle"] or self._targets(catalog.get("forwarding", ())))
+            if is_settled or now() >= until:
+                return catalog
+            await asyncio.sleep(_PAUSE_SECONDS)
+
+    def _targets(self, forwarding: Iterable[tuple[int, str]]) -> set[str]:
+        """Return the dead-letter queues that these queues forward to, if they existed when the backup began.
+
+        Later queues could keep the backup from ever ending.
+        """
+        return {target for queue, target in forwarding if queue < (self._first_new_queue or 0)}
+
+    def _lacking(self, forwarding: Iterable[tuple[int, str]]) -> list[str]:
+        """The dead-letter queues whose copies may lack what these deleted queues forward to them.
+
+        Such messages are in neither queue at the cut. Raises: SessionExpired to try again.
+        """
+        if targets := sorted(self._targets(forwarding)):
+            self._cuts_during_forwarding += 1
+            if self._cuts_during_forwarding < _MISSES_MAX:
+                raise SessionExpired(f"a deleted queue is forwarding to queue {targets[0]!r}")
+        return targets
+
+    def _without_unsettled(self, cut: ConsistentCut, catalog: ops.Catalog) -> ops.Catalog:
+        """List the queues that are moving or growing as incomplete. Raises: SessionExpired to try again."""
+        growing = [
+            q for q in catalog["queues"] if q["config"].get("partitions", 1) > len(q["groups"])
+        ]
+        unsettled = {each["id"]: each["name"] for each in cut.missing + growing}
+        self._misses.update(unsettled.keys())
+        for number, name in unsettled.items():
+            if self._misses[number] < _MISSES_MAX:
+                raise SessionExpired(f"queue {name!r} is moving or growing")
+        return catalog | {
+            "queues": [each for each in catalog["queues"] if each["id"] not in unsettled],
+            "incomplete": list(dict.fromkeys([*catalog["incomplete"], *unsettled.values()])),
+        }
+
+    def _saver(self, key: Key) -> PartitionSaver:
+        if key not in self._savers:
+            earlier = self._earlier.pop(key, [])
+            self._savers[key] = PartitionSaver(self._cluster, self._uploads, key, earlier)
+        return self._savers[key]
+
+    async def _copy(self, key: Key, group: GroupId) -> None:
+        with suppress(QueueNotFound):  # The cut decides which queues exist.
+            await self._saver(key).copy(group, 0, lambda: self._progress(*self._step))
+
+    async def _finish(self, cut: ConsistentCut, catalog: ops.Catalog, time: int) -> Manifest:
+        saved: dict[Key, SavedPartition] = {}
+        remaining: dict[int, ops.CatalogQueue] = {each["id"]: each for each in catalog["queues"]}
+        forwarding: list[tuple[int, str]] = list(catalog.get("forwarding", ()))
+
+        async def finish(key: Key) -> None:
+            at, queue = cut.partitions[key], remaining.get(key[0])
+            if queue is None:
+                return
+            try:
+                saved[key] = await self._saver(key).finish(at, cut.numbers[at.group])
+            except QueueNotFound:
+                if not await self._cluster.has_deleted(queue):
+                    raise
+                remaining.pop(key[0], None)
+                if target := queue["config"].get("dead_letter_queue"):
+                    forwarding.append((queue["id"], target))
+
+        steps = [partial(finish, key) for key in cut.partitions if key[0] in remaining]
+        await self._each("saving the cut", steps)
+        names = {each["name"] for each in remaining.values()}
+        lacking = self._lacking(each for each in forwarding if each[1] in names)
+        creators = await self._creators(catalog)
+        queues = [
+            SavedQueue(
+                each["id"],
+                each["name"],
+                each["config"],
+                [saved[each["id"], number] for number in range(len(each["groups"]))],
+                list(each["groups"]),
+                each["family"],  # With "reach": how transactions tie it to other queues.
+                each["reach"],
+                creators.get(each["id"], ""),
+            )
+            for each in remaining.values()
+        ]
+        cluster, reply = catalog["cluster"], await self._cluster.users()
+        users, protection = await offload(self._protector.protect, reply, cluster)
+        return Manifest(
+            cluster,
+            time,
+            catalog["is_secured"],
+            catalog["settings"],
+            await self._uploads.put(users),
+            queues,
+            list(dict.fromkeys([*catalog["incomplete"], *lacking])),
+            protection,
+            # The backups from which queues are being restored.
+            backups_of(await restore_notes(self._cluster, catalog)),
+        )
+
+    async def _creators(self, catalog: ops.Catalog) -> dict[int, str]:
+        """The creator of each queue, by its id. The catalog of a node before release 0.8.0 lacks them."""
+        queues = catalog["queues"]
+        if catalog["is_secured"] and any("creator" not in each for each in queues):
+            listed = require_complete(await self._cluster.client.list_queues())
+            return {each.id: each.creator or "" for each in listed}
+        return {each["id"]: each.get("creator", "") for each in queues}
+
+    async def _each(self, phase: str, steps: Sequence[Callable[[], Awaitable[None]]]) -> None:
+        async def work(step: Callable[[], Awaitable[None]]) -> None:
+            await step()
+            self._step = (phase, self._step[1] + 1, len(steps))
+            self._progress(*self._step)
+
+        self._step = (phase, 0, len(steps))
+        self._progress(*self._step)
+        await at_most(_PARTITIONS_AT_ONCE, map(work, steps))

@@ -1,0 +1,659 @@
+"""Restores queues from a backup into a running cluster.
+
+A restore reuses the import side of a partition's move between groups. Each queue is created with a label that names the
+backup, filled by an import, given its own configuration, and then switched, which puts it into service.
+A repeated restore recognizes its unfinished queues by that label or by their import.
+
+Users get their grants only once all queues exist, because their programs can then create queues.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final, cast
+
+from raftq.base import levels
+from raftq.base.env.offload import offload
+from raftq.base.limits import FEATURE_LEVEL, SECOND
+from raftq.base.queue_options import LINK_OPTIONS, exported_options
+from raftq.base.reserved_names import RESTORE_LABEL
+from raftq.base.task_groups import together
+from raftq.base.text import going_back
+from raftq.base.text.commands import queue_command
+from raftq.base.text.parsing import exact_duration
+from raftq.base.text.plurals import counted
+from raftq.base.wire import operations as ops
+from raftq.broker.partition_copy import PartitionCopy, copy_partitions
+from raftq.client.client import AsyncClient
+from raftq.client.options import read_queue_options
+from raftq.copies.backup import users
+from raftq.copies.backup.cluster import ClusterRequests, Progress, no_progress
+from raftq.copies.backup.credentials import Passphrases, SavedUsers
+from raftq.copies.backup.damage import DamageReport, RestoreLosses
+from raftq.copies.backup.manifest import Manifest, SavedQueue
+from raftq.copies.backup.next_steps import Credential, NextStep, after_restore
+from raftq.copies.backup.placement import RestorePlacement
+from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.backup.source import STREAM_BITS, SavedSource, has_other_loss, keeps_due_times
+from raftq.copies.backup.survey import SurveyedQueues, survey_queues
+from raftq.copies.backup.unfinished import restore_notes
+from raftq.errors import (
+    Corrupted,
+    InvalidArgument,
+    MoveFailed,
+    QueueExists,
+    QueueNotEmpty,
+    QueueNotFound,
+    Throttled,
+    Timeout,
+    UnsupportedVersion,
+)
+
+_QUEUES_AT_ONCE: Final = 500
+"""A cluster runs at most 1,000 moves."""
+_POLL_SECONDS: Final = 0.05
+_FORWARDING: Final = "dead_letter_queue"
+_LABEL: Final = f"label:{RESTORE_LABEL}"
+"""The key of that label in a queue's stored configuration."""
+_SHARED: Final = (
+    "queue {!r} exists, and a copy would put its messages into the live {!r} when they expire or the "
+    "copy is deleted; --keep-dead-letter-queue keeps the link, and `raftq queue update` adds it"
+)
+_START_AGAIN: Final = (
+    "the backup's files have changed since the restore began. Repeat it; if this error stays, first "
+    "delete the queues that `raftq queue list` shows as restoring, with --force"
+)
+
+
+@dataclass
+class RestoreResult(RestoreLosses):
+    """What a restore did. `queues` maps the names in the backup to the new ones."""
+
+    backup: str
+    queues: dict[str, str] = field(default_factory=dict)
+    skipped: list[str] = field(default_factory=list)
+    users: list[str] = field(default_factory=list)
+    settings: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    scheduled_messages: int = 0
+    """The restored messages that were waiting for a due time or a retry."""
+    postponed_messages: int = 0
+    """Those of them that are now due later, by at most `postponed_seconds`."""
+    postponed_seconds: float = 0.0
+    # The saved tokens and access keys that the cluster lacks.
+    left_out: list[Credential] = field(default_factory=list)
+    next_steps: list[NextStep] = field(default_factory=list)
+    versions_void: bool = False
+    """Whether a restored queue's writers are likely to keep key versions or offsets."""
+    positions_warning: str | None = None
+    """Says that stored positions can name other messages now; None if no queue was restored."""
+
+    def due_times_text(self) -> str | None:
+        """Says what became of the scheduled messages, if there are any."""
+        if self.postponed_messages:
+            messages = counted(self.postponed_messages, "scheduled message")
+            distance = exact_duration(max(round(self.postponed_seconds), 1))
+            return (
+                f"postponed {messages} by {distance}, the age of the backup; to keep the original "
+                "times, delete the restored queues before clients use them, and repeat with --keep-due-times"
+            )
+        if self.scheduled_messages:
+            return f"kept the due times of {counted(self.scheduled_messages, 'scheduled message')}"
+        return None
+
+
+@dataclass
+class _RestoredQueue:
+    """One queue that is being restored."""
+
+    saved: SavedQueue
+    name: str
+    note: str  # Names the backup and the saved queue, in the label and in the import.
+    queue: ops.QueueDefinition | None
+    move: ops.MoveStatus | None
+    copies: dict[int, PartitionCopy] = field(default_factory=dict)
+    """By partition, until the queue is switched."""
+
+
+async def restore(
+    client: AsyncClient,
+    repository: BackupRepository,
+    manifest: Manifest,
+    *,
+    names: Mapping[str, str] | None = None,
+    with_users: bool = True,
+    passphrase: Passphrases = None,
+    skip_existing: bool = False,
+    keeps_dead_letter_queue: bool = False,
+    keep_due_times: bool = False,
+    accept_loss: bool = False,
+    progress: Progress = no_progress,
+) -> RestoreResult:
+    """Restore the queues in `names` under their new names; by default all, with users and settings.
+
+    A copy beside its original does not forward to that one's dead-letter queue, unless
+    `keeps_dead_letter_queue`. Scheduled messages and retries are postponed by the backup's age, unless
+    `keep_due_times`. Either way, times to live and retention resume from the time of the backup.
+
+    Damage that costs needed messages or the users raises Corrupted. With `accept_loss`, everything else is
+    restored, and the result lists the loss.
+
+    Raises: RaftqError, OSError. Nothing has changed after Corrupted, QueueExists or a wrong passphrase.
+    """
+    cluster, is_whole = ClusterRequests(client), names is None
+    if names is None:
+        partial_copies = [
+            each for each in manifest.queues if _lacks_only_dead_letters(manifest, each)
+        ]
+        names = {each.name: each.name for each in manifest.complete + partial_copies}
+    _check_saved(manifest, names)
+    if len(set(names.values())) < len(names):
+        raise InvalidArgument("two queues cannot be restored under one name")
+    catalog, now = await cluster.catalog()
+    if is_whole and with_users and manifest.is_secured and not catalog["is_secured"]:
+        raise InvalidArgument(
+            "the backup is of a secured cluster, and this one is open; create its administrator "
+            "first, or restore with --no-users"
+        )
+    run = _RestoreRun(cluster, repository, manifest, names, progress, keep_due_times=keep_due_times)
+    result = run.result
+    is_secured = catalog["is_secured"]
+    restores_users = is_whole and with_users
+    targets = await run.plan(skip_existing=skip_existing)
+    saved_users = await run.verify(
+        targets, passphrase, needs_users=restores_users, accept_loss=accept_loss
+    )
+    if restores_users:
+        await users.check_grants(cluster, saved_users)
+    present = {each.name or "" for each in await client.list_users()} if is_secured else set()
+    counts = Counter(each.creator for each in manifest.queues if each.creator)
+    accounts = users.UserRestore(cluster, saved_users, present, counts, may_create=restores_users)
+    await accounts.resume(now)
+    await run.create(targets, accounts if is_secured and manifest.is_secured else None)
+    if with_users and is_secured:
+        created = {each.saved.name: each.name for each in targets}
+        await users.restore_quotas(cluster, saved_users, created)
+    await run.fill(targets, accounts, keeps_dead_letter_queue=keeps_dead_letter_queue)
+    if is_whole:
+        result.settings = await users.restore_settings(cluster, manifest, catalog)
+    if restores_users:
+        result.warnings += await accounts.finish()
+        result.users = sorted(accounts.created)
+        if manifest.credentials == "omitted":
+            result.warnings.append("the backup was made with --no-users, so it has no users")
+    if is_whole and is_secured:
+        result.left_out = await accounts.left_out(now)
+    run.note_reused_offsets()
+    result.next_steps = after_restore(
+        result.left_out,
+        store=str(repository.store),
+        new_cluster=None if catalog["cluster"] == manifest.cluster else catalog["cluster"],
+        credentials=manifest.credentials,
+    )
+    return result
+
+
+def _check_features(features: dict[str, levels.Rule], level: int) -> None:
+    """Refuse the queues for which the cluster's feature level is too low.
+
+    Their import would too, but only after all queues exist.
+    """
+    for name, rule in sorted(features.items()):
+        if not rule.at(level):
+            raise UnsupportedVersion(
+                f"queue {name!r} cannot be restored here, because {rule.requirement}; "
+                "upgrade the cluster, or restore only other queues"
+            )
+
+
+def _lacks_only_dead_letters(manifest: Manifest, queue: SavedQueue) -> bool:
+    """Whether the queue is incomplete only because a deleted queue was forwarding dead letters to it."""
+    return queue.name in manifest.incomplete and _LABEL not in queue.config
+
+
+def _check_saved(manifest: Manifest, names: Iterable[str]) -> None:
+    """Raise QueueNotFound unless the backup has the messages of these queues.
+
+    Of a queue that was being restored, a backup has at most what clients sent before that began.
+    """
+    saved = {
+        queue.name
+        for queue in manifest.queues
+        if queue.name not in manifest.incomplete
+        or _lacks_only_dead_letters(manifest, queue)
+        or any(each.pieces for each in queue.partitions)
+    }
+    if (name := min(set(names) - saved, default=None)) is not None:
+        problem = "lacks the messages of" if name in manifest.incomplete else "has no"
+        raise QueueNotFound(
+            f"backup {manifest.name} {problem} queue {name!r}; `raftq backup list --json` "
+            "shows which backups have it, and --backup selects one"
+        )
+
+
+class _RestoreRun:
+    """One restore in progress. `restore` calls `plan`, `verify`, `create` and `fill`, in that order."""
+
+    def __init__(
+        self,
+        cluster: ClusterRequests,
+        repository: BackupRepository,
+        manifest: Manifest,
+        names: Mapping[str, str],
+        progress: Progress,
+        *,
+        keep_due_times: bool,
+    ) -> None:
+        self._keep_due_times = keep_due_times
+        self._verified = SurveyedQueues()
+        self._level = FEATURE_LEVEL
+        self._finished: list[SavedQueue] = []
+        """The skipped queues that an earlier run has restored from this backup."""
+        self._cluster = cluster
+        self._repository = repository
+        self._manifest = manifest
+        self._names = names
+        self._progress = progress
+        # Keeps the queues that transactions use together in the same groups.
+        self._placement = RestorePlacement(manifest.queues)
+        self._done = self._total = 0
+        self.result = RestoreResult(manifest.name)
+
+    async def _moves(self) -> list[ops.MoveStatus]:
+        return (await self._cluster.call(ops.PARTITION_MOVES()))["moves"]
+
+    async def plan(self, *, skip_existing: bool) -> list[_RestoredQueue]:
+        """List the queues to restore, by id, so that a queue follows the one it is colocated with."""
+        moves = await self._moves()
+        running = {_import_key(move): move for move in moves if move["phase"] == "copying"}
+        switched = {_import_key(move) for move in moves if move["phase"] == "switched"}
+        targets = []
+        for saved in sorted(self._manifest.queues, key=lambda each: each.id):
+            if (name := self._names.get(saved.name)) is None:
+                continue
+            note = ops.restore_note(self._manifest.name, saved.id)
+            queue = await self._cluster.find(name)
+            move = running.get((queue["id"], note)) if queue else None
+            if queue is None or move or dict(queue["config"]).get(_LABEL) == note:
+                targets.append(_RestoredQueue(saved, name, note, queue, move))
+            elif queue["state"] == "restoring":
+                raise await self._unfinished(queue)
+            elif skip_existing:
+                self.result.skipped.append(name)
+                if (queue["id"], note) in switched:
+                    self._finished.append(saved)
+            else:
+                raise QueueExists(
+                    f"queue {name!r} exists, and a restore overwrites nothing; delete it, give "
+                    "another name with --as, or leave it out with --skip-existing"
+                )
+        return targets
+
+    async def _unfinished(self, queue: ops.QueueDefinition) -> QueueExists:
+        """The error for a queue that another restore has begun. To skip it would hide that."""
+        name, (catalog, _) = queue["name"], await self._cluster.catalog()
+        backup = ops.restored_backup((await restore_notes(self._cluster, catalog)).get(name, ""))
+        return QueueExists(
+            f"queue {name!r} is being restored by another command; if that was interrupted, repeat "
+            f"it with --backup {backup or 'ID'}, or run `{queue_command('delete', name, '--force')}`"
+        )
+
+    async def verify(
+        self,
+        targets: list[_RestoredQueue],
+        passphrase: Passphrases,
+        *,
+        needs_users: bool,
+        accept_loss: bool,
+    ) -> SavedUsers:
+        """Read the users and all objects of the queues, and put what their damage costs into the result.
+
+        Raises: Corrupted, UnsupportedVersion, AuthenticationFailed, and what the store raises.
+        """
+        report = DamageReport(self._repository, self._manifest, self.result, self.result.warnings)
+        saved_users = await offload(partial(report.read_users, passphrase, needs_users=needs_users))
+        queues = [each.saved for each in targets]
+        if accept_loss:
+            # An interrupted run has not listed the loss of the queues that it finished.
+            queues += self._finished
+        self._verified = await survey_queues(self._repository, queues, self._progress)
+        report.add(list(self._verified.damage.values()))
+        if not accept_loss:
+            await offload(report.require_no_loss)
+        if self._verified.features or self._verified.damage:
+            self._level = (await self._cluster.client.status())["feature_level"] or 0
+            _check_features(self._verified.features, self._level)
+        return saved_users
+
+    async def create(
+        self, targets: list[_RestoredQueue], accounts: users.UserRestore | None
+    ) -> None:
+        """Create the queues, and with `accounts` their creators.
+
+        Imports begin as early as they can: nothing can be colocated with a queue in an import.
+        """
+        without_creator: dict[str, list[str]] = {}
+        bases = {each.saved.config.get("colocate_with") for each in targets}
+        await self._find_related(targets)
+        for count, target in enumerate(targets):
+            self._progress("creating queues", count, len(targets))
+            if accounts and (reason := await self._create_as_creator(target, accounts)):
+                without_creator.setdefault(reason, []).append(target.name)
+            target.queue = target.queue or await self._create(target)
+            if not self._placement.add(target.saved, target.queue):
+                self.result.warnings.append(going_back.split_from_its_transactions(target.name))
+            if target.move is None and count < _QUEUES_AT_ONCE and target.saved.name not in bases:
+                await self._begin(target)
+        self.result.warnings += [
+            going_back.without_creator(reason, names, counted_against="the user who restored them")
+            for reason, names in without_creator.items()
+        ]
+
+    async def _create_as_creator(
+        self, target: _RestoredQueue, accounts: users.UserRestore
+    ) -> str | None:
+        """Create the queue in the name of its creator, if it had one. Returns why that is impossible."""
+        creator = target.saved.creator
+        # A copy beside its original must not use up the quota of the live application.
+        if creator == "" or await self._original_of(target.saved):
+            return None
+        if creator is None:
+            return "the backup is from before release 0.8.0 and records no creators"
+        if not await accounts.ensure_creator(creator):
+            return f"the creator {creator!r} is not a user of this cluster"
+        try:
+            target.queue = target.queue or await self._create(target, creator)
+        except Throttled:
+            return f"the creator {creator!r} may have no more queues or partitions"
+        if target.queue.get("creator") != creator:
+            return f"the restore began without the creator {creator!r}"
+        return None
+
+    async def _find_related(self, targets: list[_RestoredQueue]) -> None:
+        """Look up the existing queues, restored or not, that share transactions with new ones, to place them together.
+
+        A copy beside its original is not tied to live queues, whose moves it would block.
+        """
+        taken = set(self._names.values()) - self._names.keys()
+        related = {
+            each[0].id: each for t in targets if (each := self._placement.related.get(t.saved.id))
+        }
+        for queues in related.values():
+            has_copy = any([await self._original_of(each) for each in queues])
+            for saved in queues:
+                name = self._names.get(saved.name, saved.name)
+                if saved.name not in taken and (queue := await self._cluster.find(name)):
+                    self._placement.add(saved, queue, ties=name != saved.name or not has_copy)
+
+    async def fill(
+        self,
+        targets: list[_RestoredQueue],
+        accounts: users.UserRestore,
+        *,
+        keeps_dead_letter_queue: bool,
+    ) -> None:
+        self._total = sum(each.saved.size for each in targets)
+        for first in range(0, len(targets), _QUEUES_AT_ONCE):
+            some = targets[first : first + _QUEUES_AT_ONCE]
+            await self._fill_unless_switched(some, keeps_dead_letter_queue=keeps_dead_letter_queue)
+            if some[-1] is targets[-1]:
+                # Any earlier, a creator's program could send to a queue whose import has not begun.
+                await accounts.complete_creators()
+            await self._switch(some)
+            for target in some:
+                self._count_scheduled(target)
+                target.copies.clear()
+
+    def note_reused_offsets(self) -> None:
+        """Put the warning about stored positions into the result. An interrupted run has not given it."""
+        result = self.result
+        restored = [each for each in self._manifest.queues if each.name in result.queues]
+        result.versions_void = any(going_back.hands_out_versions(each.config) for each in restored)
+        if restored or self._finished:
+            result.positions_warning = going_back.reused_offsets(
+                "restore", are_versions_void=result.versions_void
+            )
+
+    def _postponed(self, target: _RestoredQueue) -> list[tuple[int, int]]:
+        """The number of postponed messages and the microseconds, for each partition that has any."""
+        return [
+            # `state_shift` is what the target has added to the saved times.
+            (count, copy.state_shift)
+            for number, copy in target.copies.items()
+            if (count := self._verified.delayed[target.saved.id, number])
+            if copy.state_shift > 0 and not keeps_due_times(copy.stream)
+        ]
+
+    def _count_scheduled(self, target: _RestoredQueue) -> None:
+        result = self.result
+        for number in target.copies:
+            result.scheduled_messages += self._verified.delayed[target.saved.id, number]
+        for count, micros in self._postponed(target):
+            result.postponed_messages += count
+            result.postponed_seconds = max(result.postponed_seconds, micros / SECOND)
+
+    def _check_due_times(self, targets: list[_RestoredQueue]) -> None:
+        """Refuse to open queues whose messages an interrupted restore has postponed for good."""
+        if names := [each.name for each in targets if self._postponed(each)]:
+            raise MoveFailed(
+                f"the restore of {', '.join(names)} began without --keep-due-times; delete each "
+                "with `raftq queue delete NAME --force`, and repeat"
+            )
+
+    def _check_losses(self, targets: list[_RestoredQueue]) -> None:
+        """Refuse to open a queue with a loss that an interrupted restore has accepted, and this one would not list."""
+        for target in targets:
+            for number, copy in target.copies.items():
+                if has_other_loss(
+                    copy.stream, self._verified.damage.get((target.saved.id, number))
+                ):
+                    raise MoveFailed(
+                        f"the restore of {target.name!r} began with other damage in the backup; "
+                        f"delete it with `{queue_command('delete', target.name, '--force')}`, and repeat"
+                    )
+
+    async def _fill_unless_switched(
+        self, targets: list[_RestoredQueue], *, keeps_dead_letter_queue: bool
+    ) -> None:
+        """Import the queues' partitions, leaving out any queue that turns out to be switched already.
+
+        An interrupted restore's request to switch a queue can arrive while this restore runs.
+
+        That queue is then complete, and refuses to be filled again. The others are still filled.
+        """
+        while targets:
+            try:
+                await self._fill(targets, keeps_dead_letter_queue=keeps_dead_letter_queue)
+            except InvalidArgument:
+                unswitched = await self._not_switched(targets)
+                if len(unswitched) == len(targets):
+                    raise
+                targets = unswitched
+            else:
+                return
+
+    async def _fill(self, targets: list[_RestoredQueue], *, keeps_dead_letter_queue: bool) -> None:
+        copies = [copy for each in targets for copy in await self._copies(each)]
+        try:
+            await copy_partitions(copies)
+        except Corrupted as error:
+            raise MoveFailed(f"{error}; {_START_AGAIN}") from error
+        self._check_losses(targets)
+        if self._keep_due_times:
+            self._check_due_times(targets)
+        for target in targets:
+            link = self._link(target, _FORWARDING)
+            if link and not keeps_dead_letter_queue and await self._is_shared(target, _FORWARDING):
+                self._warn(target, _FORWARDING, _SHARED.format(target.saved.name, *link.values()))
+                link = {}
+            await self._configure(target, link)
+
+    async def _not_switched(self, targets: list[_RestoredQueue]) -> list[_RestoredQueue]:
+        switched = {move["move"] for move in await self._moves() if move["phase"] == "switched"}
+        return [each for each in targets if each.move is None or each.move["move"] not in switched]
+
+    def _link(self, target: _RestoredQueue, option: str) -> dict[str, str]:
+        """The option that names another queue, if it is set, with that queue's new name."""
+        other = target.saved.config.get(option)
+        return {option: self._names.get(other, other)} if other else {}
+
+    async def _original_of(self, saved: SavedQueue) -> ops.QueueDefinition | None:
+        """The live queue beside which this one is restored under another name, if any."""
+        if self._names.get(saved.name, saved.name) == saved.name:
+            return None
+        if saved.name in self._names.values() and saved.name not in self.result.skipped:
+            return None  # The original's name is now that of a restored queue.
+        return await self._cluster.find(saved.name)
+
+    async def _is_shared(self, target: _RestoredQueue, option: str) -> bool:
+        """Whether the queue is a copy beside its original, and the option would name the same queue in both."""
+        saved = target.saved
+        if (original := await self._original_of(saved)) is None:
+            return False
+        live = saved.config[option], dict(original["config"]).get(option)
+        return self._link(target, option)[option] in live
+
+    def _warn(self, target: _RestoredQueue, option: str, error: Exception | str) -> None:
+        self.result.warnings.append(f"queue {target.name!r} is restored without {option}: {error}")
+
+    async def _create(self, target: _RestoredQueue, creator: str = "") -> ops.QueueDefinition:
+        """Create the empty queue. Until it is complete it can be deleted, and has no dead-letter queue."""
+        # The link options are those that name another queue.
+        config = {
+            k: v for k, v in target.saved.config.items() if k not in (*LINK_OPTIONS, "protected")
+        }
+        options: dict[str, Any] = exported_options(config) | {
+            "labels": {RESTORE_LABEL: target.note}
+        }
+        colocation: dict[str, Any] = self._link(target, "colocate_with")
+        if colocation and await self._is_shared(target, "colocate_with"):
+            reason = f"a copy would keep the live {colocation['colocate_with']!r} from growing"
+            self._warn(target, "colocate_with", reason)
+            colocation = {}
+
+        async def create(given: dict[str, Any]) -> None:
+            ties = self._placement.ties(target.saved)
+            request = ops.CREATE_QUEUE(
+                name=target.name, config=read_queue_options(given), ties=ties
+            )
+            await self._cluster.call(ops.Call(request, creator=creator) if creator else request)
+
+        try:
+            await create(options | colocation)
+        except (InvalidArgument, QueueNotFound) as error:
+            if not colocation:
+                raise
+            await create(options)
+            self._warn(target, "colocate_with", error)
+        if (queue := await self._cluster.find(target.name)) is None:
+            raise QueueNotFound(f"queue {target.name!r} was deleted during the restore")
+        return queue
+
+    async def _begin(self, target: _RestoredQueue) -> ops.MoveStatus:
+        """Begin the queue's import.
+
+        Its label has kept messages out so far, unless a node is too old to know it.
+        """
+        assert target.queue is not None, "it was created"
+        if target.move is None:
+            request = ops.BEGIN_IMPORT(name=target.name, id=target.queue["id"], note=target.note)
+            target.move = (await self._cluster.call(request))["move"]
+        if len(target.move["parts"]) != len(target.saved.partitions):
+            raise MoveFailed(f"queue {target.name!r} has grown; delete it with --force, and repeat")
+        try:
+            for part in target.move["parts"]:  # One for each partition.
+                await self._import_progress(_side(target.move, part))
+        except QueueNotEmpty as error:
+            await self._cluster.call(ops.END_MOVE(move=target.move["move"], switch=False))
+            raise QueueNotEmpty(
+                f"a client has sent to queue {target.name!r} before it was restored; stop the "
+                "senders, consume and delete that queue, and repeat the restore"
+            ) from error
+        return target.move
+
+    async def _import_progress(self, side: ops.InMove) -> ops.ImportProgress:
+        """Begin a partition's import if need be, and return how far it is."""
+        request = ops.IMPORT_BATCHES(data=b"", position=0, size=0, shift=0, **side)
+        return await self._cluster.call(request)
+
+    async def _log_time(self, side: ops.InMove) -> int:
+        return (await self._import_progress(side))["log_time"]
+
+    async def _copies(self, target: _RestoredQueue) -> list[PartitionCopy]:
+        move = await self._begin(target)
+        for part in move["parts"]:
+            side = _side(move, part)
+            number = part["partition"]
+            source = SavedSource(
+                self._repository,
+                target.saved,
+                number,
+                self._cluster.outside.entropy.bits(STREAM_BITS),
+                state=self._verified.states.pop((target.saved.id, number), None),
+                target_time=partial(self._log_time, side) if self._keep_due_times else None,
+                damage=self._verified.damage.get((target.saved.id, number)),
+                level=self._level,
+            )
+            target.copies[number] = PartitionCopy(
+                (source, side), (self._cluster.call, side), self._copied, source.choose_shift
+            )
+        return list(target.copies.values())
+
+    def _copied(self, size: int) -> None:
+        self._done += size
+        self._progress("restoring", self._done, self._total)
+
+    async def _configure(self, target: _RestoredQueue, forwarding: dict[str, str]) -> None:
+        assert target.queue is not None, "it was created"
+        number, config = target.queue["id"], dict(target.saved.config)
+        for option in (*LINK_OPTIONS, _LABEL):
+            config.pop(option, None)
+        if base := target.queue["config"].get("colocate_with"):
+            config["colocate_with"] = base
+
+        async def configure(more: dict[str, str]) -> None:
+            whole = cast("ops.StoredConfig", config | more)
+            await self._cluster.call(ops.CONFIGURE_IMPORT(id=number, config=whole))
+
+        try:
+            await configure(forwarding)
+        except InvalidArgument as error:
+            if not forwarding:
+                raise
+            await configure({})
+            self._warn(target, _FORWARDING, error)
+
+    async def _switch(self, targets: list[_RestoredQueue]) -> None:
+        """Put the imported queues into service, and wait for their groups. Raises: MoveFailed, Timeout."""
+        numbers = {each.move["move"]: each for each in targets if each.move}
+        ends = [self._cluster.call(ops.END_MOVE(move=number, switch=True)) for number in numbers]
+        for reply in await together(ends):
+            move = reply["move"]
+            target = numbers[move["move"]]
+            if move["phase"] != "switched":
+                raise MoveFailed(f"the restore of {target.name!r} was cancelled: {move['note']}")
+            self.result.queues[target.saved.name] = target.name
+        waited, before = 0.0, len(numbers)
+        while left := sum(m["move"] in numbers and not m["finished"] for m in await self._moves()):
+            waited, before = 0.0 if left < before else waited, left
+            if waited >= self._cluster.client.timeout:
+                raise Timeout("the queues are restored, but a group has yet to open them")
+            await asyncio.sleep(_POLL_SECONDS)
+            waited += _POLL_SECONDS
+
+
+def _import_key(move: ops.MoveStatus) -> tuple[int, str]:
+    """The id of the queue that a move imports, and its note."""
+    return move["parts"][0]["queue"], move["note"]
+
+
+def _side(move: ops.MoveStatus, part: ops.MovedPartition) -> ops.InMove:
+    """Return the fields by which requests name one partition's import."""
+    return {
+        "group": part["target"],
+        "move": move["move"],
+        "queue": part["queue"],
+        "partition": part["partition"],
+    }

@@ -1,0 +1,125 @@
+"""The main loop of `raftq mirror --standby`, which keeps standby copies of a primary cluster's queues in another
+cluster.
+
+It repeats the steps of a `MirrorRun`, retries through the failures of either cluster, and starts a new run
+when the old one cannot continue.
+"""
+
+import asyncio
+from typing import Final
+
+from raftq.base.backoff import Backoff
+from raftq.base.limits import SECOND
+from raftq.base.wire import operations as ops
+from raftq.client.client import AsyncClient
+from raftq.client.transport.retry import once_activated
+from raftq.copies.backup.cluster import ClusterRequests
+from raftq.copies.standby.moves import MovePause
+from raftq.copies.standby.progress import StandbyProgress
+from raftq.copies.standby.run import MirrorContext, MirrorRun
+from raftq.copies.standby.selection import QueueSelection
+from raftq.copies.standby.space import StandbySpace
+from raftq.errors import (
+    Busy,
+    Corrupted,
+    ProducerFenced,
+    QueueExists,
+    QueueNotFound,
+    RaftqError,
+    SessionExpired,
+    StorageFull,
+)
+
+_BACKOFF_SECONDS: Final = Backoff(first=0.05, limit=1.0)
+_ATTEMPTS_MIN: Final = 3
+"""The fewest attempts with `once`. On slow hardware, one attempt can outlast the timeout."""
+_TRANSIENT: Final = (SessionExpired, QueueNotFound, ProducerFenced, Corrupted)
+"""A capture of the primary that expired; a queue moved, deleted or promoted meanwhile; or damage in transit."""
+
+
+class StandbyMirror:
+    """Keeps standby copies of the queues that match `patterns`, which are separated by commas.
+
+    Both clients need the admin permission.
+    """
+
+    def __init__(
+        self,
+        source: AsyncClient,
+        target: AsyncClient,
+        patterns: str,
+        target_queue: str | None = None,
+    ) -> None:
+        primary, selection = ClusterRequests(source), QueueSelection(patterns, target_queue)
+        self.progress = StandbyProgress(primary.outside.clock.monotonic)
+        standby = ClusterRequests(target)
+        space = StandbySpace(standby, self.progress)
+        self._shared = MirrorContext(primary, standby, selection, self.progress, space)
+        self._moves = MovePause(primary)
+        """Pauses the primary's partition moves if they keep breaking its captures (consistent cuts)."""
+
+    async def run(self, *, once: bool = False) -> None:
+        """Mirror until cancelled or, with `once`, until the standby has all that the primary had at this call.
+
+        Raises:
+            QueueExists: No queue can be followed; with `once`, some queue cannot.
+            QueueNotFound: With `once`, a pattern matches no queue, or an incomplete one.
+            ProducerFenced: Another mirror has taken over.
+            UnsupportedVersion: A cluster is below feature level 3.
+            RaftqError: Access is denied; with `once`, also a cluster that stays unavailable or full.
+        """
+        shared, progress = self._shared, self.progress
+        for cluster in (shared.source, shared.target):
+            # A new cluster needs a moment to reach its feature level.
+            await once_activated(cluster.client.cluster.standbys)
+        run, pauses = MirrorRun(shared), _BACKOFF_SECONDS.pauses()
+        give_up_at, failures, is_repeated = None, 0, False
+        while True:
+            hold = shared.hold.needed_micros  # How long a capture needs to freeze the primary.
+            try:
+                wait = await run.step(always_cuts=once)
+            except RaftqError as error:
+                failures += 1
+                if isinstance(error, SessionExpired) and shared.hold.needed_micros > hold:
+                    failures = 0  # The next capture may freeze the primary for longer.
+                if shared.space.is_making_room and isinstance(error, StorageFull):
+                    give_up_at = None
+                    shared.space.is_making_room = False
+                give_up_at = give_up_at or progress.now() + shared.source.client.timeout * SECOND
+                is_spent = failures >= _ATTEMPTS_MIN and progress.now() > give_up_at
+                is_transient = error.retriable or isinstance(error, _TRANSIENT)
+                is_late = once and (is_spent or isinstance(error, TimeoutError))
+                if shared.is_taken_over or not is_transient or is_late:
+                    raise
+                progress.error = str(error)
+                if isinstance(error, Busy | QueueNotFound):
+                    await self._moves.cut_lost()
+                if run.has_ended or isinstance(error, ProducerFenced | Corrupted):
+                    run = MirrorRun(shared)
+                await asyncio.sleep(next(pauses))
+                continue
+            progress.error, pauses = None, _BACKOFF_SECONDS.pauses()
+            await self._moves.end()
+            is_flawed = any(each.problem or each.warning for each in progress.queues.values())
+            if once and is_flawed and not is_repeated:
+                # The obstacle may have been a standby that this step has since changed or deleted.
+                run, is_repeated = MirrorRun(shared), True
+                continue
+            self._check(once=once)
+            if once:
+                return
+            await asyncio.sleep(wait / SECOND)
+
+    def _check(self, *, once: bool) -> None:
+        progress = self.progress
+        if (problems := progress.problems) and (once or not progress.followed):
+            lines = [f"queue {name!r} is not followed: {text}" for name, text in problems.items()]
+            raise QueueExists(".\n".join(lines))
+        if once and progress.incomplete:
+            raise QueueNotFound(
+                f"queue {progress.incomplete[0]!r} was left out: it is a standby itself, or is still "
+                "being restored; finish that, or choose a pattern without it"
+            )
+        for pattern in self._shared.selection.patterns.split(",") if once else ():
+            if not any(ops.matches(pattern, name) for name in progress.queues):
+                raise QueueNotFound(f"no queue of the primary matches {pattern!r}")

@@ -1,0 +1,430 @@
+"""Creates, configures and deletes the standby queues in the target cluster, so that they match the primary's
+catalog (its list of queues). `run.py` calls it before each checkpoint.
+
+A standby accepts changes only from the mirror with its `run` number, a fencing token. A standby that may have
+the only copy of some messages gets `KEPT_RUN`, after which no mirror changes or deletes it.
+"""
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final, cast
+
+from raftq.base.ids import KEPT_RUN
+from raftq.base.queue_options import LINK_OPTIONS
+from raftq.base.task_groups import at_most
+from raftq.base.wire import operations as ops
+from raftq.client.compat import older_nodes
+from raftq.copies.backup.cluster import ClusterRequests
+from raftq.copies.standby.continuity import CannotFollow, PrimaryHistory, Unproven
+from raftq.copies.standby.placement import StandbyPlacement
+from raftq.copies.standby.reporting import NAMES_MAX, StandbyReporter
+from raftq.copies.standby.selection import QueueSelection
+from raftq.errors import (
+    Busy,
+    InvalidArgument,
+    ProducerFenced,
+    QueueExists,
+    QueueNotFound,
+    Throttled,
+    UnsupportedVersion,
+)
+
+_COLOCATION: Final = "colocate_with"
+_FORWARDING: Final = "dead_letter_queue"
+_DELETES_AT_ONCE: Final = 16
+WAITING: Final = ("copying", "standby")
+"""The states of a standby that is not promoted."""
+_PROMOTED: Final = (
+    "it was promoted, and a mirror overwrites nothing; if the target is to be the standby again, "
+    "save the queue's messages and delete it there"
+)
+_KEPT: Final = (
+    "the primary has lost messages that the standby has, or was restored from a backup; promote "
+    "the standby to keep them, or delete it to copy the queue again"
+)
+_WITHOUT_QUEUE: Final = (
+    "the primary no longer has this queue, and the standby may have the only copy of its messages; "
+    "promote the standby to keep them, or delete it"
+)
+
+
+class StandbyQueues:
+    """The standby queues, as one run of the mirror knows and changes them. Methods raise RaftqError."""
+
+    def __init__(
+        self, target: ClusterRequests, selection: QueueSelection, run: int, history: PrimaryHistory
+    ) -> None:
+        self._history = history
+        self._target = target
+        self._selection = selection
+        self._run = run
+        self.rows: dict[str, ops.StandbyStatus] = {}
+        """By name on the standby."""
+        self._reporter = StandbyReporter(target)
+        self._placement: StandbyPlacement | None = None
+        self._choosing_groups = asyncio.Lock()
+
+    def row(self, queue: ops.CatalogQueue) -> ops.StandbyStatus | None:
+        return self.rows.get(self._selection.target_name(queue["name"]))
+
+    async def claim(self, catalog: ops.Catalog, queue: ops.CatalogQueue) -> ops.StandbyStatus:
+        """Claim the queue's standby for this run, creating it if need be. Raises: CannotFollow."""
+        row = self.row(queue)
+        if row is not None and row["state"] in {"promoting", "promoted"}:
+            raise CannotFollow(_PROMOTED)
+        if row is not None and row["source"] != catalog["cluster"]:
+            raise CannotFollow("its standby follows another cluster; promote or delete that")
+        if row is not None and (row["run"] == KEPT_RUN or self._is_restored(catalog, row)):
+            await self.keep(row)
+            raise CannotFollow(_KEPT)
+        if row is not None and row["source_queue"] != queue["id"]:
+            if not _was_deleted(catalog, row) or row["source_queue"] > queue["id"]:
+                raise CannotFollow("its standby copies another queue; promote or delete that")
+            if not self._may_delete(row):
+                raise Unproven("its standby copies an earlier queue of that name")
+            await self._delete(row)
+            row = None
+        if row is None:
+            row = await self._place(catalog, queue)
+        elif row["queue"]["state"] == "deleting":
+            raise Busy(f"standby queue {row['name']!r} is being deleted")
+        elif row["run"] != self._run:
+            request = ops.CLAIM_STANDBY(id=row["queue"]["id"], run=self._run)
+            row = (await self._target.call(request))["standby"]
+        self.rows[row["name"]] = row
+        return row
+
+    def _placement_for(self, catalog: ops.Catalog) -> StandbyPlacement:
+        if self._placement is None or self._placement.catalog is not catalog:
+            self._placement = StandbyPlacement(catalog, self.rows.values())
+        return self._placement
+
+    async def _place(self, catalog: ops.Catalog, queue: ops.CatalogQueue) -> ops.StandbyStatus:
+        """Create a standby in the groups where it belongs. Raises: CannotFollow."""
+        placement = self._placement_for(catalog)
+        async with self._choosing_groups:
+            if not all(placement.ties(queue)["groups"]):
+                # The cluster chooses a group for this queue, and the next queues must follow that choice.
+                return await self._create(placement, queue)
+        return await self._create(placement, queue)
+
+    async def _create(
+        self, placement: StandbyPlacement, queue: ops.CatalogQueue
+    ) -> ops.StandbyStatus:
+        """Create a standby, still without its dead-letter queue, which may not exist yet.
+
+        Raises: CannotFollow.
+        """
+        base = self.rows.get(self._selection.target_name(queue["config"].get(_COLOCATION, "")))
+        is_matching = base and len(base["queue"]["partitions"]) == len(queue["groups"])
+        colocation = {_COLOCATION: base["name"]} if base and is_matching else {}
+        request = ops.CREATE_STANDBY(
+            name=self._selection.target_name(queue["name"]),
+            config=_config(queue, colocation, len(queue["groups"])),
+            ties=placement.ties(queue),
+            source=placement.catalog["cluster"],
+            source_queue=queue["id"],
+            run=self._run,
+        )
+        try:
+            row = (await self._create_as(queue.get("creator"), request))["standby"]
+        except QueueExists as error:
+            raise CannotFollow(
+                "the target has a queue of that name, and a mirror overwrites nothing; save its "
+                "messages and delete it"
+            ) from error
+        except (InvalidArgument, UnsupportedVersion) as error:
+            raise CannotFollow(str(error)) from error
+        placement.add(row)
+        return row
+
+    async def _create_as(
+        self, creator: str | None, request: ops.Call[ops.OneStandby]
+    ) -> ops.OneStandby:
+        """Record the creator if the target can. A standby without one is better than none."""
+        if creator:
+            try:
+                return await self._target.call_unless_full(ops.Call(request, creator=creator))
+            except (Throttled, InvalidArgument) as error:
+                if isinstance(error, InvalidArgument) and not older_nodes.lacks_field(error):
+                    raise
+        return await self._target.call_unless_full(request)
+
+    async def configure(self, catalog: ops.Catalog, queue: ops.CatalogQueue) -> str | None:
+        """Copy a claimed queue's configuration. Return why it has no dead-letter queue, if so.
+
+        Raises: CannotFollow.
+        """
+        base = self.rows[self._selection.target_name(queue["name"])]["queue"]["config"].get(
+            _COLOCATION
+        )
+        links: dict[str, Any] = {_COLOCATION: base} if base else {}
+        problem = None
+        other = queue["config"].get(_FORWARDING)
+        if other and self._is_foreign(queue, other):
+            problem = (
+                f"{other!r} is not its standby here, and a renamed copy forwards to no live queue"
+            )
+        elif other:
+            try:
+                await self._update(
+                    catalog, queue, links | {_FORWARDING: self._selection.target_name(other)}
+                )
+            except (InvalidArgument, Throttled) as error:
+                problem = str(error)
+            else:
+                return None
+        try:
+            await self._update(catalog, queue, links)
+        except (InvalidArgument, Throttled) as error:
+            raise CannotFollow(str(error)) from error
+        return problem
+
+    def _is_foreign(self, queue: ops.CatalogQueue, other: str) -> bool:
+        """Whether it is a renamed copy, and the queue `other` is not a standby of the same primary."""
+        own, row = self.rows[self._selection.target_name(queue["name"])], self.rows.get(other)
+        is_standby = row and row["source"] == own["source"] and row["state"] in WAITING
+        return own["name"] != queue["name"] and not is_standby
+
+    async def _update(
+        self, catalog: ops.Catalog, queue: ops.CatalogQueue, links: dict[str, Any]
+    ) -> None:
+        """Give a standby its queue's partitions, configuration and record of transactions."""
+        name = self._selection.target_name(queue["name"])
+        while (present := len(self.rows[name]["queue"]["partitions"])) < len(queue["groups"]):
+            placement = self._placement_for(catalog)
+            ties = placement.next_growth(queue, present)
+            await self._send_update(queue, links, len(ties["groups"]), ties)
+            placement.add(self.rows[name], first_partition=present)
+        row = self.rows[name]
+        if queue["family"] and self._placement_for(catalog).lacks_record(row):
+            await self._send_update(queue, links, present, self._placement_for(catalog).ties(queue))
+        elif row["queue"]["config"] != _config(queue, links, present):
+            await self._send_update(queue, links, present, None)
+
+    async def _send_update(
+        self,
+        queue: ops.CatalogQueue,
+        links: dict[str, Any],
+        partitions: int,
+        ties: ops.QueueTies | None,
+    ) -> None:
+        name = self._selection.target_name(queue["name"])
+        known = self.rows[name]["queue"]
+        # An interrupted request may have begun to add more partitions.
+        partitions = max(partitions, known["config"].get("partitions", 1))
+        request = ops.UPDATE_STANDBY(
+            id=known["id"], run=self._run, config=_config(queue, links, partitions)
+        )
+        try:
+            reply = await self._target.call_unless_full(
+                ops.Call(request, ties=ties) if ties else request
+            )
+        except InvalidArgument as error:
+            if not older_nodes.lacks_field(error, "ties"):
+                raise
+            reply = await self._target.call_unless_full(request)
+        self.rows[name] = reply["standby"]
+
+    async def report(
+        self, catalog: ops.Catalog, leaving: ops.StandbyStatus | None = None
+    ) -> list[str]:
+        """Tell the target's nodes which selected queues have no standby, and which standbys are misplaced.
+
+        The queue of `leaving` counts as missing whenever it has no standby. Returns the names of the misplaced ones.
+        """
+        chosen = self._selection.of(catalog)
+        followed = []
+        missing: dict[str, int] = {}
+        if leaving is not None:
+            missing[leaving["name"]] = leaving["source_queue"]
+        for queue in chosen:
+            row = self.row(queue)
+            if row and (row["source"], row["source_queue"]) == (catalog["cluster"], queue["id"]):
+                followed.append(row["queue"]["id"])
+            elif len(missing) < NAMES_MAX:
+                missing[self._selection.target_name(queue["name"])] = queue["id"]
+        split = []
+        if any(queue["family"] for queue in chosen):
+            own = set(followed)
+            split = [
+                row for row in self._placement_for(catalog).split() if row["queue"]["id"] in own
+            ]
+        await self._reporter.send(
+            {
+                "source": catalog["cluster"],
+                "followed": followed,
+                "missing": missing,
+                "split": [row["queue"]["id"] for row in split],
+            }
+        )
+        return [row["name"] for row in split if row["state"] in WAITING]
+
+    async def delete_removed(
+        self, catalog: ops.Catalog, dropped: list[ops.CatalogQueue]
+    ) -> dict[str, str]:
+        """Delete the standbys of deleted queues. Call it once the others have those queues' last dead letters.
+
+        The queues in `dropped` were deleted during the last checkpoint, so the others do not have their
+        messages yet. Their standbys stay if they have a complete copy.
+
+        Returns why a standby stays although the primary lacks its queue, by the standby's name.
+        """
+        problems = {}
+        numbers = {each["id"] for each in dropped}
+        staying = {each["id"] for each in catalog["queues"]} - numbers
+
+        async def settle(row: ops.StandbyStatus) -> None:
+            is_empty = row["source_queue"] in numbers and not row["generation"]
+            if self._is_restored(catalog, row):
+                await self.keep(row)
+            elif _was_deleted(catalog, row) and not self._may_delete(row):
+                problems[row["name"]] = str(Unproven("the primary no longer has this queue"))
+            elif is_empty or _was_deleted(catalog, row):
+                with suppress(ProducerFenced):  # It was promoted meanwhile.
+                    await self._delete(row)
+
+        rows = [row for row in self._ours(catalog) if row["source_queue"] not in staying]
+        await at_most(_DELETES_AT_ONCE, map(settle, rows))
+        return problems | dict.fromkeys(self._left_without_queue(catalog), _WITHOUT_QUEUE)
+
+    def _left_without_queue(self, catalog: ops.Catalog) -> list[str]:
+        """The names of the standbys whose queue is gone, and that are kept or whose id is now another queue's.
+
+        No queue of the primary reports a problem for them.
+        """
+        names = {self._selection.target_name(each["name"]) for each in catalog["queues"]}
+        numbers = {each["id"] for each in catalog["queues"]}
+        found = []
+        for row in self.rows.values():
+            is_waiting = row["source"] == catalog["cluster"] and row["state"] in WAITING
+            is_selected = self._selection.names_target(row["name"])
+            if not is_waiting or not is_selected or row["name"] in names:
+                continue
+            # If the primary has not gone back, such a standby is another mirror's renamed copy.
+            is_id_reused = row["source_queue"] in numbers and not self._may_delete(row)
+            if row["run"] == KEPT_RUN or is_id_reused:
+                found.append(row["name"])
+        return found
+
+    def removed(self, catalog: ops.Catalog) -> list[ops.StandbyStatus]:
+        """The standbys of deleted queues, which `delete_removed` deletes after the next checkpoint."""
+        return [
+            row
+            for row in self._ours(catalog)
+            if _was_deleted(catalog, row) and self._may_delete(row)
+            if not self._is_restored(catalog, row)
+        ]
+
+    def colocation_base(self, row: ops.StandbyStatus) -> str:
+        """The name of the standby whose groups this one shares, which may be its own."""
+        names = [row["name"]]
+        while base := self.rows.get(row["queue"]["config"].get(_COLOCATION, "")):
+            if base["name"] in names:
+                break
+            names.append(base["name"])
+            row = base
+        return names[-1]
+
+    async def give_up(self, catalog: ops.Catalog, row: ops.StandbyStatus) -> None:
+        """Delete a standby, and create it again at once, so that a promotion does not overlook its queue.
+
+        That includes a queue that the primary has deleted, because the other standbys' checkpoint is from before.
+
+        Raises: CannotFollow.
+        """
+        await self.report(catalog, leaving=row)  # The mirror may end between the two steps.
+        await self._delete(row)
+        if row["generation"] and _was_deleted(catalog, row):
+            await self._create_placeholder(row)
+        for queue in catalog["queues"]:
+            if queue["id"] == row["source_queue"]:
+                await self.claim(catalog, queue)
+
+    async def _create_placeholder(self, row: ops.StandbyStatus) -> None:
+        """Create an empty standby of a deleted queue. `delete_removed` deletes it after the next checkpoint.
+
+        Raises: CannotFollow.
+        """
+        request = ops.CREATE_STANDBY(
+            name=row["name"],
+            config=_without_links(row["queue"]["config"]),
+            source=row["source"],
+            source_queue=row["source_queue"],
+            run=self._run,
+        )
+        try:
+            reply = await self._target.call_unless_full(request)
+        except (InvalidArgument, QueueExists) as error:
+            raise CannotFollow(str(error)) from error
+        self.rows[row["name"]] = reply["standby"]
+
+    def ahead_of(self, catalog: ops.Catalog) -> list[ops.StandbyStatus]:
+        """The standbys with partitions that the primary has lost, or created after this catalog."""
+        counts = {  # The configuration has the new count while a queue grows.
+            each["id"]: max(len(each["groups"]), each["config"].get("partitions", 1))
+            for each in catalog["queues"]
+        }
+        return [
+            row
+            for row in self._ours(catalog)
+            if (number := row["source_queue"]) >= catalog["next_queue"]
+            or (number in counts and counts[number] < len(row["queue"]["partitions"]))
+        ]
+
+    async def keep(self, row: ops.StandbyStatus) -> None:
+        """Protect a standby from any change or deletion by a mirror, whatever becomes of the primary's queue."""
+        if row["run"] != KEPT_RUN and row["state"] in WAITING:
+            with suppress(QueueNotFound, ProducerFenced):  # It was deleted or promoted meanwhile.
+                await self._target.call(ops.CLAIM_STANDBY(id=row["queue"]["id"], run=KEPT_RUN))
+            row["run"] = KEPT_RUN
+
+    def _ours(self, catalog: ops.Catalog) -> list[ops.StandbyStatus]:
+        """Return the standbys that this mirror may change."""
+        return [
+            row
+            for row in self.rows.values()
+            if row["source"] == catalog["cluster"] and row["state"] in WAITING
+            if row["run"] == self._run or self._selection.names_target(row["name"])
+            if row["run"] != KEPT_RUN
+        ]
+
+    def _is_restored(self, catalog: ops.Catalog, row: ops.StandbyStatus) -> bool:
+        """Whether the primary's queue was replaced by a restored or imported one, which may lack newer data."""
+        names = map(self._selection.target_name, catalog["incomplete"] + catalog["imported"])
+        return row["name"] in names and _was_deleted(catalog, row)
+
+    def _may_delete(self, row: ops.StandbyStatus) -> bool:
+        """Whether a deleted id is proven to be that of the standby's queue, or the standby has no copy to lose."""
+        return not row["generation"] or self._history.has_same_queue_ids(row)
+
+    async def _delete(self, row: ops.StandbyStatus) -> None:
+        with suppress(QueueNotFound):
+            await self._target.call(ops.CLAIM_STANDBY(id=row["queue"]["id"], run=self._run))
+            await self._target.call(ops.DELETE_STANDBY(id=row["queue"]["id"], run=self._run))
+        del self.rows[row["name"]]
+
+
+def _was_deleted(catalog: ops.Catalog, row: ops.StandbyStatus) -> bool:
+    """Whether the primary has deleted a queue with the id of the standby's queue.
+
+    After a cold restore, that can have been another queue. Until then, the id of a lost queue is unused again.
+    """
+    number = row["source_queue"]
+    is_known = row["source"] == catalog["cluster"] and number < catalog["next_queue"]
+    is_gone = all(each["id"] != number for each in catalog["queues"])
+    return is_known and is_gone and number not in catalog["deleting"]
+
+
+def _config(queue: ops.CatalogQueue, links: dict[str, Any], partitions: int) -> ops.StoredConfig:
+    """The configuration of a standby that has at most `partitions` yet, because it grows step by step."""
+    own = _without_links(queue["config"])
+    if partitions < own.get("partitions", 1):
+        own["partitions"] = partitions
+    return cast("ops.StoredConfig", {**own, **links})
+
+
+def _without_links(config: Mapping[str, Any]) -> ops.StoredConfig:
+    """Leave out the options that name another queue."""
+    return cast("ops.StoredConfig", {k: v for k, v in config.items() if k not in LINK_OPTIONS})

@@ -1,0 +1,335 @@
+"""Reads the settings of an `s3://` store (server, region, credentials, encryption) from its URL and the standard
+AWS environment variables.
+"""
+
+import re
+from base64 import b64decode, b64encode
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from hashlib import md5
+from typing import Final
+from urllib.parse import urlsplit
+
+from raftq.base.env.secret_files import decode_pem, read_file
+from raftq.copies.stores.s3_endpoints import AwsEndpoints
+from raftq.copies.stores.s3_profiles import Profile
+from raftq.errors import AuthenticationFailed, InvalidArgument
+
+DEFAULT_REGION: Final = "us-east-1"
+_REGIONS: Final = ("AWS_REGION", "AWS_DEFAULT_REGION")
+_USE_ROLE: Final = "RAFTQ_S3_USE_ROLE"
+_TIMEOUT: Final = "RAFTQ_S3_TIMEOUT"
+_TIMEOUT_SECONDS: Final = 20
+_TIMEOUT_SECONDS_MAX: Final = 180
+_KEYS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
+_PROFILE_ENDPOINT: Final = "AWS_ENDPOINT"
+_ENDPOINTS: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", _PROFILE_ENDPOINT)
+_IGNORE_ENDPOINT: Final = "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS"
+_METADATA_ENDPOINTS: Final = ("AWS_EC2_METADATA_SERVICE_ENDPOINT", "AWS_METADATA_ENDPOINT")
+_ENCRYPTION: Final = "x-amz-server-side-encryption"
+_CONDITIONAL_HOST: Final = re.compile(
+    r"(.+\.)?s3\.[\w.-]*amazonaws\.com|.+\.r2\.cloudflarestorage\.com"
+)
+_BUCKET: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,254}")
+
+
+@dataclass(frozen=True)
+class S3Settings:
+    """Everything needed to reach one prefix of a bucket. Without keys or a profile, the machine's role is used.
+
+    `prefix` is empty or ends with a slash.
+    """
+
+    bucket: str
+    prefix: str
+    endpoint: str
+    metadata_endpoint: str
+    region: str
+    """The region that requests are signed for."""
+    aws: AwsEndpoints
+    timeout_seconds: float
+    ca_bundle: bytes = field(repr=False)
+    access_key: str = field(repr=False)
+    secret_key: str = field(repr=False)
+    session_token: str = field(repr=False)
+    profile: Profile | None
+    """If there are keys too, they came from it in another process, and serve until they expire."""
+    honours_conditions: bool
+    """Whether the server is known to obey `If-None-Match`. Others may silently ignore it."""
+    has_virtual_host: bool
+    requester_pays: bool
+    encryption: tuple[tuple[str, str], ...]
+    """The headers that ask for encryption with a key that the server keeps."""
+    customer_key: str = field(repr=False)
+    """In base64, for encryption with a key that each request brings."""
+    is_region_tentative: bool = False
+    """Whether the region is a guess: explicit keys override its profile, which may be meant for other buckets."""
+
+    def in_default_region(self) -> "S3Settings":
+        aws = self.aws._replace(region=DEFAULT_REGION)
+        return replace(self, region=DEFAULT_REGION, aws=aws, is_region_tentative=False)
+
+    @property
+    def server(self) -> str:
+        return self.endpoint or f"AWS in {self.region}"
+
+    @property
+    def bucket_url(self) -> str:
+        """The bucket's base URL. Raises: InvalidArgument, NotInstalled."""
+        if not self.endpoint:
+            return self.aws.bucket_url(self.bucket, has_virtual_host=self.has_virtual_host)
+        return self.endpoint if self.has_virtual_host else f"{self.endpoint}/{self.bucket}"
+
+    @property
+    def can_renew_credentials(self) -> bool:
+        return self.profile is not None or not self.access_key
+
+    @property
+    def customer_key_headers(self) -> dict[str, str]:
+        if not self.customer_key:
+            return {}
+        digest = md5(b64decode(self.customer_key), usedforsecurity=False).digest()
+        return {
+            f"{_ENCRYPTION}-customer-algorithm": "AES256",
+            f"{_ENCRYPTION}-customer-key": self.customer_key,
+            f"{_ENCRYPTION}-customer-key-md5": b64encode(digest).decode(),
+        }
+
+    @property
+    def encryption_headers(self) -> dict[str, str]:
+        """The encryption headers for the request that begins an object."""
+        return self.customer_key_headers or dict(self.encryption)
+
+
+def read_settings(url: str, variables: Mapping[str, str]) -> S3Settings:
+    """Build the settings for `url` from the environment `variables`.
+
+    An empty variable counts as unset, because Compose files and CI jobs often set one.
+
+    No message repeats what may be a secret.
+
+    Raises: InvalidArgument, AuthenticationFailed, NotInstalled.
+    """
+    bucket, prefix = _location(url)
+    given = _given(variables)
+    profile = _profile(given)
+    is_region_tentative = False
+    if profile:
+        given = profile.variables() | given
+    elif "AWS_PROFILE" in given and _KEYS[0] in given:
+        is_region_tentative = given.keys().isdisjoint(_REGIONS)
+        given = _settings_beside_keys(given) | given
+    endpoint = _endpoint(given, *_ENDPOINTS)
+    empty = [name for name in _ENDPOINTS if name in variables]
+    if empty and not endpoint:
+        # If this counted as unset, a script's mistake would send the data to AWS.
+        raise InvalidArgument(f"{empty[0]} is empty; give it a server, or unset it for AWS")
+    access_key, secret_key, session_token = _credentials(given)
+    aws = _aws_endpoints(given)
+    return S3Settings(
+        bucket=bucket,
+        prefix=prefix,
+        endpoint=endpoint,
+        metadata_endpoint=_endpoint(given, *_METADATA_ENDPOINTS),
+        region=_region(given) if endpoint else aws.region,
+        aws=aws,
+        timeout_seconds=_timeout(given),
+        ca_bundle=_ca_bundle(given),
+        access_key=access_key,
+        secret_key=secret_key,
+        session_token=session_token,
+        profile=profile,
+        honours_conditions=_honours_conditions(endpoint),
+        has_virtual_host=is_on(given, "AWS_VIRTUAL_HOSTED_STYLE_REQUEST"),
+        requester_pays=is_on(given, "AWS_REQUEST_PAYER"),
+        encryption=_encryption(given),
+        customer_key=_customer_key(given),
+        is_region_tentative=is_region_tentative,
+    )
+
+
+def ignored_encryption(variables: Mapping[str, str]) -> dict[str, str]:
+    """Each variable that is set but has no effect, with the `AWS_SERVER_SIDE_ENCRYPTION` that it needs."""
+    if variables.get("AWS_SERVER_SIDE_ENCRYPTION", "").strip():
+        return {}
+    needs = {"AWS_SSE_KMS_KEY_ID": "aws:kms", "AWS_SSE_CUSTOMER_KEY_BASE64": "sse-c"}
+    return {name: mode for name, mode in needs.items() if variables.get(name, "").strip()}
+
+
+def doubt_about_aws(variables: Mapping[str, str]) -> str | None:
+    """Return why the AWS CLI, given these variables, might not use AWS's own servers as raftq will; or None."""
+    given = _given(variables)
+    is_named = "AWS_PROFILE" in given
+    profile = Profile.named_in(given)
+    try:
+        settings = profile.variables() | given
+    except AuthenticationFailed:
+        return f"{profile} does not exist; add it, or unset the variable" if is_named else None
+    except InvalidArgument as error:
+        return str(error) if is_named else None
+    if _PROFILE_ENDPOINT not in settings or is_on(settings, _IGNORE_ENDPOINT):
+        return None
+    advice = "AWS_PROFILE=default" if _KEYS[0] in given else "AWS_ENDPOINT_URL"
+    return f"the profile {profile.name!r} has an endpoint_url; set {advice} to use that"
+
+
+def _given(variables: Mapping[str, str]) -> dict[str, str]:
+    given = {name: value.strip() for name, value in variables.items() if value.strip()}
+    if "AWS_DEFAULT_PROFILE" in given:
+        given.setdefault("AWS_PROFILE", given["AWS_DEFAULT_PROFILE"])
+    return given
+
+
+def is_on(variables: Mapping[str, str], name: str) -> bool:
+    return variables.get(name, "").lower() in {"1", "true", "yes", "y", "on", "requester"}
+
+
+def _honours_conditions(endpoint: str) -> bool:
+    host = urlsplit(endpoint).hostname or ""
+    return not endpoint or _CONDITIONAL_HOST.fullmatch(host) is not None
+
+
+def _encryption(variables: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
+    if "AWS_SERVER_SIDE_ENCRYPTION" not in variables:
+        return ()
+    headers = {
+        _ENCRYPTION: _header_value(variables, "AWS_SERVER_SIDE_ENCRYPTION"),
+        f"{_ENCRYPTION}-aws-kms-key-id": _header_value(variables, "AWS_SSE_KMS_KEY_ID"),
+    }
+    if "AWS_SSE_BUCKET_KEY_ENABLED" in variables:  # False overrides the bucket's default too.
+        is_enabled = is_on(variables, "AWS_SSE_BUCKET_KEY_ENABLED")
+        headers[f"{_ENCRYPTION}-bucket-key-enabled"] = "true" if is_enabled else "false"
+    return tuple((name, value) for name, value in headers.items() if value)
+
+
+def _customer_key(variables: Mapping[str, str]) -> str:
+    if variables.get("AWS_SERVER_SIDE_ENCRYPTION") != "sse-c":
+        return ""
+    key = variables.get("AWS_SSE_CUSTOMER_KEY_BASE64", "")
+    if not re.fullmatch(r"[A-Za-z0-9+/]{43}=", key):
+        raise InvalidArgument("AWS_SSE_CUSTOMER_KEY_BASE64 must be 32 bytes in base64")
+    return key
+
+
+def _header_value(variables: Mapping[str, str], name: str) -> str:
+    value = variables.get(name, "")
+    if not (value.isascii() and value.isprintable()):
+        raise InvalidArgument(f"{name} has a character that is not printable ASCII")
+    return value
+
+
+def _location(url: str) -> tuple[str, str]:
+    """Split a URL into bucket and prefix. As in the AWS CLI, the prefix is not percent-decoded."""
+    bucket, _, prefix = url.partition("://")[2].partition("/")
+    if not _BUCKET.fullmatch(bucket):
+        raise InvalidArgument(
+            "give S3 as s3://BUCKET/PREFIX; the server goes in AWS_ENDPOINT_URL, and the "
+            "credentials in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+        )
+    parts = prefix.removesuffix("/").split("/") if prefix else []
+    if any(part in {"", ".", ".."} or "\\" in part or not part.isprintable() for part in parts):
+        raise InvalidArgument(
+            "an S3 prefix cannot have control characters, backslashes, '//', '.' or '..'"
+        )
+    return bucket, "".join(f"{part}/" for part in parts)
+
+
+def _endpoint(variables: Mapping[str, str], *names: str) -> str:
+    """Return the URL in the first of these variables that is set; "" for AWS itself."""
+    for name in names:
+        if name in variables:
+            if not _is_endpoint(text := variables[name].rstrip("/")):
+                raise InvalidArgument(
+                    f"{name} must be https://HOST[:PORT] or http://HOST[:PORT]; unset it for AWS"
+                )
+            return text
+    return ""
+
+
+def _is_endpoint(text: str) -> bool:
+    try:
+        is_plain = re.fullmatch(r"https?://[\w.:\[\]-]+(/[\w.~/-]+)?", text, re.ASCII)
+        return bool(is_plain and urlsplit(text).hostname and urlsplit(text).port != 0)
+    except ValueError:
+        return False
+
+
+def _region(variables: Mapping[str, str]) -> str:
+    region = variables.get("AWS_REGION") or variables.get("AWS_DEFAULT_REGION") or DEFAULT_REGION
+    if not re.fullmatch(r"[\w-]+", region, re.ASCII):
+        raise InvalidArgument("AWS_REGION must be a region's name, such as eu-west-1")
+    return region
+
+
+def _aws_endpoints(variables: Mapping[str, str]) -> AwsEndpoints:
+    """Choose AWS's endpoints. As in botocore, a name such as `fips-us-gov-west-1` means a region with FIPS."""
+    name = _region(variables)
+    region = name.removeprefix("fips-").removesuffix("-fips")
+    return AwsEndpoints(
+        region="us-east-1" if region in {"aws-global", "s3-external-1"} else region,
+        uses_fips=region != name or is_on(variables, "AWS_USE_FIPS_ENDPOINT"),
+        uses_dual_stack=is_on(variables, "AWS_USE_DUALSTACK_ENDPOINT"),
+    )
+
+
+def _timeout(variables: Mapping[str, str]) -> float:
+    try:
+        seconds = float(variables.get(_TIMEOUT) or _TIMEOUT_SECONDS)
+    except ValueError:
+        seconds = 0
+    if not 0 < seconds <= _TIMEOUT_SECONDS_MAX:
+        raise InvalidArgument(f"{_TIMEOUT} must be in seconds, and at most {_TIMEOUT_SECONDS_MAX}")
+    return seconds
+
+
+def _ca_bundle(variables: Mapping[str, str]) -> bytes:
+    if not (path := variables.get("AWS_CA_BUNDLE")):
+        return b""
+    data = decode_pem(read_file(path, f"AWS_CA_BUNDLE {path}"))
+    if b"-----BEGIN CERTIFICATE-----" not in data:
+        raise InvalidArgument("AWS_CA_BUNDLE must be a file with PEM certificates")
+    return data
+
+
+def _uses_role(variables: Mapping[str, str]) -> bool:
+    return variables.get(_USE_ROLE, "").lower() in {"1", "true", "yes"}
+
+
+def _profile(variables: Mapping[str, str]) -> Profile | None:
+    """Return the profile if it is the source of the credentials."""
+    has_key = _KEYS[0] in variables or _KEYS[1] in variables
+    if has_key or _uses_role(variables) or "AWS_PROFILE" not in variables:
+        return None
+    return Profile.named_in(variables)
+
+
+def _settings_beside_keys(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return the profile's usable settings, as variables, when keys replace its credentials.
+
+    Keys need no profile, and a container often inherits `AWS_PROFILE` without the files behind it.
+    So an unreadable profile is left to `doubt_about_aws`.
+    """
+    try:
+        settings = Profile.named_in(variables).variables()
+    except (AuthenticationFailed, InvalidArgument):
+        return {}
+    if is_on({**settings, **variables}, _IGNORE_ENDPOINT):
+        settings.pop(_PROFILE_ENDPOINT, None)
+    for name, read in (("AWS_CA_BUNDLE", _ca_bundle), ("AWS_DEFAULT_REGION", _region)):
+        try:
+            read(settings)
+        except InvalidArgument:
+            del settings[name]
+    return settings
+
+
+def _credentials(variables: Mapping[str, str]) -> tuple[str, str, str]:
+    access_key, secret_key, token = (_header_value(variables, name) for name in _KEYS)
+    if bool(access_key) != bool(secret_key):
+        raise AuthenticationFailed(f"S3 needs both {_KEYS[0]} and {_KEYS[1]}, and only one is set")
+    if not (access_key or _uses_role(variables) or "AWS_PROFILE" in variables):
+        raise AuthenticationFailed(
+            f"S3 needs credentials: set {_KEYS[0]} and {_KEYS[1]}, or AWS_PROFILE, or "
+            f"{_USE_ROLE}=1 to get them from the role of this instance, task or pod"
+        )
+    return access_key, secret_key, token

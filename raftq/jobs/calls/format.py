@@ -1,0 +1,272 @@
+"""Encodes a call of a task as a message body, and decodes it. Senders, workers and tools all use this format.
+
+The body is a JSON object, and readers ignore fields that they do not know. Queued messages and stored
+results depend on this format and on the hashes in `scoped_dedup_id` and `call_id_at`, so none may change.
+"""
+
+import hashlib
+import json
+import math
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import Annotated, Any, Final, TypedDict
+
+import msgspec
+
+from raftq.base.reserved_names import SCHEDULE_HEADER
+from raftq.client.internal.messages import BaseMessage
+
+PRIORITY_MAX: Final = 100
+_Timestamp = Annotated[float, msgspec.Meta(ge=0, le=2**37)]
+
+_TYPED_SUFFIX: Final = " (typed arguments)"
+"""Follows the task's name in the message of a call with `typed_arguments`. A worker of release 0.6.0 would
+pass text for them. It knows no task of this name, so it leaves the call to a newer worker."""
+
+_EXTENDED_SUFFIX: Final = " (extended)"
+"""Comes before that suffix if the call `is_extended`, and does the same to a worker of release 0.7.0."""
+
+_OPTIONAL_FIELDS: Final = (
+    "dedup_id",
+    "options",
+    "typed_arguments",
+    "hinted_arguments",
+    "annotated_by",
+    "failed_job",
+    "flow",
+    "shapes",
+    "types",
+)
+
+
+class MalformedTask(ValueError):
+    """The message is not a valid call, so no version of the application can run it."""
+
+
+class UnknownTask(LookupError):
+    """This process does not know the task, but a newer worker may."""
+
+
+class FailedJob(TypedDict):
+    """The job whose failure has led to a call."""
+
+    job_id: str
+    task: str
+    error: str
+
+
+class InFlow(TypedDict):
+    """The job id of the flow that has sent a call, and the call's step, counted from 0."""
+
+    id: str
+    step: int
+
+
+class Call(msgspec.Struct, frozen=True, kw_only=True):
+    """A call of a task, which is the body of a job's message. Times are seconds since 1970."""
+
+    task: str
+    args: list[Any] = []
+    kwargs: dict[str, Any] = {}
+    id: Annotated[str, msgspec.Meta(max_length=64)] | None = None
+    priority: Annotated[int, msgspec.Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] = 0
+    run_after: _Timestamp | None = None
+    dedup_id: Annotated[str, msgspec.Meta(max_length=64)] | None = None
+    options: dict[str, Any] | None = None
+    """The task's options, for a process that has not imported the task's module."""
+    typed_arguments: list[int | str] | None = None
+    """The positions and keywords of the arguments that a worker must convert by their annotations."""
+    hinted_arguments: list[int | str] | None = None
+    """The arguments that also work unconverted: named tuples, and enums of text or numbers."""
+    annotated_by: str | None = None
+    """In a call of an `on_failure`, the task that has failed. Its annotations apply too."""
+    failed_job: FailedJob | None = None
+    """In a call of an `on_failure`, the job that has failed. A worker of release 0.7.0 leaves it out."""
+    flow: InFlow | None = None
+    shapes: list[dict[str, Any]] | None = None
+    """The *shape*, a description of the sender's annotation, of each typed argument and then each hinted one."""
+    types: str | None = None
+    """The `joint_digest` of the shapes, in a message that would be too large with them."""
+    argument_names: Any = None
+    """The names of the first `args` in the sender's code. `with_names` adds them, and `encode` does not."""
+    other_parameters: Any = None
+    """The rest of the sender's parameters, likewise. One like "*rest" has taken the `args` that have no name."""
+
+    @property
+    def is_extended(self) -> bool:
+        """Whether an argument has the extended format of `raftq.jobs.values`."""
+        return any(shape.get("is_extended") for shape in self.shapes or ())
+
+    def shared_id(self, offset: int) -> str | None:
+        """Return the key under which duplicates of the message at this offset find its result."""
+        return self.dedup_id and f"{self.dedup_id}:{offset}"
+
+
+class _EncodedArguments(msgspec.Struct):
+    args: list[Any]
+    kwargs: dict[str, Any]
+
+
+_DECODER: Final = msgspec.json.Decoder(Call)
+_ARGUMENTS_DECODER: Final = msgspec.json.Decoder(_EncodedArguments)
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
+
+
+def encode(call: Call) -> bytes:
+    """Return a call as a message body.
+
+    This uses `json`, because msgspec would not keep NaN, lone surrogates and integers of any size.
+    """
+    return _ENCODER.encode(_fields(call)).encode()
+
+
+def _fields(call: Call) -> dict[str, Any]:
+    fields = msgspec.structs.asdict(call)
+    del fields["argument_names"], fields["other_parameters"]
+    for name in _OPTIONAL_FIELDS:
+        if fields[name] is None:
+            del fields[name]
+    if call.typed_arguments:
+        fields["task"] += _suffix(call)
+    return fields
+
+
+def with_arguments_of(call: Call, body: bytes) -> Call:
+    """Return the call with the arguments in its encoding, which share no list or dict with the caller's."""
+    try:
+        own = _ARGUMENTS_DECODER.decode(body)
+    except ValueError:  # See `_parse`.
+        fields = json.loads(body)
+        own = _EncodedArguments(args=fields["args"], kwargs=fields["kwargs"])
+    return msgspec.structs.replace(call, args=own.args, kwargs=own.kwargs)
+
+
+def with_names(
+    body: bytes, names: tuple[str, ...], others: tuple[str, ...], bytes_max: int
+) -> bytes:
+    """Return an encoded call with its `argument_names`, and then its `other_parameters`, as far as they fit."""
+    for field, value in ("argument_names", names), ("other_parameters", others):
+        if value:
+            ending = _last_field(field, value)
+            if len(body) - 1 + len(ending) > bytes_max:
+                break
+            body = body[:-1] + ending
+    return body
+
+
+def without_names(body: bytes, names: tuple[str, ...], others: tuple[str, ...]) -> bytes:
+    """Undo `with_names`, if it has added these."""
+    ending = with_names(b"}", names, others, len(body))
+    return body.removesuffix(ending) + b"}" if body.endswith(ending) else body
+
+
+@lru_cache(4096)
+def _last_field(field: str, names: tuple[str, ...]) -> bytes:
+    return f',"{field}":{_ENCODER.encode(names)}}}'.encode()
+
+
+def other_parameters(call: Call) -> tuple[str, ...]:
+    """Return the call's `other_parameters`, if they are well formed."""
+    names = call.other_parameters
+    is_valid = isinstance(names, list) and all(isinstance(name, str) for name in names)
+    return tuple(names) if is_valid else ()
+
+
+def joint_digest(digests: Iterable[str]) -> str:
+    """Return one short digest for all of a call's `shapes`."""
+    return hashlib.sha256(" ".join(digests).encode()).hexdigest()[:6]
+
+
+def body_with_digest(call: Call) -> bytes | None:
+    """Encode a call with a digest in place of its shapes. Leaving out its empty fields makes room for that.
+
+    Returns None for a remote task (one called by name only), whose inferred shapes no worker has.
+    """
+    if call.shapes:
+        if any(shape.get("is_inferred") for shape in call.shapes):
+            return None
+        digest = joint_digest(shape["digest"] for shape in call.shapes)
+        call = msgspec.structs.replace(call, shapes=None, types=digest)
+    fields = {name: value for name, value in _fields(call).items() if value}
+    return _ENCODER.encode(fields).encode()
+
+
+def shortest_body(call: Call, body: bytes) -> bytes:
+    """Return the encoded call without its shapes or their digest, if a worker can do without them.
+
+    A call that fitted its queue in release 0.7.0 must not become too large because of those fields.
+    """
+    name, value = ("shapes", call.shapes) if call.shapes else ("types", call.types)
+    if not value or call.is_extended:
+        return body
+    # It is the last field, and cutting it off saves encoding the arguments again.
+    field = f',"{name}":{_ENCODER.encode(value)}}}'.encode()
+    return body.removesuffix(field) + b"}" if body.endswith(field) else body
+
+
+def decode(body: bytes) -> Call:
+    """Return the call in a message, with its arguments as plain JSON. Raises: MalformedTask."""
+    call = _parse(body)
+    if call.typed_arguments:
+        return msgspec.structs.replace(call, task=call.task.removesuffix(_suffix(call)))
+    return call
+
+
+def _suffix(call: Call) -> str:
+    return _EXTENDED_SUFFIX + _TYPED_SUFFIX if call.is_extended else _TYPED_SUFFIX
+
+
+def _parse(body: bytes) -> Call:
+    """Parse a body. Raises: MalformedTask.
+
+    Only `json` reads all that `encode` writes, but msgspec is eight times as fast, so it is tried first.
+    """
+    try:
+        return _DECODER.decode(body)
+    except (ValueError, RecursionError):
+        pass
+    try:
+        return msgspec.convert(json.loads(body), Call)
+    except (ValueError, RecursionError) as error:
+        raise MalformedTask(f"the message is not a call of a task: {error}") from None
+
+
+def level_of(priority: int, levels: int) -> int:
+    """Map a job's priority, from -100 to 100, to one of a queue's `levels` priorities.
+
+    Priority 0 has the middle one to itself, and the others are spread evenly above and below it. So any positive
+    priority overtakes the default, even in a queue with only two.
+    """
+    middle = (levels - 1) // 2
+    if priority >= 0:
+        return middle + math.ceil(priority * (levels - 1 - middle) / PRIORITY_MAX)
+    return middle - math.ceil(-priority * middle / PRIORITY_MAX)
+
+
+def scoped_dedup_id(dedup_id: bytes, *, queue_name: str, task_name: str) -> str:
+    """Hash a dedup id with its queue and task, so that two tasks can both use an order's number."""
+    scope = f"{queue_name} {task_name} ".encode()
+    return hashlib.sha256(scope + dedup_id).hexdigest()[:32]
+
+
+def is_tick(message: BaseMessage) -> bool:
+    """Return whether a schedule has sent the message."""
+    return SCHEDULE_HEADER in message.headers
+
+
+def call_id(call: Call, message: BaseMessage) -> str:
+    if call.id:
+        return call.id
+    return call_id_at(call, (message.queue, message.partition, message.offset), message.timestamp)
+
+
+def call_id_at(call: Call, place: tuple[str, int, int], timestamp: float) -> str:
+    """Return a call's id, or derive one from its position and timestamp if it has none.
+
+    A schedule's messages share one body without an id. The derived id is the same for each attempt.
+    """
+    return call.id or id_from_position(place, timestamp)
+
+
+def id_from_position(place: tuple[str, int, int], timestamp: float) -> str:
+    return hashlib.sha256(repr((*place, timestamp)).encode()).hexdigest()[:32]

@@ -1,0 +1,186 @@
+"""Sends chosen dead letters from a dead-letter queue back to their source, without receiving any.
+
+`raftq dead return`, `raftq job retry` and SQS move tasks use this. It selects and removes the dead letters,
+and `returns.DeadLetterReturner` sends their copies. `holder` is always the name of the dead-letter queue.
+
+Rules:
+1. Dead letters are read from the log, and cancelled once their copies are stored. So the others keep their
+   delivery counts and their order, however many they are.
+2. A pass stops at the offsets at which the queue ended when it began, because copies can die again at once.
+3. A pass keeps no record. What it has not yet returned is still in the queue, where the next pass finds it.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Final, NamedTuple
+
+from raftq import AsyncClient
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.reserved_names import DEAD_HEADER_PREFIX
+from raftq.client.internal.messages import BaseMessage
+from raftq.client.internal.requests import router_of
+from raftq.client.message_walk import MessageWalker, WalkedMessage
+from raftq.errors import InvalidArgument
+from raftq.jobs.calls.names import sqs_id_at
+from raftq.jobs.calls.reading import flows_in
+from raftq.jobs.calls.returns import SHOWN_DEDUP_ID, DeadLetterReturner, Kept, Sent
+from raftq.worker.grants import NeededGrant
+
+_RETURNED_TOGETHER: Final = 100
+"""A crash between the send and the removal can duplicate this many dead letters."""
+_NO_MESSAGE: Final = (0, 1 << 60)
+"""A request for this position checks permissions and the cluster's feature level, and changes no message."""
+
+
+async def open_return(client: AsyncClient, *, holder: str, queue: str) -> DeadLetterReturner:
+    """Prepare to return dead letters from the queue `holder` to `queue`. Raises: RaftqError."""
+    keyring = router_of(client).keyring
+    return DeadLetterReturner(
+        client=client,
+        source=await client.get_queue(holder),
+        target=await client.get_queue(queue),
+        keyring=keyring if keyring.has("*") or keyring.names() else None,
+        clock=client._times.now,  # noqa: SLF001 - the clock that stamps its other sends.
+        publish=partial(client.send_many, queue, acks="quorum"),
+        shown_id=_shown_id,
+    )
+
+
+async def _shown_id(letter: BaseMessage) -> str | None:
+    """Return the first SQS message id of a dead letter that was sent to an SQS FIFO queue, or else None."""
+    match str(letter.headers.get(DEAD_HEADER_PREFIX + "first-position", "")).rsplit(" ", 2):
+        case [identity, partition, offset] if SHOWN_DEDUP_ID in letter.headers:
+            return sqs_id_at(identity, partition, offset)
+    return None
+
+
+def grants_to_return(*, holder: str, queue: str) -> list[NeededGrant]:
+    """Return the grants that move dead letters from the default subscription of `holder` back to `queue`."""
+    return [
+        NeededGrant("receive", holder),
+        NeededGrant("send", holder),
+        NeededGrant("manage", holder, DEFAULT_SUBSCRIPTION),
+        NeededGrant("send", queue),
+    ]
+
+
+async def check_removal(client: AsyncClient, holder: str) -> None:
+    """Check that dead letters can be removed from `holder`. Raises: RaftqError.
+
+    Call this before sending copies. A failed removal would leave each message in both queues.
+    """
+    subscription = await _sole_subscription(client, holder)
+    await client.redrive(holder, subscription=subscription, offsets=[_NO_MESSAGE], dry_run=True)
+    await client.cancel(holder, [_NO_MESSAGE], ready=True)
+
+
+async def _sole_subscription(client: AsyncClient, holder: str) -> str:
+    """Return the name of the dead-letter queue's only subscription. Raises: RaftqError."""
+    [stats] = await client.queue_stats(holder)
+    if len(stats.subscriptions) > 1:
+        raise InvalidArgument(
+            f"the dead-letter queue {holder!r} has other subscriptions, which would lose these letters; "
+            "redrive them from that queue's page in the dashboard"
+        )
+    return next(iter(stats.subscriptions), DEFAULT_SUBSCRIPTION)
+
+
+async def return_from_log(
+    client: AsyncClient,
+    returner: DeadLetterReturner,
+    letters: Sequence[WalkedMessage],
+    on_removed: Callable[[Sent], None],
+) -> Kept:
+    """Send back and remove dead letters that were read from the log. Call `check_removal` first.
+
+    Returns those that stay dead. Raises: RaftqError.
+    """
+    receipts = {each.message: each.receipt for each in letters}
+
+    async def remove(sent: Sent) -> None:
+        await client.cancel(returner.source.name, [receipts[each] for each in sent], ready=True)
+        on_removed(sent)
+
+    returning = asyncio.ensure_future(returner.run(list(receipts), remove))
+    try:
+        return await asyncio.shield(returning)
+    except asyncio.CancelledError:
+        await returning  # Stopping between the send and the removal would duplicate them.
+        raise
+
+
+class DeadLetterOrigin(NamedTuple):
+    """Selects the dead letters that died in one subscription, for one reason or for any."""
+
+    queue: str
+    subscription: str
+    reason: str | None = None
+
+    def has(self, letter: BaseMessage) -> bool:
+        wanted = ((name, value) for name, value in self._asdict().items() if value)
+        return all(letter.headers.get(DEAD_HEADER_PREFIX + name) == value for name, value in wanted)
+
+
+@dataclass(slots=True)
+class SubscriptionReturn:
+    """Returns the dead letters of one subscription for `raftq dead return`, and counts the outcomes."""
+
+    client: AsyncClient
+    origin: DeadLetterOrigin
+    holder: str
+    dry_run: bool = False
+    returned: int = 0
+    kept: Counter[str] = field(default_factory=Counter)
+    """The dead letters that were not returned, by reason."""
+    in_flight: int = 0
+    """Dead letters that were left, because they are in flight to a consumer of the dead-letter queue."""
+    unreadable: int = 0
+    flows: dict[str, str] = field(default_factory=dict)
+    """The flows of the returned jobs: by id, the queue of those jobs."""
+
+    async def run(self, on_progress: Callable[[int, int], None]) -> None:
+        """Make one pass over the dead-letter queue. Raises: RaftqError.
+
+        `on_progress` gets the number of offsets searched, and their total.
+        """
+        returner = await open_return(self.client, holder=self.holder, queue=self.origin.queue)
+        returner = replace(returner, is_exclusive=True)
+        subscription = await _sole_subscription(self.client, self.holder)
+        messages = await MessageWalker.open(
+            self.client, self.holder, only=self.origin.has, subscription=subscription
+        )
+        rows = (await self.client.describe_queue(self.holder)).partitions
+        total = sum(row.next_offset - row.first_offset for row in rows)
+        if not self.dry_run:
+            await check_removal(self.client, self.holder)
+        searched = 0
+        for row in rows:
+            offsets = range(row.next_offset)
+            steps = messages.walk(
+                row.partition, offsets, tried=None, keeps=lambda each: each.state != "dead"
+            )
+            async for step in steps:
+                self.unreadable += step.unreadable
+                await self._return(returner, step.found)
+                reached = min(max(step.stop, row.first_offset), row.next_offset)
+                on_progress(searched + reached - row.first_offset, total)
+            searched += row.next_offset - row.first_offset
+
+    async def _return(self, returner: DeadLetterReturner, found: list[WalkedMessage]) -> None:
+        waiting = [each for each in found if each.detail.state != "in_flight"]
+        self.in_flight += len(found) - len(waiting)
+        for start in range(0, len(waiting), _RETURNED_TOGETHER):
+            part = waiting[start : start + _RETURNED_TOGETHER]
+            if self.dry_run:
+                kept = await returner.would_keep([each.message for each in part])
+                self.returned += len(part) - len(kept)
+            else:
+                kept = await return_from_log(self.client, returner, part, self._count)
+            self.kept.update(kept.values())
+
+    def _count(self, sent: Sent) -> None:
+        self.returned += len(sent)
+        self.flows |= dict.fromkeys(flows_in(each.body for each in sent), self.origin.queue)

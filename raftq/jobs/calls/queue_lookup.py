@@ -1,0 +1,47 @@
+"""Checks and waits for a queue that another process may create at any time, such as a task library's logs."""
+
+import asyncio
+from contextlib import suppress
+from typing import Any, Final
+
+from raftq import QueueClient, QueueSummary
+from raftq.base.backoff import Backoff
+from raftq.base.wire import operations as ops
+from raftq.client.internal.requests import BaseClient, lacks_operation, router_of
+from raftq.client.internal.results import POSSIBLY_INCOMPLETE
+from raftq.errors import NoQuorum, RaftqError
+
+_RETRY_SECONDS: Final = Backoff(first=0.01, limit=0.5)
+_CREATION_SECONDS: Final = 5.0
+
+
+async def may_exist(client: BaseClient[Any], name: str, *, accepts_stale: bool = False) -> bool:
+    """Return whether the queue exists. An old node always gives True.
+
+    Unlike `get_queue`, this adds nothing to the node's count of errors if the queue is missing.
+
+    Raises: NoQuorum if the queue is missing from metadata that may be stale, unless `accepts_stale`.
+    """
+    request = ops.QUEUE_NAMES(prefix=name, after="", limit=1)
+    try:
+        reply = await router_of(client).call(request, client.timeout)
+    except RaftqError as error:
+        if not lacks_operation(error):
+            raise
+        return True
+    if name in reply["names"]:
+        return True
+    if reply.get("unconfirmed") and not accepts_stale:
+        raise NoQuorum(POSSIBLY_INCOMPLETE, outcome="not_applied")
+    return False
+
+
+async def once_created(client: QueueClient[Any], queue: QueueSummary) -> QueueSummary:
+    """Wait a little for a queue that is being created, because a send to it would fail."""
+    pauses = _RETRY_SECONDS.pauses()
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_CREATION_SECONDS):
+            while queue.state == "creating":
+                await asyncio.sleep(next(pauses))
+                queue = await client.get_queue(queue.name)
+    return queue

@@ -1,0 +1,61 @@
+"""Tells how many returning dead letters fit in a queue with `overflow="drop_oldest"`.
+
+Such a queue accepts any send. The copies would push out its backlog and then each other, and their dead letters
+would be removed all the same.
+"""
+
+from bisect import bisect_right
+from collections.abc import Sequence
+from functools import partial
+from itertools import accumulate
+from typing import Self
+
+from raftq import AsyncClient, Message, QueueClient
+from raftq.base.wire import operations as ops
+from raftq.client.internal.requests import fetch_pages, router_of
+from raftq.errors import QueueFull
+from raftq.federation.client import AsyncFederatedClient
+
+
+class ReturnCapacity:
+    """Waits for free capacity, in all for as long as a send to a full queue does."""
+
+    def __init__(self, clusters: Sequence[AsyncClient], queue: str, seconds: float) -> None:
+        # The public description leaves the capacity out.
+        routers = [router_of(each) for each in clusters]
+        self._calls = [partial(router.call, seconds=seconds) for router in routers]
+        self._deadline = routers[0].deadline(seconds)
+        self._queue = queue
+
+    @classmethod
+    async def open(cls, client: QueueClient[Message], queue: str) -> Self:
+        """Prepare to ask every cluster that has a part of the queue. Raises: RaftqError."""
+        if isinstance(client, AsyncFederatedClient):
+            return cls(await client._parts(queue), queue, client.timeout)  # noqa: SLF001
+        assert isinstance(client, AsyncClient)
+        return cls([client], queue, client.timeout)
+
+    async def wait_for_some(self, sizes: Sequence[int]) -> int:
+        """Return how many of the first messages fit, once one does. Raises: QueueFull, RaftqError."""
+        while not (count := await self._count_fitting(sizes)):
+            await self._deadline.after(
+                QueueFull(
+                    f"queue {self._queue!r} would drop its oldest messages for these dead letters; "
+                    "consume, or raise the limit"
+                )
+            )
+        return count
+
+    async def _count_fitting(self, sizes: Sequence[int]) -> int:
+        """Go by the fullest partition, because all the messages may be sent to it."""
+        totals = list(accumulate(sizes))
+        count = len(sizes)
+        request = ops.DESCRIBE_QUEUE(name=self._queue)
+        pages = [page for call in self._calls for page in await fetch_pages(call, request)]
+        for page in pages:
+            for row in page["partitions"]:
+                if "free_messages" in row:
+                    count = min(count, row["free_messages"])
+                if "free_bytes" in row:
+                    count = min(count, bisect_right(totals, row["free_bytes"]))
+        return count

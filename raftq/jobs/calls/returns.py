@@ -1,0 +1,210 @@
+"""Returns dead letters from a dead-letter queue: it sends copies to a target queue, then has them removed.
+
+SQS move tasks, the dashboard, `raftq job retry` and `raftq dead return` all use `DeadLetterReturner`, so all
+send the same copies. `raftq.jobs.calls.returning` builds their headers, and tells which must not be sent.
+
+Rules:
+1. A dead letter is removed only after its copy has reached a quorum, so a crash can duplicate but not lose it.
+2. A dead letter is kept in the dead-letter queue if its subscription would not get the copy. A filter can
+   change while the copy is in flight, so the copy's status is checked before the removal too.
+3. A copy's dedup id is the dead letter's position, so two dead letters of one message both return. If a copy
+   duplicates an earlier one that was filtered out, it is sent again without the id. Otherwise it could not
+   return within the dedup window.
+4. If a send stores only some copies, as in a full queue, their dead letters are removed before the error is
+   raised.
+5. A queue that drops its oldest messages counts as full when it would drop one (`return_capacity`).
+"""
+
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Protocol
+
+from raftq import AsyncClient, Message, QueueClient, Receipt
+from raftq.base.endings import FILTERED, SETTLED_BEFORE
+from raftq.base.queue_options import wants_marked_bodies
+from raftq.base.reserved_names import SQS_HEADER_PREFIX
+from raftq.client.internal.messages import BaseMessage
+from raftq.client.internal.settings import OVERHEAD_BYTES, Keyring
+from raftq.errors import InvalidArgument, RaftqError, UnsupportedVersion
+from raftq.jobs.calls.format import level_of
+from raftq.jobs.calls.progress import first_job_header
+from raftq.jobs.calls.reading import call_in
+from raftq.jobs.calls.return_capacity import ReturnCapacity
+from raftq.jobs.calls.returning import DeadLetterCopy, copies_of, filter_refusal, missing_refusal
+
+SHOWN_DEDUP_ID: Final = SQS_HEADER_PREFIX + "MessageDeduplicationId"
+
+Sent = dict[BaseMessage, Receipt | None]
+"""Dead letters that can be removed, each with the receipt of its copy.
+
+The receipt is None if no copy is needed, because the message was meant for another subscription."""
+Kept = dict[BaseMessage, str]
+"""Dead letters that stay in the dead-letter queue, each with the reason."""
+
+
+class NamedQueue(Protocol):
+    """A queue's name, id and options, as both a `QueueSummary` and the gateway's `SqsQueue` have them."""
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def id(self) -> int: ...
+    @property
+    def config(self) -> Mapping[str, Any]: ...
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeadLetterReturner:
+    """Moves dead letters from the dead-letter queue `source` to `target`. Its methods raise `RaftqError`."""
+
+    client: QueueClient[Message]
+    source: NamedQueue
+    target: NamedQueue
+    keyring: Keyring | None
+    """None for a client without keys, which has decrypted nothing."""
+    clock: Callable[[], int]
+    publish: Callable[..., Awaitable[Sequence[Receipt]]]
+    """Sends bodies to the target, with the options of `send_many`, and waits for a quorum."""
+    shown_id: Callable[[BaseMessage], Awaitable[str | None]]
+    """Returns the deduplication id that SQS clients see on a dead letter, if its copy is to show it."""
+    is_exclusive: bool = False
+    """Whether the dead letters of a deleted subscription are kept. Otherwise all others get them."""
+
+    async def would_keep(self, letters: Sequence[BaseMessage]) -> Kept:
+        """Return the dead letters that `run` would keep, and change nothing."""
+        return _refused(await self._copies_of(letters))
+
+    async def run(
+        self, letters: Sequence[BaseMessage], remove: Callable[[Sent], Awaitable[None]]
+    ) -> Kept:
+        """Send the copies, `remove` the dead letters that are no longer needed, and return the others."""
+        copies = await self._copies_of(letters)
+        kept = _refused(copies)
+        sent: Sent = {letter: None for letter in letters if letter not in copies}
+        pending = {letter: copy for letter, copy in copies.items() if letter not in kept}
+        deduplicates = bool(self.target.config.get("dedup_window_us"))
+        failure = None
+        while pending and failure is None:
+            receipts, failure = await self._send(pending, deduplicates=deduplicates)
+            missed = await self._missed(receipts, copies)
+            pending = {}
+            for letter, receipt in receipts.items():
+                if letter not in missed:
+                    sent[letter] = receipt
+                elif receipt.duplicate:
+                    pending[letter] = copies[letter]
+                else:
+                    kept[letter] = missed[letter]
+            deduplicates = False
+        if sent:
+            await remove(sent)
+        if failure is not None:
+            raise failure
+        return kept
+
+    async def _copies_of(self, letters: Sequence[BaseMessage]) -> dict[BaseMessage, DeadLetterCopy]:
+        return await copies_of(
+            letters,
+            queue=self.target.name,
+            config=self.target.config,
+            describe=self.client.describe_queue,
+            clock=self.clock,
+            is_exclusive=self.is_exclusive,
+        )
+
+    async def _send(
+        self, copies: dict[BaseMessage, DeadLetterCopy], *, deduplicates: bool
+    ) -> tuple[dict[BaseMessage, Receipt], RaftqError | None]:
+        """Return the receipts of the copies that were stored, and the error of the others."""
+        for letter, copy in copies.items():
+            if shown_id := await self.shown_id(letter):
+                copy.headers[SHOWN_DEDUP_ID] = shown_id
+            copy.headers.update(first_job_header(letter))
+        stored: dict[BaseMessage, Receipt] = {}
+        part: list[BaseMessage] = []
+        capacity = await self._capacity()
+        try:
+            while part := list(copies)[len(stored) :]:
+                if capacity is not None:
+                    sizes = [self._size_of(letter, copies[letter]) for letter in part]
+                    part = part[: await capacity.wait_for_some(sizes)]
+                receipts = await self.publish(
+                    [self._body_of(letter) for letter in part],
+                    keys=[letter.key for letter in part],
+                    headers=[copies[letter].headers for letter in part],
+                    timestamp=[copies[letter].timestamp for letter in part],
+                    priority=[self._priority_of(letter) for letter in part],
+                    dedup_id=list(map(self._dedup_id_of, part)) if deduplicates else None,
+                )
+                stored.update(zip(part, receipts, strict=True))
+        except RaftqError as error:
+            for position, letter in enumerate(part):
+                if isinstance(outcome := error.by_position.get(position), Receipt):
+                    stored[letter] = outcome
+            return stored, error
+        return stored, None
+
+    async def _capacity(self) -> ReturnCapacity | None:
+        """Return what enforces rule 5, if it applies."""
+        if self.target.config.get("overflow") == "drop_oldest":
+            return await ReturnCapacity.open(self.client, self.target.name)
+        return None
+
+    def _size_of(self, letter: BaseMessage, copy: DeadLetterCopy) -> int:
+        """Return what a copy counts against `max_bytes`."""
+        body_bytes = len(self._body_of(letter))
+        if self.target.config.get("encrypted"):
+            body_bytes += OVERHEAD_BYTES
+        return body_bytes + len(letter.key or b"") + copy.header_bytes
+
+    def _body_of(self, letter: BaseMessage) -> bytes:
+        # SQS attributes can ask for encryption in a queue that also has plain bodies, so a marker is needed.
+        if self.keyring is not None and wants_marked_bodies(self.target.config):
+            return self.keyring.seal_marked(self.target.name, letter.body)
+        return letter.body
+
+    def _priority_of(self, letter: BaseMessage) -> int:
+        """Return a copy's priority. Dead-lettering drops it, but a job has its priority in its body too."""
+        levels = self.target.config.get("priorities", 1)
+        call = call_in(letter.body) if levels > 1 else None
+        return 0 if call is None else level_of(call.priority, levels)
+
+    def _dedup_id_of(self, letter: BaseMessage) -> str:
+        cluster = getattr(letter, "cluster", None)
+        partition = letter.partition if cluster is None else f"{cluster}/{letter.partition}"
+        return f"moved {self.source.id} {partition} {letter.offset}"
+
+    async def _missed(
+        self, receipts: dict[BaseMessage, Receipt], copies: dict[BaseMessage, DeadLetterCopy]
+    ) -> Kept:
+        """Return the dead letters whose stored copies have not reached their subscriptions."""
+        if not isinstance(self.client, AsyncClient):
+            return {}  # A federation's queues have no filters.
+        by_receiver: dict[str, dict[BaseMessage, Receipt]] = defaultdict(dict)
+        for letter, receipt in receipts.items():
+            if receiver := copies[letter].receiver:  # The subscription that must get the copy.
+                by_receiver[receiver][letter] = receipt
+        missed: Kept = {}
+        queue = self.target.name
+        for receiver, own in by_receiver.items():
+            try:
+                statuses = await self.client.message_status(
+                    queue, own.values(), subscription=receiver
+                )
+            except UnsupportedVersion:
+                continue  # Such a node has no filters.
+            except InvalidArgument:
+                missed |= dict.fromkeys(own, missing_refusal(queue, receiver))
+                continue
+            for letter, status in zip(own, statuses, strict=True):
+                if status.reason == FILTERED:
+                    missed[letter] = filter_refusal(queue, receiver)
+                elif status.state == "unknown" or status.reason == SETTLED_BEFORE:
+                    # The subscription may have been recreated since the send. A duplicate beats a loss.
+                    missed[letter] = f"subscription {receiver} of {queue} has no record of the copy"
+        return missed
+
+
+def _refused(copies: dict[BaseMessage, DeadLetterCopy]) -> Kept:
+    return {letter: copy.refusal for letter, copy in copies.items() if copy.refusal}

@@ -1,0 +1,142 @@
+"""Ends the delay of chosen messages, so that they are ready at once, for `Job.run_now` and `raftq job run`.
+
+It first requests their delivery counts, and then wakes them on the condition that those are unchanged. So a
+request that is repeated after a lost response cannot skip a second backoff.
+"""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from raftq.base import levels
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.limits import MAX_WOKEN_MESSAGES
+from raftq.base.partial_effects import after_effect
+from raftq.base.wire import operations as ops
+from raftq.client.internal.requests import (
+    BaseClient,
+    NamedMessage,
+    QueueInfo,
+    QueuePosition,
+    locate,
+    older_nodes,
+    read_references,
+    router_of,
+)
+from raftq.errors import ProtocolError, QueueNotFound
+
+PARKED_REASON: Final = "its delay is over nine years, like a mirror's copy of a cancelled job"
+
+
+class WakeOutcome(NamedTuple):
+    """What has become of one message. Its `state` is as in the `wake` operation."""
+
+    state: str
+    delivery_count: int = 0
+    waits_for_key: bool = False
+    is_woken: bool = False
+    """Whether it was delayed, and that delay is over. In a dry run, whether it would be."""
+
+
+_UNKNOWN: Final = WakeOutcome("unknown")
+
+
+class MessageWaker:
+    """Wakes messages of one subscription. Its methods raise `RaftqError`."""
+
+    def __init__(
+        self,
+        client: BaseClient[Any],
+        queue: str,
+        *,
+        subscription: str = DEFAULT_SUBSCRIPTION,
+        dry_run: bool = False,
+    ) -> None:
+        self.is_paused = False
+        self.raised_groups: set[int] = set()
+        """The Raft groups whose feature level it has raised, or would raise."""
+        self._router = router_of(client)
+        self._seconds = client.timeout
+        self._name = queue
+        self._subscription = subscription
+        self._dry_run = dry_run
+        self._has_woken = False
+
+    async def check(self) -> None:
+        """Check that the queue's options, the permissions and the feature level allow waking."""
+        queue = await self._router.recent_queue(self._name, self._seconds)
+        await self._request(queue, 0, [], delivery_count=None)
+
+    async def wake(self, messages: Sequence[NamedMessage]) -> list[WakeOutcome]:
+        """Return an outcome for each message, in the same order."""
+        references = read_references(messages)
+        self._has_woken = False
+        queue = await self._router.recent_queue(self._name, self._seconds)
+        located = await locate(self._router, self._seconds, self._name, references)
+        if located.queue_id not in {None, queue.id}:
+            raise QueueNotFound(f"queue {self._name!r} was deleted and recreated")
+        by_partition = defaultdict(list)
+        for partition, offset in located.pairs():
+            by_partition[partition].append(offset)
+        outcomes: dict[QueuePosition | None, WakeOutcome] = {}
+        for partition, offsets in by_partition.items():
+            for start in range(0, len(offsets), MAX_WOKEN_MESSAGES):
+                page = offsets[start : start + MAX_WOKEN_MESSAGES]
+                for offset, outcome in (await self._wake_page(queue, partition, page)).items():
+                    outcomes[QueuePosition(partition, offset)] = outcome
+        return [outcomes.get(position, _UNKNOWN) for position in located.positions]
+
+    async def _wake_page(
+        self, queue: QueueInfo, partition: int, offsets: list[int]
+    ) -> dict[int, WakeOutcome]:
+        before = await self._request(queue, partition, offsets, delivery_count=None)
+        self.is_paused = before["paused"]
+        outcomes = _outcomes_in(before)
+        by_count = defaultdict(list)
+        for offset, outcome in outcomes.items():
+            if outcome.state == "delayed":
+                by_count[outcome.delivery_count].append(offset)
+                outcomes[offset] = outcome._replace(is_woken=self._dry_run)
+        is_below_level = not levels.WAKES.at(before["level"])
+        if self._dry_run:
+            if by_count and is_below_level:
+                self.raised_groups.add(before["group"])
+            return outcomes
+        for count, delayed in by_count.items():
+            after = await self._request(queue, partition, delayed, delivery_count=count)
+            self._has_woken = True
+            if is_below_level and levels.WAKES.at(after["level"]):
+                self.raised_groups.add(after["group"])
+            for offset, outcome in _outcomes_in(after).items():
+                # After a lost response, a consumer may have had the message already.
+                is_woken = outcome.state in {"ready", "settled"} or outcome.delivery_count > count
+                outcomes[offset] = outcome._replace(is_woken=is_woken)
+        return outcomes
+
+    async def _request(
+        self, queue: QueueInfo, partition: int, offsets: list[int], *, delivery_count: int | None
+    ) -> ops.WakeResult:
+        request = ops.WAKE(
+            name=self._name,
+            id=queue.id,
+            subscription=self._subscription,
+            partition=partition,
+            offsets=[[partition, offset] for offset in offsets],
+            delivery_count=delivery_count,
+        )
+        # The node that has described the queue may not know a new partition yet. Any node can forward.
+        group = queue.groups[min(partition, len(queue.groups) - 1)]
+        try:
+            with after_effect(has_effect=self._has_woken):
+                return await self._router.call(request.without_nulls(), self._seconds, group=group)
+        except ProtocolError as error:
+            if older_nodes.lacks_operation(error):
+                raise older_nodes.too_old(levels.WAKES.requirement) from error
+            raise
+
+
+def _outcomes_in(reply: ops.WakeResult) -> dict[int, WakeOutcome]:
+    return {
+        offset: WakeOutcome(state, delivery_count, waits_for_key)
+        for offset, state, delivery_count, waits_for_key in reply["messages"]
+    }

@@ -1,0 +1,261 @@
+"""Enters the commands that manage a partition into its books: options, subscriptions, purges and the like.
+
+Most of them only permit later changes, which `reasons` checks. A refused command permits nothing.
+"""
+
+from collections.abc import Callable, Iterable
+from typing import Any, Final
+
+from raftq.base.endings import LOST, SETTLED_BEFORE
+from raftq.broker.queue.commands import layout, sweep
+from raftq.broker.queue.commands.core import EARLIEST, LATEST
+from raftq.broker.queue.commands.leases import LeaseChange
+from raftq.broker.queue.config import QueueConfig
+from raftq.broker.queue.journal import MessageChange
+from raftq.broker.queue.structures.ranges import RangeSet, union
+from raftq.errors import Busy, RaftqError
+from raftq.past.accounting.books import EXPIRED_ALREADY, Account, Broker, Order, PartitionBooks
+from raftq.past.accounting.range_map import RangeMap
+from raftq.past.accounting.sizes import uses_sizes
+from raftq.past.accounting.step import BALANCE, RULES, Step, Violation
+
+
+def _is_refused(step: Step) -> bool:
+    return isinstance(step.reply, RaftqError)
+
+
+def _configure(step: Step, books: PartitionBooks, broker: Broker) -> None:
+    command = step.command
+    if _is_refused(step) or command.version <= books.version:
+        return
+    old = books.config
+    books.configure(command.version, command.config)
+    books.is_sealed = command.sealed
+    if not books.config.is_log:
+        books.floor = 0
+    if not uses_sizes(
+        old
+    ):  # A snapshot may have only estimates of the backlog's sizes, and the limit counts those.
+        books.sizes.add(broker.sizes(books.key, 0, books.next_offset))
+    if _retimes_backlog(old, books.config):
+        # The new times count from each message's arrival, which a snapshot need not have. So the books
+        # cannot work them out in every interval, and take them from the state.
+        live = books.live()
+        books.facts.dues = RangeMap()
+        # A message that has expired in flight or as a dead letter may end in this very command.
+        expired = [run for run in books.facts.expiries if run[2] <= step.now]
+        books.facts.expiries = RangeMap(expired)
+        broker.add_facts(books, live)
+        for start, stop, expiry in books.facts.expiries:
+            if expiry <= step.now:  # A receive may come before the next tick.
+                books.facts.spared.include(start, stop)
+
+
+def _retimes_backlog(old: QueueConfig, new: QueueConfig) -> bool:
+    """Whether the change applies to stored messages, as a new retention or delay does in SQS."""
+    if old.is_sqs != new.is_sqs:
+        return new.is_sqs
+    has_new_delay = new.is_sqs_fifo and new.delay_us != old.delay_us
+    return new.is_sqs and (has_new_delay or new.message_ttl_us != old.message_ttl_us)
+
+
+def _drop(step: Step, books: PartitionBooks, _: Broker) -> None:
+    if step.command.forward and not _is_refused(step):
+        books.is_sealed = True
+
+
+def _subscribe(step: Step, books: PartitionBooks, broker: Broker) -> None:
+    command = step.command
+    name = command.subscription
+    # The reply to a retry may be a stored one, so only the state tells whether this command has created it.
+    start = None if name in books.accounts else broker.start_of(books.key, name)
+    if start is None:
+        return
+    if command.start == EARLIEST:
+        lowest = next(iter(books.live()), (books.next_offset,))[0]
+        is_as_asked = start <= max(lowest, books.floor)
+    else:
+        is_as_asked = start == (books.next_offset if command.start == LATEST else command.start)
+    if not is_as_asked:
+        text = f"entry {step.index}: it was to start at {command.start}, but starts here"
+        step.violations.append(Violation(BALANCE, *books.key, name, start, text))
+    account = Account(name, start, can_expire=command.expires_us > 0)
+    account.set_filter(command.filter)
+    account.unjoined = union([(start, books.next_offset)])
+    account.ended[SETTLED_BEFORE] = books.next_offset - start
+    books.accounts[name] = account
+
+
+def _unsubscribe(step: Step, books: PartitionBooks, _: Broker) -> None:
+    account = books.accounts.get(step.command.subscription)
+    if account is not None and (isinstance(step.reply, Busy) or not _is_refused(step)):
+        account.is_leaving = True
+
+
+def _set_filter(step: Step, books: PartitionBooks, _: Broker) -> None:
+    spec = step.command.spec
+    if spec.name in books.accounts and not _is_refused(step):
+        books.accounts[spec.name].set_filter(spec.filter)
+
+
+def _purge(_: Step, books: PartitionBooks, broker: Broker) -> None:
+    # Such a purge drops the dedup ids, unless it is a retry, which only the state can tell.
+    may_forget = books.config.is_sqs_fifo and len(books.accounts) == 1
+    if may_forget and not broker.has_dedup_ids(books.key):
+        books.dedup.originals.clear()
+
+
+def _sweep(step: Step, books: PartitionBooks, broker: Broker) -> None:
+    command = step.command
+    account = books.accounts.get(command.subscription)
+    if account is not None and command.phase in sweep.STARTS:
+        order = Order(command.action, books.next_offset, command.reason, union(command.ranges))
+        account.orders.setdefault(command.request, order)
+        if command.action == sweep.PURGE:
+            _purge(step, books, broker)
+
+
+def _set_missing_target(step: Step, books: PartitionBooks, _: Broker) -> None:
+    if not _is_refused(step):
+        books.missing_target = step.command.name
+
+
+def _remove(step: Step, books: PartitionBooks, _: Broker) -> None:
+    for start, stop in () if _is_refused(step) else step.command.ranges:
+        for part in union(books.not_live(start, stop)).missing(start, stop):
+            books.facts.removed.include(*part)
+
+
+def _only_permits(_step: Step, _books: PartitionBooks, _broker: Broker) -> None:
+    """The command changes nothing before the state machine's changes are checked."""
+
+
+ON_ONE_PARTITION: Final[dict[int, Callable[[Step, PartitionBooks, Broker], None]]] = {
+    layout.CONFIGURE: _configure,
+    layout.ADD_PARTITION: _configure,
+    layout.DROP: _drop,
+    layout.SUBSCRIBE: _subscribe,
+    layout.SUBSCRIBE_FILTERED: _subscribe,
+    layout.UNSUBSCRIBE: _unsubscribe,
+    layout.EXPIRE_SUBSCRIPTION: _unsubscribe,
+    layout.SET_FILTER: _set_filter,
+    layout.PURGE: _purge,
+    layout.SWEEP: _sweep,
+    layout.SET_MISSING_TARGET: _set_missing_target,
+    layout.REMOVE_MESSAGES: _remove,
+    layout.FORWARD: _only_permits,
+}
+
+
+def _raise_floor(_: Step, books: PartitionBooks, bound: Any, _broker: Broker) -> None:
+    if books.config.is_log:
+        books.floor = max(books.floor, min(bound.offset, books.next_offset))
+
+
+def _give_up(step: Step, books: PartitionBooks, lost: Any, _broker: Broker) -> None:
+    """A lost message that is in flight ends like one that has expired there."""
+    for account in books.accounts.values():
+        step.permitted.setdefault((account, LOST), RangeSet()).include(lost.start, lost.stop)
+    for part in union(books.not_live(lost.start, lost.stop)).missing(lost.start, lost.stop):
+        books.facts.expiries.put(*part, EXPIRED_ALREADY)
+
+
+def _change_lease(step: Step, books: PartitionBooks, change: LeaseChange, broker: Broker) -> None:
+    account = books.accounts.get(step.command.subscription)
+    if account is None:
+        return
+    bounds = (change.offset, change.offset + 1)
+    for _, _, hold in account.held.within(*bounds) if change.action >= 0 else ():
+        account.held.put(
+            *bounds, hold._replace(deadline=min(hold.deadline, step.now + change.action))
+        )
+    # An old handle of a standard SQS queue may make its message visible.
+    is_retry = books.config.is_sqs_standard and account.retries.within(*bounds)
+    if is_retry and not broker.awaits_retry(books.key, account.name, change.offset):
+        account.retries.take(*bounds)
+
+
+_Rows = Callable[[Any], Iterable[tuple[int, Any]]]
+ON_ROWS: Final[dict[int, tuple[_Rows, Callable[[Step, PartitionBooks, Any, Broker], None]]]] = {
+    layout.EXPIRE: (lambda command: ((row.queue, row) for row in command.bounds), _raise_floor),
+    layout.DISCARD_LOST: (lambda command: ((row.queue, row) for row in command.ranges), _give_up),
+    layout.SETTLE_LEASES: (
+        lambda command: ((command.queue, row) for row in command.changes),
+        _change_lease,
+    ),
+}
+"""For a command on many partitions: what gives its rows with their queue, and what enters one row."""
+
+
+def begin_waiting(
+    step: Step, books: PartitionBooks, account: Account, change: MessageChange, broker: Broker
+) -> None:
+    """Enter messages that are woken, or that a new subscription gets from the backlog."""
+    if step.kind == layout.WAKE:
+        command = step.command
+        dues = account.retries if command.delivery_count else books.facts.dues
+        for part in step.ranges().covered(change.start, change.stop):
+            dues.take(*part)
+        for part in step.ranges().missing(change.start, change.stop):
+            step.report(
+                RULES, books, account, *part, "were woken, but the command does not name them"
+            )
+        return
+    for start, stop in (
+        [] if account.unjoined is None else account.unjoined.take(change.start, change.stop)
+    ):
+        # The books have forgotten a message that only a log has kept.
+        broker.add_facts(books, union(books.not_live(start, stop)))
+        books.enqueue(account, start, stop)
+        account.ended[SETTLED_BEFORE] -= stop - start
+
+
+def conclude(step: Step, books: PartitionBooks) -> None:
+    """Enter what a command on one partition permits from the next command on."""
+    command = step.command
+    if (
+        step.kind == layout.FORWARD
+        and not _is_refused(step)
+        and command.subscription in books.accounts
+    ):
+        account = books.accounts[command.subscription]
+        account.forwarding = union(command.ranges)
+        account.shipment = command.shipment
+
+
+def follow_sweeps(step: Step, books: PartitionBooks, account: Account, broker: Broker) -> bool:
+    """End the permissions of finished sweeps, and check a finished join. Returns whether any work goes on."""
+    if account.orders:
+        running = broker.running(books.key, account.name)
+        account.orders = {
+            request: order for request, order in account.orders.items() if request in running
+        }
+    if account.unjoined is not None and not broker.is_joining(books.key, account.name):
+        for part in _owed(step, books, account.unjoined, broker):
+            step.report(
+                BALANCE,
+                books,
+                account,
+                *part,
+                "are in the backlog, but the subscription did not get them",
+            )
+        account.unjoined = None
+    return bool(account.orders) or account.unjoined is not None
+
+
+def _owed(step: Step, books: PartitionBooks, offsets: RangeSet, broker: Broker) -> RangeSet:
+    """Those of the messages that a new subscription must get: another one has them, or a log keeps them."""
+    owed = RangeSet()
+    for start, stop in offsets:
+        finished = books.not_live(start, stop)
+        for part in union(finished).missing(start, stop):
+            owed.include(*part)
+        for part in (kept for each in finished for kept in broker.retained(books.key, *each)):
+            owed.include(*part)
+        for low, high, expiry in books.facts.expiries.within(start, stop):
+            if expiry <= step.now:
+                owed.take(low, high)
+        for part in books.facts.removed.covered(start, stop):
+            owed.take(*part)
+    owed.forget_below(books.floor)
+    return owed

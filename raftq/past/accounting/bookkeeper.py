@@ -1,0 +1,426 @@
+"""Follows one Raft group's log, and checks what the state machine does with each command against the books.
+
+For each command, the bookkeeper
+
+1. enters what the command itself settles, such as a new batch or new options;
+2. checks each change that the state machine reports, and enters it; and
+3. checks that what had to follow has followed, such as the discard of a message that the filter does not want.
+
+In the middle of a log, and when a partition arrives from another group, the books are opened from the state.
+That trusts nothing new. The books before them were reconciled with the same state, which the audits `machine`
+and `moves` show to be the same.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from typing import Any, Final, Literal
+
+from raftq.base import endings
+from raftq.base.batch import PUBLISH, Buffer, read_header
+from raftq.base.ids import GENERATION_OFFSETS
+from raftq.broker.queue.commands import layout, leases, move
+from raftq.broker.queue.commands.core import Configure
+from raftq.broker.queue.commands.reader import decode
+from raftq.broker.queue.journal import WAITING, MessageChange
+from raftq.broker.queue.replies import Committed, Published, Settled
+from raftq.errors import RaftqError
+from raftq.log.machine import Meta
+from raftq.past.accounting import administration, deliveries, publishing, reasons
+from raftq.past.accounting.books import (
+    EXPIRED_ALREADY,
+    UNEXPLAINED,
+    Account,
+    Broker,
+    PartitionBooks,
+    PartitionKey,
+)
+from raftq.past.accounting.reconcile import disagreements
+from raftq.past.accounting.step import BALANCE, RULES, CaughtUp, Step, Violation
+from raftq.past.accounting.stretches import History, Stretch
+from raftq.past.accounting.times import StoredBatch
+
+_MOVED_AWAY: Final = "moved"
+"""The reason of the messages that were unfinished when their partition left for another cluster."""
+_CHECKS: Final[dict[str, Callable[[Step, PartitionBooks, Account, MessageChange], None]]] = {
+    "acked": reasons.acknowledge,
+    "dead": reasons.end,
+    "discarded": reasons.end,
+    "redriven": reasons.redrive,
+    **dict.fromkeys(deliveries.ATTEMPT_ENDS, deliveries.end_attempt),
+}
+_WITHOUT_FIELDS: Final = frozenset((PUBLISH, layout.TICK, layout.DELIVER, layout.LEASE))
+"""The frequent commands whose checks need no decoding."""
+
+
+class Bookkeeper:
+    """The books of a group's partitions. It can be pickled, so each call is given the state machine."""
+
+    def __init__(self, broker: Broker) -> None:
+        self.history = History()
+        """The stretches that have ended."""
+        self.violations: list[Violation] = []
+        """The caller takes them after each command."""
+        self.checked = Counter[str]()
+        """By audit, the stored and the delivered messages of all subscriptions."""
+        self._lead = broker.lead
+        self._ticks = 0
+        self._ticked = 0
+        self._caught_up = CaughtUp()
+        self._partitions: dict[PartitionKey, PartitionBooks] = {}
+        self._sweeping: dict[Account, PartitionBooks] = {}
+        """The subscriptions with work that ticks continue."""
+        for key in broker.partitions():
+            self._open(broker.books(key))
+
+    def follow(
+        self,
+        broker: Broker,
+        meta: Meta,
+        header: bytes,
+        body: Buffer,
+        reply: object,
+        changes: Sequence[MessageChange],
+    ) -> None:
+        """Check the next command, which the state machine has just applied. A no-op has no header."""
+        kind = header[0] if header else 0
+        command = None if kind in _WITHOUT_FIELDS else _decoded(header)
+        step = Step(
+            meta.index, meta.log_time, kind, command, reply, self.violations, self._caught_up
+        )
+        addressed = None
+        if kind == PUBLISH:
+            self._publish(step, body, broker)
+        elif command is None:
+            self._read_reply(step, broker)
+        else:
+            addressed = self._enter(step, broker)
+        for change in changes:
+            books = self._partitions.get((change.queue, change.partition))
+            account = books.accounts.get(change.subscription) if books else None
+            if books is not None and account is not None and not books.is_fenced:
+                self._check(step, books, account, change, broker)
+        for audit, books, account, ranges, text in step.duties:
+            for part in (part for each in ranges for part in account.waiting.covered(*each)):
+                step.report(audit, books, account, *part, text)
+        if step.nacked:
+            deliveries.check_successors(step)
+        self._conclude(step, addressed, broker)
+
+    def close(self, broker: Broker | None, now: int) -> tuple[list[Stretch], list[Violation]]:
+        """The current stretches, and where the state disagrees. The books stay as they are, and can go on.
+
+        Without `broker`, the replay has failed, and what still waits is unchecked.
+        """
+        stretches: list[Stretch] = []
+        violations: list[Violation] = []
+        for books in self._partitions.values():
+            if broker is None:
+                stretches += _stretches(books, "interrupted")
+            else:
+                stretches += _reconciled(books, broker, now, violations)
+        return stretches, violations
+
+    # --- Before the changes -------------------------------------------------------------------
+
+    def _publish(self, step: Step, body: Buffer, broker: Broker) -> None:
+        if not isinstance(step.reply, Published):  # A move's copy of a batch publishes nothing.
+            return
+        header = read_header(body)
+        books = self._in_service((header.queue, header.partition))
+        if books is not None:
+            publishing.publish(
+                step, books, StoredBatch(header, body, step.now, self._lead), broker.level
+            )
+            self.checked[BALANCE] += header.count * len(books.accounts)
+
+    def _read_reply(self, step: Step, broker: Broker) -> None:
+        if isinstance(step.reply, RaftqError):
+            return
+        if step.kind == layout.TICK:
+            self._ticks += 1
+            self._ticked = step.now
+            # A false claim of overdue timers can only let a late cancel pass.
+            if not broker.has_overdue_timers:
+                self._caught_up = CaughtUp(self._ticks, step.now)
+        elif step.kind == layout.DELIVER:
+            for result in step.reply.results:
+                for each in result.deliveries:
+                    step.note_deadline(each.delivery, each.deadline)
+        elif step.kind == layout.LEASE:
+            for lease in step.reply.leases:
+                step.note_deadline(lease.delivery, lease.deadline)
+
+    def _enter(self, step: Step, broker: Broker) -> PartitionBooks | None:
+        """Enter a decoded command. Returns the books of the partition that it addresses, if it is one."""
+        command = step.command
+        if step.kind in administration.ON_ONE_PARTITION:
+            books = self._in_service((command.queue, command.partition))
+            if books is not None:
+                administration.ON_ONE_PARTITION[step.kind](step, books, broker)
+                if isinstance(command, Configure):
+                    books.configured_at_tick = self._ticks
+            return books
+        if isinstance(step.reply, RaftqError):
+            return None
+        if step.kind == layout.SET_LEAD:
+            self._lead = command.lead
+        elif step.kind in administration.ON_ROWS:
+            rows_of, enter = administration.ON_ROWS[step.kind]
+            for queue, row in rows_of(command):
+                if (books := self._in_service((queue, row.partition))) is not None:
+                    enter(step, books, row, broker)
+        return None
+
+    # --- The changes --------------------------------------------------------------------------
+
+    def _check(
+        self,
+        step: Step,
+        books: PartitionBooks,
+        account: Account,
+        change: MessageChange,
+        broker: Broker,
+    ) -> None:
+        if change.kind == "delivered":
+            # A tick in the partition's former group says nothing about its timers here.
+            has_had_tick = self._ticks > books.opened_at_tick
+            deliveries.deliver(
+                step, books, account, change, self._ticked if has_had_tick else EXPIRED_ALREADY
+            )
+            self.checked[RULES] += change.stop - change.start
+        elif change.kind in _CHECKS:
+            _CHECKS[change.kind](step, books, account, change)
+        elif change.kind == WAITING:
+            administration.begin_waiting(step, books, account, change, broker)
+        elif change.kind == "unsubscribed":
+            self._unsubscribe(step, books, account)
+        if change.kind in {"redriven", WAITING}:
+            # While a message does not wait, the state may replace its size by an estimate, which then counts.
+            books.sizes.add(broker.sizes(books.key, change.start, change.stop))
+
+    def _unsubscribe(self, step: Step, books: PartitionBooks, account: Account) -> None:
+        is_asked = step.kind == layout.UNSUBSCRIBE or not account.can_expire
+        reason = endings.UNSUBSCRIBED if is_asked else endings.SUBSCRIPTION_EXPIRED
+        if not (account.is_leaving or account.can_expire):
+            reason = UNEXPLAINED
+            text = f"entry {step.index}: it was deleted, but no command asks for that"
+            step.violations.append(Violation(BALANCE, *books.key, account.name, None, text))
+        self.history.extend([_deleted(books, account, reason)])
+        books.remove(account)
+        self._sweeping.pop(account, None)
+
+    # --- After the changes --------------------------------------------------------------------
+
+    def _conclude(self, step: Step, addressed: PartitionBooks | None, broker: Broker) -> None:
+        command = step.command
+        if isinstance(step.reply, Settled | Committed):
+            if step.kind in {layout.ACK, layout.COMMIT, layout.NACK}:
+                self._check_settled(step)
+            return
+        if isinstance(step.reply, RaftqError) and addressed is None:
+            return
+        if step.kind == layout.DELIVER:
+            self._check_received(step)
+        elif step.kind == layout.SETTLE_LEASES:
+            self._check_leases_settled(step)
+        elif step.kind == layout.MOVE:
+            self._move(step, broker)
+        elif step.kind == layout.DROP:
+            self._drop(step, broker)
+        elif step.kind == layout.RESTART_PARTITION:
+            self._create(command.partition, command.generation * GENERATION_OFFSETS, broker)
+        elif isinstance(command, Configure):
+            self._create(command, 0, broker)
+        elif addressed is not None:
+            administration.conclude(step, addressed)
+            self._watch(addressed)
+        if self._sweeping and (step.kind == layout.TICK or addressed is not None):
+            for account, books in list(self._sweeping.items()):
+                if not administration.follow_sweeps(step, books, account, broker):
+                    del self._sweeping[account]
+
+    def _accounts(self, rows: Iterable[Any]) -> Iterator[tuple[Any, PartitionBooks, Account]]:
+        """Pair items or deliveries with their subscription, if it is in service here."""
+        for row in rows:
+            books = self._in_service((row.queue, row.partition))
+            if books is not None and row.subscription in books.accounts:
+                yield row, books, books.accounts[row.subscription]
+
+    def _check_settled(self, step: Step) -> None:
+        for item, books, account in self._accounts(step.command.items):
+            for start, stop, hold in account.held.within(item.start, item.stop):
+                if hold.delivery == item.delivery:
+                    text = "were settled by their consumer, but are still in flight"
+                    step.report(BALANCE, books, account, start, stop, text)
+
+    def _check_leases_settled(self, step: Step) -> None:
+        command = step.command
+        for change, result in zip(command.changes, step.reply.results, strict=False):
+            books = self._in_service((command.queue, change.partition))
+            account = books.accounts.get(command.subscription) if books else None
+            is_confirmed = change.action == leases.ACK and result in {"ok", endings.ACKED_LATE}
+            if books is not None and account is not None and is_confirmed:
+                for part in account.waiting.covered(change.offset, change.offset + 1):
+                    step.report(BALANCE, books, account, *part, "were acknowledged, but still wait")
+
+    def _check_received(self, step: Step) -> None:
+        """The consumers must get the deliveries that were checked, and no others."""
+        received = (each for result in step.reply.results for each in result.deliveries)
+        for delivery, books, account in self._accounts(received):
+            for start, stop, _ in delivery.ranges:
+                held = account.held.within(start, stop)
+                own = sum(
+                    high - low for low, high, hold in held if hold.delivery == delivery.delivery
+                )
+                if own < stop - start:
+                    text = (
+                        f"were handed out, but delivery {delivery.delivery} does not hold them all"
+                    )
+                    step.report(RULES, books, account, start, stop, text)
+
+    # --- Partitions that begin and end --------------------------------------------------------
+
+    def _in_service(self, key: PartitionKey) -> PartitionBooks | None:
+        books = self._partitions.get(key)
+        return None if books is None or books.is_fenced else books
+
+    def _open(self, books: PartitionBooks) -> None:
+        books.opened_at_tick = books.configured_at_tick = self._ticks
+        self._partitions[books.key] = books
+        if not books.is_fenced:
+            self._watch(books)
+
+    def _watch(self, books: PartitionBooks) -> None:
+        for account in books.accounts.values():
+            if account.orders or account.unjoined is not None:
+                self._sweeping[account] = books
+
+    def _remove(self, books: PartitionBooks, stretches: Iterable[Stretch]) -> None:
+        self.history.extend(stretches)
+        del self._partitions[books.key]
+        for account in books.accounts.values():
+            self._sweeping.pop(account, None)
+
+    def _create(self, command: Configure, first_offset: int, broker: Broker) -> None:
+        key = (command.queue, command.partition)
+        if key in self._partitions or not broker.has(key):
+            return
+        books = PartitionBooks(key, command.version, command.config, first_offset)
+        books.is_sealed = command.sealed
+        books.move = broker.books(key).move if first_offset else 0
+        for spec in command.subscriptions:
+            books.accounts[spec.name] = Account(
+                spec.name, first_offset, can_expire=spec.expires_us > 0
+            )
+            books.accounts[spec.name].set_filter(spec.filter)
+        self._open(books)
+
+    def _drop(self, step: Step, broker: Broker) -> None:
+        command = step.command
+        books = self._partitions.get((command.queue, command.partition))
+        if books is None or broker.has(books.key):
+            return
+        is_forced = books.is_fenced or (command.force and not command.forward)
+        for account in () if is_forced else books.accounts.values():
+            for part in account.live():
+                text = "were deleted with their queue, but the command does not allow that"
+                step.report(BALANCE, books, account, *part, text)
+        reason = endings.QUEUE_DELETED if is_forced else UNEXPLAINED
+        self._remove(books, [_deleted(books, each, reason) for each in books.accounts.values()])
+
+    def _move(self, step: Step, broker: Broker) -> None:
+        """Follow a partition that is fenced, opened or gone. A retry or a late command changes none of that."""
+        command = step.command
+        key = command.key
+        books = self._partitions.get(key)
+        is_here = broker.has(key)
+        if books is not None and is_here and books.is_fenced == broker.is_fenced(key):
+            return
+        if books is not None:
+            if not books.is_fenced:
+                found: list[Violation] = []
+                # An import may replace an unused partition, which then is not in the state.
+                stretches = (
+                    _reconciled(books, broker, step.now, found)
+                    if is_here or books.next_offset
+                    else []
+                )
+                prefix = f"entry {step.index}: "
+                step.violations += [each._replace(text=prefix + each.text) for each in found]
+            elif command.action == move.DEPART and command.destination:
+                stretches = [_deleted(books, each, _MOVED_AWAY) for each in books.accounts.values()]
+            else:
+                stretches = _stretches(books, "interrupted")
+            self._remove(books, stretches)
+        if is_here:
+            self._open(broker.books(key))
+
+
+def _decoded(header: bytes) -> object:
+    """The command; None for a no-op, and for bytes that the state machine refuses too."""
+    try:
+        return decode(header) if header else None
+    except RaftqError:
+        return None
+
+
+def _stretch(
+    books: PartitionBooks, account: Account, close: Literal["current", "interrupted", "deleted"]
+) -> Stretch:
+    queue, partition = books.key
+    return Stretch(
+        queue=queue,
+        partition=partition,
+        subscription=account.name,
+        start=account.start,
+        move=books.move,
+        ended_before=account.ended_before,
+        ended=dict(account.ended),
+        waiting=account.waiting.count(),
+        dead=account.dead.count,
+        close=close,
+    )
+
+
+def _stretches(books: PartitionBooks, close: Literal["current", "interrupted"]) -> list[Stretch]:
+    return [_stretch(books, account, close) for account in books.accounts.values()]
+
+
+def _without(stretch: Stretch, reason: str, *, waiting: int, dead: int) -> Stretch:
+    """The stretch after this many of its waiting messages and dead letters have ended."""
+    ended = {**stretch.ended, reason: stretch.ended.get(reason, 0) + waiting + dead}
+    return stretch._replace(
+        ended=ended, waiting=stretch.waiting - waiting, dead=stretch.dead - dead
+    )
+
+
+def _deleted(books: PartitionBooks, account: Account, reason: str) -> Stretch:
+    stretch = _stretch(books, account, "deleted")
+    # A dead letter that is deleted on purpose still counts as one, as after a purge.
+    lost_dead = stretch.dead if reason == UNEXPLAINED else 0
+    return _without(stretch, reason, waiting=stretch.waiting, dead=lost_dead)
+
+
+def _reconciled(
+    books: PartitionBooks, broker: Broker, now: int, violations: list[Violation]
+) -> list[Stretch]:
+    """The current stretches, in which a message waits only if the state has it too. Adds to `violations`."""
+    if not broker.has(books.key):
+        text = "it is gone, but no command asks for that"
+        violations.append(Violation(BALANCE, *books.key, None, None, text))
+        return [_deleted(books, account, UNEXPLAINED) for account in books.accounts.values()]
+    state = broker.books(books.key)
+    violations += disagreements(books, state, partial(broker.queued, books.key), now)
+    stretches = []
+    for name, account in books.accounts.items():
+        found = state.accounts.get(name)
+        if found is None:
+            stretches.append(_deleted(books, account, UNEXPLAINED))
+            continue
+        stretch = _stretch(books, account, "current")
+        confirmed = sum(found.waiting.count_between(*part) for part in account.waiting)
+        lost = stretch.waiting - min(confirmed, max(broker.queued(books.key, name), 0))
+        lost_dead = max(stretch.dead - found.dead.count, 0)
+        stretches.append(_without(stretch, UNEXPLAINED, waiting=lost, dead=lost_dead))
+    return stretches

@@ -1,0 +1,312 @@
+"""The books of one partition: what the checks know about its unfinished messages and dead letters.
+
+They hold nothing about a message that every subscription has finished. `Broker` reads the same records from a
+state machine, to open the books in the middle of a log and to compare them with its state.
+"""
+
+import json
+from collections import Counter
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple, Protocol
+
+from raftq.broker.queue.commands.forward import DeadLetterShipment
+from raftq.broker.queue.config import BY_KEY, QueueConfig
+from raftq.broker.queue.structures.ranges import RangeSet, union
+from raftq.log.machine import ClockLead
+from raftq.past.accounting.duplicates import DedupWindow
+from raftq.past.accounting.filters import ValuesByHeader
+from raftq.past.accounting.key_order import KeyQueues
+from raftq.past.accounting.limits import InFlightLimits
+from raftq.past.accounting.range_map import RangeMap
+from raftq.past.accounting.sizes import BacklogSizes, SizedRun, uses_sizes
+
+EXPIRED_ALREADY: Final = 1
+"""The expiry time of a message whose timer has fired, or that was given up."""
+ACKNOWLEDGED: Final = "acknowledged"
+UNEXPLAINED: Final = "unexplained"
+"""With the reasons in `raftq.base.endings`, these are the keys of `Account.ended`."""
+
+PartitionKey = tuple[int, int]
+"""A queue's id and a partition's number."""
+
+
+class Hold(NamedTuple):
+    """The delivery that has a message in flight, and a time before which it cannot time out."""
+
+    delivery: int
+    deadline: int
+
+
+class Death(NamedTuple):
+    """Why a message is a dead letter, and how often it was delivered."""
+
+    reason: str
+    delivery_count: int
+
+
+class Order(NamedTuple):
+    """An operator's purge or redrive of the offsets below `stop`."""
+
+    action: int
+    stop: int
+    reason: str = ""
+    ranges: RangeSet | None = None
+    """These two select dead letters. If empty, they select all."""
+
+
+@dataclass(slots=True, eq=False)
+class Account:
+    """One subscription's messages in one partition."""
+
+    name: str
+    start: int
+    filter: ValuesByHeader = field(default_factory=dict)
+    can_expire: bool = False
+    """Whether the subscription is deleted when it is not used."""
+    is_leaving: bool = False
+    """Whether a command has begun to delete it in steps."""
+    waiting: RangeSet = field(default_factory=RangeSet)
+    """The messages that are ready, delayed or in flight."""
+    held: RangeMap[Hold] = field(default_factory=RangeMap)
+    failures: RangeMap[int] = field(default_factory=RangeMap)
+    retries: RangeMap[int] = field(default_factory=RangeMap)
+    """When the messages that wait for a retry are due."""
+    by_key: KeyQueues = field(default_factory=KeyQueues)
+    dead: RangeMap[Death] = field(default_factory=RangeMap)
+    forwarding: RangeSet = field(default_factory=RangeSet)
+    """The dead letters that the last FORWARD has sent to the dead-letter queue."""
+    shipment: DeadLetterShipment | None = None
+    """Where it has sent them, and with which sequence number."""
+    orders: dict[int, Order] = field(default_factory=dict)
+    """The purges and redrives that are running in steps, by request."""
+    unjoined: RangeSet | None = None
+    """While a new subscription gets its backlog, the part that it has not got."""
+    ended: Counter[str] = field(default_factory=Counter)
+    """How many messages have ended in each way since the books were opened."""
+    ended_before: int | None = None
+    """How many had ended by then; None if the subscription was created later."""
+
+    def set_filter(self, text: str) -> None:
+        self.filter = json.loads(text) if text else {}
+
+    def live(self) -> Iterable[tuple[int, int]]:
+        """The ranges that wait or are dead."""
+        return (*self.waiting, *((start, stop) for start, stop, _ in self.dead))
+
+
+@dataclass(slots=True, eq=False)
+class MessageFacts:
+    """What holds for a message in every subscription. Messages without a value are left out."""
+
+    dues: RangeMap[int] = field(default_factory=RangeMap)
+    expiries: RangeMap[int] = field(default_factory=RangeMap)
+    keys: dict[int, int] = field(default_factory=dict)
+    """The key hashes, if the order or a limit depends on them."""
+    removed: RangeSet = field(default_factory=RangeSet)
+    """The messages that `keep_last` or `delete_key` has removed."""
+    spared: RangeSet = field(default_factory=RangeSet)
+    """The messages that may be delivered after their expiry time, such as redriven dead letters."""
+
+    def __bool__(self) -> bool:
+        has_times = self.dues.count or self.expiries.count
+        return bool(has_times or self.keys or self.removed or self.spared)
+
+    def forget(self, start: int, stop: int) -> None:
+        self.dues.take(start, stop)
+        self.expiries.take(start, stop)
+        for ranges in self.removed, self.spared:
+            if ranges:
+                ranges.take(start, stop)
+        for offset in range(start, stop) if self.keys else ():
+            self.keys.pop(offset, None)
+
+
+@dataclass(slots=True, eq=False)
+class PartitionBooks:
+    """One partition's options, and an account for each subscription."""
+
+    key: PartitionKey
+    version: int
+    config: QueueConfig
+    next_offset: int = 0
+    move: int = 0
+    """The number of its last move, which orders its books in different groups."""
+    is_fenced: bool = False
+    """Whether a move has frozen it."""
+    is_sealed: bool = False
+    """Whether its queue is being deleted."""
+    missing_target: str = ""
+    """The name of a dead-letter queue that does not exist."""
+    floor: int = 0
+    """A log's retention has passed the offsets below this."""
+    opened_at_tick: int = 0
+    """How many ticks the bookkeeper had seen when it opened these books."""
+    configured_at_tick: int = 0
+    """How many it had seen then, or at the last change of options, which may move due times into the past."""
+    accounts: dict[str, Account] = field(default_factory=dict)
+    facts: MessageFacts = field(default_factory=MessageFacts)
+    dedup: DedupWindow = field(default_factory=DedupWindow)
+    sizes: BacklogSizes = field(default_factory=BacklogSizes)
+    """It is empty unless the queue evicts by `max_bytes`."""
+    limits: InFlightLimits = field(init=False)
+    _backlog: RangeSet | None = None
+    """The messages that wait in any subscription. It is kept only once `backlog` has been asked."""
+
+    def __post_init__(self) -> None:
+        self.configure(self.version, self.config)
+
+    def configure(self, version: int, config: QueueConfig) -> None:
+        self.version = version
+        self.config = config
+        _, number = self.key
+        self.limits = InFlightLimits.of(config, number)
+        if not uses_sizes(config):
+            self.sizes = BacklogSizes()
+        if not uses_keys(config):
+            # The state machine may forget them too, and treat the backlog as one key under a later limit.
+            self.facts.keys.clear()
+            for account in self.accounts.values():
+                account.by_key = KeyQueues()
+
+    @property
+    def delivery_limit(self) -> int:
+        """The limit in force; 0 is none. An SQS queue has none while its dead-letter queue does not exist."""
+        config = self.config
+        lacks_target = self.missing_target and self.missing_target == config.dead_letter_queue
+        return 0 if config.is_sqs and lacks_target else config.delivery_limit
+
+    def keyed(self, start: int, stop: int) -> list[tuple[int, int]]:
+        """The key and the offset of each message in the range whose key matters."""
+        keys = self.facts.keys
+        return [(keys[n], n) for n in range(start, stop) if n in keys] if keys else []
+
+    def enqueue(self, account: Account, start: int, stop: int) -> None:
+        """Make messages wait that are new to the subscription, or were dead."""
+        account.waiting.include(start, stop)
+        if self._backlog is not None:
+            self._backlog.include(start, stop)
+        for key, offset in self.keyed(start, stop):
+            account.by_key.enqueue(key, offset)
+
+    def dequeue(self, account: Account, start: int, stop: int) -> None:
+        """End the wait of messages. Call `forget` afterwards, unless they are dead."""
+        account.waiting.remove(start, stop)
+        if self._backlog is not None:
+            self._backlog.take(start, stop)
+            for other in self.accounts.values():
+                for part in other.waiting.covered(start, stop):
+                    self._backlog.include(*part)
+        self._forget_sizes(start, stop)
+        for by_offset in account.held, account.failures, account.retries:
+            if by_offset.count:
+                by_offset.take(start, stop)
+        for key, offset in self.keyed(start, stop):
+            account.by_key.remove(key, offset)
+
+    def _forget_sizes(self, start: int, stop: int) -> None:
+        """Drop the sizes of those of the messages that wait in no subscription."""
+        if self.sizes.by_offset.count:
+            for part in self._not_waiting(start, stop):
+                self.sizes.remove(*part)
+
+    def _not_waiting(self, start: int, stop: int) -> list[tuple[int, int]]:
+        parts = [(start, stop)]
+        for account in self.accounts.values():
+            parts = [gap for part in parts for gap in account.waiting.missing(*part)]
+        return parts
+
+    def backlog(self) -> int:
+        """The number of messages that count against `max_messages`."""
+        if self._backlog is None:
+            self._backlog = union(part for each in self.accounts.values() for part in each.waiting)
+        return self._backlog.count()
+
+    def remove(self, account: Account) -> None:
+        del self.accounts[account.name]
+        self._backlog = None
+        for start, stop in account.live():
+            self.forget(start, stop)
+            self._forget_sizes(start, stop)
+
+    def forget(self, start: int, stop: int) -> None:
+        """Drop the facts of those of the messages that no subscription has."""
+        if self.facts:
+            for low, high in self.not_live(start, stop):
+                self.facts.forget(low, high)
+
+    def not_live(self, start: int, stop: int) -> list[tuple[int, int]]:
+        """The parts of a range that neither wait nor are dead in any subscription."""
+        parts = [(start, stop)]
+        for account in self.accounts.values():
+            parts = [gap for part in parts for gap in account.waiting.missing(*part)]
+            if parts and account.dead.count:
+                dead = union(run[:2] for run in account.dead.within(start, stop))
+                parts = [gap for part in parts for gap in dead.missing(*part)]
+        return parts
+
+    def live(self) -> RangeSet:
+        """The messages that wait or are dead in some subscription."""
+        return union(part for account in self.accounts.values() for part in account.live())
+
+
+def uses_keys(config: QueueConfig) -> bool:
+    """Whether a rule depends on the messages' keys."""
+    return config.ordering == BY_KEY or config.max_in_flight_per_key > 0
+
+
+class Broker(Protocol):
+    """Reads the state machine under test. Its answers are claims too, so each use says why it may rely on one."""
+
+    @property
+    def level(self) -> int: ...
+
+    @property
+    def lead(self) -> ClockLead: ...
+
+    @property
+    def has_overdue_timers(self) -> bool:
+        """Whether the last tick has left timers for the next one."""
+        ...
+
+    def partitions(self) -> Iterable[PartitionKey]:
+        """The partitions that are in service or fenced."""
+        ...
+
+    def has(self, key: PartitionKey) -> bool: ...
+
+    def is_fenced(self, key: PartitionKey) -> bool: ...
+
+    def books(self, key: PartitionKey) -> PartitionBooks:
+        """The state of a partition, in the form of books."""
+        ...
+
+    def add_facts(self, books: PartitionBooks, offsets: RangeSet) -> None:
+        """Add to `books.facts` what the state has about these messages."""
+        ...
+
+    def sizes(self, key: PartitionKey, start: int, stop: int) -> Iterable[SizedRun]:
+        """The sizes of the waiting messages in a range; none unless the queue evicts by `max_bytes`."""
+        ...
+
+    def retained(self, key: PartitionKey, start: int, stop: int) -> Iterable[tuple[int, int]]:
+        """The parts of a range that a log keeps for later subscriptions."""
+        ...
+
+    def has_dedup_ids(self, key: PartitionKey) -> bool: ...
+
+    def start_of(self, key: PartitionKey, name: str) -> int | None:
+        """Where a subscription begins; None if it does not exist."""
+        ...
+
+    def is_joining(self, key: PartitionKey, name: str) -> bool: ...
+
+    def running(self, key: PartitionKey, name: str) -> Collection[int]:
+        """The requests of a subscription's unfinished purges and redrives."""
+        ...
+
+    def queued(self, key: PartitionKey, name: str) -> int:
+        """How many messages a subscription's ready queue, timers and deliveries hold."""
+        ...
+
+    def awaits_retry(self, key: PartitionKey, name: str, offset: int) -> bool: ...

@@ -1,0 +1,130 @@
+"""Compares a partition's books with the state that the state machine has reached.
+
+It finds what the state machine has changed in silence, such as a message that it has dropped. It also compares
+all that later checks depend on, because the books of the next interval are opened from that state.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import TypeVar
+
+from raftq.broker.queue.structures.ranges import RangeSet, union
+from raftq.past.accounting.books import Account, Death, Hold, PartitionBooks
+from raftq.past.accounting.range_map import RangeMap
+from raftq.past.accounting.step import BALANCE, RULES, Violation
+from raftq.past.accounting.times import NEVER
+
+_Value = TypeVar("_Value")
+_Ranges = Iterable[tuple[int, int]]
+_Difference = tuple[str, _Ranges, str]
+"""An audit, messages, and what is wrong with them."""
+
+
+def disagreements(
+    books: PartitionBooks, state: PartitionBooks, queued: Callable[[str], int], now: int
+) -> Iterator[Violation]:
+    """`queued` says how many messages the state machine can still hand out or has in flight, by subscription."""
+    for what in _settings_that_differ(books, state):
+        yield Violation(BALANCE, *books.key, None, None, f"the log gives it other {what}")
+    differences: list[tuple[str | None, _Difference]] = []
+    differences += [(None, each) for each in _of_facts(books, state, now)]
+    differences.append((None, (BALANCE, _wrong_sizes(books, state), "have a wrong size")))
+    for name, account in books.accounts.items():
+        found = state.accounts.get(name)
+        if found is None:
+            continue
+        differences += [(name, each) for each in _of_account(account, found, now)]
+        if (count := queued(name)) != found.waiting.count():
+            text = f"{found.waiting.count()} messages have not ended, but it has {count} to deliver"
+            yield Violation(BALANCE, *books.key, name, None, text)
+    for subscription, (audit, ranges, text) in differences:
+        for start, stop in union(ranges):
+            detail = f"{stop - start} messages {text}"
+            yield Violation(audit, *books.key, subscription, start, detail)
+
+
+def _settings_that_differ(books: PartitionBooks, state: PartitionBooks) -> list[str]:
+    def subscriptions(partition: PartitionBooks) -> object:
+        return {name: (each.start, each.filter) for name, each in partition.accounts.items()}
+
+    agrees = {
+        "options": (books.config, books.delivery_limit) == (state.config, state.delivery_limit),
+        "offsets": books.next_offset == state.next_offset and books.floor >= state.floor,
+        "subscriptions or filters": subscriptions(books) == subscriptions(state),
+        "dedup ids": books.dedup.originals == state.dedup.originals,
+    }
+    return [what for what, is_equal in agrees.items() if not is_equal]
+
+
+def _wrong_sizes(books: PartitionBooks, state: PartitionBooks) -> _Ranges:
+    return [
+        (low, high)
+        for start, stop, size in books.sizes.by_offset
+        for low, high, other in state.sizes.by_offset.within(start, stop)
+        if size != other
+    ]
+
+
+def _of_facts(books: PartitionBooks, state: PartitionBooks, now: int) -> Iterator[_Difference]:
+    ours = books.facts
+    theirs = state.facts
+    if not ours and not theirs:
+        return
+    state_live = state.live()
+    live = union(part for each in books.live() for part in state_live.covered(*each))
+
+    def is_same_time(first: int, second: int) -> bool:
+        return max(first, now) == max(second, now)
+
+    def if_live(ranges: _Ranges) -> _Ranges:
+        return [part for each in ranges for part in live.covered(*each)]
+
+    yield RULES, if_live(_unequal(ours.dues, theirs.dues, 0, is_same_time)), "have a wrong due time"
+    expiries = _unequal(ours.expiries, theirs.expiries, NEVER, is_same_time)
+    not_spared = (part for each in expiries for part in ours.spared.missing(*each))
+    yield RULES, if_live(not_spared), "have a wrong expiry time"
+    keys = ((n, n + 1) for n, key in ours.keys.items() if theirs.keys.get(n) != key)
+    yield RULES, if_live(keys), "have a wrong key"
+    yield BALANCE, if_live(_lacking(theirs.removed, ours.removed)), "are removed without a command"
+
+
+def _of_account(ours: Account, theirs: Account, now: int) -> Iterator[_Difference]:
+    yield BALANCE, _lacking(ours.waiting, theirs.waiting), "are gone without a reason"
+    yield BALANCE, _lacking(theirs.waiting, ours.waiting), "wait although they have ended"
+    dead = _unequal(ours.dead, theirs.dead, Death("", 0), lambda a, b: a.reason == b.reason)
+    yield BALANCE, dead, "differ from the dead letters that the log explains"
+
+    def if_waiting(ranges: _Ranges) -> _Ranges:
+        parts = (part for each in ranges for part in ours.waiting.covered(*each))
+        return [part for each in parts for part in theirs.waiting.covered(*each)]
+
+    def is_same_hold(first: Hold, second: Hold) -> bool:
+        # An extension or a new leader may have postponed the deadline.
+        return first.delivery == second.delivery and first.deadline <= max(second.deadline, now)
+
+    held = _unequal(ours.held, theirs.held, Hold(-1, 0), is_same_hold)
+    yield RULES, if_waiting(held), "differ from the deliveries that the log explains"
+    failures = _unequal(ours.failures, theirs.failures, 0, int.__eq__)
+    yield RULES, if_waiting(failures), "have a wrong number of failures"
+    retries = _unequal(ours.retries, theirs.retries, 0, lambda a, b: max(a, now) == max(b, now))
+    yield RULES, if_waiting(retries), "have a wrong time for their retry"
+
+
+def _lacking(offsets: RangeSet, other: RangeSet) -> _Ranges:
+    return [part for each in offsets for part in other.missing(*each)]
+
+
+def _unequal(
+    ours: RangeMap[_Value],
+    theirs: RangeMap[_Value],
+    default: _Value,
+    is_same: Callable[[_Value, _Value], bool],
+) -> Iterator[tuple[int, int]]:
+    """The ranges whose values differ. They may repeat."""
+    for start, stop, value in ours:
+        for low, high, other in theirs.pieces(start, stop, default):
+            if not is_same(value, other):
+                yield low, high
+    for start, stop, other in theirs:
+        for low, high, value in ours.pieces(start, stop, default):
+            if not is_same(value, other):
+                yield low, high

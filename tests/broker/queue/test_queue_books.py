@@ -1,0 +1,256 @@
+"""The audit's books accept what the state machine does, and catch it when it is wrong in replay and node alike."""
+
+from itertools import groupby
+
+import pytest
+from queue_random import KINDS, PARTITIONS, RandomRun, random_log
+from queue_world import QUEUE, SECOND, CheckedQueue, Client
+from support.books import apply_commands, audited
+
+from raftq.base.filters import Matcher
+from raftq.base.limits import FEATURE_LEVEL
+from raftq.broker.queue import commands
+from raftq.broker.queue.commands import SESSIONLESS
+from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.commands.forward import DeadLetterShipment, encode_forward
+from raftq.broker.queue.commands.offsets import encode_cancel
+from raftq.broker.queue.config import QueueConfig
+from raftq.broker.queue.consuming import requeueing
+from raftq.broker.queue.ordering.outstanding_keys import OutstandingKeys
+from raftq.broker.queue.ordering.per_key import PerKeyQueue
+from raftq.broker.queue.producing import delivery_options
+from raftq.broker.queue.state.dedup import DedupIndex
+from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.state.throttle import Throttle
+from raftq.past.accounting.balance import Balance
+from raftq.past.accounting.stretches import History
+
+WHOLE = 10**9
+
+
+def audit(world, every=WHOLE, hidden=0):
+    entries = [list(entry) for _, entry in groupby(world.log, lambda command: command[0].index)]
+    findings, stretches = audited(entries, every, apply=apply_commands, hidden=hidden)
+    return findings, History(stretches).balances({})
+
+
+def world_with(**options):
+    world = CheckedQueue(configure=False)
+    world.apply(encode_activate_level(FEATURE_LEVEL))
+    world.configure(**options)
+    return world
+
+
+@pytest.mark.parametrize(
+    "seeds",
+    [range(len(KINDS)), pytest.param(range(len(KINDS), 300), marks=pytest.mark.soak)],
+    ids=str,
+)
+def test_random_commands_add_up_wherever_the_intervals_end(seeds):
+    for seed in seeds:
+        world = random_log(seed, 200)
+        findings, balances = audit(world)
+        assert findings == [], seed
+        assert sum(each.acknowledged for each in balances) > 0
+        assert not any(each.unchecked or each.unexplained for each in balances), seed
+        assert audit(world, every=23) == ([], balances), seed
+
+
+def log_with_evictions_and_cancels(seed):
+    """A random run whose queue gains, changes and loses a limit in bytes, and whose newest messages are cancelled."""
+    run = RandomRun(seed)
+    world, draw = run.world, run.random
+    for number in range(200):
+        run.step()
+        if number % 25 == 10:
+            world.update(
+                max_bytes=draw.choice([None, 2_000, 5_000, 9_000]),
+                overflow=draw.choice(["drop_oldest", "dead_letter"]),
+            )
+        if number % 5 == 0:
+            partition = draw.randrange(PARTITIONS)
+            end = world.partition(partition=partition).next_offset
+            where = {
+                "queue": QUEUE,
+                "partition": partition,
+                "offsets": range(max(end - 9, 0), end + 1),
+            }
+            world.apply(encode_cancel(SESSIONLESS, **where, ready=draw.random() < 0.2))
+    return world
+
+
+@pytest.mark.parametrize(
+    "seeds", [(7, 8), pytest.param(range(9, 70), marks=pytest.mark.soak)], ids=str
+)
+def test_random_evictions_by_size_and_cancels_are_valid(seeds):
+    reasons = set()
+    for seed in seeds:
+        world = log_with_evictions_and_cancels(seed)
+        findings, balances = audit(world)
+        assert findings == [], seed
+        assert audit(world, every=23) == ([], balances), seed
+        reasons.update(reason for each in balances for reason in each.discarded)
+    assert {"overflow", "cancelled"} <= reasons
+
+
+def shop():
+    """Orders that end in most of the ways that there are."""
+    world = world_with(delivery_limit=2, dedup_window=60, on_expiry="discard")
+    world.operate(
+        commands.encode_subscribe,
+        subscription="billing",
+        start="latest",
+        filter='{"type":["paid"]}',
+    )
+    client = Client(world)
+    world.publish(4, headers=[{"type": "paid"}, {"type": "new"}] * 2)
+    delivery = client.take(4)
+    client.ack(delivery, (0, 2))
+    client.nack(delivery, (2, 3), reject=True)
+    client.nack(delivery, (3, 4))
+    client.nack(client.take())
+    world.publish(2, dedup_hashes=[b"d" * 16] * 2)
+    world.publish(1, ttl_us=5 * SECOND)
+    world.publish(2, delay_us=60 * SECOND)
+    world.apply(encode_cancel(SESSIONLESS, queue=QUEUE, partition=0, offsets=[7]))
+    world.tick(3)
+    client.receive()
+    world.tick(3)
+    return world
+
+
+def keyed():
+    world = world_with(ordering="key")
+    client = Client(world)
+    for _ in range(3):
+        world.publish(1, keys=[b"one account"])
+        client.receive(1)
+    return world
+
+
+def nacked():
+    world = world_with(ordering="key")
+    world.publish(2, keys=[b"one account"] * 2)
+    client = Client(world)
+    client.nack(client.take(2), (0, 1))
+    return world
+
+
+def full():
+    world = world_with(max_messages=3, overflow="drop_oldest")
+    world.subscribe("billing")
+    for _ in range(3):
+        world.publish(2)
+    return world
+
+
+def forwarding():
+    world = world_with(dead_letter_queue="failed")
+    world.publish(1)
+    client = Client(world)
+    client.nack(client.take(), reject=True)
+    for sequence in 5, 5, 6:  # The first attempt does not arrive.
+        world.apply(
+            encode_forward(QUEUE, 0, "default", DeadLetterShipment(2, 0, sequence), [(0, 1)])
+        )
+    return world
+
+
+def limited():
+    world = world_with(max_in_flight=2)
+    world.publish(5)
+    Client(world).receive(5)
+    return world
+
+
+def expiring():
+    world = world_with(message_ttl=60, backoff=8)
+    world.publish(2)
+    client = Client(world)
+    client.nack(client.take(1))
+    world.tick(2)
+    client.receive()
+    return world
+
+
+def test_the_balance_has_every_ending():
+    assert audit(shop()) == (
+        [],
+        (
+            Balance(
+                QUEUE, "billing", stored=9, discarded={"filtered": 6, "repeated": 1}, waiting=2
+            ),
+            Balance(
+                QUEUE,
+                "default",
+                stored=9,
+                acknowledged=2,
+                dead=2,
+                discarded={"repeated": 1, "cancelled": 1},
+                waiting=3,
+            ),
+        ),
+    )
+
+
+def test_what_ended_in_compacted_history_is_unchecked():
+    findings, (billing, default) = audit(shop(), every=10, hidden=1)
+    assert findings == []
+    assert (billing.stored, billing.unchecked, billing.unexplained) == (9, 2, 0)
+    assert (default.stored, default.acknowledged, default.unchecked, default.dead) == (9, 0, 2, 2)
+
+
+def drop_in_silence(partition, subscription, start, stop, **_):
+    subscription.finished.add(start, stop)
+
+
+def expiries_after(seconds):
+    return lambda _config, header, _body, base, clock: [
+        (clock.now + seconds * SECOND, base, base + header.count)
+    ]
+
+
+BUGS = {
+    "are gone without a reason": (expiring, Partition, "enqueue", drop_in_silence),
+    "but it has 0 to deliver": (expiring, Partition, "enqueue", lambda *_: None),
+    "but they match the filter": (shop, Matcher, "match_counting", lambda *_: (0b01, 0)),
+    "do not match the filter": (shop, Matcher, "match_counting", lambda *_: (0b11, 0)),
+    "are duplicates by their dedup id": (shop, DedupIndex, "publish", lambda *_, **__: ()),
+    "had not reached the limit": (shop, Partition, "delivery_limit", 1),
+    "which is the limit, but still wait": (shop, Partition, "delivery_limit", 3),
+    "were not due to expire": (expiring, delivery_options, "_expiries", expiries_after(1)),
+    "have a wrong expiry time": (expiring, delivery_options, "_expiries", expiries_after(99)),
+    "before they were due": (shop, delivery_options, "_dues", lambda *_: []),
+    "microseconds before they were due": (expiring, requeueing, "_backoff", lambda *_: SECOND),
+    "another delivery had offset 0": (keyed, OutstandingKeys, "has", lambda *_: False),
+    "stayed in flight": (nacked, PerKeyQueue, "successors", lambda *_: []),
+    "do not call for that": (full, QueueConfig, "messages_share", lambda *_: 2),
+    "confirms their arrival": (
+        forwarding,
+        DeadLetterShipment,
+        "has_arrived_before",
+        lambda *_: True,
+    ),
+    "the partition's limit is 2": (limited, Throttle, "room", lambda *_: 5),
+}
+
+
+@pytest.mark.parametrize("text", BUGS)
+def test_a_wrong_state_machine_is_caught_wherever_the_intervals_end(text, monkeypatch):
+    story, *bug = BUGS[text]
+    world = story()
+    assert audit(world)[0] == []
+    monkeypatch.setattr(*bug)
+    findings, balances = audit(world)
+    assert any(text in each for each in findings), findings
+    for every in 1, 4:
+        assert audit(world, every) == (findings, balances)
+
+
+def test_a_silent_loss_is_unexplained_and_counts_once(monkeypatch):
+    world = expiring()
+    monkeypatch.setattr(Partition, "enqueue", drop_in_silence)
+    findings, [balance] = audit(world)
+    assert (len(findings), balance.waiting, balance.unexplained) == (1, 0, 2)
+    for every in 1, 2, 3:
+        assert audit(world, every) == (findings, (balance,))

@@ -1,0 +1,214 @@
+"""`cluster abandon` gives up only what is gone, and leaves the queues usable."""
+
+import pytest
+from support.recovery_world import Disaster
+from support.small_segments import SMALL
+
+from raftq.base.ids import GENERATION_OFFSETS
+from raftq.broker.metadata import work
+from raftq.broker.server.controller import reconcile
+from raftq.broker.server.replicas import manifest
+from raftq.broker.server.replicas.store import ReplicaStore
+from raftq.errors import InvalidArgument, OffsetOutOfRange, StaleReceipt, UnsupportedVersion
+
+
+@pytest.fixture
+def world():
+    """Three nodes with one group each. `node` hosts partition 0, in `lost_group`."""
+    with Disaster(3, replication_factor=1) as world:
+        world.lost_group = world.groups_of_q[0]
+        (world.node,) = world.hosts(world.lost_group)
+        world.send()
+        yield world
+
+
+def abandon(world, *groups, **options):
+    return world.call(world.client.cluster.abandon(*groups, all_lost=not groups, **options))
+
+
+def test_it_lists_what_is_lost_and_the_queue_works_again(world):
+    world.lose(world.node)
+    world.replace(world.node)
+    plan = abandon(world, dry_run=True)
+    assert world.metadata.group(world.lost_group).generation == 0
+    assert abandon(world) == plan
+    (group,) = plan["groups"]
+    assert (group["group"], group["first_offset"]) == (world.lost_group, GENERATION_OFFSETS)
+    assert group["partitions"] == [{"queue": "q", "partition": 0}]
+    assert (plan["queues"], plan["kept"]) == (["q"], [])
+    world.check_works(without=[b"0"])
+    assert abandon(world)["groups"] == []
+
+
+def test_many_partitions_are_configured_again_with_work_in_proportion(world, monkeypatch):
+    def counted(queue, group, first):
+        visits.append(queue)
+        return next_work(queue, group, first)
+
+    visits, next_work = [], work._next_work
+    for number in range(60):
+        world.call(world.client.create_queue(f"q{number}", partitions=3))
+    world.lose(world.node)
+    world.replace(world.node)
+    monkeypatch.setattr(work, "_next_work", counted)
+    monkeypatch.setattr(reconcile, "_IN_FLIGHT_MAX", 4)
+    (group,) = abandon(world)["groups"]
+    world.until(lambda: all(each.state == "active" for each in world.metadata.queues()))
+    assert 50 < len(group["partitions"]) <= len(visits) < 4 * len(group["partitions"])
+
+
+def test_it_refuses_what_works_or_may_only_be_down(world):
+    for group, says in ((0, "holds the metadata"), (9, "no group 9"), (1, "has a quorum")):
+        with pytest.raises(InvalidArgument, match=says):
+            abandon(world, group)
+    with pytest.raises(InvalidArgument, match="has a quorum"):
+        abandon(world, world.lost_group, lost=[world.node])
+    with pytest.raises(InvalidArgument, match="called 'n9'"):
+        abandon(world, lost=["n9"])
+    world.kill(world.node)
+    world.run(1)  # Until then the group may still count as led, and so is not looked at.
+    for groups in ((), (world.lost_group,)):
+        with pytest.raises(InvalidArgument, match=f"{world.node} may only be down"):
+            abandon(world, *groups)
+    world.start(world.node)
+    world.check_works()
+
+
+def test_it_refuses_a_group_with_a_survivor():
+    with Disaster(5) as world:
+        world.send()
+        world.run(1)
+        *lost, survivor = world.hosts(1)
+        world.lose(*lost)
+        world.run(2)
+        with pytest.raises(InvalidArgument, match=f"survives on {survivor}.*--group 1"):
+            abandon(world, 1, lost=lost)
+
+
+def test_a_node_that_was_declared_lost_keeps_its_copy_when_it_returns(world):
+    world.kill(world.node)
+    abandon(world, lost=[world.node])
+    world.leader(world.lost_group)
+    world.start(world.node)
+    world.check_works(without=[b"0"])
+    (name,) = manifest.moved_aside(world.machines[world.node].disk)
+    assert name.startswith(f"group-{world.lost_group}.forgot-")
+
+
+def test_a_restarted_partition_has_the_filters_of_the_others(world):
+    world.call(world.client.subscribe("q", "billing", filter={"type": "paid"}))
+    world.lose(world.node)
+    world.replace(world.node)
+    abandon(world)
+    for kind in "placed", "paid":
+        world.call(world.client.send("q", kind.encode(), key=world.key(0), headers={"type": kind}))
+    assert world.drain(subscription="billing") == [b"paid"]
+
+
+def test_running_clients_go_on_and_nothing_old_names_something_new(world):
+    client = world.client
+    world.call(client.subscribe("q", "billing"))
+    producer = world.call(client.producer("q", name="shop").open())
+    world.call(producer.send(b"before", key=world.key(0)))
+    held = []
+    while len(held) < 4:
+        held += world.call(client.receive("q", wait=1, visibility_timeout=600))
+    old = [message for message in held if message.partition == 0]
+    consumer = world.call(client.consumer("q", subscription="billing").open())
+    assert len({world.call(anext(consumer)).body for _ in range(4)}) == 4
+    reader = client.reader("q", partition=0, start=0)
+    assert [world.call(anext(reader)).offset for _ in range(2)] == [0, 1]
+
+    world.lose(world.node)
+    world.run(1)
+    sending = world.client_process.spawn(producer.send(b"after", key=world.key(0)))
+    abandon(world, lost=[world.node])
+    world.until(sending.done, 30)
+    assert sending.result().offset == GENERATION_OFFSETS
+    world.new_client()
+    (new,) = world.call(world.client.receive("q", wait=5))
+    with pytest.raises(StaleReceipt):
+        world.call(client.ack(old))
+    world.call(world.client.ack([new]))
+    while (message := world.call(anext(consumer))).partition:
+        pass
+    assert message.body == new.body == b"after"
+    with pytest.raises(OffsetOutOfRange):
+        world.call(anext(reader))
+    assert world.call(anext(reader)).body == b"after"
+
+
+def test_a_deletion_that_waited_for_the_group_finishes(world):
+    world.lose(world.node)
+    world.client_process.spawn(world.client.delete_queue("q", force=True))
+    world.until(lambda: world.metadata.queue_by_name("q").state == "deleting")
+    abandon(world, lost=[world.node])
+    world.until(lambda: world.metadata.queue_by_name("q") is None)
+
+
+def test_each_generation_starts_higher_and_survives_a_restart(world):
+    for generation in (1, 2):
+        (node,) = world.hosts(world.lost_group)
+        world.lose(node)
+        world.replace(node)
+        abandon(world, world.lost_group)
+        receipt = world.call(world.client.send("q", b"x", key=world.key(0)))
+        assert receipt.offset == generation * GENERATION_OFFSETS
+    world.kill(*world.names)
+    world.start()
+    assert world.drain() == [b"1", b"2", b"x"]
+
+
+def test_it_needs_feature_level_3():
+    with Disaster(1, max_feature_level=2) as world, pytest.raises(UnsupportedVersion):
+        abandon(world)
+
+
+def test_the_log_of_an_abandoned_group_is_truncated_like_any_other():
+    with Disaster(1, tuning=SMALL) as world:
+        world.call(world.client.update_queue("q", audit_retention=0))
+        world.kill("n1")
+        world.wipe("n1", below="group-1/")
+        world.start("n1")
+        world.until(lambda: world.metadata.group(1) and world.metadata.group(1).leaving)
+        abandon(world, 1)
+        for _ in range(30):
+            world.call(world.client.send_many("q", [bytes(1_000)] * 10))
+            assert len(world.drain()) == 10
+        world.until(lambda: world.group("n1", 1).log.first_index > 1, 30)
+        world.kill("n1")
+        world.start("n1")
+        assert world.call(world.client.send("q", b"x")).offset == GENERATION_OFFSETS + 300
+        assert world.drain() == [b"x"]
+
+
+def test_a_restarted_group_that_has_yet_to_open_is_not_taken_for_a_survivor(world, monkeypatch):
+    run = ReplicaStore.run
+    world.lose(world.node)
+    world.replace(world.node)
+    opens_at = world.loop.time() + 3
+
+    def run_late(store, replica):
+        return world.loop.time() < opens_at or run(store, replica)
+
+    monkeypatch.setattr(ReplicaStore, "run", run_late)
+    assert abandon(world)["groups"]
+    world.until(lambda: world.metadata.group(world.lost_group).founder is None)
+    assert world.loop.time() < opens_at
+    assert abandon(world)["groups"] == []
+    world.check_works(without=[b"0"])
+
+
+def test_a_restarted_group_that_cannot_open_holds_up_no_other(world, monkeypatch):
+    world.lose(world.node)
+    world.replace(world.node)
+    monkeypatch.setattr(ReplicaStore, "run", lambda *_: True)
+    [restarted] = abandon(world)["groups"]
+    world.run(2)
+    other = next(each for each in (1, 2, 3) if set(world.hosts(each)) != set(restarted["nodes"]))
+    [node] = world.hosts(other)
+    world.lose(node)
+    world.run(3)
+    plan = abandon(world, lost=[node], dry_run=True)
+    assert [each["group"] for each in plan["groups"]] == [other]
+    assert [each["group"] for each in plan["kept"]] == [world.lost_group]

@@ -1,0 +1,229 @@
+"""A folded partition is read, moved, restored and followed; groups clean up after deleted queues."""
+
+import asyncio
+from contextlib import nullcontext, suppress
+from functools import partial
+from unittest.mock import patch
+
+import pytest
+from support import server_world
+from support.backup_world import drain, new_repository
+from support.folded_partitions import groups, hosted, pass_all
+from support.kept_files import TUNING
+from support.standby_world import Sites, sync
+
+from raftq.base.wire import operations as ops
+from raftq.broker.queue.administration import cleanup
+from raftq.copies.backup import cut
+from raftq.copies.backup.create import create
+from raftq.copies.backup.restore import restore
+from raftq.errors import OffsetOutOfRange, UnsupportedVersion
+
+
+async def fill(east, _west):
+    await east.create_queue("q", ordering="key", dedup_window=60, delivery_limit=1)
+    for name in "abbc":
+        await east.send("q", name.encode(), key=name.encode(), dedup_id=name)
+    first, second = await east.receive("q", max_messages=2, wait=1)
+    await first.nack()
+    await second.ack()
+
+
+async def moved(east, _west):
+    group = (await east.describe_queue("q")).partitions[0].group
+    await east.cluster.move_partition("q", 0, 3 - group)
+
+
+async def restored(east, west):
+    repository = new_repository()
+    await restore(west, repository, await create(east, repository))
+
+
+async def promoted(east, west):
+    await sync(east, west)
+    await west.cluster.promote("q")
+
+
+async def remaining(client):
+    await client.redrive("q")
+    return sorted([each.body for each in await client.receive("q", max_messages=9, wait=1)])
+
+
+@pytest.mark.parametrize("travel", [moved, restored, promoted])
+def test_the_target_activates_the_level(travel):
+    with Sites() as sites:
+        sites.run(fill)
+        if travel is promoted:
+            sites.run(sync)
+        assert pass_all(sites.east).bounds.is_folded
+        sites.run(travel)
+        site = sites.east if travel is moved else sites.west
+        assert sites.run(remaining, site) == [b"a", b"c"]
+        group, partition = hosted(site)
+        assert (group.machine.level, list(partition.bounds.folded)) == (5, [(1, 3)])
+
+
+@pytest.fixture
+def older_west(monkeypatch):
+    def config(real, name, *rest, **options):
+        return real(name, *rest, **options, max_feature_level=4 if name == "w1" else 5)
+
+    monkeypatch.setattr(server_world, "NodeConfig", partial(config, server_world.NodeConfig))
+    with Sites() as sites:
+        sites.run(fill)
+        yield sites
+
+
+def test_an_older_standby_postpones_folding(older_west):
+    older_west.run(sync)
+    assert not pass_all(older_west.east).bounds.is_folded
+    older_west.run(promoted)
+    assert older_west.run(remaining, older_west.west) == [b"a", b"c"]
+
+
+def test_an_older_standby_begins_to_follow_a_folded_queue(older_west):
+    assert pass_all(older_west.east).bounds.is_folded
+    older_west.run(promoted)
+    assert older_west.run(remaining, older_west.west) == [b"a", b"c"]
+
+
+def without_level(cluster, request, _level):
+    return cluster.call(request)
+
+
+@pytest.fixture
+def captures_without_level(monkeypatch):
+    """As the backups and mirrors of releases 0.4.0 and 0.5.0 make them."""
+    monkeypatch.setattr(cut, "_call_with_level", without_level)
+
+
+@pytest.mark.usefixtures("captures_without_level")
+@pytest.mark.parametrize("travel", [restored, promoted])
+def test_an_older_tool_copies_a_folded_queue_to_an_older_cluster(older_west, travel):
+    assert pass_all(older_west.east).bounds.is_folded
+    older_west.run(travel)
+    assert older_west.run(remaining, older_west.west) == [b"a", b"c"]
+
+
+@pytest.mark.usefixtures("captures_without_level")
+def test_a_mirror_that_names_its_level_only_for_revisions_gets_folded_state():
+    with Sites() as sites:
+        sites.run(fill)
+        pass_all(sites.east)
+        sites.run(promoted)
+        assert list(hosted(sites.west)[1].bounds.folded) == [(1, 3)]
+
+
+@pytest.mark.soak
+def test_older_and_current_tools_take_turns_while_a_queue_folds_moves_and_fails_over():
+    """Each backup builds on the other tool's, and the standby gets folded and unfolded states in turn."""
+
+    def is_folded(offset):
+        machines = [
+            g.machine for node in east.nodes.values() for n, g in node.host.groups.items() if n
+        ]
+        partitions = [each for machine in machines for each in machine._state.partitions.values()]
+        return all(each.bounds.folded.overlaps(offset, offset + 1) for each in partitions)
+
+    async def age(client):
+        dead.append(b"dead %d" % len(dead))
+        receipt = await client.send("q", dead[-1], key=dead[-1])
+        await client.nack(await client.receive("q", wait=5))
+        for _ in range(150):
+            if is_folded(receipt.offset + 1):
+                return
+            await client.send("q", bytes(16_000), key=b"job")
+            await client.ack(await client.receive("q", wait=5))
+            await asyncio.sleep(0.2)
+        pytest.fail("nothing was folded")
+
+    async def redriven(client, name):
+        await client.redrive(name)
+        return sorted(await drain(client, name))
+
+    async def copy(source, target):
+        name = f"copy{len(dead)}"
+        await restore(target, repository, await create(source, repository), names={"q": name})
+        assert await redriven(target, name) == dead
+        await sync(source, target)
+
+    def with_level_0(cluster, request, _level):
+        return cluster.call(ops.Call(request, level=0))
+
+    with Sites(nodes=3, groups=(2, 1), tuning=TUNING) as sites:
+        east, repository, dead = sites.east, new_repository(), []
+        options = {
+            "ordering": "key",
+            "delivery_limit": 1,
+            "audit_retention": 0,
+            "compression": "none",
+        }
+        sites.run(lambda client: client.create_queue("q", **options), east)
+        for is_older in True, False, True:
+            sites.run(age, east)
+            if is_older:
+                sites.run(moved)
+            else:
+                name = east.leader(east.nodes["e1"].metadata.queue("q").groups[0])
+                east.kill(name)
+                east.start(name)
+            with patch.object(cut, "_call_with_level", with_level_0) if is_older else nullcontext():
+                sites.run(copy)
+        sites.run(lambda client: client.cluster.promote("q"), sites.west)
+        assert sites.run(lambda client: redriven(client, "q"), sites.west) == dead
+
+
+def test_an_older_cluster_refuses_folded_state(older_west):
+    pass_all(older_west.east)
+    with pytest.raises(UnsupportedVersion, match="level 5"):
+        older_west.run(restored)
+
+
+def test_passed_messages_fold_when_they_are_settled_later():
+    async def settle(client):
+        await client.ack(await client.receive("q", wait=1))
+
+    with Sites() as sites:
+        sites.run(fill)
+        partition = pass_all(sites.east)
+        sites.run(settle, sites.east)
+        sites.east.run(12)
+        assert list(partition.bounds.folded) == [(1, 4)]
+
+
+@pytest.mark.parametrize(
+    ("audit_from", "skips", "between"),
+    [(4, True, ["gap"]), (4, False, ["gap"]), (0, True, [b"b"])],
+)
+def test_a_reader_never_takes_a_folded_duplicate_for_an_original(audit_from, skips, between):
+    async def read(client):
+        found, reader = [], client.reader("q", start="earliest", skip_duplicates=skips)
+        while b"c" not in found:
+            found.append("gap")
+            with suppress(OffsetOutOfRange):
+                found[-1] = (await anext(reader)).body
+        return found
+
+    with Sites() as sites:
+        sites.run(fill)
+        assert pass_all(sites.east, audit_from).bounds.is_folded
+        assert sites.run(read, sites.east) == [b"a", *between, b"c"]
+
+
+def test_a_group_cleans_up_after_many_deleted_queues(monkeypatch):
+    monkeypatch.setattr(cleanup, "ROWS_MIN", 2)
+    monkeypatch.setattr(cleanup, "ROWS_MAX", 5)
+
+    async def churn(client):
+        for number in range(16):
+            await client.create_queue(f"q{number}")
+            if number != 3:
+                await client.delete_queue(f"q{number}")
+        await asyncio.sleep(8)
+        await client.update_queue("q3", partitions=2)
+
+    with Sites(groups=(1, 1)) as sites:
+        sites.run(churn, sites.east)
+        machine = groups(sites.east)[0].machine
+        assert len(machine._state.shared.dropped) <= 4
+        assert machine.partition_count() == 2

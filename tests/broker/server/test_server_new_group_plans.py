@@ -1,0 +1,28 @@
+"""A new group waits for a machine that is restarting, instead of crowding another."""
+
+import pytest
+
+from raftq.base.ids import GroupId
+from raftq.base.placement.plan import NodeState
+from raftq.broker.metadata.records import Settings
+from raftq.broker.server.controller.planning import ClusterView, PlanStep, obstacle
+
+CROWDED = ("n1", "n1.2", "n3")
+
+
+@pytest.mark.parametrize(
+    ("second", "voters", "expected"),
+    [
+        (NodeState("n2", host="b", is_up=False), CROWDED, "n2 is down"),
+        (NodeState("n2", host="b", is_up=False), ("n1", "n3", "n4"), None),
+        (NodeState("n2", host="c", is_up=False), CROWDED, None),
+        (NodeState("n2", host="b", is_up=False, has_failed=True), CROWDED, None),
+        (NodeState("n2", host="b", is_up=False, is_draining=True), CROWDED, None),
+    ],
+    ids=["restarting", "spread anyway", "no further host", "failed", "leaving"],
+)
+def test_a_new_group_waits_only_for_a_node_that_would_spread_it(second, voters, expected):
+    hosts = {"n1": "a", "n1.2": "a", "n3": "c", "n4": "d"}
+    nodes = (second, *(NodeState(name, host=hosts[name]) for name in voters))
+    view = ClusterView(nodes, {}, {}, Settings())
+    assert obstacle(view, PlanStep("create", GroupId(4), (), voters)) == expected

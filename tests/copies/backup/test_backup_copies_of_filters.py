@@ -1,0 +1,317 @@
+"""Moves, backups and standbys of a queue whose subscriptions have filters."""
+
+import asyncio
+
+import pytest
+from support.backup_world import new_repository
+from support.promotion_world import sync_without_commit
+from support.secured_world import SecuredWorld
+from support.server_moves import call, groups_of, move
+from support.standby_world import Site, Sites, following, sync
+
+from raftq.base import levels
+from raftq.base.limits import LOG_LEVEL
+from raftq.base.wire import operations as ops
+from raftq.broker.server.subscriptions import filter_changes
+from raftq.copies.backup.create import create
+from raftq.copies.backup.restore import restore
+from raftq.errors import Busy, InvalidArgument, UnsupportedVersion
+
+FILTER = {"type": ["order.*.paid"]}
+
+
+@pytest.fixture
+def sites():
+    with Sites(groups=(2, 2)) as sites:
+        yield sites
+
+
+@pytest.fixture
+def with_old_west(sites):
+    sites.east.config["max_feature_level"] = 6
+    sites.west = Site(sites.east, ["old"], seed=1, groups=1, tuning=sites.east.tuning)
+    return sites
+
+
+async def send(client, *regions):
+    """For each region an unwanted message, and a wanted one whose body is the region."""
+    for region in regions:
+        headers = [{"type": f"order.{region}.{what}"} for what in ("placed", "paid")]
+        body = region.encode()
+        await client.send_many("orders", [b"unwanted", body], headers=headers, keys=[body] * 2)
+
+
+async def fill(client, **options):
+    await client.create_queue("orders", partitions=1, **options)
+    for name in "billing", "deleted":
+        await client.subscribe("orders", name, filter=FILTER)
+    for name in "default", "deleted":
+        await client.unsubscribe("orders", name)
+    await send(client, "eu", "us")
+
+
+async def drain(client, queue="orders", subscription="billing"):
+    bodies = []
+    while messages := await client.receive(queue, subscription=subscription, wait=0.5):
+        bodies += [each.body.decode() for each in messages]
+        await client.ack(messages)
+    return sorted(bodies)
+
+
+async def check_still_filters(client):
+    await send(client, *"abcdef")
+    assert await drain(client) == sorted([*"abcdef", "eu", "us"])
+    with pytest.raises(InvalidArgument, match="filter"):
+        await client.subscribe("orders", "billing", filter={"type": "#"})
+    with pytest.raises(InvalidArgument, match="deleted"):
+        await drain(client, subscription="deleted")
+
+
+def log_levels(site):
+    [node] = site.nodes.values()
+    return sorted(group.machine.level for group in node.host.groups.values())
+
+
+async def moved(east, _):
+    [source] = await groups_of(east, "orders")
+    await move(east, "orders", group=3 - source)
+    return east
+
+
+async def restored(east, west):
+    repository = new_repository()
+    await east.receive("orders", subscription="billing", max_messages=1, wait=5)
+    await restore(west, repository, await create(east, repository))
+    return west
+
+
+async def promoted(east, west):
+    await sync(east, west)
+    await west.cluster.promote("orders")
+    return west
+
+
+async def promoted_with_later_batches(east, west):
+    await sync(east, west)
+    await send(east, "late")
+    await sync_without_commit(east, west)
+    await west.cluster.promote("orders")
+    return west
+
+
+@pytest.mark.parametrize("options", [{}, {"ordering": "key"}, {"retain": "log"}], ids=str)
+@pytest.mark.parametrize("copied", [moved, restored, promoted, promoted_with_later_batches])
+def test_a_copy_has_the_filters_and_only_the_wanted_backlog(sites, copied, options):
+    async def scenario(east, west):
+        await fill(east, **options)
+        client = await copied(east, west)
+        assert (await client.describe_queue("orders")).unmatched == 2
+        await check_still_filters(client)
+
+    sites.run(scenario)
+
+
+@pytest.mark.parametrize("copied", [restored, promoted])
+def test_a_copy_raises_only_the_log_that_gets_it_and_can_grow(sites, copied):
+    async def scenario(east, west):
+        await fill(east)
+        await copied(east, west)
+        assert log_levels(sites.west) == [LOG_LEVEL, LOG_LEVEL, levels.FILTERS.level]
+        await west.update_queue("orders", partitions=3)
+        await check_still_filters(west)
+
+    sites.run(scenario)
+
+
+def test_a_partition_that_is_promoted_without_a_state_has_the_filters(sites):
+    async def scenario(east, west):
+        await fill(east)
+        await sync(east, west)
+        await east.update_queue("orders", partitions=3)
+        await sync_without_commit(east, west)
+
+    async def promote(west):
+        await west.cluster.promote("orders")
+        assert len(await groups_of(west, "orders")) == 3
+        await check_still_filters(west)
+
+    sites.run(scenario)
+    sites.west.kill("w1")
+    sites.west.start()
+    sites.run(promote, sites.west)
+
+
+def test_a_new_filter_alone_reaches_a_running_standby(sites):
+    async def scenario(east, west):
+        await east.create_queue("orders")
+        async with following(east, west) as mirror:
+            await mirror.caught_up()
+            await east.subscribe("orders", "billing", filter=FILTER)
+            await mirror.caught_up()
+        await west.cluster.promote("orders")
+        await send(west, "eu")
+        assert await drain(west) == ["eu"]
+
+    sites.run(scenario)
+
+
+@pytest.mark.parametrize("regions", [[], ["eu"]])
+def test_a_standby_below_level_7_leaves_out_only_the_queue_with_a_filter(with_old_west, regions):
+    async def scenario(east, west):
+        await east.create_queue("orders", partitions=1)
+        await east.create_queue("other", colocate_with="orders")
+        async with following(east, west) as mirror:
+            await mirror.caught_up()
+            await east.subscribe("orders", "billing", filter=FILTER)
+            await send(east, *regions)
+            await east.send("other", b"followed")
+            await asyncio.sleep(10)
+            assert "needs feature level 7" in mirror.progress.queues["orders"].problem
+        await west.cluster.promote("*")
+        assert await drain(west, "other", "default") == ["followed"]
+
+    with_old_west.run(scenario)
+
+
+def test_a_restore_below_level_7_is_refused_before_it_creates_a_queue(with_old_west):
+    async def scenario(east, west):
+        await fill(east)
+        await east.create_queue("other", colocate_with="orders")
+        await east.send("other", b"saved")
+        repository = new_repository()
+        manifest = await create(east, repository)
+        with pytest.raises(UnsupportedVersion, match=r"'orders' .* filters need feature level 7"):
+            await restore(west, repository, manifest)
+        assert not await west.list_queues()
+        await restore(west, repository, manifest, names={"other": "other"})
+        assert await drain(west, "other", "default") == ["saved"]
+
+    with_old_west.run(scenario)
+
+
+def test_a_grant_on_a_subscription_is_restored_or_refused_before_any_change():
+    repository = new_repository()
+
+    async def save(client):
+        await client.create_queue("orders")
+        await client.create_user("billing")
+        await client.grant("billing", ["receive"], "orders~billing")
+        await create(client, repository)
+
+    async def check_refused(client):
+        with pytest.raises(UnsupportedVersion, match=r"user 'billing' .* level 7"):
+            await restore(client, repository, repository.manifest())
+        assert not await client.list_queues()
+
+    async def check_restored(client):
+        await restore(client, repository, repository.manifest())
+        grants = {each.name: each.grants for each in await client.list_users()}
+        assert list(grants["billing"]) == [("receive", "orders~billing")]
+
+    for step, level in (save, 7), (check_refused, 6), (check_restored, 7):
+        with SecuredWorld("n1", max_feature_level=level) as world:
+            world.call(step)
+
+
+@pytest.mark.parametrize("named", [{}, {"level": 6}])
+def test_an_older_tool_is_refused_from_the_first_filter_on(sites, named):
+    async def read(client, group, queue):
+        batches = {"queue": queue, "partition": 0, "start": 0, "stop": 4}
+        await call(client, ops.BACKUP_BATCHES(group=group, cut=0, **batches, **named))
+
+    async def capture(client, group, queue):
+        held = await call(client, ops.BACKUP_HOLD(group=group, hold_us=100_000))
+        parts = {"partitions": [[queue, 0]], "producers": []}
+        await call(client, ops.BACKUP_CAPTURE(group=group, cut=held["cut"], **parts, **named))
+
+    async def scenario(east, _):
+        await east.create_queue("orders", partitions=1)
+        [group] = await groups_of(east, "orders")
+        queue = (await east.get_queue("orders")).id
+        for request in read, capture:
+            await request(east, group, queue)
+        await east.subscribe("orders", "billing", filter=FILTER)
+        await east.unsubscribe("orders", "billing")
+        for request in read, capture:
+            with pytest.raises(UnsupportedVersion, match="'orders' has used subscription filters"):
+                await request(east, group, queue)
+
+    sites.run(scenario)
+
+
+async def narrow(client):
+    await client.update_subscription("orders", "billing", filter={"type": "order.a.paid"})
+
+
+async def check_is_narrowed(client):
+    await client.subscribe("orders", "billing", filter=FILTER)
+    await send(client, *"abcdef")
+    assert await drain(client) == ["a", "eu", "us"]
+
+
+async def promoted_with_new_partitions(east, west):
+    await sync(east, west)
+    await east.update_queue("orders", partitions=3)
+    await sync_without_commit(east, west)
+    await west.cluster.promote("orders")
+    return west
+
+
+@pytest.mark.parametrize("copied", [moved, restored, promoted, promoted_with_new_partitions])
+def test_a_copy_has_a_changed_filter_and_knows_the_former_one(sites, copied):
+    async def scenario(east, west):
+        await fill(east)
+        await narrow(east)
+        client = await copied(east, west)
+        await client.update_queue("orders", partitions=4)
+        await check_is_narrowed(client)
+
+    sites.run(scenario)
+
+
+def test_a_change_alone_reaches_a_running_standby(sites):
+    async def scenario(east, west):
+        await fill(east)
+        async with following(east, west) as mirror:
+            await mirror.caught_up()
+            await narrow(east)
+            await mirror.caught_up()
+        await west.cluster.promote("orders")
+        await check_is_narrowed(west)
+
+    sites.run(scenario)
+
+
+@pytest.mark.parametrize("copied", [restored, promoted])
+def test_a_copy_from_the_middle_of_a_change_finishes_it(sites, monkeypatch, copied):
+    change = filter_changes._change
+
+    async def only_the_first(cluster, queue, behind, target, *, is_new):
+        if not is_new:
+            raise Busy("the other groups are down")
+        await change(cluster, queue, behind[:1], target, is_new=True)
+
+    async def scenario(east, west):
+        await fill(east)
+        await east.update_queue("orders", partitions=3)
+        monkeypatch.setattr(filter_changes, "_change", only_the_first)
+        await narrow(east)
+        await copied(east, west)
+        monkeypatch.undo()
+        await asyncio.sleep(10)
+        await check_is_narrowed(west)
+
+    sites.run(scenario)
+
+
+def test_a_cluster_at_level_7_refuses_a_changed_filter_before_it_restores_anything(sites):
+    async def scenario(east, west):
+        await fill(east)
+        await narrow(east)
+        with pytest.raises(UnsupportedVersion, match="needs feature level 8"):
+            await restored(east, west)
+        assert await west.list_queues() == []
+
+    sites.east.config["max_feature_level"] = 7
+    sites.west = Site(sites.east, ["old"], seed=1, groups=1, tuning=sites.east.tuning)
+    sites.run(scenario)

@@ -1,0 +1,248 @@
+"""Going back after a failover resends only what should still be delivered, at its time, and once."""
+
+import asyncio
+
+import pytest
+from support.backup_world import HOUR, drain
+from support.server_world import CLIENT_PORT
+from support.standby_world import Sites, numbered, sync
+
+from raftq.client.partitions import PartitionWriter
+from raftq.copies.standby.resending import ResentQueue, resend
+from raftq.errors import QueueNotFound
+from raftq.federation.member import ClusterClient
+
+
+@pytest.fixture
+def run():
+    """Runs `scenario(east, west)` with clients that can copy batches."""
+    with Sites() as sites:
+        outside = sites.east.client_environment
+        sites.client = lambda site: ClusterClient(f"{site.names[0]}:{CLIENT_PORT}", outside=outside)
+        yield sites.run
+
+
+async def fail_over(east, west):
+    await sync(east, west)
+    await west.cluster.promote("*")
+
+
+async def take(client, queue, **options):
+    [message] = await client.receive(queue, max_messages=1, wait=5, **options)
+    return message
+
+
+def test_only_messages_that_are_still_to_be_delivered_are_resent(run):
+    async def scenario(east, west):
+        await east.create_queue("q", dedup_window=HOUR, on_expiry="discard")
+        await east.send("q", b"copied", dedup_id="first")
+        await fail_over(east, west)
+        await east.send_many("q", [b"acked", b"dead", b"in flight", b"ready"])
+        for _ in range(2):
+            await (await take(east, "q")).ack()
+        await (await take(east, "q")).nack(reject=True)
+        await take(east, "q")
+        await east.cancel("q", await east.send("q", b"cancelled", delay=1))
+        await east.cancel("q", await east.send("q", b"withdrawn"), ready=True)
+        await east.send("q", b"duplicate", dedup_id="first")
+        await east.send("q", b"expired", ttl=1)
+        await east.send("q", b"last")
+        await asyncio.sleep(2)
+        assert await resend(east, west, "q") == [ResentQueue("q", resent=3, dead=1)]
+        assert await drain(west, "q") == [b"copied", b"in flight", b"ready", b"last"]
+        assert await resend(east, west, "q") == [ResentQueue("q", dead=1)]
+        assert await drain(west, "q") == []
+
+    run(scenario)
+
+
+def test_messages_keep_their_times(run):
+    async def scenario(east, west):
+        await east.create_queue("q", delay=20, on_expiry="discard")
+        await fail_over(east, west)
+        await east.send("q", b"retry", deliver_at=1.0e9)
+        await (await take(east, "q")).nack(delay=70)
+        await east.send("q", b"due")
+        await east.send("q", b"short-lived", ttl=50)
+        async with east.producer("q") as producer:
+            for delay in (100, 200, 7 * 24 * HOUR):
+                await producer.submit(b"scheduled", delay=delay)
+        await asyncio.sleep(30)
+        await resend(east, west, "q")
+        pairs = [(0, offset) for offset in range(6)]
+        old, new = await east.message_status("q", pairs), await west.message_status("q", pairs)
+        assert [each.state for each in new] == ["delayed", "ready", "ready", *["delayed"] * 3]
+        times = [each.until or 0 for each in old]
+        assert [each.until or 0 for each in new] == pytest.approx(times, abs=0.1)
+        await asyncio.sleep(22)
+        assert await drain(west, "q") == [b"due"]
+
+    run(scenario)
+
+
+def test_messages_keep_their_keys_headers_priorities_and_ids(run):
+    async def scenario(east, west):
+        await east.create_queue("q", partitions=3, priorities=2, dedup_window=HOUR)
+        await fail_over(east, west)
+        await east.send("q", b"low", key=b"k", dedup_id="low")
+        sent = await east.send("q", b"high", key=b"k", headers={"n": 7}, priority=1)
+        await east.send("q", b"retried", key=b"k", dedup_id="retried")
+        await west.send("q", b"retried", key=b"k", dedup_id="retried")
+        await resend(east, west, "q")
+        first = await take(west, "q")
+        assert (first.body, first.key, first.headers) == (b"high", b"k", {"n": 7})
+        assert first.partition == sent.partition
+        assert (await west.send("q", b"low", key=b"k", dedup_id="low")).duplicate
+        assert await drain(west, "q") == [b"retried", b"low"]
+
+    run(scenario)
+
+
+def test_an_id_that_was_used_again_after_its_window_drops_nothing(run):
+    async def scenario(east, west):
+        await east.create_queue("q", dedup_window=5)
+        await fail_over(east, west)
+        for body in numbered(2):
+            await east.send("q", body, dedup_id="same")
+            await asyncio.sleep(20)
+        await resend(east, west, "q")
+        assert await drain(west, "q") == numbered(2)
+
+    run(scenario)
+
+
+def test_a_forwarded_dead_letter_reaches_only_the_dead_letter_queue(run):
+    async def scenario(east, west):
+        await east.create_queue("failed")
+        await east.create_queue("q", dead_letter_queue="failed")
+        await fail_over(east, west)
+        await east.send("q", b"bad")
+        await (await take(east, "q")).nack(reject=True)
+        headers = (await take(east, "failed")).headers
+        assert await resend(east, west, "q") == [ResentQueue("failed", resent=1), ResentQueue("q")]
+        assert await drain(west, "q") == []
+        assert (await take(west, "failed")).headers == headers
+
+    run(scenario)
+
+
+def test_a_message_of_a_log_is_resent_if_any_subscription_waits_for_it(run):
+    async def scenario(east, west):
+        await east.create_queue("q", retain="log")
+        await east.subscribe("q", "slow")
+        await fail_over(east, west)
+        await east.send_many("q", numbered(3))
+        await drain(east, "q")
+        await (await take(east, "q", subscription="slow")).ack()
+        await resend(east, west, "q")
+        assert (await take(west, "q", subscription="slow")).body == b"1"
+        assert await drain(west, "q") == [b"1", b"2"]
+
+    run(scenario)
+
+
+def test_a_log_with_indexed_keys_keeps_its_newer_values(run):
+    async def scenario(east, west):
+        await east.create_queue("q", retain="log", index_keys=True)
+        await fail_over(east, west)
+        await east.send("q", b"old", key=b"k")
+        await west.send("q", b"new", key=b"k")
+        assert await resend(east, west, "q") == [ResentQueue("q", left_out=1)]
+        assert [each.body for each in (await west.read_key("q", b"k")).messages] == [b"new"]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("stored_batches", [1, 3])
+def test_an_interrupted_run_is_continued(run, monkeypatch, stored_batches):
+    write, writes = PartitionWriter.write, []
+
+    def failing(self, columns, **options):
+        writes.append(columns)
+        if len(writes) == stored_batches + 1:
+            raise InterruptedError
+        write(self, columns, **options)
+
+    async def scenario(east, west):
+        await east.create_queue("q")
+        await fail_over(east, west)
+        receipts = await east.send_many("q", numbered(10))
+        await east.cancel("q", receipts[1::2], ready=True)
+        monkeypatch.setattr(PartitionWriter, "write", failing)
+        with pytest.raises(InterruptedError):
+            await resend(east, west, "q")
+        await west.send("q", b"new")
+        await resend(east, west, "q")
+        assert sorted(await drain(west, "q")) == [*numbered(10)[::2], b"new"]
+
+    run(scenario)
+
+
+def test_a_backlog_of_many_responses_is_resent_in_order(run):
+    bodies = [each.ljust(2_000) for each in numbered(3_000)]
+
+    async def scenario(east, west):
+        await east.create_queue("q", audit_retention=0)
+        await fail_over(east, west)
+        await east.send_many("q", [bytes(2_000)] * 500)
+        await drain(east, "q")
+        await east.send_many("q", bodies)
+        await asyncio.sleep(60)
+        await resend(east, west, "q")
+        assert await drain(west, "q") == bodies
+
+    run(scenario)
+
+
+def test_a_queue_that_does_not_continue_its_source_gets_nothing(run):
+    async def scenario(east, west):
+        for name in ("grown", "replaced"):
+            await east.create_queue(name)
+        await fail_over(east, west)
+        await east.update_queue("grown", partitions=2)
+        await east.delete_queue("replaced")
+        for name in ("replaced", "new"):
+            await east.create_queue(name)
+        await west.create_queue("new")
+        for name in ("replaced", "new"):
+            await east.send(name, b"m")
+        await east.send_many("grown", numbered(8), keys=numbered(8))
+        results = await resend(east, west, "*")
+        assert [(each.resent, bool(each.problem)) for each in results] == [(0, True)] * 3
+        await west.update_queue("grown", partitions=2)
+        assert await resend(east, west, "grown") == [ResentQueue("grown", resent=8)]
+        with pytest.raises(QueueNotFound):
+            await resend(east, west, "misspelt")
+
+    run(scenario)
+
+
+def test_finished_messages_between_the_waiting_ones_cost_no_commits(run, monkeypatch):
+    async def scenario(east, west):
+        await east.create_queue("q")
+        await fail_over(east, west)
+        receipts = await east.send_many("q", numbered(200))
+        await east.cancel("q", receipts[::2], ready=True)
+        monkeypatch.delattr(PartitionWriter, "skip_to")
+        assert await resend(east, west, "q") == [ResentQueue("q", resent=100)]
+        assert await resend(east, west, "q") == [ResentQueue("q")]
+        assert await drain(west, "q") == numbered(200)[1::2]
+
+    run(scenario)
+
+
+def test_a_target_that_takes_no_declared_gaps_gets_the_same_messages(run, monkeypatch):
+    async def lacks(_client, _rule):
+        return False
+
+    async def scenario(east, west):
+        await east.create_queue("q")
+        await fail_over(east, west)
+        receipts = await east.send_many("q", numbered(6))
+        await east.cancel("q", receipts[::2], ready=True)
+        monkeypatch.setattr(ClusterClient, "has", lacks)
+        await resend(east, west, "q")
+        assert await resend(east, west, "q") == [ResentQueue("q")]
+        assert await drain(west, "q") == numbered(6)[1::2]
+
+    run(scenario)

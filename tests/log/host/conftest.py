@@ -1,0 +1,16 @@
+"""What tests of proposals begin with."""
+
+import pytest
+from proposals_world import Answers
+
+from raftq.log.host.proposals.pending import Proposals
+
+
+@pytest.fixture
+def proposals():
+    return Proposals()
+
+
+@pytest.fixture
+def answers():
+    return Answers()
