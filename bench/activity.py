@@ -123,9 +123,7 @@ class Recorder:
         return register(*arguments[:place], timed, *arguments[place + 1 :], **named)
 
     def _iterate(self, iterate: Any, group: Group) -> None:
-        self._run(
-            f"Ready loop of {'a queue' if group.group else 'the metadata'} group", iterate, group
-        )
+        self._run(f"Ready loop of {'a queue' if group.group else 'the metadata'} group", iterate, group)
 
     def _collect(self, phase: str, facts: dict[str, int]) -> None:
         if threading.get_ident() != self._thread:

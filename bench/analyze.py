@@ -37,9 +37,7 @@ def peak_scratch_bytes(temporary: Path, running: Future[Any]) -> int:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("directory", type=Path)
     parser.add_argument("--checkout", type=Path, default=ROOT)
     arguments, options = parser.parse_known_args()
@@ -50,10 +48,7 @@ def main() -> None:
         running = thread.submit(run_sampled, command, arguments.checkout)
         scratch = peak_scratch_bytes(Path(temporary), running)
     report, costs = running.result()
-    counts = {
-        name: sum(queue[name] for queue in report["queues"])
-        for name in ("messages", "attempts", "failed")
-    }
+    counts = {name: sum(queue[name] for queue in report["queues"]) for name in ("messages", "attempts", "failed")}
     print(json.dumps(counts | costs | {"peak_scratch_bytes": scratch}))
 
 

@@ -73,9 +73,7 @@ def job_commands(
             delivery += 1
             attempts -= count
             truth[outcome] += count
-            receive, settle = (
-                commands.CommandSender(session, 0, n, n) for n in (2 * delivery - 1, 2 * delivery)
-            )
+            receive, settle = (commands.CommandSender(session, 0, n, n) for n in (2 * delivery - 1, 2 * delivery))
             taker = commands.DeliverRequest(*receive, queue, "default", count)
             yield Command(commands.encode_deliver([taker]))
             items = [(queue, PARTITION, "default", delivery, start, start + count)]
@@ -88,9 +86,7 @@ def job_commands(
 class GeneratedLog:
     """Stands in for a cluster's log. It makes its entries anew for each reader, and so holds none."""
 
-    def __init__(
-        self, first_entries: list[Entry], queue: QueueId, attempts: int, width: int
-    ) -> None:
+    def __init__(self, first_entries: list[Entry], queue: QueueId, attempts: int, width: int) -> None:
         self._first_entries = first_entries
         self._queue = queue
         self._attempts = attempts
@@ -131,9 +127,7 @@ class GeneratedLog:
                 yield entry
 
 
-async def write(
-    directory: Path, seed: ArchiveRepository, attempts: int, width: int
-) -> Counter[str]:
+async def write(directory: Path, seed: ArchiveRepository, attempts: int, width: int) -> Counter[str]:
     contents = read_chain(seed).contents()
     (queue,) = contents.queues
     intervals = contents.logs[GROUP].intervals
@@ -155,13 +149,7 @@ async def write(
         """A benchmark's archive need not survive a kill."""
 
     writer = GroupWriter(
-        repository,
-        journal,
-        GROUP,
-        cast("LiveLog", log),
-        QueueMachine,
-        sizes=IntervalSizes(),
-        commit=commit_later,
+        repository, journal, GROUP, cast("LiveLog", log), QueueMachine, sizes=IntervalSizes(), commit=commit_later
     )
     await writer.copy(await log.extent(), Micros(0))
     journal.contents.listing = GroupListing(journal.contents.logs[GROUP].until, followed=(GROUP,))
@@ -170,9 +158,7 @@ async def write(
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("directory", type=Path)
     parser.add_argument("--attempts", type=int, default=1_000_000)
     parser.add_argument("--per-batch", type=int, default=100, help="messages that share an entry")

@@ -32,9 +32,7 @@ BODY = bytes(100)
 SAMPLE_SECONDS = 0.25
 
 
-def job_entries(
-    helpers: Any, leader: Any, jobs: int, width: int, ledger: TextIO
-) -> Iterator[Entry]:
+def job_entries(helpers: Any, leader: Any, jobs: int, width: int, ledger: TextIO) -> Iterator[Entry]:
     commands, queue = helpers.commands, helpers.QUEUE
     session, last = leader.replies[0].session, leader.last
 
@@ -49,9 +47,7 @@ def job_entries(
         numbers = range(first, first + width)
         yield following(leader.command([BODY] * width, producer=5, sequence=first))
         row |= {"group": 1, "index": last.index, "chain": last.chain.hex()}
-        ledger.writelines(
-            json.dumps(row | {"base_offset": n, "sequence": n}) + "\n" for n in numbers
-        )
+        ledger.writelines(json.dumps(row | {"base_offset": n, "sequence": n}) + "\n" for n in numbers)
         receive, ack = ((session, 0, n, n) for n in (2 * turn - 1, 2 * turn))
         taker = commands.DeliverRequest(*receive, queue, "default", width)
         yield following(Command(commands.encode_deliver([taker])))
@@ -138,9 +134,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("directory", type=Path)
     parser.add_argument("--jobs", type=int, default=100_000)
-    parser.add_argument(
-        "--per-batch", type=int, default=1, help="jobs that share all but their rows"
-    )
+    parser.add_argument("--per-batch", type=int, default=1, help="jobs that share all but their rows")
     parser.add_argument("--checkout", type=Path, default=ROOT)
     arguments, options = parser.parse_known_args()
     directory = arguments.directory.resolve()

@@ -65,16 +65,12 @@ async def measure(options: argparse.Namespace) -> list[dict[str, float]]:
             batch=BATCH,
             in_flight=BATCHES_IN_FLIGHT,
         )
-        print(
-            f"filled with {options.messages:,} messages in {watch.seconds:.0f} s", file=sys.stderr
-        )
+        print(f"filled with {options.messages:,} messages in {watch.seconds:.0f} s", file=sys.stderr)
         for number in range(options.rounds):
             order = ORDERS[number % len(ORDERS)]
             found = {queue: await window(client, queue, options.seconds) for queue in order}
             row: dict[str, float] = {
-                f"{what}_{queue}": round(found[queue][what])
-                for what in ("publish", "receive")
-                for queue in QUEUES
+                f"{what}_{queue}": round(found[queue][what]) for what in ("publish", "receive") for queue in QUEUES
             }
             for what in ("publish", "receive"):
                 for queue in (DEEP, BESIDE):

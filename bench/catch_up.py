@@ -56,9 +56,7 @@ def cpu_seconds(nodes: Processes) -> float:
     return costs_of([nodes.process_id(name) for name in ("n1", "n2")]).cpu_seconds
 
 
-async def publish(
-    nodes: Processes, client: AsyncClient, *, seconds: float, rate: float
-) -> WindowResult:
+async def publish(nodes: Processes, client: AsyncClient, *, seconds: float, rate: float) -> WindowResult:
     """Publish batches at `rate` messages a second, or with 0 as fast as possible."""
     bodies = [random.randbytes(MESSAGE_BYTES)] * BATCH_MESSAGES
     took: list[float] = []
@@ -146,9 +144,7 @@ async def caught_up(nodes: Processes, begun: float) -> float | None:
     return None
 
 
-def compared(
-    during: WindowResult, before: WindowResult, after: WindowResult, alone: WindowResult
-) -> dict[str, Any]:
+def compared(during: WindowResult, before: WindowResult, after: WindowResult, alone: WindowResult) -> dict[str, Any]:
     """The catch-up's figures relative to those in sync, and the absolute figures."""
     row: dict[str, Any] = {}
     for what, field, digits in (
@@ -225,13 +221,8 @@ def main() -> None:
     for what in ("throughput", "p99", "cpu"):
         middle = statistics.median(row[what] for row in rows)
         print(f"{what} while n3 catches up: {middle:.2f} of that with all three in sync")
-    during = [
-        row["messages_per_second_during"] / row["messages_per_second_without"] for row in rows
-    ]
-    in_step = [
-        statistics.mean(row["messages_per_second_in_step"]) / row["messages_per_second_without"]
-        for row in rows
-    ]
+    during = [row["messages_per_second_during"] / row["messages_per_second_without"] for row in rows]
+    in_step = [statistics.mean(row["messages_per_second_in_step"]) / row["messages_per_second_without"] for row in rows]
     for when, shares in (("while n3 catches up", during), ("with all three in sync", in_step)):
         print(f"throughput {when}: {statistics.median(shares):.2f} of that with n3 down")
     if options.json is not None:

@@ -48,11 +48,7 @@ def create(url: str, done: Path) -> Any:
     app.conf.update(task_default_queue=name, worker_enable_remote_control=False)
     if not os.environ.get("BENCH_DEFAULTS"):
         quorum = Queue(name, Exchange(name), name, queue_arguments={"x-queue-type": "quorum"})
-        app.conf.update(
-            task_queues=[quorum],
-            task_acks_late=True,
-            broker_transport_options={"confirm_publish": True},
-        )
+        app.conf.update(task_queues=[quorum], task_acks_late=True, broker_transport_options={"confirm_publish": True})
 
     @app.task(name="count", shared=False)
     def count() -> str:
@@ -69,13 +65,7 @@ def publish(url: str, done: Path, count: int) -> None:
             app.tasks["count"].delay()
 
 
-def fill(
-    url: str,
-    done: Path,
-    each: int,
-    publishers: int,
-    send: Callable[[str, Path, int], None] = publish,
-) -> float:
+def fill(url: str, done: Path, each: int, publishers: int, send: Callable[[str, Path, int], None] = publish) -> float:
     """Return the seconds that publishing took."""
     with multiprocessing.get_context("fork").Pool(publishers) as pool:
         start = time.perf_counter()
@@ -153,9 +143,7 @@ def best_of(broker: Started, options: argparse.Namespace) -> Row:
 
 def require_rabbitmq() -> None:
     if NewRabbitMQ.missing():
-        raise SystemExit(
-            f"RabbitMQ is not installed; run {' '.join(NewRabbitMQ.install_command())}"
-        )
+        raise SystemExit(f"RabbitMQ is not installed; run {' '.join(NewRabbitMQ.install_command())}")
 
 
 def main() -> None:
@@ -164,9 +152,7 @@ def main() -> None:
     parser.add_argument("--tasks", type=int, default=6_000)
     parser.add_argument("--publishers", type=int, default=8)
     parser.add_argument("--concurrency", type=int, default=2)
-    parser.add_argument(
-        "--pool", type=lambda text: text.split(","), default="prefork,solo", help="comma-separated"
-    )
+    parser.add_argument("--pool", type=lambda text: text.split(","), default="prefork,solo", help="comma-separated")
     parser.add_argument(
         "--prefetch-multiplier",
         type=lambda text: [int(each) for each in text.split(",")],

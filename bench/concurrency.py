@@ -93,10 +93,7 @@ async def compare(options: argparse.Namespace, data: Path) -> None:
     print(f"{'µs for each call':<16}{FEW_CALLS:>8}{options.calls:>8}   ratio")
     async with Processes(1, data=data, groups=options.groups) as nodes:
         for kind in options.kinds:
-            rounds = [
-                await measure(nodes.url, kind, FEW_CALLS, options.partitions)
-                for _ in range(FEW_CALLS_ROUNDS)
-            ]
+            rounds = [await measure(nodes.url, kind, FEW_CALLS, options.partitions) for _ in range(FEW_CALLS_ROUNDS)]
             few = statistics.median(rounds)
             many = await measure(nodes.url, kind, options.calls, options.partitions)
             print(f"{kind:<16}{few:8.0f}{many:8.0f}{many / few:8.1f}", flush=True)

@@ -39,9 +39,7 @@ def enqueue(url: str, done: Path, count: int) -> None:
 
 def measure_django(broker: Started, options: argparse.Namespace) -> Row:
     command = [sys.executable, "-m", "django", "raftq_worker", f"--settings={SETTINGS}"]
-    return measure_worker(
-        broker, [*command, f"--processes={options.concurrency}"], enqueue, options
-    )
+    return measure_worker(broker, [*command, f"--processes={options.concurrency}"], enqueue, options)
 
 
 def measure_celery(broker: Started, options: argparse.Namespace, *, defaults: bool) -> Row:

@@ -39,8 +39,7 @@ async def measure() -> dict[str, float]:
         results = {}
         for queue in ("single", "split"):
             ratios = [
-                await seconds_to_send(direct, "single") / await seconds_to_send(client, queue)
-                for _ in range(ROUNDS)
+                await seconds_to_send(direct, "single") / await seconds_to_send(client, queue) for _ in range(ROUNDS)
             ]
             results[f"throughput_ratio_{queue}"] = median(ratios)
         keys = [b"%d" % number for number in range(len(BODIES))]

@@ -75,10 +75,7 @@ def _cost(work: Callable[[], object], site: Site, worker: int) -> dict[str, floa
     """Return the seconds that the work takes, and the CPU seconds of each party."""
 
     def clocks() -> dict[str, float]:
-        return {
-            "worker_cpu": costs_of([worker]).cpu_seconds,
-            "server_cpu": costs_of(site.servers).cpu_seconds,
-        }
+        return {"worker_cpu": costs_of([worker]).cpu_seconds, "server_cpu": costs_of(site.servers).cpu_seconds}
 
     gc.collect()  # Celery's earlier results unsubscribe when they are freed.
     before = clocks()
@@ -95,10 +92,7 @@ def _per_job(
     """Yield each case's median microseconds for a job, with each setting. The cases take turns."""
     for setting in system.SETTINGS[: 1 if options.no_tuning else None]:
         site = _new_site(url, servers)
-        with (
-            closing(system(url, site.name)) as app,
-            _worker(site, [*system.WORKER, setting]) as worker,
-        ):
+        with closing(system(url, site.name)) as app, _worker(site, [*system.WORKER, setting]) as worker:
             cases = {"fan-in": (app.fan_in, options.members), "chain": (app.chain, _CHAIN_STEPS)}
             if isinstance(app, OnRaftq):
                 cases["batch"] = (app.batch, options.members)

@@ -71,8 +71,7 @@ async def throughput(port: int, seconds: float, clients: int) -> int:
                 await sqs.call("SendMessageBatch", QueueUrl=url, Entries=entries)
                 reply = await sqs.call("ReceiveMessage", QueueUrl=url, MaxNumberOfMessages=10)
                 if got := [
-                    {"Id": m["MessageId"], "ReceiptHandle": m["ReceiptHandle"]}
-                    for m in reply.get("Messages", ())
+                    {"Id": m["MessageId"], "ReceiptHandle": m["ReceiptHandle"]} for m in reply.get("Messages", ())
                 ]:
                     await sqs.call("DeleteMessageBatch", QueueUrl=url, Entries=got)
                     deleted.update(each["Id"] for each in got)
@@ -117,9 +116,7 @@ async def measure(moto: str | None, seconds: float, clients: int) -> dict[str, f
         server(*command, nodes.url, f"--listen={HOST}:") as (port, pid),
     ):
         results["messages_per_second"] = await throughput(port, seconds, clients)
-        results["native_send_p50_ms"] = await median_ms(
-            lambda: client.send("bench", BODY.encode()), seconds / 2
-        )
+        results["native_send_p50_ms"] = await median_ms(lambda: client.send("bench", BODY.encode()), seconds / 2)
         with closing(SqsConnection(port)) as sqs:
             results["sqs_send_p50_ms"] = await median_ms(
                 lambda: sqs.call("SendMessage", QueueUrl="bench", MessageBody=BODY), seconds / 2

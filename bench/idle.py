@@ -29,8 +29,7 @@ async def watch(broker: Raftq, queues: int, seconds: float) -> None:
     share = max(now.cpu_seconds - then.cpu_seconds for then, now in zip(before, after, strict=True))
     resident = max(now.resident_bytes for now in after)
     print(
-        f"{queues:,} queues: each node takes {share / seconds:.1%} of a core at most, "
-        f"and {resident // 1_000_000} MB",
+        f"{queues:,} queues: each node takes {share / seconds:.1%} of a core at most, and {resident // 1_000_000} MB",
         flush=True,
     )
 

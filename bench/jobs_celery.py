@@ -37,20 +37,14 @@ def enqueue(url: str, done: Path, count: int) -> None:
 
 def measure_jobs(broker: Started, options: argparse.Namespace) -> Row:
     command = [sys.executable, "-m", "raftq", "worker", "--app", "bench.jobs_app:jobs"]
-    return measure_worker(
-        broker, [*command, f"--processes={options.concurrency}"], enqueue, options
-    )
+    return measure_worker(broker, [*command, f"--processes={options.concurrency}"], enqueue, options)
 
 
 def main() -> None:
     options = read_options("Jobs per second; one JSON line per run.")
     celery_tasks.require_rabbitmq()
     os.environ["BENCH_DEFAULTS"] = "1"
-    with (
-        redis_server() as redis,
-        blocking_cluster(Raftq()) as ours,
-        blocking_cluster(NewRabbitMQ()) as theirs,
-    ):
+    with redis_server() as redis, blocking_cluster(Raftq()) as ours, blocking_cluster(NewRabbitMQ()) as theirs:
         workers: dict[str, Callable[[argparse.Namespace], Row]] = {
             "jobs": partial(measure_jobs, (ours.url, ours.process_ids()))
         }

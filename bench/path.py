@@ -147,9 +147,7 @@ def main() -> None:
         ]
     count, rows = typical(sent, steps)
     middle = statistics.median(end - begin for begin, end in sent) / 1e3
-    print(
-        f"{middle:.0f} us from call to return. The timeline of {count} of {len(sent)} messages:\n"
-    )
+    print(f"{middle:.0f} us from call to return. The timeline of {count} of {len(sent)} messages:\n")
     for begin, end, role, step in rows:
         scale = WIDTH / middle
         bar = " " * round(begin * scale) + "#" * max(1, round((end - begin) * scale))

@@ -39,12 +39,7 @@ _BROKERS: Final = {
     "pysyncobj": "pysyncobj",
 }
 """Headings, in the order of the columns."""
-_VARIANTS: Final = {
-    OURS: "raftq",
-    "elasticmq": "ElasticMQ {}",
-    "plain": "a plain send and ack",
-    "sqlite": "SQLite {}",
-}
+_VARIANTS: Final = {OURS: "raftq", "elasticmq": "ElasticMQ {}", "plain": "a plain send and ack", "sqlite": "SQLite {}"}
 _RATE: Final = "messages_per_second"
 _CPU: Final = "node_cpu_seconds_per_million"
 _SINGLES: Final = ("drain-singles", "replay-singles")
@@ -146,9 +141,7 @@ class SavedRun:
 
     def __init__(self, rows: Sequence[Row]) -> None:
         self.rows = rows
-        self._found = {
-            (case, each.broker): each for case, all_ in summarise(rows).items() for each in all_
-        }
+        self._found = {(case, each.broker): each for case, all_ in summarise(rows).items() for each in all_}
         self.brokers = [name for name in _BROKERS if any(row["broker"] == name for row in rows)]
 
     def first_measured(self) -> Row:
@@ -202,9 +195,7 @@ def _with_range(ratio: Ratio | None) -> str:
 def _table(heading: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
     if not lines:
         return "The recorded run does not include these workloads.\n"
-    return "".join(
-        f"| {' | '.join(cells)} |\n" for cells in (heading, ["---"] * len(heading), *lines)
-    )
+    return "".join(f"| {' | '.join(cells)} |\n" for cells in (heading, ["---"] * len(heading), *lines))
 
 
 def _release(row: Row) -> str:
@@ -338,8 +329,7 @@ def _many_queues(rows: Sequence[Row]) -> str:
     }
     table = [
         [
-            _BROKERS[row["broker"]].format(row["version"].rpartition(".")[0])
-            + " with users" * row["users"],
+            _BROKERS[row["broker"]].format(row["version"].rpartition(".")[0]) + " with users" * row["users"],
             f"{row['queues']:,}" + f" of {row['count']:,}" * (row["queues"] < row["count"]),
             *(figure(row[field]) for field in columns),
         ]
@@ -351,11 +341,7 @@ def _many_queues(rows: Sequence[Row]) -> str:
 
 def neighbour_table(rows: Sequence[Row]) -> str:
     table = [
-        [
-            f"`{row['case']}`",
-            *(figure(row[field]) for field in COLUMNS),
-            describe_work(row["neighbour_work"]),
-        ]
+        [f"`{row['case']}`", *(figure(row[field]) for field in COLUMNS), describe_work(row["neighbour_work"])]
         for row in rows
     ]
     return _table(["neighbour", *COLUMNS.values(), "its work meanwhile"], table)
@@ -399,11 +385,7 @@ def task_tables(rows: Sequence[Row]) -> str:
     if not rows:
         return _table([], [])
     measured = {row["system"] for row in rows}
-    parts = [
-        _task_peers_table(rows, heading, peers)
-        for heading, peers in PEERS.items()
-        if measured.issuperset(peers)
-    ]
+    parts = [_task_peers_table(rows, heading, peers) for heading, peers in PEERS.items() if measured.issuperset(peers)]
     ratios = [
         [label, _with_range(paired(value.by_round(rows), base.by_round(rows)))]
         for label, (value, base) in OWN_RATIOS.items()

@@ -66,13 +66,7 @@ def work(url: str, queue: str, prefetch: int | None, ready: Any, notes: Path) ->
 
     logging.disable()
     worker = Worker(
-        handle,
-        queue,
-        url=url,
-        concurrency=CONCURRENCY,
-        prefetch=prefetch,
-        backoff=0,
-        on_start=ready.release,
+        handle, queue, url=url, concurrency=CONCURRENCY, prefetch=prefetch, backoff=0, on_start=ready.release
     )
     worker.run()
     notes.write_text(json.dumps(handled))
@@ -109,10 +103,7 @@ def record(url: str, queue: str, handling: float, seconds: float) -> list[Handle
     ready = context.Semaphore(0)
     with tempfile.TemporaryDirectory() as directory:
         files = [Path(directory, f"{number}.json") for number in range(PROCESSES)]
-        workers = [
-            context.Process(target=work, args=(url, queue, PREFETCHES[queue], ready, file))
-            for file in files
-        ]
+        workers = [context.Process(target=work, args=(url, queue, PREFETCHES[queue], ready, file)) for file in files]
         for worker in workers:
             worker.start()
         try:
@@ -139,9 +130,7 @@ def true_waits(calls: Sequence[Handled]) -> list[float]:
 def summary(seconds: Sequence[float]) -> dict[str, float]:
     shares = {"p50": 0.5, "p90": 0.9, "p99": 0.99}
     percentiles = {name: percentile(seconds, share) for name, share in shares.items()}
-    return {
-        name: round(value, 3) for name, value in {**percentiles, "mean": fmean(seconds)}.items()
-    }
+    return {name: round(value, 3) for name, value in {**percentiles, "mean": fmean(seconds)}.items()}
 
 
 def comparison(calls: Sequence[Handled], report: ReplayReport) -> dict[str, Any]:
@@ -154,11 +143,7 @@ def comparison(calls: Sequence[Handled], report: ReplayReport) -> dict[str, Any]
     truth = summary(true_waits(calls))
     return {
         "verified": report.verified,
-        "attempts": {
-            "true": len(calls),
-            "recorded": recorded.attempts,
-            "replayed": replayed.attempts,
-        },
+        "attempts": {"true": len(calls), "recorded": recorded.attempts, "replayed": replayed.attempts},
         "dead": {"recorded": recorded.dead, "replayed": replayed.dead},
         "slots": {"true": PROCESSES * CONCURRENCY, "recorded": recorded.slots},
         "backlog_max": {"recorded": recorded.backlog_max, "replayed": replayed.backlog_max},
@@ -172,24 +157,18 @@ def comparison(calls: Sequence[Handled], report: ReplayReport) -> dict[str, Any]
             "replayed": {name: round(replayed.wait_seconds[name], 3) for name in truth},
         },
         "wait_error": {
-            name: round(replayed.wait_seconds[name] / max(wait, 0.001) - 1, 3)
-            for name, wait in truth.items()
+            name: round(replayed.wait_seconds[name] / max(wait, 0.001) - 1, 3) for name, wait in truth.items()
         },
     }
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
-    )
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--handling", type=float, default=0.1, help="the mean, in seconds")
     parser.add_argument("--seconds", type=float, default=15, help="how long jobs arrive")
     arguments = parser.parse_args()
     with blocking_cluster(Raftq()) as broker:
-        calls = {
-            queue: record(broker.url, queue, arguments.handling, arguments.seconds)
-            for queue in PREFETCHES
-        }
+        calls = {queue: record(broker.url, queue, arguments.handling, arguments.seconds) for queue in PREFETCHES}
         with own_session("local[2]", "raftq benchmark") as spark:
             for queue in PREFETCHES:
                 report = replay(
@@ -200,9 +179,7 @@ def main() -> None:
                     consumers=PROCESSES * CONCURRENCY,
                     spark=spark,
                 )
-                print(
-                    json.dumps({"prefetch": queue, **comparison(calls[queue], report)}), flush=True
-                )
+                print(json.dumps({"prefetch": queue, **comparison(calls[queue], report)}), flush=True)
 
 
 if __name__ == "__main__":

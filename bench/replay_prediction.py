@@ -176,9 +176,7 @@ def replayed(command: str, url: str) -> dict[str, Any]:
     return report
 
 
-def comparison(
-    original: Sequence[float], report: dict[str, Any], achieved: Sequence[float]
-) -> dict[str, Any]:
+def comparison(original: Sequence[float], report: dict[str, Any], achieved: Sequence[float]) -> dict[str, Any]:
     [subscription] = report["subscriptions"]
     truth = summary(achieved)
     predicted = subscription["replayed"]["wait_seconds"]
@@ -211,9 +209,7 @@ def measure(calls: Sequence[Call], spark: SparkSession) -> dict[str, Any]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
-    )
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("loads", nargs="*", help=f"of {', '.join(LOADS)}; by default all")
     names = parser.parse_args().loads or list(LOADS)
     if unknown := set(names) - LOADS.keys():

@@ -106,9 +106,7 @@ def measure(spark: Any, batches: int, *, single: bool, with_kafka: bool) -> dict
         export(broker.url, Path(data, "warm-up"), spark=spark)
         row["export_seconds"] = timed(lambda: export(broker.url, history, spark=spark))
         for kind, source in (("files", broker.nodes.data), ("export", history)):
-            report = replay(
-                source, broker.url, speed="max", queues=["source"], prefix=kind, spark=spark
-            )
+            report = replay(source, broker.url, speed="max", queues=["source"], prefix=kind, spark=spark)
             assert (report.verified, report.messages) == (True, messages)
             row[f"replay_{kind}_seconds"] = report.seconds
         slower = max(row["replay_files_seconds"], row["replay_export_seconds"])
@@ -150,9 +148,7 @@ def measure_source(batches: int) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
-    )
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--messages", type=int, default=500_000, help="in the smaller batched run")
     parser.add_argument("--kafka-jars", type=Path, metavar="DIRECTORY")
     parser.add_argument("--singles", type=int, metavar="MESSAGES", help="measure only the source")
@@ -169,9 +165,7 @@ def main() -> None:
         with session(app_name="raftq benchmark", master="local[2]", settings=settings) as spark:
             register(spark)
             small = measure(spark, batches, single=single, with_kafka=False)
-            large = measure(
-                spark, 10 * batches, single=single, with_kafka=bool(jars) and not single
-            )
+            large = measure(spark, 10 * batches, single=single, with_kafka=bool(jars) and not single)
         names = [name for name in small if name.endswith(("seconds", "megabytes")) and small[name]]
         growth = {name: round(large[name] / small[name], 2) for name in names}
         print(json.dumps({"single": single, "growth": growth}), flush=True)

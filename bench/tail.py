@@ -83,8 +83,7 @@ def rank(jobs: Sequence[Job], spans: Sequence[Span]) -> list[Cause]:
     slow, usual = ordered[int(len(jobs) * (1 - SLOW_SHARE)) :], ordered[: (len(jobs) + 1) // 2]
     (in_slow, longest), (in_usual, _) = _overlaps(slow, spans), _overlaps(usual, spans)
     causes = [
-        Cause(name, total / len(slow), in_usual[name] / len(usual), longest[name])
-        for name, total in in_slow.items()
+        Cause(name, total / len(slow), in_usual[name] / len(usual), longest[name]) for name, total in in_slow.items()
     ]
     return sorted(causes, key=lambda cause: cause.usual - cause.slow)
 
@@ -191,9 +190,7 @@ def main() -> None:
         os.environ[SPANS_VARIABLE] = directory
         spans: list[Span] = []
         if options.neighbour:
-            jobs = run(
-                record_beside(NEIGHBOURS[options.neighbour], Path(directory), options.seconds)
-            )
+            jobs = run(record_beside(NEIGHBOURS[options.neighbour], Path(directory), options.seconds))
         else:
             jobs, spans = run(record(Path(directory), options.seconds, creating=options.creating))
         for file in Path(directory).glob("*.spans"):

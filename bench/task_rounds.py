@@ -32,10 +32,7 @@ def libraries(*names: str) -> list[str]:
 
 
 def measure_worker(
-    broker: Started,
-    command: Sequence[str],
-    enqueue: Callable[[str, Path, int], None],
-    options: argparse.Namespace,
+    broker: Started, command: Sequence[str], enqueue: Callable[[str, Path, int], None], options: argparse.Namespace
 ) -> Row:
     """Fill a new queue with `enqueue`, and drain it with `command`."""
     each = max(options.tasks // options.publishers, 1)
@@ -48,9 +45,7 @@ def measure_worker(
 
 
 def compare(
-    workers: Mapping[str, Callable[[argparse.Namespace], Row]],
-    options: argparse.Namespace,
-    labels: Row,
+    workers: Mapping[str, Callable[[argparse.Namespace], Row]], options: argparse.Namespace, labels: Row
 ) -> None:
     """Print each run, and then the median rates and the first worker's ratios to the others."""
     labels = labels | provenance() | {"libraries": libraries("celery", "django")}

@@ -66,8 +66,7 @@ class Traffic:
         bodies = [bytes([topic]) * MESSAGE_BYTES for topic in TOPICS]
         kinds = max(keys // len(TOPICS), 1)
         events = [
-            Event(f"order.region{topic}.kind{number % kinds}", bodies[topic])
-            for number, topic in enumerate(topics)
+            Event(f"order.region{topic}.kind{number % kinds}", bodies[topic]) for number, topic in enumerate(topics)
         ]
         self._events = cycle(events)
         self.sent = Counter[int]()
@@ -103,9 +102,7 @@ class RaftqTopics(Raftq):
         async with self.setup_client() as client:
             await client.create_queue(_QUEUE, partitions=1)
             for topic in TOPICS:
-                await client.subscribe(
-                    _QUEUE, queue_name(topic), filter={"type": pattern_of(topic)}
-                )
+                await client.subscribe(_QUEUE, queue_name(topic), filter={"type": pattern_of(topic)})
             await client.unsubscribe(_QUEUE, "default")
 
     def shapes(self, _message_bytes: int) -> Sequence[tuple[int, int]]:
@@ -195,9 +192,7 @@ async def _receive(broker: RaftqTopics | RabbitTopics, topic: int, expected: int
         raise RuntimeError(f"topic {topic} had {expected} messages, but got {dict(received)}")
 
 
-async def trial(
-    broker: RaftqTopics | RabbitTopics, work: WorkloadParameters, seconds: float
-) -> Rates:
+async def trial(broker: RaftqTopics | RabbitTopics, work: WorkloadParameters, seconds: float) -> Rates:
     """The clock runs until the last send is acknowledged, so a large window earns nothing."""
     sent = broker.traffic.sent
     sent.clear()
@@ -214,18 +209,11 @@ async def trial(
     return Rates(sent=sent.total() / sending_seconds, delivered=sent.total() / total_seconds)
 
 
-async def measure(
-    broker: RaftqTopics | RabbitTopics, *, seconds: float, rounds: int, keys: int
-) -> dict[str, Rates]:
+async def measure(broker: RaftqTopics | RabbitTopics, *, seconds: float, rounds: int, keys: int) -> dict[str, Rates]:
     """The best rates of each case."""
     broker.traffic = Traffic(keys)
-    trials = [
-        (_BATCHES, WorkloadParameters(MESSAGE_BYTES, *shape))
-        for shape in broker.shapes(MESSAGE_BYTES)
-    ]
-    trials += [
-        (case, WorkloadParameters(MESSAGE_BYTES, senders, 1)) for case, senders in _SINGLES.items()
-    ]
+    trials = [(_BATCHES, WorkloadParameters(MESSAGE_BYTES, *shape)) for shape in broker.shapes(MESSAGE_BYTES)]
+    trials += [(case, WorkloadParameters(MESSAGE_BYTES, senders, 1)) for case, senders in _SINGLES.items()]
     best: dict[str, Rates] = {}
     with tempfile.TemporaryDirectory(prefix="raftq-topics-") as directory:
         try:
@@ -256,9 +244,7 @@ def table(ours: dict[str, Rates], theirs: dict[str, Rates]) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=1.5, help="of sending in each trial")
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--keys", type=int, default=100, help="distinct routing keys")

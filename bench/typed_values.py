@@ -47,10 +47,7 @@ def cpu_millis(jobs: Jobs, enqueue: Callable[[], object]) -> float:
 def compare(cls: Any) -> None:
     jobs = Jobs()
     adapter = pydantic.TypeAdapter(list[cls])
-    lines = [
-        cls(id=uuid4(), sku="abc", count=3, price=Decimal("1.50"), at=datetime.now(UTC))
-        for _ in range(_ROWS)
-    ]
+    lines = [cls(id=uuid4(), sku="abc", count=3, price=Decimal("1.50"), at=datetime.now(UTC)) for _ in range(_ROWS)]
 
     @jobs.task(name="typed")
     def typed(rows: list[cls]) -> int:
@@ -64,9 +61,7 @@ def compare(cls: Any) -> None:
     ratios = []
     for _ in range(_PAIRS):
         typed_millis.append(cpu_millis(jobs, lambda: typed.enqueue(lines)))
-        hand_millis = cpu_millis(
-            jobs, lambda: by_hand.enqueue(adapter.dump_python(lines, mode="json"))
-        )
+        hand_millis = cpu_millis(jobs, lambda: by_hand.enqueue(adapter.dump_python(lines, mode="json")))
         ratios.append(typed_millis[-1] / hand_millis)
     print(
         f"{cls.__name__}: {statistics.median(typed_millis):.0f} ms, "

@@ -128,9 +128,7 @@ async def export(rows: int) -> str:
 
 def page(body: str, *, status: int = 200, refreshes: bool = False) -> HTMLResponse:
     headers = {"Refresh": "1"} if refreshes else {}
-    return HTMLResponse(
-        f"<!doctype html><title>Shop</title><a href=/>Shop</a>{body}", status, headers
-    )
+    return HTMLResponse(f"<!doctype html><title>Shop</title><a href=/>Shop</a>{body}", status, headers)
 
 
 def button(label: str, action: str) -> str:

@@ -72,9 +72,7 @@ def enqueue(database: psycopg.Connection, queue: str, body: bytes, key: str | No
     if key:
         # Writers of one key take turns, so that its ids are in commit order.
         database.execute("SELECT pg_advisory_xact_lock(hashtext(%s), hashtext(%s))", (queue, key))
-    database.execute(
-        "INSERT INTO outbox (queue, key, body) VALUES (%s, %s, %s)", (queue, key or None, body)
-    )
+    database.execute("INSERT INTO outbox (queue, key, body) VALUES (%s, %s, %s)", (queue, key or None, body))
 
 
 def pay(database: psycopg.Connection, account: str, cents: int) -> None:
@@ -130,9 +128,7 @@ async def send(client: raftq.AsyncClient, queue: str, row: Row) -> str | None:
     return None
 
 
-async def relay_batch(
-    database: psycopg.AsyncConnection, client: raftq.AsyncClient, queue: str
-) -> int:
+async def relay_batch(database: psycopg.AsyncConnection, client: raftq.AsyncClient, queue: str) -> int:
     """Send the rows that are due, delete those that were stored, and return how many were tried."""
     async with database.transaction(), database.cursor(row_factory=class_row(Row)) as cursor:
         await cursor.execute(LIMIT_LOCKS)
@@ -190,15 +186,12 @@ def post(message: raftq.Message) -> None:
     with transaction() as database:
         if is_new(database, "post", message.headers["event"]):
             database.execute(
-                "INSERT INTO postings (account, cents) VALUES (%(account)s, %(cents)s)",
-                json.loads(message.body),
+                "INSERT INTO postings (account, cents) VALUES (%(account)s, %(cents)s)", json.loads(message.body)
             )
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     commands = parser.add_subparsers(dest="command", required=True)
     commands.add_parser("setup", help="create the tables and the queue")
     commands.add_parser("relay", help="send committed rows to the queue")

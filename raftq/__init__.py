@@ -92,11 +92,7 @@ if TYPE_CHECKING:
         TransactionAborted,
         UnsupportedVersion,
     )
-    from raftq.federation.blocking import (
-        BlockingFederatedConsumer,
-        BlockingFederatedProducer,
-        FederatedClient,
-    )
+    from raftq.federation.blocking import BlockingFederatedConsumer, BlockingFederatedProducer, FederatedClient
     from raftq.federation.client import AsyncFederatedClient
     from raftq.federation.consumer import FederatedConsumer
     from raftq.federation.message import BlockingFederatedMessage, FederatedMessage

@@ -337,8 +337,6 @@ TABLE: dict[int, type[RaftqError]] = {error.code: error for error in _tree(Raftq
 assert len(TABLE) == len(_tree(RaftqError)), "two errors share a code"
 
 
-def from_code(
-    code: int, message: str, *, outcome: Outcome | None = None, retry_after: float = 0.0
-) -> RaftqError:
+def from_code(code: int, message: str, *, outcome: Outcome | None = None, retry_after: float = 0.0) -> RaftqError:
     """The error that a peer named by `code`; an unknown code becomes a plain RaftqError."""
     return TABLE.get(code, RaftqError)(message, outcome=outcome, retry_after=retry_after)

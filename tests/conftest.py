@@ -26,16 +26,9 @@ UNLISTED = timings.Time(cpu=0.01, wall=0.02)
 
 
 def pytest_addoption(parser):
-    parser.addoption(
-        "--half",
-        type=int,
-        choices=(0, 1),
-        help="run this half of the tests, and all in tests/base/env",
-    )
+    parser.addoption("--half", type=int, choices=(0, 1), help="run this half of the tests, and all in tests/base/env")
     for name in RUNS:
-        parser.addoption(
-            f"--{name}", dest="run", action="store_const", const=name, help="see tools/test --help"
-        )
+        parser.addoption(f"--{name}", dest="run", action="store_const", const=name, help="see tools/test --help")
     parser.addoption(
         "--changed",
         nargs="?",
@@ -43,12 +36,8 @@ def pytest_addoption(parser):
         metavar="BASE",
         help="run only what the uncommitted changes, and the commits since BASE, can affect",
     )
-    parser.addoption(
-        "--seed-offset", type=int, default=0, metavar="N", help="add N to every seed of the tests"
-    )
-    parser.addoption(
-        "--scenarios", action="store_true", help="run the soak tests that are not further seeds"
-    )
+    parser.addoption("--seed-offset", type=int, default=0, metavar="N", help="add N to every seed of the tests")
+    parser.addoption("--scenarios", action="store_true", help="run the soak tests that are not further seeds")
     parser.addoption("--sample", type=int, metavar="N", help="run only N of the selected tests")
     parser.addoption("--sample-seed", default="", metavar="TEXT", help="draw another sample")
     parser.addoption(
@@ -61,9 +50,7 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     config.pluginmanager.register(collecting)
     config.addinivalue_line("markers", "together(name): tests with one name share a worker")
-    config.addinivalue_line(
-        "markers", "end_to_end(*ids): the default run includes this scenario, or these cases of it"
-    )
+    config.addinivalue_line("markers", "end_to_end(*ids): the default run includes this scenario, or these cases of it")
     if (base := config.getoption("changed")) is not None:
         config.pluginmanager.register(AffectedOnly(config, base))
     if config.getoption("record_times"):
@@ -143,11 +130,7 @@ def outside_half(config, items):
     """Split by name, so that adding a test moves no other."""
     if (half := config.getoption("half")) is None:
         return set()
-    return {
-        item
-        for item in items
-        if item.path.parent.name != "env" and zlib.crc32(item.name.encode()) % 2 != half
-    }
+    return {item for item in items if item.path.parent.name != "env" and zlib.crc32(item.name.encode()) % 2 != half}
 
 
 def outside_scenarios(config, items):
@@ -338,11 +321,7 @@ def spark():
     """The session that all tests share: they must not stop it, nor change its settings."""
     try:
         starting = session(
-            app_name="raftq tests",
-            master="local[1]",
-            memory="1g",
-            short_job=True,
-            settings=spark_workers.SETTINGS,
+            app_name="raftq tests", master="local[1]", memory="1g", short_job=True, settings=spark_workers.SETTINGS
         )
         running = starting.__enter__()
     except SparkUnavailableError as error:
@@ -357,7 +336,5 @@ def spark():
 def pytest_runtest_makereport():
     """Escape lone surrogates in captured logs. pytest-xdist cannot send one, and would end the run."""
     report = yield
-    report.sections = [
-        (title, text.encode(errors="backslashreplace").decode()) for title, text in report.sections
-    ]
+    report.sections = [(title, text.encode(errors="backslashreplace").decode()) for title, text in report.sections]
     return report

@@ -25,28 +25,11 @@ SECTIONS = {
     "Tasks": [
         *(
             f"raftq.jobs.{name}"
-            for name in (
-                "Jobs",
-                "Task",
-                "AsyncTask",
-                "Job",
-                "Retry",
-                "Aborted",
-                "Superseded",
-                "current",
-            )
+            for name in ("Jobs", "Task", "AsyncTask", "Job", "Retry", "Aborted", "Superseded", "current")
         ),
         *(
             f"raftq.jobs.{name}"
-            for name in (
-                "Batch",
-                "Context",
-                "Failure",
-                "Flow",
-                "Progress",
-                "Recorded",
-                "RecordedCall",
-            )
+            for name in ("Batch", "Context", "Failure", "Flow", "Progress", "Recorded", "RecordedCall")
         ),
     ],
     "Options": [f"raftq.client.options.{kind}Options" for kind in ("Queue", "Message", "Many")],
@@ -83,14 +66,7 @@ SECTIONS = {
 }
 
 WITHOUT_MEMBERS = {
-    *(
-        "Client",
-        "FederatedClient",
-        "FederatedMessage",
-        "BlockingNode",
-        "BlockingCluster",
-        "AsyncTask",
-    ),
+    *("Client", "FederatedClient", "FederatedMessage", "BlockingNode", "BlockingCluster", "AsyncTask"),
     *("QueueClient", "QueueProducer", "QueueConsumer"),
     *(name for name in raftq.__all__ if name.startswith("Blocking")),
 }

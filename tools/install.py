@@ -18,9 +18,7 @@ from typing import Any, TextIO
 
 ROOT = Path(__file__).resolve().parents[1]
 PINS = ROOT / "tools" / "constraints.txt"
-PINS_HEADER = (
-    "# The versions that tools/setup installs. `tools/setup --update-pins` rewrites this file.\n"
-)
+PINS_HEADER = "# The versions that tools/setup installs. `tools/setup --update-pins` rewrites this file.\n"
 UNPINNED = Path(sys.prefix, "raftq-unpinned")
 """While this file exists, tools/setup says at each run that the versions are not the pinned ones."""
 

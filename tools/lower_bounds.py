@@ -24,13 +24,7 @@ LATER_BOUNDS: dict[str, str] = {"cbor2": "6.1.0"}
 EXTRAS = ("s3", "django")
 """Those whose lower bounds are tested too."""
 
-TEST_TOOLS = (
-    "pytest",
-    "pytest-benchmark",
-    "pytest-timeout",
-    "pytest-xdist",
-    "hypothesis",
-)
+TEST_TOOLS = ("pytest", "pytest-benchmark", "pytest-timeout", "pytest-xdist", "hypothesis")
 FORMAT_TESTS = (
     "tests/contrib/django_backend/test_django_backend.py",
     "tests/base/env/test_env_dependencies.py",
@@ -106,15 +100,7 @@ def install(directory: Path, pins: list[str]) -> Path:
     run(*PIP, "wheel", "--no-deps", "--wheel-dir", directory, ROOT)
     venv.create(directory / "venv", symlinks=True)
     programs = directory / "venv" / "bin"
-    run(
-        *PIP,
-        "--python",
-        programs / "python",
-        "install",
-        "--no-compile",
-        *directory.glob("*.whl"),
-        *pins,
-    )
+    run(*PIP, "--python", programs / "python", "install", "--no-compile", *directory.glob("*.whl"), *pins)
     return programs
 
 

@@ -70,12 +70,7 @@ def requirements() -> list[str]:
 def output_of(*command: str | Path, **variables: str) -> str:
     """Raises: CalledProcessError, with the command's output."""
     done = subprocess.run(
-        command,
-        env=os.environ | variables,
-        capture_output=True,
-        text=True,
-        timeout=RUN_SECONDS,
-        check=True,
+        command, env=os.environ | variables, capture_output=True, text=True, timeout=RUN_SECONDS, check=True
     )
     return done.stdout.strip()
 
@@ -131,10 +126,7 @@ def main() -> None:
     options = parser.parse_args()
     versions = options.python or [*(declared_versions()[:-1] if options.all else ["3.12"]), NEWEST]
     results = []
-    with (
-        tempfile.TemporaryDirectory(prefix="raftq-pythons-") as name,
-        ThreadPoolExecutor(2) as pool,
-    ):
+    with tempfile.TemporaryDirectory(prefix="raftq-pythons-") as name, ThreadPoolExecutor(2) as pool:
         directories = [Path(name, str(number)) for number in range(len(versions))]
         try:
             pythons = list(pool.map(prepare, versions, directories))

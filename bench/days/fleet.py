@@ -208,9 +208,7 @@ class Fleet:
                 worker.running.append(message)
                 worker.starts.append(self._now)
                 seconds, error = self._attempt(message.job)
-                self._at(
-                    self._now + seconds + _ROUND_TRIP, partial(self._end, worker, message, error)
-                )
+                self._at(self._now + seconds + _ROUND_TRIP, partial(self._end, worker, message, error))
 
     def _attempt(self, job: Job) -> tuple[float, str | None]:
         """How long the handler runs, and its error."""

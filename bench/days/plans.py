@@ -143,11 +143,9 @@ def plan(seed: int, incident: str | None = None, *, days: int = 1) -> list[Queue
 
 def _incident(draw: random.Random, kind: str, midnight: float) -> Incident:
     start = midnight + draw.uniform(0.2, 0.8) * DAY
-    shortest, longest = {
-        "burst": (5, 120),
-        "all twice as slow": (180, 900),
-        "half the fleet lost": (180, 900),
-    }.get(kind, (45, 480))
+    shortest, longest = {"burst": (5, 120), "all twice as slow": (180, 900), "half the fleet lost": (180, 900)}.get(
+        kind, (45, 480)
+    )
     incident = Incident(kind, start, start + shortest * (longest / shortest) ** draw.random())
     match kind:
         case "failing dependency":
@@ -158,9 +156,7 @@ def _incident(draw: random.Random, kind: str, midnight: float) -> Incident:
         case "all twice as slow":
             return incident._replace(strength=draw.uniform(1.8, 2.5))
         case "burst":
-            return incident._replace(
-                strength=draw.uniform(1.5, 8), task=draw.choice([None, *_TASKS])
-            )
+            return incident._replace(strength=draw.uniform(1.5, 8), task=draw.choice([None, *_TASKS]))
         case "hot key":
             key = b"customer-%d" % draw.randrange(_CUSTOMERS)
             return incident._replace(strength=draw.uniform(1.3, 4), key=key)
@@ -185,9 +181,7 @@ def _cut_off(draw: random.Random, outage: Incident, queues: list[QueuePlan]) -> 
     for queue in queues:
         queue.incident = outage
         queue.jobs = [
-            job._replace(sent=outage.stop + draw.uniform(0, 3))
-            if outage.hits(job.task, job.sent)
-            else job
+            job._replace(sent=outage.stop + draw.uniform(0, 3)) if outage.hits(job.task, job.sent) else job
             for job in queue.jobs
             if not outage.start <= job.sent < outage.stop - patience
         ]

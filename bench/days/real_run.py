@@ -92,9 +92,7 @@ async def _compare(directory: Path) -> None:
     cluster = Cluster(1, data=directory, groups=1)
     await cluster.start()
     try:
-        runs = await asyncio.gather(
-            *(_play(cluster.url, each, _INCIDENTS[each.name]) for each in plans)
-        )
+        runs = await asyncio.gather(*(_play(cluster.url, each, _INCIDENTS[each.name]) for each in plans))
     finally:
         await cluster.stop()
     for plan, real in zip(plans, runs, strict=True):
@@ -104,9 +102,7 @@ async def _compare(directory: Path) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("directory", type=Path)
     logging.disable(logging.ERROR)
     asyncio.run(_compare(parser.parse_args().directory))

@@ -70,12 +70,8 @@ def incident_of(seed: int) -> str | None:
 def play(plans: Sequence[QueuePlan], *, seed: int, seconds: float = DAY, slo: int = SLO) -> Played:
     """Play the plans in the model, and aggregate their events in this process."""
     names = {queue: each.name for queue, each in enumerate(plans, 1)}
-    fleets = {
-        queue: Fleet(plans[queue - 1], queue=queue, seed=seed, until=seconds) for queue in names
-    }
-    excerpt = event_tables.joined(
-        _excerpt(queue, fleet) for queue, fleet in fleets.items() if fleet.events
-    )
+    fleets = {queue: Fleet(plans[queue - 1], queue=queue, seed=seed, until=seconds) for queue in names}
+    excerpt = event_tables.joined(_excerpt(queue, fleet) for queue, fleet in fleets.items() if fleet.events)
     periods = pairing.periods_of(excerpt, names=names, restatements=[], since=0)
     incident = plans[0].incident
     stretches = {}
@@ -155,22 +151,14 @@ def _score(days: int, seed: int) -> Iterator[tuple[int, Result]]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("first_seed", type=int)
     parser.add_argument("--seeds", type=int, default=200)
-    parser.add_argument(
-        "--days", type=int, default=1, help="days of each seed, with one incident at most"
-    )
+    parser.add_argument("--days", type=int, default=1, help="days of each seed, with one incident at most")
     parser.add_argument("--no-spark", action="store_true", help="work in this process")
     arguments = parser.parse_args()
     seeds = range(arguments.first_seed, arguments.first_seed + arguments.seeds)
-    with (
-        nullcontext()
-        if arguments.no_spark
-        else session(app_name="score", master="local[2]", short_job=True) as spark
-    ):
+    with nullcontext() if arguments.no_spark else session(app_name="score", master="local[2]", short_job=True) as spark:
         results = dataset_of(spark, seeds, tasks=2).map(partial(_score, arguments.days)).collect()
     for kind in ("healthy", *INCIDENTS):
         print(f"{kind}: {dict(Counter(each.mark for each in results if each.kind == kind))}")

@@ -151,10 +151,7 @@ class Activepieces(Incident):
     """
 
     title = "Postmortem of March 19, 2026: Redis and delay overload"
-    address = (
-        "https://www.activepieces.com/docs/handbook/engineering/postmortems/"
-        "2026-03-19-redis-and-delay-overload"
-    )
+    address = "https://www.activepieces.com/docs/handbook/engineering/postmortems/2026-03-19-redis-and-delay-overload"
     cause = (
         "After a deploy every run_paused_flow job postpones itself again and again, not just once, "
         "so none ends, and their repeats come to fill the slots."
@@ -163,10 +160,7 @@ class Activepieces(Incident):
     calm_seconds = 65.0
     fault_seconds = 120.0
     flows = Queue("flows")
-    tasks = (
-        Task("run_flow", flows, rate=2.5, seconds=0.4),
-        Task("run_paused_flow", flows, rate=1.0, seconds=0.6),
-    )
+    tasks = (Task("run_flow", flows, rate=2.5, seconds=0.4), Task("run_paused_flow", flows, rate=1.0, seconds=0.6))
     engines = Pool("engine", (flows,), size=2, slots=2)
     pools = (engines,)
 
@@ -291,10 +285,7 @@ class GitHubActions(Incident):
     culprit = Culprit(pool="streamer")
     fault_seconds = 80.0
     runs = Queue("workflow-runs")
-    tasks = (
-        Task("start_run", runs, rate=2.0, seconds=1.6),
-        Task("update_status", runs, rate=2.0, seconds=1.0),
-    )
+    tasks = (Task("start_run", runs, rate=2.0, seconds=1.6), Task("update_status", runs, rate=2.0, seconds=1.0))
     streamers = Pool("streamer", (runs,), size=3, slots=3)
     pools = (streamers,)
 

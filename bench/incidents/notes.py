@@ -50,9 +50,7 @@ def sum_attempts(notes: Sequence[Note]) -> dict[str, Any]:
     }
 
 
-def sum_jobs(
-    sends: Sequence[Note], attempts: Sequence[Note], *, slo: float, ended_at: float
-) -> dict[str, Any]:
+def sum_jobs(sends: Sequence[Note], attempts: Sequence[Note], *, slo: float, ended_at: float) -> dict[str, Any]:
     """Sum up what became of these jobs.
 
     A wait lasts from the send to the first start, or else to the end of the play, even if it expired.
@@ -91,12 +89,7 @@ def sum_phases(
 ) -> dict[str, Any]:
     """Sum up the jobs that were sent in each phase, which is a range of times."""
     return {
-        name: sum_jobs(
-            [send for send in sends if since <= send["time"] < until],
-            attempts,
-            slo=slo,
-            ended_at=ended_at,
-        )
+        name: sum_jobs([send for send in sends if since <= send["time"] < until], attempts, slo=slo, ended_at=ended_at)
         for name, (since, until) in phases.items()
     }
 

@@ -64,9 +64,7 @@ async def play(name: str, destination: Path, *, scale: float = 1.0) -> None:
         (destination / "truth.json").write_text(json.dumps(truth, indent=1) + "\n")
 
 
-async def _perform(
-    name: str, incident: Incident, neighbours: Neighbours, stage: Stage, sender: Sender
-) -> None:
+async def _perform(name: str, incident: Incident, neighbours: Neighbours, stage: Stage, sender: Sender) -> None:
     def seeded(purpose: str) -> Random:
         return Random(f"{name} {purpose}")
 
@@ -104,9 +102,7 @@ async def _play_all(names: Sequence[str], directory: Path, *, at_once: int, scal
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("directory", type=Path, metavar="DIR")
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"of {', '.join(INCIDENTS)}")
     parser.add_argument("--at-once", type=int, default=6, help="plays that run side by side")

@@ -54,9 +54,7 @@ def mark(name: str, truth: Mapping[str, Any], report: AnalysisReport) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("directory", type=Path, metavar="DIR")
     directory = parser.parse_args().directory
     recordings = [directory / name for name in CAUSES if (directory / name).is_dir()]

@@ -25,9 +25,7 @@ class Sender:
         self._numbers = itertools.count(1)
         self._jobs = Jobs(url)
         self._declared = {
-            task.name: self._jobs.task(name=task.name, queue=task.queue.name, **task.options)(
-                _signature
-            )
+            task.name: self._jobs.task(name=task.name, queue=task.queue.name, **task.options)(_signature)
             for task in tasks
             if task.queue.kind == "jobs"
         }

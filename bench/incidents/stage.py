@@ -32,9 +32,7 @@ class WorkerProcess:
 class Stage:
     """The workers and the clock of one play. It notes everything that it does."""
 
-    def __init__(
-        self, incident: str, client: AsyncClient, *, url: str, sqs_url: str, directory: Path
-    ) -> None:
+    def __init__(self, incident: str, client: AsyncClient, *, url: str, sqs_url: str, directory: Path) -> None:
         self.client = client
         self.directory = directory
         self.began_at = 0.0

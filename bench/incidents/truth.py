@@ -13,17 +13,11 @@ from bench.incidents.stage import Stage
 def subscriptions_of(application: Application) -> list[str]:
     """Return each as QUEUE/SUBSCRIPTION."""
     return sorted(
-        {
-            f"{task.queue.name}/{subscription}"
-            for task in application.tasks
-            for subscription in task.queue.subscriptions
-        }
+        {f"{task.queue.name}/{subscription}" for task in application.tasks for subscription in task.queue.subscriptions}
     )
 
 
-async def truth_of(
-    incident: Incident, neighbours: Application, stage: Stage, *, ended_at: float
-) -> dict[str, Any]:
+async def truth_of(incident: Incident, neighbours: Application, stage: Stage, *, ended_at: float) -> dict[str, Any]:
     """Return the content of truth.json. Only `left` comes from the node."""
     written = notes.read(stage.directory)
     started_at = stage.began_at + incident.start
@@ -87,9 +81,4 @@ def _workers(stage: Stage, written: Sequence[notes.Note]) -> dict[str, Any]:
 async def _left(stage: Stage, name: str) -> dict[str, int]:
     queue, subscription = name.split("/")
     found = await stage.client.describe_queue(queue, subscription=subscription)
-    return {
-        "ready": found.ready,
-        "in_flight": found.in_flight,
-        "delayed": found.delayed,
-        "dead": found.dead,
-    }
+    return {"ready": found.ready, "in_flight": found.in_flight, "delayed": found.delayed, "dead": found.dead}

@@ -47,12 +47,7 @@ class Handler:
             pool=self._pool.name,
             is_during_fault=(self._directory / FAULT_FILE).exists(),
         )
-        about = {
-            "number": number,
-            "customer": customer,
-            "worker": self._name,
-            "subscription": self._pool.subscription,
-        }
+        about = {"number": number, "customer": customer, "worker": self._name, "subscription": self._pool.subscription}
         notes.write(self._directory, "start", **about)
         began = time.monotonic()
         try:
@@ -60,9 +55,7 @@ class Handler:
         except Exception as error:
             event = "postponed" if isinstance(error, Retry) else "failure"
             seconds = time.monotonic() - began
-            notes.write(
-                self._directory, event, seconds=seconds, error=type(error).__name__, **about
-            )
+            notes.write(self._directory, event, seconds=seconds, error=type(error).__name__, **about)
             raise
         notes.write(self._directory, "success", seconds=time.monotonic() - began, **about)
 
@@ -103,9 +96,7 @@ def run_sqs(handler: Handler, pool: Pool, sqs_url: str) -> None:
 
     def consume() -> None:
         while True:
-            response = sqs.receive_message(
-                QueueUrl=queue_url, WaitTimeSeconds=20, AttributeNames=["All"]
-            )
+            response = sqs.receive_message(QueueUrl=queue_url, WaitTimeSeconds=20, AttributeNames=["All"])
             for message in response.get("Messages", ()):
                 count = int(message["Attributes"]["ApproximateReceiveCount"])
                 # As is usual with SQS, a message that fails is left to its visibility timeout.

@@ -8,16 +8,7 @@ from collections.abc import Callable
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from raftq.base.batch import (
-    Batch,
-    Headers,
-    encode,
-    encode_stamp,
-    read_header,
-    read_stamp,
-    verify,
-    verify_checksum,
-)
+from raftq.base.batch import Batch, Headers, encode, encode_stamp, read_header, read_stamp, verify, verify_checksum
 from raftq.base.ids import Offset, Partition, QueueId
 
 MESSAGES = 630
@@ -43,21 +34,13 @@ STAMP = encode_stamp(QUEUE, PARTITION, Offset(1_000), MESSAGES)
 STEPS: dict[str, tuple[int, int, Callable[[], object]]] = {
     # name: (budget in ns for one unit, units, what is done)
     "encode bodies": (60, MESSAGES, lambda: encode(MIXED, queue=QUEUE, partition=PARTITION)),
-    "encode bodies and keys": (
-        180,
-        MESSAGES,
-        lambda: encode(MIXED, queue=QUEUE, partition=PARTITION, keys=KEYS),
-    ),
+    "encode bodies and keys": (180, MESSAGES, lambda: encode(MIXED, queue=QUEUE, partition=PARTITION, keys=KEYS)),
     "encode bodies and headers": (
         2_000,
         MESSAGES,
         lambda: encode(MIXED, queue=QUEUE, partition=PARTITION, headers=HEADERS),
     ),
-    "encode one message, a call": (
-        4_000,
-        1,
-        lambda: encode(MIXED[:1], queue=QUEUE, partition=PARTITION),
-    ),
+    "encode one message, a call": (4_000, 1, lambda: encode(MIXED[:1], queue=QUEUE, partition=PARTITION)),
     "read header, a call": (2_000, 1, lambda: read_header(PLAIN)),
     "verify checksum of 64 KiB, a call": (4_000, 1, lambda: verify_checksum(PLAIN)),
     "verify 64 KiB of equal bodies, a call": (5_000, 1, lambda: verify(PLAIN_EQUAL)),

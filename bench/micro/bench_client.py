@@ -131,9 +131,7 @@ TIMES = HybridClock(cast("Any", SimpleNamespace(wall=lambda: 1 << 62)))
 
 
 def receive() -> list[Message]:
-    return delivered_messages(
-        requests.decode_delivered(ANSWER), TARGET, SETTLER, Message, TIMES, {}
-    )
+    return delivered_messages(requests.decode_delivered(ANSWER), TARGET, SETTLER, Message, TIMES, {})
 
 
 RECEIVED = receive()

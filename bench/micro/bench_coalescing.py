@@ -49,9 +49,7 @@ class FakeLeader:
         )
         node: Any = SimpleNamespace(
             metadata=metadata,
-            router=SimpleNamespace(
-                leading=lambda _group: self, awaiting_move=SimpleNamespace(has=lambda *_: False)
-            ),
+            router=SimpleNamespace(leading=lambda _group: self, awaiting_move=SimpleNamespace(has=lambda *_: False)),
             stats=SimpleNamespace(published=lambda *_: None),
             now=lambda: NOON,
         )

@@ -40,17 +40,13 @@ def pack(bodies: list[bytes], codec: str) -> bytes:
     return encode(bodies, queue=QueueId(1), partition=Partition(0), compression=codec)
 
 
-@pytest.mark.parametrize(
-    ("codec", "budget"), [("lz4", 100_000), ("zstd", 400_000)], ids=["lz4", "zstd"]
-)
+@pytest.mark.parametrize(("codec", "budget"), [("lz4", 100_000), ("zstd", 400_000)], ids=["lz4", "zstd"])
 def test_compress(benchmark: BenchmarkFixture, codec: str, budget: int) -> None:
     benchmark.extra_info.update(budget_ns=budget, units=1)
     benchmark(pack, messages(KIB), codec)
 
 
-@pytest.mark.parametrize(
-    ("codec", "budget"), [("lz4", 50_000), ("zstd", 100_000)], ids=["lz4", "zstd"]
-)
+@pytest.mark.parametrize(("codec", "budget"), [("lz4", 50_000), ("zstd", 100_000)], ids=["lz4", "zstd"])
 def test_uncompress(benchmark: BenchmarkFixture, codec: str, budget: int) -> None:
     data = pack(messages(KIB), codec)
     benchmark.extra_info.update(budget_ns=budget, units=1)

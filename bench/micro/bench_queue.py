@@ -49,13 +49,7 @@ class QueueGroup:
     def batch(self, count: int) -> bytes:
         sequence = self.sequence
         self.sequence += count
-        return encode(
-            [bytes(100)] * count,
-            queue=QUEUE,
-            partition=PARTITION,
-            producer=PRODUCER,
-            sequence=sequence,
-        )
+        return encode([bytes(100)] * count, queue=QUEUE, partition=PARTITION, producer=PRODUCER, sequence=sequence)
 
     def admit(self, body: bytes) -> bytes:
         verdict = self.admission.admit(b"\x01", body, Index(self.index + 1), NOON)
@@ -77,23 +71,17 @@ class QueueGroup:
         assert isinstance(reply, Delivered)
         delivery = reply.results[0].deliveries[0]
         return [
-            commands.DeliveryItem(
-                QUEUE, PARTITION, "default", delivery.delivery, found.start, found.stop
-            )
+            commands.DeliveryItem(QUEUE, PARTITION, "default", delivery.delivery, found.start, found.stop)
             for found in delivery.ranges
         ]
 
     def ack_header(self, items: list[commands.DeliveryItem]) -> bytes:
         """Apply it before any higher request number, which would discard its reply."""
         self.number += 1
-        return commands.encode_ack(
-            commands.CommandSender(self.session, 0, self.number, self.number), items
-        )
+        return commands.encode_ack(commands.CommandSender(self.session, 0, self.number, self.number), items)
 
 
-def admit_rounds(
-    group: QueueGroup, count: int
-) -> Callable[[], tuple[tuple[list[bytes]], dict[str, object]]]:
+def admit_rounds(group: QueueGroup, count: int) -> Callable[[], tuple[tuple[list[bytes]], dict[str, object]]]:
     def setup() -> tuple[tuple[list[bytes]], dict[str, object]]:
         group.admission = group.machine.admission()
         group.sequence = 0
@@ -171,9 +159,7 @@ def test_ack_a_thousand_ranges_out_of_order(benchmark: BenchmarkFixture) -> None
         delivery = reply.results[0].deliveries[0]
         start = delivery.ranges[0].start
         items = [
-            commands.DeliveryItem(
-                QUEUE, PARTITION, "default", delivery.delivery, offset, offset + 1
-            )
+            commands.DeliveryItem(QUEUE, PARTITION, "default", delivery.delivery, offset, offset + 1)
             for offset in range(start, start + 2 * ranges, 2)
         ]
         return (group.ack_header(items),), {}

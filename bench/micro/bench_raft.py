@@ -67,9 +67,7 @@ def drain(core: Raft) -> list[Message]:
 
 def success(sender: ReplicaId, core: Raft) -> AppendReply:
     none, last = Index(0), core.last_index
-    return AppendReply(
-        sender, LEADER, core.term, True, last, none, none, Term(0), last, WALL, whole=True
-    )
+    return AppendReply(sender, LEADER, core.term, True, last, none, none, Term(0), last, WALL, whole=True)
 
 
 def leader() -> Raft:
@@ -143,9 +141,7 @@ def follow_entries(body: bytes) -> tuple[Callable[[], None], Callable[[], None]]
 
 def _first_append(source: Raft) -> list[Append]:
     noop = source.log.entries(Index(1), Index(2), 1)
-    return [
-        Append(LEADER, FIRST, source.term, Index(0), Term(0), GENESIS, Index(1), tuple(noop)),
-    ]
+    return [Append(LEADER, FIRST, source.term, Index(0), Term(0), GENESIS, Index(1), tuple(noop))]
 
 
 def heartbeats() -> Callable[[], None]:
@@ -162,9 +158,7 @@ def heartbeats() -> Callable[[], None]:
             for beat in ready.send_now:
                 assert isinstance(beat, Heartbeat)
                 wall = Micros(WALL + clock[0])
-                reply = HeartbeatReply(
-                    beat.to, LEADER, core.term, beat.round, core.last_index, wall, whole=True
-                )
+                reply = HeartbeatReply(beat.to, LEADER, core.term, beat.round, core.last_index, wall, whole=True)
                 core.step(reply)
 
     return run
@@ -177,9 +171,7 @@ def hear_heartbeats() -> Callable[[], None]:
     for message in _first_append(source):
         core.step(message)
     drain(core)
-    beat = Heartbeat(
-        LEADER, FIRST, core.term, 1, Index(1), core.log.last_chain, Index(0), bytes(16)
-    )
+    beat = Heartbeat(LEADER, FIRST, core.term, 1, Index(1), core.log.last_chain, Index(0), bytes(16))
 
     def run() -> None:
         for _ in range(TIMES):
@@ -199,9 +191,7 @@ def test_leader_entry(benchmark: BenchmarkFixture, commands: int, size: int, bud
     benchmark(lead_entries(commands, bytes(size)))
 
 
-@pytest.mark.parametrize(
-    ("size", "budget"), [(100, 12_000), (65_536, 12_000)], ids=["100 B", "64 KiB"]
-)
+@pytest.mark.parametrize(("size", "budget"), [(100, 12_000), (65_536, 12_000)], ids=["100 B", "64 KiB"])
 def test_follower_entry(benchmark: BenchmarkFixture, size: int, budget: int) -> None:
     run, refill = follow_entries(bytes(size))
     benchmark.extra_info.update(budget_ns=budget, units=TIMES)

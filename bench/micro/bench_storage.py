@@ -59,9 +59,7 @@ class Writes:
 
     def __init__(self, size: int, commands: int = 1) -> None:
         messages = max(1, size // 104)
-        self._data = batch.encode(
-            [b"x" * min(size, 100)] * messages, queue=QUEUE, partition=PARTITION
-        )
+        self._data = batch.encode([b"x" * min(size, 100)] * messages, queue=QUEUE, partition=PARTITION)
         self._messages = messages
         self._commands = commands
         self._chain = GENESIS
@@ -117,12 +115,7 @@ def create(disk: RealDisk, directory: str = "group-1") -> GroupLog:
     ids=["64 KiB", "1 KiB", "64 times 1 KiB"],
 )
 def test_write_to_the_log(
-    benchmark: BenchmarkFixture,
-    tmp_path: Path,
-    size: int,
-    commands: int,
-    budget: int,
-    monkeypatch: pytest.MonkeyPatch,
+    benchmark: BenchmarkFixture, tmp_path: Path, size: int, commands: int, budget: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Our own share of a write: unit header, checksum, index; the kernel's is left out."""
     disk = RealDisk(str(tmp_path))
@@ -231,9 +224,7 @@ def read_back(log: GroupLog, total: int) -> None:
         index += len(entries)
         count += len(entries)
     took = time.perf_counter() - begun
-    print(
-        f"entries(): {took / count * 1e6:.1f} us an entry, {total / took / 1e9:.2f} GB/s, chain verified"
-    )
+    print(f"entries(): {took / count * 1e6:.1f} us an entry, {total / took / 1e9:.2f} GB/s, chain verified")
 
 
 def recover(disk: RealDisk, directory: str, total: int) -> None:

@@ -10,17 +10,7 @@ import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
 from raftq.base import batch
-from raftq.base.ids import (
-    GroupId,
-    Index,
-    Micros,
-    Offset,
-    Partition,
-    QueueId,
-    ReplicaId,
-    SessionId,
-    Term,
-)
+from raftq.base.ids import GroupId, Index, Micros, Offset, Partition, QueueId, ReplicaId, SessionId, Term
 from raftq.base.wire import reading, requests
 from raftq.base.wire.frames import FrameKind, FrameReader, encode_frame
 from raftq.log.host.transport import raft_messages
@@ -63,16 +53,10 @@ PUBLISHED = requests.Published(
 )
 RECEIVE = requests.Receive(GROUP, SessionId(1), 1, 1, 1, QUEUE, "default", 100, 1 << 20, 0, 0)
 DELIVERED = requests.Delivered(
-    (
-        requests.Delivery(
-            PARTITION, 7, Micros(9), (requests.DeliveredRange(Offset(0), Offset(9), 1),)
-        ),
-    ),
+    (requests.Delivery(PARTITION, 7, Micros(9), (requests.DeliveredRange(Offset(0), Offset(9), 1),)),),
     (reading.StoredBatch(PARTITION, Offset(0), Micros(5), BATCH[:1_000]),),
 )
-SETTLE = requests.Settle(
-    GROUP, SessionId(1), 1, 2, 2, QUEUE, "default", requests.ACK, tuple(DELIVERED.items())
-)
+SETTLE = requests.Settle(GROUP, SessionId(1), 1, 2, 2, QUEUE, "default", requests.ACK, tuple(DELIVERED.items()))
 ENTRY = build(
     previous_chain=GENESIS,
     index=Index(1),
@@ -83,20 +67,14 @@ ENTRY = build(
 )
 APPEND = Append(LEADER, FOLLOWER, TERM, Index(0), Term(0), GENESIS, Index(0), (ENTRY,))
 APPEND_BODY = memoryview(b"".join(raft_messages.encode_raft(GROUP, APPEND)))
-REPLY = AppendReply(
-    FOLLOWER, LEADER, TERM, True, Index(1), Index(0), Index(0), Term(0), Index(1), Micros(5), True
-)
+REPLY = AppendReply(FOLLOWER, LEADER, TERM, True, Index(1), Index(0), Index(0), Term(0), Index(1), Micros(5), True)
 BEAT = Heartbeat(LEADER, FOLLOWER, TERM, 1, Index(1), GENESIS, Index(0), bytes(16))
 BEATS = [(GroupId(number), BEAT) for number in range(GROUPS)]
 
 STEPS: dict[str, tuple[int, int, Callable[[], object]]] = {
     # name: (budget in ns for one unit, units, what is done)
     "make a frame": (500, 1, lambda: encode_frame(FrameKind.PUBLISH, 1, BATCH)),
-    "read a frame of 248 B": (
-        700,
-        100,
-        feed(b"".join(encode_frame(FrameKind.PUBLISH, 1, bytes(236))) * 100),
-    ),
+    "read a frame of 248 B": (700, 100, feed(b"".join(encode_frame(FrameKind.PUBLISH, 1, bytes(236))) * 100)),
     "read a frame of 64 KiB, and copy it": (
         8_000,
         10,
@@ -106,48 +84,28 @@ STEPS: dict[str, tuple[int, int, Callable[[], object]]] = {
         1_500,
         1,
         both_ways(
-            requests.encode_publish,
-            requests.decode_publish,
-            requests.Publish(requests.ACKS_QUORUM, 5_000, bytes(200)),
+            requests.encode_publish, requests.decode_publish, requests.Publish(requests.ACKS_QUORUM, 5_000, bytes(200))
         ),
     ),
-    "PUBLISHED, both ways": (
-        1_500,
-        1,
-        both_ways(requests.encode_published, requests.decode_published, PUBLISHED),
-    ),
-    "RECEIVE, both ways": (
-        3_000,
-        1,
-        both_ways(requests.encode_receive, requests.decode_receive, RECEIVE),
-    ),
+    "PUBLISHED, both ways": (1_500, 1, both_ways(requests.encode_published, requests.decode_published, PUBLISHED)),
+    "RECEIVE, both ways": (3_000, 1, both_ways(requests.encode_receive, requests.decode_receive, RECEIVE)),
     "DELIVERED of one range, both ways": (
         5_000,
         1,
         both_ways(requests.encode_delivered, requests.decode_delivered, DELIVERED),
     ),
-    "SETTLE of one range, both ways": (
-        5_000,
-        1,
-        both_ways(requests.encode_settle, requests.decode_settle, SETTLE),
-    ),
+    "SETTLE of one range, both ways": (5_000, 1, both_ways(requests.encode_settle, requests.decode_settle, SETTLE)),
     "encode an Append of 64 KiB": (1_000, 1, lambda: raft_messages.encode_raft(GROUP, APPEND)),
     "decode an Append of 64 KiB": (4_000, 1, lambda: raft_messages.decode_raft(APPEND_BODY)),
     "AppendReply, both ways": (
         4_000,
         1,
-        both_ways(
-            lambda reply: raft_messages.encode_raft(GROUP, reply), raft_messages.decode_raft, REPLY
-        ),
+        both_ways(lambda reply: raft_messages.encode_raft(GROUP, reply), raft_messages.decode_raft, REPLY),
     ),
     "heartbeat of one of 100 groups, both ways": (
         1_200,
         GROUPS,
-        both_ways(
-            lambda beats: [raft_messages.encode_heartbeats(beats)],
-            raft_messages.decode_heartbeats,
-            BEATS,
-        ),
+        both_ways(lambda beats: [raft_messages.encode_heartbeats(beats)], raft_messages.decode_heartbeats, BEATS),
     ),
 }
 

@@ -162,9 +162,7 @@ def compare(sides: Sequence[Side], workload: str, rounds: int, seconds: float) -
 
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
-        prog="python -m bench.paired",
-        description=__doc__,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
+        prog="python -m bench.paired", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--old", default=last_release(), help="a commit or a checkout")
     parser.add_argument("--new", default=str(ROOT), help="a commit or a checkout")
@@ -181,9 +179,7 @@ def parse_options() -> argparse.Namespace:
 def main() -> None:
     options = parse_options()
     print(f"CPU for a message in µs. Old: {options.old}. New: {options.new}.")
-    print(
-        f"{'workload':14} {'of':8} {'old':>9} {'new':>9}  ratio (range of the rounds)", flush=True
-    )
+    print(f"{'workload':14} {'of':8} {'old':>9} {'new':>9}  ratio (range of the rounds)", flush=True)
     slower = []
     with ExitStack() as stack:
         processes = [stack.enter_context(running(each)) for each in (options.old, options.new)]

@@ -93,9 +93,7 @@ async def tasks(url: str) -> AsyncIterator[Step]:
         return len(await worker.stdout.readexactly(BATCH_MESSAGES))
 
     command = ["-m", "raftq", "worker", "--app=bench.paired.tasks:jobs", "--concurrency=8"]
-    worker = await asyncio.create_subprocess_exec(
-        sys.executable, *command, stdout=asyncio.subprocess.PIPE
-    )
+    worker = await asyncio.create_subprocess_exec(sys.executable, *command, stdout=asyncio.subprocess.PIPE)
     try:
         yield step
     finally:

@@ -56,9 +56,7 @@ class _ObservedNodes(Processes):
 
 
 class Deployment:
-    def __init__(
-        self, directory: Path, nodes: Processes, processes: dict[str, int], mix: Mix
-    ) -> None:
+    def __init__(self, directory: Path, nodes: Processes, processes: dict[str, int], mix: Mix) -> None:
         self._directory = directory
         self._nodes = nodes
         self._processes = processes
@@ -153,9 +151,7 @@ async def _run(options: argparse.Namespace, directory: Path) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--hours", type=float, default=1, help="at the full rate")
     parser.add_argument("--thinned-days", type=int, default=0, help="at 1/720 of it, afterwards")
     parser.add_argument("--real-time", action="store_true", help="take a minute for each minute")

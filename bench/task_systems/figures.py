@@ -19,11 +19,7 @@ class TaskFigure(NamedTuple):
     field: str
 
     def by_round(self, rows: Sequence[Row], system: str = "raftq") -> dict[int, float]:
-        return {
-            row["round"]: row[self.field]
-            for row in rows
-            if row["case"] == self.case and row["system"] == system
-        }
+        return {row["round"]: row[self.field] for row in rows if row["case"] == self.case and row["system"] == system}
 
 
 def _pair(case: str, base: str, field: str) -> tuple[TaskFigure, TaskFigure]:

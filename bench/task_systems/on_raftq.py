@@ -35,12 +35,7 @@ class OnRaftq:
         def timed(milliseconds: int) -> float:
             return work.sleep(milliseconds)
 
-        self.tasks: dict[str, Any] = {
-            "no-op": no_op,
-            "result": result,
-            "async": waits,
-            "timed": timed,
-        }
+        self.tasks: dict[str, Any] = {"no-op": no_op, "result": result, "async": waits, "timed": timed}
 
     @staticmethod
     def settings(task: str) -> tuple[str, ...]:

@@ -46,9 +46,7 @@ async def sends(system: System, *, count: int) -> dict[str, Row]:
     """By case, the cost of sends with each option: from a client for each sender, and from a shared one."""
     rows = {}
     async with AsyncExitStack() as stack:
-        clients = [
-            await stack.enter_async_context(raftq.AsyncClient(system.url)) for _ in range(_SENDERS)
-        ]
+        clients = [await stack.enter_async_context(raftq.AsyncClient(system.url)) for _ in range(_SENDERS)]
         for name, senders in (("separate", clients), ("shared", clients[:1] * _SENDERS)):
             for option in _OPTIONS:
                 case = f"{name}-{option}"

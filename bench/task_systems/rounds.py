@@ -13,9 +13,7 @@ from raftq.bench.results import Row
 _DRAINED = ("no-op", "result", "async")
 
 
-def run_rounds(
-    systems: Mapping[str, System], *, tasks: int, rounds: int, tunes: bool
-) -> Iterator[Row]:
+def run_rounds(systems: Mapping[str, System], *, tasks: int, rounds: int, tunes: bool) -> Iterator[Row]:
     """Yield a row for each round, case and system. The size of every case follows from `tasks`."""
     cases: dict[str, Callable[[System, str], Row]] = {
         "enqueue": partial(enqueue, count=tasks // 10 + 1, in_bulk=False),

@@ -110,9 +110,7 @@ class _Worker:
 
 
 @contextmanager
-def _warmed_up(
-    system: System, task: str, setting: str, jobs: int
-) -> Iterator[tuple[Application, _Worker]]:
+def _warmed_up(system: System, task: str, setting: str, jobs: int) -> Iterator[tuple[Application, _Worker]]:
     """Yields a new application, and its worker once that has run this many jobs."""
     with done_file() as done, closing(system.application(system.url, done, setting)) as application:
         application.enqueue_many(task, jobs)

@@ -42,14 +42,7 @@ from raftq.base.wire.operations import ARCHIVER_HOLDER
 from raftq.copies.backup.locks import StoreLock
 from raftq.copies.backup.repository import BackupRepository
 from raftq.copies.backup.store import Store, delete_or_replace
-from raftq.errors import (
-    AuthenticationFailed,
-    Busy,
-    Corrupted,
-    CredentialsExpired,
-    InvalidArgument,
-    RaftqError,
-)
+from raftq.errors import AuthenticationFailed, Busy, Corrupted, CredentialsExpired, InvalidArgument, RaftqError
 from raftq.past.cluster import Cluster, Identity
 from raftq.past.lease import LogLease
 from raftq.past.record import utc
@@ -165,9 +158,7 @@ class Archiver:
                 raise CredentialsExpired(f"{error}; waiting for new credentials") from None
             raise
 
-    async def _take_log_lease(
-        self, cluster: Cluster, contents: ArchiveContents, stack: AsyncExitStack
-    ) -> LogLease:
+    async def _take_log_lease(self, cluster: Cluster, contents: ArchiveContents, stack: AsyncExitStack) -> LogLease:
         """Make the nodes keep every entry that is not archived. It is renewed until `stack` ends."""
         # Every run on this archive has the same 63-bit key, so it takes over its predecessor's log lease.
         key = xxh3_64_intdigest(b"%d" % contents.origin.created_at) >> 1
@@ -209,9 +200,7 @@ class Archiver:
                 async with asyncio.timeout(ROUND_SECONDS):
                     await self.stopping.wait()
 
-    async def _open(
-        self, repository: ArchiveRepository, identity: Identity, stack: AsyncExitStack
-    ) -> Journal:
+    async def _open(self, repository: ArchiveRepository, identity: Identity, stack: AsyncExitStack) -> Journal:
         """Read the archive's hash chain of records (its commits), and hold its lock until `stack` ends."""
         chain, origin = await offload(self._read, repository, identity)
         lock = await offload(self._available_lock, chain.contents())
@@ -222,13 +211,7 @@ class Archiver:
         if not await offload(is_unchanged, repository, chain.tip, chain.recorded.number + 1):
             chain, origin = await offload(self._read, repository, identity)
         journal = Journal(
-            repository,
-            chain,
-            origin,
-            writer=lock.name,
-            pace=self._options.pace,
-            clock=self._clock,
-            warn=self._warn,
+            repository, chain, origin, writer=lock.name, pace=self._options.pace, clock=self._clock, warn=self._warn
         )
         sizes = await offload(lambda: dict(self._store.walk()))
         self._report_findings(chain, journal, sizes)
@@ -247,18 +230,14 @@ class Archiver:
         self._retries.has_opened_archive = True
         return journal
 
-    def _read(
-        self, repository: ArchiveRepository, identity: Identity
-    ) -> tuple[RecordChain, ArchiveOrigin]:
+    def _read(self, repository: ArchiveRepository, identity: Identity) -> tuple[RecordChain, ArchiveOrigin]:
         chain = read_chain(repository, holds_last_files=False)
         if chain.tip is None and BackupRepository(self._store).backups():
             raise InvalidArgument(f"{self._store} has backups; give the log archive its own DEST")
         with refusals_are_final():
             return chain, self._next_origin(repository, chain, identity)
 
-    def _next_origin(
-        self, repository: ArchiveRepository, chain: RecordChain, identity: Identity
-    ) -> ArchiveOrigin:
+    def _next_origin(self, repository: ArchiveRepository, chain: RecordChain, identity: Identity) -> ArchiveOrigin:
         """Decide the origin (archive and cluster identity) of this run's records, and set the encryption key.
 
         Raises: InvalidArgument, AuthenticationFailed, Corrupted, Busy.
@@ -270,9 +249,7 @@ class Archiver:
             # The user's consent counts only at the start. After a reconnect, the URL may lead to another
             # relocated copy, such as one for a recovery drill, which must not take the archive over.
             accepts = options.accept_relocation and not self._retries.has_opened_archive
-            origin = ownership.continued_origin(
-                origin, identity, str(store), accepts_relocation=accepts
-            )
+            origin = ownership.continued_origin(origin, identity, str(store), accepts_relocation=accepts)
         elif chain.damage:
             raise Corrupted(
                 f"{store} cannot be continued: {chain.damage[0].text}. Put back any earlier version "
@@ -305,9 +282,7 @@ class Archiver:
             warn=self._warn,
             micros=LOCK_SECONDS * SECOND,
         )
-        is_last_commit_recent = (
-            abs(self._clock.wall() - contents.written_at) < LOCK_SECONDS * SECOND
-        )
+        is_last_commit_recent = abs(self._clock.wall() - contents.written_at) < LOCK_SECONDS * SECOND
         is_last_writer_locked = contents.writer in held and contents.writer != lock.name
         try:
             if is_last_commit_recent and is_last_writer_locked:
@@ -341,17 +316,10 @@ class Archiver:
         store = self._store
         if (last := self._last_journal) is not None:
             if not last.contents.origin.is_same_archive(journal.contents.origin):
-                self._warn(
-                    f"{store} now holds another archive of this cluster; continuing that one"
-                )
+                self._warn(f"{store} now holds another archive of this cluster; continuing that one")
             elif journal.position.is_before(last.position):
-                self._warn(
-                    f"{store} has lost its newest records; continuing from those that it has"
-                )
-        lines = [
-            f"{store} is damaged: {damage.text}; `raftq audit` tells more"
-            for damage in chain.damage
-        ]
+                self._warn(f"{store} has lost its newest records; continuing from those that it has")
+        lines = [f"{store} is damaged: {damage.text}; `raftq audit` tells more" for damage in chain.damage]
         # A new archive has no head file (the records' cached summary) either, which is not worth a warning.
         if chain.head_problem and chain.recorded.number > 0:
             lines.append(f"{chain.head_problem}; it is rebuilt from the records")
@@ -368,9 +336,7 @@ class Archiver:
 
     def _report_late_start(self, contents: ArchiveContents) -> None:
         """Say which history a new archive lacks, because an empty mount point looks like a new destination."""
-        late_starts = [
-            log.since for log in contents.logs.values() if log.intervals[0].start.index > 0
-        ]
+        late_starts = [log.since for log in contents.logs.values() if log.intervals[0].start.index > 0]
         if late_starts and self._options.keep_for is None:
             self._warn(
                 f"{self._store} is a new archive, and has no history from before {utc(max(late_starts))}. "

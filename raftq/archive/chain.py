@@ -85,9 +85,7 @@ def is_unchanged(repository: ArchiveRepository, tip: ChainTip | None, next_recor
     return read_or_none(store, record_name(next_record)) is None
 
 
-def later_prunes(
-    store: Store, contents: ArchiveContents, present: Container[str]
-) -> dict[GroupId, int]:
+def later_prunes(store: Store, contents: ArchiveContents, present: Container[str]) -> dict[GroupId, int]:
     """Find a later prune that explains why files of `contents` are not among the `present` names.
 
     A reader, or a tool that copies the archive, can take the records before a prune and reach the files

@@ -82,9 +82,7 @@ def _head(store: Store) -> _Head:
     return formats.decode(HEAD, read_file(store, HEAD), _Head)
 
 
-def read_version_1(
-    store: Store, damage: list[RecordDamage], *, holds_last_files: bool
-) -> ArchiveRecord:
+def read_version_1(store: Store, damage: list[RecordDamage], *, holds_last_files: bool) -> ArchiveRecord:
     """Return the archive as one draft, and add to `damage` whatever cannot be read.
 
     With `holds_last_files`, each group's last file of entries is read into memory now. A caller that reads
@@ -127,9 +125,7 @@ def read_version_1(
         origin=origin,
         written_at=head.listed_at,
         writer="",
-        listing=GroupListing(
-            listed_at=head.listed_at, followed=head.followed, absent_at=head.pending
-        ),
+        listing=GroupListing(listed_at=head.listed_at, followed=head.followed, absent_at=head.pending),
         untils=untils,
         steps=tuple(steps),
     )
@@ -151,9 +147,7 @@ def retire_catalog(store: Store) -> None:
 
 
 def _firsts(head: _Head) -> dict[GroupId, int]:
-    return {
-        group: group_head.first for group, group_head in head.groups.items() if group_head.first > 1
-    }
+    return {group: group_head.first for group, group_head in head.groups.items() if group_head.first > 1}
 
 
 def _head_with_last_files(store: Store) -> _Head:

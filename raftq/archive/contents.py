@@ -151,8 +151,7 @@ class ArchiveContents(Struct):
             self.queues = {}
             self.restated_at = record.number
         self.replaced_drafts = [
-            draft_name(record.number, record.previous, count)
-            for count in range(1, record.drafts + 1)
+            draft_name(record.number, record.previous, count) for count in range(1, record.drafts + 1)
         ]
         return self.include(record)
 
@@ -208,12 +207,7 @@ class ArchiveContents(Struct):
             # The record that began the interval is lost, and with it the name of the snapshot. The interval
             # cannot be replayed, but its files stay known, and an audit reports the loss.
             incomplete = ArchivedInterval(
-                group=step.group,
-                number=step.number,
-                start=step.start,
-                end=step.start,
-                snapshot=None,
-                lacks_record=True,
+                group=step.group, number=step.number, start=step.start, end=step.start, snapshot=None, lacks_record=True
             )
             self._begin(incomplete)
         log = self.logs[step.group]

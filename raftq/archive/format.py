@@ -180,9 +180,7 @@ class ArchiveOrigin(Struct, frozen=True, omit_defaults=True):
     def __post_init__(self) -> None:
         # A replay passes over the commands that it does not know, and would give a wrong state.
         if self.level > FEATURE_LEVEL:
-            raise UnsupportedVersion(
-                f"the log archive needs feature level {self.level}; upgrade raftq to read it"
-            )
+            raise UnsupportedVersion(f"the log archive needs feature level {self.level}; upgrade raftq to read it")
 
     @property
     def format_version(self) -> int:
@@ -348,9 +346,7 @@ def _checksum(version: int, payload: bytes) -> bytes:
 
 def join_slices(slices: Iterable[bytes]) -> bytes:
     """Join the slices of a snapshot, each preceded by its length."""
-    return b"".join(
-        len(data).to_bytes(_SLICE_LENGTH_BYTES, "little") + data for data in slices if data
-    )
+    return b"".join(len(data).to_bytes(_SLICE_LENGTH_BYTES, "little") + data for data in slices if data)
 
 
 def split_slices(data: bytes) -> Iterator[bytes]:

@@ -296,10 +296,7 @@ class Journal:
         # do not depend on the broken part of the chain.
         restated_steps = self._recorded.restatement() if self._needs_restatement else []
         record = replace(
-            record,
-            steps=(*restated_steps, *steps),
-            drafts=self._stored_drafts,
-            restates=self._needs_restatement,
+            record, steps=(*restated_steps, *steps), drafts=self._stored_drafts, restates=self._needs_restatement
         )
         data = formats.encode(record, version=record.origin.format_version)
         digest = self._append(formats.record_name(record.number), data)

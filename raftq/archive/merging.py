@@ -48,9 +48,7 @@ def _joined(repository: ArchiveRepository, additions: Sequence[EntriesAdded]) ->
     return replace(first, end=last.end, term=last.term, files=files)
 
 
-def _stored_files(
-    repository: ArchiveRepository, additions: Sequence[EntriesAdded]
-) -> Iterator[ArchiveFile]:
+def _stored_files(repository: ArchiveRepository, additions: Sequence[EntriesAdded]) -> Iterator[ArchiveFile]:
     """Yield the files in the order of their entries. Consecutive inline ones become one new file."""
     first = additions[0]
     files = (file for step in additions for file in step.files)

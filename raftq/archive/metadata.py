@@ -32,9 +32,7 @@ def metadata_machine(origin: ArchiveOrigin) -> MetadataMachine:
 class MetadataFollower:
     """Keeps a replay of the metadata group up to date. `queues` starts as the archive's catalog."""
 
-    def __init__(
-        self, log: RecordedLog, origin: ArchiveOrigin, queues: Mapping[QueueId, history.KnownQueue]
-    ) -> None:
+    def __init__(self, log: RecordedLog, origin: ArchiveOrigin, queues: Mapping[QueueId, history.KnownQueue]) -> None:
         self.groups: dict[int, Group] = {}
         self.queues = dict(queues)
         self.has_users = False
@@ -75,9 +73,7 @@ class MetadataFollower:
         async with aclosing(self._log.entries(self._position, extent.last)) as entries:
             async for entry in entries:
                 self._replay.apply(entry)
-                self._position = Start(
-                    index=entry.index, log_time=entry.log_time, chain=entry.chain
-                )
+                self._position = Start(index=entry.index, log_time=entry.log_time, chain=entry.chain)
         return self._replay.machine
 
     def _merge(self, machine: MetadataMachine) -> None:
@@ -107,9 +103,7 @@ class MetadataFollower:
         """Return a step with these groups, and with the queues that have changed since the last call."""
         changed = sorted(self._changed)
         self._changed = set()
-        queues = {
-            queue_id: self.queues[queue_id] for queue_id in changed if queue_id in self.queues
-        }
+        queues = {queue_id: self.queues[queue_id] for queue_id in changed if queue_id in self.queues}
         forgotten = tuple(queue_id for queue_id in changed if queue_id not in self.queues)
         return CatalogUpdated(groups=groups, queues=queues, forgotten=forgotten)
 

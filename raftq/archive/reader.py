@@ -27,13 +27,7 @@ from raftq.archive.chain import ChainTip, RecordChain
 from raftq.archive.contents import ArchiveContents
 from raftq.archive.damage import RecordDamage
 from raftq.archive.format import DRAFT_NAME, HEAD, ArchiveRecord, draft_name, record_name
-from raftq.archive.repository import (
-    VERSION_1_CATALOG,
-    ArchiveRepository,
-    is_missing,
-    read_file,
-    read_or_none,
-)
+from raftq.archive.repository import VERSION_1_CATALOG, ArchiveRepository, is_missing, read_file, read_or_none
 from raftq.base.env.offload import map_on_threads
 from raftq.copies.backup.store import Store
 from raftq.errors import Corrupted
@@ -97,9 +91,7 @@ def _missing(numbers: range) -> RecordDamage:
 class _ChainReader:
     """Reads an archive once, and builds its `RecordChain`."""
 
-    def __init__(
-        self, repository: ArchiveRepository, *, anchor_digest: str | None, uses_head: bool
-    ) -> None:
+    def __init__(self, repository: ArchiveRepository, *, anchor_digest: str | None, uses_head: bool) -> None:
         self._repository = repository
         self._store = repository.store
         self._anchor_digest = anchor_digest
@@ -145,9 +137,7 @@ class _ChainReader:
         # In format 1 the head is no cache, so a problem with it is damage, and is reported below.
         chain.head_problem = ""
         try:
-            draft = compat.read_version_1(
-                self._store, chain.damage, holds_last_files=holds_last_files
-            )
+            draft = compat.read_version_1(self._store, chain.damage, holds_last_files=holds_last_files)
             chain.drafts.append(draft)
         except Corrupted as error:
             chain.damage.append(RecordDamage.of(error))

@@ -22,13 +22,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftq.archive import format as formats
-from raftq.archive.format import (
-    ArchivedInterval,
-    ArchiveFile,
-    ArchiveOrigin,
-    FileKind,
-    IntervalOffsets,
-)
+from raftq.archive.format import ArchivedInterval, ArchiveFile, ArchiveOrigin, FileKind, IntervalOffsets
 from raftq.base.ids import METADATA_GROUP, GroupId
 from raftq.copies.backup import credentials
 from raftq.copies.backup.store import Store, read_checked
@@ -173,9 +167,7 @@ class ArchiveRepository:
                 return
         if passphrases:
             raise AuthenticationFailed(f"the passphrase of the log archive {self.store} is wrong")
-        raise AuthenticationFailed(
-            f"the log archive {self.store} is encrypted; {credentials.ADVICE}"
-        )
+        raise AuthenticationFailed(f"the log archive {self.store} is encrypted; {credentials.ADVICE}")
 
     def protect(self, origin: ArchiveOrigin, passphrase: str) -> ArchiveOrigin:
         """Encrypt from now on, and return the origin that `unlock` needs. Raises: NotInstalled."""

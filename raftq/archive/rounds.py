@@ -98,9 +98,7 @@ class ArchiverRounds:
         metadata = self._metadata
         options = self._options
         metadata_extent = await metadata.refresh()  # An extent is the replayable range of a log.
-        protector = CredentialProtector(
-            self._repository.store, options.passphrase, options.with_users
-        )
+        protector = CredentialProtector(self._repository.store, options.passphrase, options.with_users)
         with refusals_are_final():
             # This raises if the users' credentials would reach a shared store without a passphrase.
             protector.choose(has_users=metadata.has_users)
@@ -121,9 +119,7 @@ class ArchiverRounds:
         self._warn_of_nodes_without_lease()
         return errors
 
-    def _update_listing(
-        self, groups: dict[int, Group], metadata_extent: ReplayableRange
-    ) -> list[GroupId]:
+    def _update_listing(self, groups: dict[int, Group], metadata_extent: ReplayableRange) -> list[GroupId]:
         """Note in the journal which groups are copied from now on, and return them."""
         contents = self._journal.contents
         followed = [row.group for row in groups.values() if row.state == "active"]
@@ -135,18 +131,14 @@ class ArchiverRounds:
         # complete up to that time without it.
         pending = contents.pending
         absent_at = {
-            group: pending.get(group, contents.listing.listed_at)
-            for group in followed
-            if group not in contents.logs
+            group: pending.get(group, contents.listing.listed_at) for group in followed if group not in contents.logs
         }
         if METADATA_GROUP in absent_at:
             # It has always existed, even if earlier runs left it out.
             absent_at[METADATA_GROUP] = Micros(0)
         for group in sorted({*contents.listing.followed} - {*followed, METADATA_GROUP}):
             self._warn(f"group {group} is no longer in the cluster, as after a restore")
-        contents.listing = GroupListing(
-            listed_at=metadata_extent.until, followed=tuple(followed), absent_at=absent_at
-        )
+        contents.listing = GroupListing(listed_at=metadata_extent.until, followed=tuple(followed), absent_at=absent_at)
         return followed
 
     def _update_catalog(self, groups: dict[int, Group]) -> None:

@@ -95,9 +95,7 @@ def _version_at(intervals: list[ArchivedInterval], moment: Micros | None) -> lis
 class _ArchivedLog:
     """One version of a group's log, from intervals whose starts ascend. It implements `RecordedLog`."""
 
-    def __init__(
-        self, repository: ArchiveRepository, intervals: list[ArchivedInterval], until: Micros
-    ) -> None:
+    def __init__(self, repository: ArchiveRepository, intervals: list[ArchivedInterval], until: Micros) -> None:
         self._repository = repository
         self._intervals = intervals
         self._until = until
@@ -177,9 +175,7 @@ class _ArchivedLog:
             raise errors[0]
         return entry
 
-    def _may_hold(
-        self, interval: ArchivedInterval, queue: int, partition: int, offset: int
-    ) -> bool:
+    def _may_hold(self, interval: ArchivedInterval, queue: int, partition: int, offset: int) -> bool:
         if interval.number not in self._offsets:
             try:
                 self._offsets[interval.number] = self._repository.offsets(interval)

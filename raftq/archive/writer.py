@@ -124,9 +124,7 @@ class GroupWriter:
             if oldest.index <= end.index:
                 # The entries were there when `extent` was taken. The caller retries with a new one.
                 raise
-            await self._begin_at(
-                oldest, LogBreak("gap", index=end.index, log_time=self._archived.until)
-            )
+            await self._begin_at(oldest, LogBreak("gap", index=end.index, log_time=self._archived.until))
         else:
             if not is_same_log:
                 await self._fork(extent)
@@ -246,9 +244,7 @@ class GroupWriter:
                 oldest = extent.starts[0]
                 if oldest.index > end.index:
                     # Neither side has that state. The caller retries, and goes on after the gap.
-                    await self._begin_at(
-                        oldest, LogBreak("gap", index=end.index, log_time=end.log_time)
-                    )
+                    await self._begin_at(oldest, LogBreak("gap", index=end.index, log_time=end.log_time))
                     raise MomentOutOfRange("the state after a damaged interval is gone") from None
                 machine = await self._state_from_cluster(end)
         state = await offload(formats.join_slices, machine.snapshot())
@@ -277,9 +273,7 @@ class GroupWriter:
         current = self._archived.current
         end = current.end
         shared_starts = [
-            start
-            for start in extent.starts
-            if start.index <= end.index and start.log_time <= end.log_time
+            start for start in extent.starts if start.index <= end.index and start.log_time <= end.log_time
         ]
         position = shared_starts[-1] if shared_starts else extent.starts[0]
         replay = await begin(self._log, self._new_machine(), position)

@@ -12,12 +12,7 @@ from types import TracebackType
 from typing import Final
 
 _STANDARD_ERROR: Final = 2
-_SYSLOG_PRIORITIES: Final = {
-    logging.CRITICAL: 2,
-    logging.ERROR: 3,
-    logging.WARNING: 4,
-    logging.INFO: 6,
-}
+_SYSLOG_PRIORITIES: Final = {logging.CRITICAL: 2, logging.ERROR: 3, logging.WARNING: 4, logging.INFO: 6}
 _SYSLOG_DEBUG: Final = 7
 
 
@@ -59,9 +54,7 @@ def prioritize_unhandled() -> None:
     threading.excepthook = _print_exception_of_thread
 
 
-def _print_exception(
-    kind: type[BaseException], error: BaseException | None, frames: TracebackType | None
-) -> None:
+def _print_exception(kind: type[BaseException], error: BaseException | None, frames: TracebackType | None) -> None:
     text = "".join(traceback.format_exception(kind, error, frames)).removesuffix("\n")
     sys.stderr.write(with_priority(text, logging.ERROR) + "\n")
 

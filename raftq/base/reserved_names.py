@@ -296,9 +296,7 @@ NO_HANDLER_ERROR_PREFIX: Final = _declare(ReservedName(
 
 # fmt: on
 
-LONG_RUNNING_EXPLANATION: Final = (
-    "They are flows, which stay in flight while they wait for their jobs"
-)
+LONG_RUNNING_EXPLANATION: Final = "They are flows, which stay in flight while they wait for their jobs"
 """What `raftq queue why` says of the long-running messages in flight."""
 
 DEAD_QUEUE_HEADER: Final = DEAD_HEADER_PREFIX + "queue"
@@ -323,8 +321,7 @@ _CURSORS: Final = _NameSet([each for each in DECLARED if each.kind == "cursor"])
 _NODE_ONLY_CURSORS: Final = _NameSet([each for each in DECLARED if each.is_node_only])
 _UNCOMPARED_LABELS: Final = _NameSet([each for each in DECLARED if not each.is_compared])
 _UNCOPIED: Final = {
-    kind: _NameSet([each for each in DECLARED if each.kind == kind and not each.is_copied])
-    for kind in get_args(Kind)
+    kind: _NameSet([each for each in DECLARED if each.kind == kind and not each.is_copied]) for kind in get_args(Kind)
 }
 
 

@@ -138,9 +138,7 @@ class RequestCoalescer(Generic[Item, Result]):
     it a task, and saves a request for each burst, as when a server has read from many sockets at once.
     """
 
-    def __init__(
-        self, kind: RequestKind[Item, Result], clock: Clock, *, in_bursts: bool = False
-    ) -> None:
+    def __init__(self, kind: RequestKind[Item, Result], clock: Clock, *, in_bursts: bool = False) -> None:
         self._in_bursts = in_bursts
         self._kind = kind
         self._clock = clock
@@ -203,10 +201,7 @@ class RequestCoalescer(Generic[Item, Result]):
         request.task.add_done_callback(partial(self._on_end, group, request))
 
     def _on_end(
-        self,
-        group: _BatchingGroup[Item, Result],
-        request: _SharedRequest[Item, Result],
-        _: asyncio.Task[None],
+        self, group: _BatchingGroup[Item, Result], request: _SharedRequest[Item, Result], _: asyncio.Task[None]
     ) -> None:
         """Start the group's next request. Finished members have run by now, so their next calls are in it."""
         request.task = None

@@ -63,12 +63,7 @@ class SingleFlight(Generic[Result]):
         self._running: dict[Hashable, _SharedWork[Result]] = {}
 
     async def run(
-        self,
-        key: Hashable,
-        work: Callable[[], Awaitable[Result]],
-        *,
-        seconds: float,
-        accepts_older: bool = True,
+        self, key: Hashable, work: Callable[[], Awaitable[Result]], *, seconds: float, accepts_older: bool = True
     ) -> Result:
         """Return the result of `work`, or of the key's work in progress. `seconds` is the caller's timeout.
 

@@ -117,12 +117,7 @@ async def _single_sends(node: WireRaftq, message_bytes: int) -> AsyncIterator[Se
 
 
 async def _grow(
-    node: WireRaftq,
-    name: str,
-    count: int,
-    advance: Advance,
-    *,
-    until_done: Callable[[], Awaitable[None]] | None = None,
+    node: WireRaftq, name: str, count: int, advance: Advance, *, until_done: Callable[[], Awaitable[None]] | None = None
 ) -> Row:
     """The figures of one workload, at `count` messages and at ten times as many.
 
@@ -189,9 +184,7 @@ def _one_by_one(node: WireRaftq, name: str, count: int, progress: Progress) -> A
 
 def _factors(row: Row, name: str, base: str) -> Row:
     return {
-        f"{name}_{figure.split('_')[0]}_factor": round(
-            row[f"{name}_{GROWTH}x_{figure}"] / row[f"{base}_{figure}"], 2
-        )
+        f"{name}_{figure.split('_')[0]}_factor": round(row[f"{name}_{GROWTH}x_{figure}"] / row[f"{base}_{figure}"], 2)
         for figure in _FIGURES
     }
 
@@ -332,8 +325,7 @@ class _KeyWriter:
             seconds = time.perf_counter() - began
         if len(retained) != len(self._newest) or dict(retained) != self._newest:
             raise NotMeasured(
-                f"the log has {len(retained):,} messages, which are not the newest of its "
-                f"{len(self._newest):,} keys"
+                f"the log has {len(retained):,} messages, which are not the newest of its {len(self._newest):,} keys"
             )
         return {
             "keys_values_megabytes": round(len(retained) * len(self._values[0]) / 1e6, 3),
@@ -378,9 +370,7 @@ async def compaction(messages: int, progress: Progress) -> Row:
     return {"messages": messages} | row
 
 
-async def splitting(
-    writes: int, progress: Progress, *, keys: int, value_bytes: int, audit_retention: float = 0
-) -> Row:
+async def splitting(writes: int, progress: Progress, *, keys: int, value_bytes: int, audit_retention: float = 0) -> Row:
     """Like `compaction`, for a log with `keep_last=1`, whose batches are split and kept files rewritten."""
     async with _node(**_keeps_last(audit_retention)) as node:
         writer = _KeyWriter(node, keys, value_bytes)
@@ -450,9 +440,7 @@ def _segments(data: Path) -> set[Path]:
     return set(data.rglob("segment-*"))
 
 
-async def _sends_until_files_rest(
-    sender: SingleSender, data: Path, kept: dict[Path, int]
-) -> _Latencies:
+async def _sends_until_files_rest(sender: SingleSender, data: Path, kept: dict[Path, int]) -> _Latencies:
     """Send until no kept file has changed, and no segment has come or gone, for `_QUIET_POLLS`."""
     changing: list[float] = []
     resting: list[float] = []

@@ -52,17 +52,13 @@ async def _fill(queue: JobQueue, features: QueueFeatures, messages: int) -> None
         await in_batches(send, messages, batch=queue.batch_messages(JOB_BYTES), in_flight=2)
 
 
-async def _drain(
-    queue: JobQueue, check: DeliveryCheck, failure: Failure | None = None
-) -> Measurement:
+async def _drain(queue: JobQueue, check: DeliveryCheck, failure: Failure | None = None) -> Measurement:
     watch = Stopwatch()
     await queue.drain(check, failure)
     return watch.measured(check.jobs, check.jobs * JOB_BYTES)
 
 
-async def backlog(
-    features: QueueFeatures, broker: Driver, work: WorkloadParameters, _seconds: float
-) -> CaseResult:
+async def backlog(features: QueueFeatures, broker: Driver, work: WorkloadParameters, _seconds: float) -> CaseResult:
     """Publish `work.backlog` messages, drain them, and restart the nodes."""
     queue = await broker.fresh_job_queue(_QUEUE, features)
     before, empty = await broker.counters(), broker.costs()
@@ -81,9 +77,7 @@ async def backlog(
         async with queue.sender() as sender:
             await sender.send(job_body(0))
             fields["restart_seconds"] = round(watch.seconds, 2)
-    return CaseResult(
-        found.measured, ResourceUsage(drain_cpu, full.resident_bytes), None, fields | check.fields()
-    )
+    return CaseResult(found.measured, ResourceUsage(drain_cpu, full.resident_bytes), None, fields | check.fields())
 
 
 async def _watch(queue: JobQueue, parent: ParentHandle) -> Measurement:
@@ -102,9 +96,7 @@ async def _until_failed_are_stored(queue: JobQueue, failed: int) -> None:
         await asyncio.sleep(_POLL_SECONDS)
 
 
-async def failed_jobs(
-    failure: Failure, broker: Driver, work: WorkloadParameters, _seconds: float
-) -> CaseResult:
+async def failed_jobs(failure: Failure, broker: Driver, work: WorkloadParameters, _seconds: float) -> CaseResult:
     """Fail every second message of a backlog, then take a snapshot.
 
     The latencies are those of a quiet queue in the same group, from the first failure on.
@@ -127,6 +119,4 @@ async def failed_jobs(
         "bytes_per_failed_message": round(grown / failed),
         "snapshot_bytes_per_failed_message": snapshot_bytes and round(snapshot_bytes / failed, 1),
     }
-    return CaseResult(
-        found.measured._replace(latencies=waits), found.spent, None, fields | check.fields()
-    )
+    return CaseResult(found.measured._replace(latencies=waits), found.spent, None, fields | check.fields())

@@ -95,9 +95,7 @@ class _CommandCosts(NamedTuple):
 async def _command(nodes: list[int], *arguments: str) -> _CommandCosts:
     """Run `raftq backup`. Raises: RaftqError if it fails."""
     variables = {
-        name: value
-        for name, value in os.environ.items()
-        if name == "RAFTQ_EVENT_LOOP" or not name.startswith("RAFTQ_")
+        name: value for name, value in os.environ.items() if name == "RAFTQ_EVENT_LOOP" or not name.startswith("RAFTQ_")
     }
     memory, before, spent = ExtraMemory(nodes), costs_of(nodes), _children_seconds()
     begin, peak = time.monotonic(), 0
@@ -123,9 +121,7 @@ async def _command(nodes: list[int], *arguments: str) -> _CommandCosts:
         end = time.monotonic()
         if process.returncode:
             output.seek(0)
-            raise RaftqError(
-                f"`raftq backup {arguments[0]}` failed: {output.read()[-500:].strip()}"
-            )
+            raise RaftqError(f"`raftq backup {arguments[0]}` failed: {output.read()[-500:].strip()}")
     node_seconds = costs_of(nodes).cpu_seconds - before.cpu_seconds
     return _CommandCosts(begin, end, _children_seconds() - spent, peak, node_seconds, memory.bytes)
 
@@ -136,9 +132,7 @@ def _children_seconds() -> float:
     return times.children_user + times.children_system
 
 
-async def _measure(
-    broker: Raftq, store: str, messages: int, message_bytes: int, partitions: int
-) -> Row:
+async def _measure(broker: Raftq, store: str, messages: int, message_bytes: int, partitions: int) -> Row:
     url, size = broker.url, messages * message_bytes
     async with broker.setup_client() as client:
         # The sender has a partition in every group, and so shares each leader with the backup.

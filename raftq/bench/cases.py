@@ -79,10 +79,7 @@ def _backlog(features: QueueFeatures) -> BenchCase:
 
 
 def _failing(failure: Failure) -> BenchCase:
-    work, run = (
-        WorkloadParameters(_SMALL, 1, in_flight=1, backlog=500_000),
-        partial(backlogs.failed_jobs, failure),
-    )
+    work, run = (WorkloadParameters(_SMALL, 1, in_flight=1, backlog=500_000), partial(backlogs.failed_jobs, failure))
     return BenchCase(work, run, features=QueueFeatures(failure=failure), nodes="own")
 
 
@@ -90,11 +87,7 @@ _KEYED: Final = WorkloadParameters(_SMALL, 1, in_flight=1, backlog=1_000_000)
 _SINGLES: Final = WorkloadParameters(_SMALL, 1, in_flight=1, one_by_one=True, backlog=50_000)
 _QUOTA: Final = 10_000_000
 
-JOBS: Final = {
-    "jobs-5": _jobs(5),
-    "jobs-100x6": _jobs(100, partitions=6),
-    "jobs-500": _jobs(500, idle=True),
-}
+JOBS: Final = {"jobs-5": _jobs(5), "jobs-100x6": _jobs(100, partitions=6), "jobs-500": _jobs(500, idle=True)}
 FLOODS: Final = {  # These time sends to the queue `QUIET` while another is flooded.
     "flood": _flood(QueueFeatures()),
     "flood-colocated": _flood(QueueFeatures(colocate_with=QUIET)),
@@ -118,35 +111,23 @@ CASES: Final = {
     "publishers-1": BenchCase(WorkloadParameters(_SMALL, 1, in_flight=1), publish),
     "publishers-64": BenchCase(WorkloadParameters(_SMALL, 64, in_flight=1), publish),
     "callers-64": BenchCase(WorkloadParameters(_SMALL, 1, in_flight=64, one_by_one=True), publish),
-    **{
-        f"appends-{n}": BenchCase(WorkloadParameters(_SMALL, n, in_flight=1), logs.appends)
-        for n in (1, 64)
-    },
-    "append-callers-64": BenchCase(
-        WorkloadParameters(_SMALL, 1, in_flight=64, one_by_one=True), logs.appends
-    ),
+    **{f"appends-{n}": BenchCase(WorkloadParameters(_SMALL, n, in_flight=1), logs.appends) for n in (1, 64)},
+    "append-callers-64": BenchCase(WorkloadParameters(_SMALL, 1, in_flight=64, one_by_one=True), logs.appends),
     # The number is that of the consumers which share the backlog.
     "drain": BenchCase(WorkloadParameters(_SMALL, 1), partial(drain, 1)),
     "drain-4": BenchCase(WorkloadParameters(_SMALL, 1), partial(drain, 4)),
     "drain-singles": BenchCase(_SINGLES, singles.drain, fill=singles.fill_queue),
     "replay-singles": BenchCase(_SINGLES, singles.replay, fill=singles.fill_log),
-    **{
-        f"blocking-{n}": BenchCase(WorkloadParameters(_SMALL, 1), partial(blocking, n))
-        for n in (1, 10, 1_000)
-    },
+    **{f"blocking-{n}": BenchCase(WorkloadParameters(_SMALL, 1), partial(blocking, n)) for n in (1, 10, 1_000)},
     # With the vendor's own load generator.
     "native-100": BenchCase(WorkloadParameters(_SMALL, 1, in_flight=1), native),
     "mixed": BenchCase(WorkloadParameters(_SMALL, 1), mixed),
     "slow-consumer": BenchCase(WorkloadParameters(_SMALL, 1), slow_consumer),
     "latency": BenchCase(WorkloadParameters(_SMALL, 1, in_flight=1_000), latency, "p50_ms"),
-    "queues-100": BenchCase(
-        WorkloadParameters(_SMALL, _QUEUES, in_flight=100, queues=_QUEUES), publish
-    ),
+    "queues-100": BenchCase(WorkloadParameters(_SMALL, _QUEUES, in_flight=100, queues=_QUEUES), publish),
     "key-read": BenchCase(_KEYED._replace(backlog=10_000_000), logs.key_reads, nodes="own"),
     "key-memory": BenchCase(_KEYED, logs.key_memory, nodes="own"),
-    "failover": BenchCase(
-        WorkloadParameters(_SMALL, 16, in_flight=1), failover, "longest_gap_ms", nodes="last"
-    ),
+    "failover": BenchCase(WorkloadParameters(_SMALL, 16, in_flight=1), failover, "longest_gap_ms", nodes="last"),
     **FLOODS,
     **FAILED_JOBS,
     **BACKLOGS,

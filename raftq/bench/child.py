@@ -79,9 +79,7 @@ class ChildHandle(Generic[Result]):
         return result
 
 
-def _main(
-    task: Callable[[ParentHandle], Awaitable[object]], pipe: Connection, count: c_longlong
-) -> None:
+def _main(task: Callable[[ParentHandle], Awaitable[object]], pipe: Connection, count: c_longlong) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent ends us.
     raise_open_file_limit()
 
@@ -96,9 +94,7 @@ def _main(
 
 
 @asynccontextmanager
-async def child(
-    task: Callable[[ParentHandle], Awaitable[Result]],
-) -> AsyncIterator[ChildHandle[Result]]:
+async def child(task: Callable[[ParentHandle], Awaitable[Result]]) -> AsyncIterator[ChildHandle[Result]]:
     """Run `task`, which must be picklable, in a new process; enter when it has called `ready`."""
     context = multiprocessing.get_context("spawn")
     ours, theirs = context.Pipe()

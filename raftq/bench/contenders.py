@@ -121,9 +121,7 @@ class Contender:
                 self._failed_starts.append(self._reason(error))
                 await self.close()
 
-    async def _attempt(
-        self, step: Callable[[BenchCase], Awaitable[Row]], case: BenchCase, limit: float
-    ) -> Row:
+    async def _attempt(self, step: Callable[[BenchCase], Awaitable[Row]], case: BenchCase, limit: float) -> Row:
         timeout = asyncio.timeout(limit)
         try:
             async with timeout:

@@ -24,10 +24,7 @@ _SYNC_BYTES: Final = 2 * MIB
 
 def synced_per_second(seconds: float) -> float:
     """Bytes per second of all three files, in the temporary directory. Blocks. Raises: OSError."""
-    with (
-        tempfile.TemporaryDirectory(prefix="raftq-disk-") as directory,
-        ThreadPoolExecutor(NODES) as pool,
-    ):
+    with tempfile.TemporaryDirectory(prefix="raftq-disk-") as directory, ThreadPoolExecutor(NODES) as pool:
         begun = time.monotonic()
         files = [Path(directory) / str(number) for number in range(NODES)]
         written = sum(pool.map(_grow, files, [begun + seconds] * NODES))

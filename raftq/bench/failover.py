@@ -19,13 +19,7 @@ from itertools import pairwise
 from typing import Final
 
 from raftq.bench.brokers import load
-from raftq.bench.brokers.driver import (
-    ConsumerLink,
-    Driver,
-    NotMeasured,
-    PublisherLink,
-    WorkloadParameters,
-)
+from raftq.bench.brokers.driver import ConsumerLink, Driver, NotMeasured, PublisherLink, WorkloadParameters
 from raftq.bench.metering import CaseResult
 from raftq.bench.results import Stopwatch
 from raftq.bench.tasks import background

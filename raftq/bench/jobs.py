@@ -104,9 +104,7 @@ async def idle_share(broker: Driver, seconds: float) -> float:
     return round(broker.costs().since(before).cpu_seconds / watch.seconds, 4)
 
 
-async def jobs(
-    broker: Driver, work: WorkloadParameters, seconds: float, *, idle: bool = False
-) -> CaseResult:
+async def jobs(broker: Driver, work: WorkloadParameters, seconds: float, *, idle: bool = False) -> CaseResult:
     """Measure `work.connections` workers on `work.queues` partitions. `idle` also measures them waiting."""
     queue = await broker.fresh_job_queue("jobs", QueueFeatures(partitions=work.queues))
     if work.queues > 1 or idle:  # A leadership transfer would make every worker reconnect.
@@ -115,9 +113,7 @@ async def jobs(
     sent: list[float] = []
     async with AsyncExitStack() as stack:
         processes = [
-            await stack.enter_async_context(
-                child(partial(_workers, queue, range(first, work.connections, count)))
-            )
+            await stack.enter_async_context(child(partial(_workers, queue, range(first, work.connections, count))))
             for first in range(count)
         ]
         sender = await stack.enter_async_context(queue.sender())

@@ -40,9 +40,7 @@ async def latency(broker: Driver, work: WorkloadParameters, seconds: float) -> C
             await consumer.start()
             peak = await pipeline.saturate(seconds / 4)
             rate = (await pipeline.keep_pace(peak, seconds / 2)).rate
-            return await metered(
-                broker, pipeline.keep_pace(rate * _SHARE, seconds), load_per_second=round(rate)
-            )
+            return await metered(broker, pipeline.keep_pace(rate * _SHARE, seconds), load_per_second=round(rate))
     finally:
         await publisher.close()
 
@@ -50,9 +48,7 @@ async def latency(broker: Driver, work: WorkloadParameters, seconds: float) -> C
 class _Pipeline:
     """One publisher and one consumer of a queue."""
 
-    def __init__(
-        self, publisher: PublisherLink, consumer: ConsumerLink, work: WorkloadParameters
-    ) -> None:
+    def __init__(self, publisher: PublisherLink, consumer: ConsumerLink, work: WorkloadParameters) -> None:
         assert work.in_flight is not None
         self._publisher = publisher
         self._consumer = consumer

@@ -38,9 +38,7 @@ def _client(broker: Driver) -> AsyncClient:
     return broker.setup_client()
 
 
-async def _fill(
-    client: AsyncClient, work: WorkloadParameters, messages: int, keys: int
-) -> Measurement:
+async def _fill(client: AsyncClient, work: WorkloadParameters, messages: int, keys: int) -> Measurement:
     """Send messages whose keys rotate, so that the messages of each are spread over the whole log."""
     body, watch = bytes(work.message_bytes), Stopwatch()
 
@@ -52,9 +50,7 @@ async def _fill(
     return watch.measured(messages, messages * len(body))
 
 
-async def _read(
-    client: AsyncClient, work: WorkloadParameters, keys: int, seconds: float
-) -> Measurement:
+async def _read(client: AsyncClient, work: WorkloadParameters, keys: int, seconds: float) -> Measurement:
     watch, latencies = Stopwatch(), list[float]()
     while not latencies or watch.seconds < seconds:
         key, began = b"%010d" % (len(latencies) * _STRIDE % keys), time.perf_counter()

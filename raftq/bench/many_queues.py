@@ -80,9 +80,7 @@ class _LinkSender(NamedTuple):
 class _Creators:
     """Creates queues in the order of their numbers. Queue 0, the busy one, exists already."""
 
-    def __init__(
-        self, catalogs: Sequence[QueueCatalogLink], costs: Callable[[], ResourceUsage]
-    ) -> None:
+    def __init__(self, catalogs: Sequence[QueueCatalogLink], costs: Callable[[], ResourceUsage]) -> None:
         self._catalogs = catalogs
         self._costs = costs
         self.is_out_of_memory = False
@@ -119,9 +117,7 @@ def _reason(error: Exception) -> str:
     return str(error) or repr(error)
 
 
-async def _beside_sender(
-    broker: Driver, creators: _Creators, count: int, plan: QueueCountPlan
-) -> Row:
+async def _beside_sender(broker: Driver, creators: _Creators, count: int, plan: QueueCountPlan) -> Row:
     """Time the busy queue's sends, alone and then while the cluster grows to `count` queues."""
     link = await broker.connect(JOB_BYTES)  # A connection that publishes to queue 0.
     try:

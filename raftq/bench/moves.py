@@ -100,10 +100,7 @@ async def _measure(broker: Raftq, messages: int, message_bytes: int) -> Row:
         await create_filled(client, _QUEUE, messages, message_bytes, partitions=1)
     await broker.restart()
     await broker.until_balanced()
-    async with (
-        broker.setup_client() as client,
-        child(partial(_run_clients, broker.url, message_bytes)) as clients,
-    ):
+    async with broker.setup_client() as client, child(partial(_run_clients, broker.url, message_bytes)) as clients:
         await asyncio.sleep(_MARGIN_SECONDS)
         elections = (await broker.counters()).elections
         memory, before = ExtraMemory(broker.process_ids()), broker.costs()

@@ -7,14 +7,7 @@ from functools import partial
 from typing import Final
 
 from raftq.bench.brokers.driver import Driver, WorkloadParameters
-from raftq.bench.brokers.job_queue import (
-    BATCHES_IN_FLIGHT,
-    JOB_BYTES,
-    JobQueue,
-    QueueFeatures,
-    SingleSender,
-    job_body,
-)
+from raftq.bench.brokers.job_queue import BATCHES_IN_FLIGHT, JOB_BYTES, JobQueue, QueueFeatures, SingleSender, job_body
 from raftq.bench.child import ParentHandle, child
 from raftq.bench.metering import CaseResult, metered
 from raftq.bench.results import Measurement, Stopwatch, percentile
@@ -60,9 +53,7 @@ async def _flood(queue: JobQueue, message_bytes: int, parent: ParentHandle) -> N
             await parent.wait_until_stopped(tasks)
 
 
-async def flood(
-    features: QueueFeatures, broker: Driver, work: WorkloadParameters, seconds: float
-) -> CaseResult:
+async def flood(features: QueueFeatures, broker: Driver, work: WorkloadParameters, seconds: float) -> CaseResult:
     """Time sends to a quiet queue, alone and while another process saturates a second queue."""
     broker.require(features)
     quiet = await broker.fresh_job_queue(QUIET, QueueFeatures())

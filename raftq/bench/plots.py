@@ -24,24 +24,15 @@ _COLORS: Final = (
 """The colorblind-safe ones come first."""
 _BARS: Final = {
     "throughput": ("messages_per_second", "Messages a second (more is better)"),
-    "cpu": (
-        "node_cpu_seconds_per_million",
-        "Processor seconds of all nodes for a million messages (less is better)",
-    ),
+    "cpu": ("node_cpu_seconds_per_million", "Processor seconds of all nodes for a million messages (less is better)"),
     "memory": ("node_rss_megabytes_max", "Memory of the largest node, MB (less is better)"),
     "failover": (
         "longest_gap_ms",
         "Longest time without an acknowledgement when the leader is killed, ms (less is better)",
     ),
     "idle": ("idle_cpu_share", "Cores used by all nodes while workers wait (less is better)"),
-    "flood": (
-        "p99_factor",
-        "A quiet queue's p99 beside a flood, relative to alone (less is better)",
-    ),
-    "failed": (
-        "longest_wait_ms",
-        "Longest send to a quiet queue while jobs fail, ms (less is better)",
-    ),
+    "flood": ("p99_factor", "A quiet queue's p99 beside a flood, relative to alone (less is better)"),
+    "failed": ("longest_wait_ms", "Longest send to a quiet queue while jobs fail, ms (less is better)"),
 }
 """By file: a field of the rows, and the title."""
 _PERCENTILES: Final = (0, 25, 50, 75, 90, 95, 99, 99.5, 99.9, 99.95, 99.99)
@@ -88,17 +79,11 @@ def draw(rows: Sequence[Row], directory: Path) -> list[Path]:
 
 def _pictures(found: dict[str, list[CaseSummary]], brokers: int) -> Iterator[_Chart]:
     for name, (field, title) in _BARS.items():
-        shown = {
-            case: [each for each in all_ if each.values(field)] for case, all_ in found.items()
-        }
+        shown = {case: [each for each in all_ if each.values(field)] for case, all_ in found.items()}
         panels = {
-            case: each
-            for case, each in shown.items()
-            if each and (CASES[case].is_saturated or name != "throughput")
+            case: each for case, each in shown.items() if each and (CASES[case].is_saturated or name != "throughput")
         }
-        yield _Chart(
-            name, title, panels, partial(_bars, field), _FRAME_INCHES + _BAR_INCHES * brokers
-        )
+        yield _Chart(name, title, panels, partial(_bars, field), _FRAME_INCHES + _BAR_INCHES * brokers)
     shown = {case: [each for each in all_ if each.latencies()] for case, all_ in found.items()}
     timed = {case: each for case, each in shown.items() if each}
     title = "Latency in milliseconds, by percentile (less is better)"
@@ -165,9 +150,7 @@ def _curves(axis: Any, summaries: list[CaseSummary], colors: dict[str, str]) -> 
         nines = [100 / (100 - p) for p in shown]
         color = colors[each.title]
         axis.plot(nines, [median(found) for found in values], color=color)
-        axis.fill_between(
-            nines, list(map(min, values)), list(map(max, values)), color=color, alpha=0.2
-        )
+        axis.fill_between(nines, list(map(min, values)), list(map(max, values)), color=color, alpha=0.2)
     axis.set_xscale("log")
     axis.set_yscale("log")
     axis.set_xticks([100 / (100 - p) for p in _NAMED], [f"{p:g}" for p in _NAMED])

@@ -39,14 +39,7 @@ def measure_replay(
     target, prefix = Connection.resolve(url), f"bench-{secrets.token_hex(4)}-"
     try:
         report = replay(
-            source,
-            target,
-            speed=speed,
-            consumers=consumers,
-            since=since,
-            until=until,
-            prefix=prefix,
-            spark=spark,
+            source, target, speed=speed, consumers=consumers, since=since, until=until, prefix=prefix, spark=spark
         )
     finally:
         if not keep:

@@ -112,10 +112,7 @@ def row_of(measured: Measurement) -> Row:
         "messages_per_second": round(measured.rate),
         "megabytes_per_second": round(size / seconds / 1e6, 1),
         "client_us_per_message": round(cpu_seconds / messages * 1e6, 3),
-        **{
-            name: percentile(latencies, share) * 1_000 if latencies else None
-            for name, share in _PERCENTILES.items()
-        },
+        **{name: percentile(latencies, share) * 1_000 if latencies else None for name, share in _PERCENTILES.items()},
     }
 
 

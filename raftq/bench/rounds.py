@@ -60,9 +60,7 @@ class ComparisonRounds:
     async def run(self, brokers: list[Driver]) -> None:
         """Run every workload on these brokers. Raises: Corrupted if a broker's data fails its audit."""
         raise_open_file_limit()  # Nodes inherit it, and some workloads open 500 connections.
-        self._contenders = [
-            Contender(broker, self.seconds, is_audited=self.is_audited) for broker in brokers
-        ]
+        self._contenders = [Contender(broker, self.seconds, is_audited=self.is_audited) for broker in brokers]
         async with AsyncExitStack() as stack:
             stack.callback(self._report)
             for each in self._contenders:
@@ -93,9 +91,7 @@ class ComparisonRounds:
             disk = await asyncio.to_thread(synced_per_second, min(self.seconds, _DISK_SECONDS_MAX))
             for row in rows:
                 if rate := row.get("messages_per_second"):
-                    row["disk_share"] = round(
-                        NODES * rate * CASES[name].work.message_bytes / disk, 2
-                    )
+                    row["disk_share"] = round(NODES * rate * CASES[name].work.message_bytes / disk, 2)
 
     async def _run_round(self, name: str, number: int) -> None:
         def add(broker: Driver, row: Row) -> None:
@@ -133,9 +129,7 @@ class ComparisonRounds:
         return case, _STALL_SECONDS + _STALL_FACTOR * (self.seconds + case.work.backlog / rate)
 
     def _process_ids(self, without: Contender | None = None) -> list[int]:
-        return [
-            pid for each in self._contenders if each is not without for pid in each.process_ids()
-        ]
+        return [pid for each in self._contenders if each is not without for pid in each.process_ids()]
 
     async def _settle(self) -> None:
         """Keep the background work of earlier slices out of the next."""

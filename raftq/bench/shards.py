@@ -24,9 +24,7 @@ async def measure(shards: int, queues: int) -> Row:
     """Look every queue up once with a new client, and count each shard's lookups. A shard has one node."""
     names = [f"queue-{number}" for number in range(min(queues, QUEUES_MAX))]
     async with AsyncExitStack() as stack:
-        urls = [
-            (await stack.enter_async_context(cluster(Raftq(nodes=1)))).url for _ in range(shards)
-        ]
+        urls = [(await stack.enter_async_context(cluster(Raftq(nodes=1)))).url for _ in range(shards)]
         admin = await stack.enter_async_context(AsyncFederatedClient(urls[0]))
         for number, url in enumerate(urls):
             await admin.add_cluster(f"c{number}", url)

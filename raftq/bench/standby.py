@@ -40,9 +40,7 @@ async def _run_mirror(primary: str, standby: str, parent: ParentHandle) -> int:
         return mirror.progress.generations
 
 
-async def _run_clients(
-    url: str, rate: int, size: int, parent: ParentHandle
-) -> tuple[int, list[float]]:
+async def _run_clients(url: str, rate: int, size: int, parent: ParentHandle) -> tuple[int, list[float]]:
     """Produce and consume. Return the number of messages sent, and the seconds that each ack took."""
     body, sent, acks = os.urandom(size), 0, list[float]()
 
@@ -112,6 +110,5 @@ async def measure(seconds: float, rate: int, size: int, delayed: int) -> Row:
         "lag_max_seconds": round(max(lags), 2),
         "ack_p99_ms": round(1_000 * percentile(acks or [0.0], 0.99), 1),
         "promotion_seconds": round(promotion, 2),
-        "differing_messages": abs(ours.depth - theirs.depth)
-        + abs(ours.counts.settled - theirs.counts.settled),
+        "differing_messages": abs(ours.depth - theirs.depth) + abs(ours.counts.settled - theirs.counts.settled),
     }

@@ -84,9 +84,6 @@ def summarise(rows: Iterable[Row]) -> dict[str, list[CaseSummary]]:
     for row in rows:
         found[row["case"]][row.get("broker", "raftq")].append(row)
     return {
-        case: [
-            CaseSummary(brokers[name])
-            for name in sorted(brokers, key=lambda name: (name != "raftq", name))
-        ]
+        case: [CaseSummary(brokers[name]) for name in sorted(brokers, key=lambda name: (name != "raftq", name))]
         for case, brokers in found.items()
     }

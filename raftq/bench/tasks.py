@@ -43,25 +43,18 @@ async def receive_and_ack(client: AsyncClient, queue: str, messages: int, *, bat
     Raises: RaftqError if they do not arrive.
     """
     while messages > 0:
-        found = await client.receive(
-            queue, max_messages=min(batch, messages), wait=_RECEIVE_SECONDS
-        )
+        found = await client.receive(queue, max_messages=min(batch, messages), wait=_RECEIVE_SECONDS)
         if not found:
             raise RaftqError(f"{messages} messages were not delivered")
         await client.ack(found)
         messages -= len(found)
 
 
-async def create_filled(
-    client: AsyncClient, queue: str, messages: int, message_bytes: int, *, partitions: int
-) -> None:
+async def create_filled(client: AsyncClient, queue: str, messages: int, message_bytes: int, *, partitions: int) -> None:
     """Create a queue, and send it random messages in batches of about 1 MiB."""
     largest = max(message_bytes, MIB)
     await client.create_queue(queue, partitions=partitions, max_message_bytes=largest)
     bodies = [os.urandom(message_bytes) for _ in range(largest // message_bytes)]
     await in_batches(
-        lambda numbers: client.send_many(queue, bodies[: len(numbers)]),
-        messages,
-        batch=len(bodies),
-        in_flight=4,
+        lambda numbers: client.send_many(queue, bodies[: len(numbers)]), messages, batch=len(bodies), in_flight=4
     )

@@ -28,9 +28,7 @@ async def warm_up(broker: Driver) -> None:
         return
     deadline, best = time.monotonic() + _WARM_UP_SECONDS, 0.0
     await broker.prepare()
-    async with load.publishing(
-        broker, WorkloadParameters(100, 2, in_flight=16, one_by_one=True)
-    ) as publishers:
+    async with load.publishing(broker, WorkloadParameters(100, 2, in_flight=16, one_by_one=True)) as publishers:
         while time.monotonic() < deadline:
             found = await metered(broker, publishers.measure(_WINDOW_SECONDS))
             if not _is_compiling(found) and found.measured.rate <= best * _GROWTH_MAX:

@@ -48,9 +48,7 @@ async def native(broker: Driver, work: WorkloadParameters, seconds: float) -> Ca
     )
 
 
-async def drain(
-    consumers: int, broker: Driver, work: WorkloadParameters, seconds: float
-) -> CaseResult:
+async def drain(consumers: int, broker: Driver, work: WorkloadParameters, seconds: float) -> CaseResult:
     """Measure consumers that share a backlog, which they receive and acknowledge."""
     backlog = int(seconds * broker.drained_per_second)
     await load.fill(broker, work, backlog)
@@ -58,9 +56,7 @@ async def drain(
         return await metered(broker, load.drain(opened, backlog), consumers=consumers)
 
 
-async def blocking(
-    prefetch: int, broker: Driver, work: WorkloadParameters, seconds: float
-) -> CaseResult:
+async def blocking(prefetch: int, broker: Driver, work: WorkloadParameters, seconds: float) -> CaseResult:
     """Measure a blocking consumer with that prefetch, which acknowledges each message of a backlog."""
     consume = broker.blocking_consumer()
     backlog = int(seconds * min(broker.drained_per_second / 2, prefetch * _ROUND_TRIPS_MAX))
@@ -76,10 +72,7 @@ async def slow_consumer(broker: Driver, work: WorkloadParameters, seconds: float
     async with load.publishing(broker, work) as publishers:
         await publishers.run(seconds * WARM_UP_SHARE)
         before = await publishers.measure(seconds / 4)
-        async with (
-            load.consumers(broker, 1) as (consumer,),
-            background(_handle_slowly(consumer)) as (handling,),
-        ):
+        async with load.consumers(broker, 1) as (consumer,), background(_handle_slowly(consumer)) as (handling,):
             await publishers.run(seconds * WARM_UP_SHARE)
             result = await metered(broker, publishers.measure(seconds / 2))
             if handling.done():

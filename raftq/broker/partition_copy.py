@@ -92,9 +92,7 @@ class PartitionCopy:
     async def _export(self, start: int) -> ops.ExportedBatches:
         piece = await self._source(ops.EXPORT_BATCHES(start=start, **self._from))
         if (level := piece.get("level", 0)) > self._target_level:
-            raise UnsupportedVersion(
-                f"the queue needs feature level {level}; upgrade the target cluster"
-            )
+            raise UnsupportedVersion(f"the queue needs feature level {level}; upgrade the target cluster")
         return piece
 
     async def _status(self) -> ops.ImportProgress:
@@ -136,11 +134,7 @@ class PartitionCopy:
             before = copied
             for at in range(0, len(data), FRAGMENT_BYTES):
                 request = ops.IMPORT_BATCHES(
-                    data=data[at : at + FRAGMENT_BYTES],
-                    position=at,
-                    size=len(data),
-                    shift=self._shift,
-                    **self._to,
+                    data=data[at : at + FRAGMENT_BYTES], position=at, size=len(data), shift=self._shift, **self._to
                 )
                 copied = (await self._target(request))["copied"]
             # An older release drops a batch if a delayed import has given it some of its messages, split
@@ -163,9 +157,7 @@ class PartitionCopy:
             stream, measured = await self._copy_state()
             self.state_shift = self._choose_shift(measured)
             while not self.is_verified:
-                reply = await self._target(
-                    ops.VERIFY_IMPORT(stream=stream, shift=self.state_shift, **self._to)
-                )
+                reply = await self._target(ops.VERIFY_IMPORT(stream=stream, shift=self.state_shift, **self._to))
                 self.is_verified = reply["verified"]
                 self.stream = reply["stream"]
                 if self.stream != stream:
@@ -179,9 +171,7 @@ class PartitionCopy:
             request = ops.EXPORT_STATE(stream=stream, position=position, **self._from)
             part = await self._source(request)
             stream, position, data = part["stream"], part["position"], part["data"]
-            after = await self._target(
-                ops.IMPORT_STATE(stream=stream, position=position, data=data, **self._to)
-            )
+            after = await self._target(ops.IMPORT_STATE(stream=stream, position=position, data=data, **self._to))
             position += len(data)
             is_stored = (after["stream"], after["size"]) == (stream, position)
             if after["verified"] or (is_stored and part["done"]):

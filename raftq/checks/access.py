@@ -45,8 +45,7 @@ def no_tls(facts: Facts, _remedies: Remedies) -> Iterator[Risk]:
         if any(node["tls"] for node in facts.nodes.values()):
             # Another `tls init` would make a CA that the nodes with certificates do not trust.
             advice = (
-                "Once every node and client uses TLS, give each node --tls-cert and no --tls-mode, "
-                "and run in turn:"
+                "Once every node and client uses TLS, give each node --tls-cert and no --tls-mode, and run in turn:"
             )
             yield Risk(f"{text} {advice}", RESTART)
         else:
@@ -64,11 +63,7 @@ def _tls_init(directory: str, facts: Facts) -> str:
 def certificate_expiring(facts: Facts, _remedies: Remedies) -> Iterator[Risk]:
     now = known(facts.cluster)["now"]  # `known` raises `Unknown` for a missing value.
     soon = now + CERTIFICATE_WARNING_SECONDS * SECOND
-    expiring = {
-        name: tls
-        for name, node in facts.nodes.items()
-        if (tls := node["tls"]) and tls["expires_at"] < soon
-    }
+    expiring = {name: tls for name, node in facts.nodes.items() if (tls := node["tls"]) and tls["expires_at"] < soon}
     if expiring:
         first = min(tls["expires_at"] for tls in expiring.values())
         text = f"A certificate of {abridged(list(expiring), SHOWN_MAX)} {_expiry(first, now)}."
@@ -87,9 +82,7 @@ def certificate_unusable(facts: Facts, _remedies: Remedies) -> Iterator[Risk]:
     stale = [name for name, node in facts.nodes.items() if node["tls"] and node["tls"]["is_stale"]]
     if stale:
         names = abridged(stale, SHOWN_MAX)
-        yield _renew(
-            f"The TLS files of {names} are unusable, and the old ones last only until a restart."
-        )
+        yield _renew(f"The TLS files of {names} are unusable, and the old ones last only until a restart.")
     facts.require_nodes()
 
 

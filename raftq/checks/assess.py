@@ -80,8 +80,7 @@ def _notes(facts: Facts) -> Iterator[Finding]:
             yield Finding("disk_low", text)
     if names := queues.formerly_unmatched(facts):
         text = (
-            f"Earlier messages of {abridged(names, SHOWN_MAX)} matched no filter. "
-            "`raftq queue describe` counts them."
+            f"Earlier messages of {abridged(names, SHOWN_MAX)} matched no filter. `raftq queue describe` counts them."
         )
         yield Finding("formerly_unmatched", text)
     limits = {

@@ -95,11 +95,7 @@ class Facts:
     @cached_property
     def machine_facts(self) -> dict[str, ops.MachineFacts]:
         """The members that reported on their machines."""
-        return {
-            name: node["machine"]
-            for name, node in self.nodes.items()
-            if "machine" in node and name in self.hosts
-        }
+        return {name: node["machine"] for name, node in self.nodes.items() if "machine" in node and name in self.hosts}
 
     @cached_property
     def kernels(self) -> dict[str, str]:

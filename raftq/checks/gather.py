@@ -32,11 +32,7 @@ _Result = TypeVar("_Result")
 
 
 async def gather(
-    client: AsyncClient,
-    seconds: float,
-    *,
-    retries: int = _RETRIES,
-    trial_seconds: float = TRIAL_SECONDS,
+    client: AsyncClient, seconds: float, *, retries: int = _RETRIES, trial_seconds: float = TRIAL_SECONDS
 ) -> Facts:
     """Return the facts. Whatever fails, or has no response within `seconds`, is `Missing`.
 
@@ -78,9 +74,7 @@ async def _without_queues(client: AsyncClient, seconds: float) -> Facts:
     return Facts(status, cluster, queues=[], asked=asked)
 
 
-async def _cluster_facts(
-    client: AsyncClient, status: ops.Status, seconds: float
-) -> ops.ClusterFacts | Missing:
+async def _cluster_facts(client: AsyncClient, status: ops.Status, seconds: float) -> ops.ClusterFacts | Missing:
     # A refused request would be recorded in the audit trail, at each refresh of the dashboard.
     if status.get("secured"):
         user = await _call(client, ops.WHOAMI(), seconds)
@@ -91,9 +85,7 @@ async def _cluster_facts(
     return await _call(client, ops.CLUSTER_FACTS(), seconds)
 
 
-async def _trial(
-    client: AsyncClient, facts: Facts, seconds: float, trial_seconds: float
-) -> TrialResults | Missing:
+async def _trial(client: AsyncClient, facts: Facts, seconds: float, trial_seconds: float) -> TrialResults | Missing:
     if isinstance(facts.cluster, Missing):
         return facts.cluster
     return await _within(run_trials(client, facts.status, trial_seconds), trial_seconds + seconds)
@@ -133,9 +125,7 @@ def _is_settling(facts: Facts) -> bool:
     )
 
 
-async def _queues(
-    client: AsyncClient, status: ops.Status, seconds: float
-) -> list[ops.NamedSample] | Missing:
+async def _queues(client: AsyncClient, status: ops.Status, seconds: float) -> list[ops.NamedSample] | Missing:
     fields = ops.GetStats()
     if levels.MANY_QUEUES.at(status.get("feature_level") or 1):
         fields["in_use"] = True
@@ -152,9 +142,7 @@ async def _queues(
         fields["after"] = page["next"]
 
 
-async def _call(
-    client: AsyncClient, request: ops.Call[ops.Reply], seconds: float
-) -> ops.Reply | Missing:
+async def _call(client: AsyncClient, request: ops.Call[ops.Reply], seconds: float) -> ops.Reply | Missing:
     """Return the response, or why there is none."""
     return await _within(client._call(request), seconds)  # noqa: SLF001 - these have no public call.
 

@@ -35,16 +35,8 @@ def shared_host(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
     shared = " ".join(_one_kernel(names) for names in hidden.values())
     text = f"{shared} Losing one host could stop a group, and placement sees only the addresses."
     # Once each machine has its replicas behind one address, placement spreads them correctly.
-    surplus = [
-        name
-        for names in hidden.values()
-        for name in names
-        if facts.hosts[name] != facts.hosts[names[0]]
-    ]
-    members = [
-        node | {"state": "draining"} if node["name"] in surplus else node
-        for node in facts.status["nodes"]
-    ]
+    surplus = [name for names in hidden.values() for name in names if facts.hosts[name] != facts.hosts[names[0]]]
+    members = [node | {"state": "draining"} if node["name"] in surplus else node for node in facts.status["nodes"]]
     drained = replace(facts, status=facts.status | {"nodes": members})
     if (risk := replication.too_few_domains("host", facts.hosts, drained, text)) is not None:
         yield risk
@@ -59,11 +51,7 @@ def _hidden_hosts(facts: Facts) -> dict[str, list[str]]:
     nodes_on: dict[str, list[str]] = {}
     for node in sorted(facts.status["nodes"], key=lambda node: node.get("state") == "draining"):
         nodes_on.setdefault(facts.machines[node["name"]], []).append(node["name"])
-    return {
-        host: names
-        for host, names in nodes_on.items()
-        if len({facts.hosts[name] for name in names}) > 1
-    }
+    return {host: names for host, names in nodes_on.items() if len({facts.hosts[name] for name in names}) > 1}
 
 
 def _one_kernel(names: list[str]) -> str:
@@ -119,8 +107,7 @@ def wrong_clock(facts: Facts, _remedies: Remedies) -> Iterator[Risk]:
     allowed = CLOCK_ERROR_MICROS + asked.duration
     # How far each node is from this machine at least.
     offsets = {
-        name: clock - min(max(clock, asked.began), asked.began + asked.duration)
-        for name, clock in clocks.items()
+        name: clock - min(max(clock, asked.began), asked.began + asked.duration) for name, clock in clocks.items()
     }
     if clocks and max(clocks.values()) - min(clocks.values()) > allowed:
         yield from _disagreeing(facts, clocks, offsets, allowed)
@@ -133,9 +120,7 @@ def wrong_clock(facts: Facts, _remedies: Remedies) -> Iterator[Risk]:
     facts.require_machines()
 
 
-def _disagreeing(
-    facts: Facts, clocks: dict[str, int], offsets: dict[str, int], allowed: int
-) -> Iterator[Risk]:
+def _disagreeing(facts: Facts, clocks: dict[str, int], offsets: dict[str, int], allowed: int) -> Iterator[Risk]:
     """Report the nodes that differ from the one that most hosts agree with. This machine breaks a tie.
 
     Hosts count instead of nodes, because the processes of one host read one clock.

@@ -65,9 +65,7 @@ def _is_live_queue(queue: ops.NamedSample) -> bool:
 
 
 def _is_unconsumed(subscription: ops.SubscriptionSample, *, is_growing: bool) -> bool:
-    is_served = (
-        subscription["consumers"] or subscription["in_flight"] or subscription["deliver_rate"]
-    )
+    is_served = subscription["consumers"] or subscription["in_flight"] or subscription["deliver_rate"]
     if is_served or not subscription["ready"] or subscription.get("limit") == "paused":
         return False
     is_overdue = subscription["oldest_age_us"] >= UNCONSUMED_SECONDS * SECOND

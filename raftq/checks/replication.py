@@ -92,9 +92,7 @@ def rebuild_waiting(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
             yield _waiting_for(host, names, waiting, facts, remedies)
 
 
-def _waiting_for(
-    host: str, names: list[str], waiting: list[Quorum], facts: Facts, remedies: Remedies
-) -> Risk:
+def _waiting_for(host: str, names: list[str], waiting: list[Quorum], facts: Facts, remedies: Remedies) -> Risk:
     full = {name for name, node in facts.nodes.items() if node["is_full"]}
     able = facts.up.intersection(_staying(facts)) - full
     factor = facts.status.get("replication_factor") or 3
@@ -177,9 +175,7 @@ def shared_rack(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
     return _shared("rack", facts.racks, facts, remedies)
 
 
-def _shared(
-    kind: str, domain_of: Mapping[str, str], facts: Facts, remedies: Remedies
-) -> Iterator[Risk]:
+def _shared(kind: str, domain_of: Mapping[str, str], facts: Facts, remedies: Remedies) -> Iterator[Risk]:
     """Report groups that one lost host or rack would stop. Voters that are down or too few are other risks."""
     domains: set[str] = set()
     exposed = []
@@ -203,9 +199,7 @@ def _shared(
     yield Risk(f"{text} Spread the replicas:", remedies.raftq("cluster rebalance --wait"))
 
 
-def too_few_domains(
-    kind: str, domain_of: Mapping[str, str], facts: Facts, text: str
-) -> Risk | None:
+def too_few_domains(kind: str, domain_of: Mapping[str, str], facts: Facts, text: str) -> Risk | None:
     """Return `text` as a risk that asks for more nodes, or None if the hosts or racks are enough."""
     sizes = list(Counter(domain_of.get(node) for node in _staying(facts)).values())
     if not (added := _nodes_needed(sizes, facts)):

@@ -19,17 +19,12 @@ def survival(facts: Facts) -> Survival:
     rack = _survives(facts, facts.racks) if facts.racks else None
     if rack and len(facts.racks) < len(facts.hosts):
         rack = None
-    return Survival(
-        node=_survives(facts, {name: name for name in facts.hosts}), host=host, rack=rack
-    )
+    return Survival(node=_survives(facts, {name: name for name in facts.hosts}), host=host, rack=rack)
 
 
 def verdict(facts: Facts, survives: Survival) -> str:
     rack = _ANSWERS[survives.rack] if facts.racks else "unknown (no node has --rack)"
-    return (
-        f"Survives losing a node: {_ANSWERS[survives.node]}; a host: {_ANSWERS[survives.host]}; "
-        f"a rack: {rack}."
-    )
+    return f"Survives losing a node: {_ANSWERS[survives.node]}; a host: {_ANSWERS[survives.host]}; a rack: {rack}."
 
 
 def critical_domains(quorum: Quorum, domain_of: Mapping[str, str]) -> set[str]:
@@ -40,11 +35,7 @@ def critical_domains(quorum: Quorum, domain_of: Mapping[str, str]) -> set[str]:
     for node in involved:
         if node in domain_of:
             nodes_in.setdefault(domain_of[node], []).append(node)
-    return {
-        domain
-        for domain, nodes in nodes_in.items()
-        if not quorum.is_majority(quorum.able(without=nodes))
-    }
+    return {domain for domain, nodes in nodes_in.items() if not quorum.is_majority(quorum.able(without=nodes))}
 
 
 def _survives(facts: Facts, domain_of: Mapping[str, str]) -> bool | None:

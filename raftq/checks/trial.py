@@ -30,11 +30,7 @@ async def run_trials(client: AsyncClient, status: ops.Status, seconds: float) ->
             up = frozenset(node["name"] for node in status["nodes"] if node["up"])
             return TrialResults(untried=up)
         # A node that has finished soon begins again, so slow ones might never be finished together.
-        finished |= {
-            name: trial
-            for name, trial in reply["nodes"].items()
-            if trial is None or not trial["is_pending"]
-        }
+        finished |= {name: trial for name, trial in reply["nodes"].items() if trial is None or not trial["is_pending"]}
         nodes = {name: finished.get(name, trial) for name, trial in reply["nodes"].items()}
         results = _results_of(nodes)
         if not results.pending or loop.time() >= deadline:
@@ -70,10 +66,7 @@ def _results_of(nodes: dict[str, ops.NodeTrial | None]) -> TrialResults:
         pending=pending,
         disks={name: why for name, trial in trials.items() if (why := trial.get("disk"))},
         connections={
-            (name, peer): why
-            for name, trial in trials.items()
-            for peer, why in trial["peers"].items()
-            if peer in nodes
+            (name, peer): why for name, trial in trials.items() for peer, why in trial["peers"].items() if peer in nodes
         },
         unreachable_for_itself=frozenset(name for name in trials if trials[name].get("itself")),
     )
@@ -97,21 +90,14 @@ def failures(results: TrialResults, status: ops.Status) -> list[str]:
 
     texts = [f"Node {name} cannot write: {why}." for name, why in sorted(results.disks.items())]
     # A connection with another node that is at fault may give a misleading reason, so those come last.
-    calls = sorted(
-        results.failed_connections, key=lambda each: {each.caller, each.target} <= results.failed
-    )
+    calls = sorted(results.failed_connections, key=lambda each: {each.caller, each.target} <= results.failed)
     for name in sorted(results.faults.unreachable):
         call = next(each for each in calls if each.target == name)
-        texts.append(
-            f"No peer can connect to node {located(name)}. From {call.caller}: {call.reason}."
-        )
+        texts.append(f"No peer can connect to node {located(name)}. From {call.caller}: {call.reason}.")
     for name in sorted(results.faults.unable_to_call):
         call = next(each for each in calls if each.caller == name)
-        texts.append(
-            f"Node {name} can connect to no peer. To {located(call.target)}: {call.reason}."
-        )
+        texts.append(f"Node {name} can connect to no peer. To {located(call.target)}: {call.reason}.")
     texts += [
-        f"Node {each.caller} cannot connect to {located(each.target)}: {each.reason}."
-        for each in results.faults.others
+        f"Node {each.caller} cannot connect to {located(each.target)}: {each.reason}." for each in results.faults.others
     ]
     return texts

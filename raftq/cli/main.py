@@ -128,9 +128,7 @@ def _version(asked: bool) -> None:
 
 @app.callback()
 def program(
-    version: bool = typer.Option(
-        False, "--version", callback=_version, is_eager=True, help="Print the version."
-    ),
+    version: bool = typer.Option(False, "--version", callback=_version, is_eager=True, help="Print the version."),
 ) -> None:
     """Declares --version, which its callback handles."""
     assert not version, "printed already"

@@ -20,50 +20,36 @@ class CommandEntry(NamedTuple):
 
 
 COMMANDS: Final = {
-    "dev": CommandEntry(
-        "servers.dev:dev", "Run a cluster on this machine for development. Ctrl-C stops it."
-    ),
+    "dev": CommandEntry("servers.dev:dev", "Run a cluster on this machine for development. Ctrl-C stops it."),
     "node": CommandEntry(
-        "servers.node:node",
-        "Run one node. On SIGTERM or Ctrl-C it transfers its leaderships and exits.",
+        "servers.node:node", "Run one node. On SIGTERM or Ctrl-C it transfers its leaderships and exits."
     ),
-    "gateway": CommandEntry(
-        "servers.gateway:gateway", "Serve the Amazon SQS API in front of a cluster."
-    ),
+    "gateway": CommandEntry("servers.gateway:gateway", "Serve the Amazon SQS API in front of a cluster."),
     "send": CommandEntry(
-        "messages.send:send",
-        "Send messages: the arguments, a file, or else each line of standard input.",
+        "messages.send:send", "Send messages: the arguments, a file, or else each line of standard input."
     ),
-    "receive": CommandEntry(
-        "messages.receive:receive", "Receive messages, print them, and then acknowledge them."
-    ),
+    "receive": CommandEntry("messages.receive:receive", "Receive messages, print them, and then acknowledge them."),
     "worker": CommandEntry(
-        "messages.worker:worker",
-        "Run tasks, or call a Python function for each message of some queues.",
+        "messages.worker:worker", "Run tasks, or call a Python function for each message of some queues."
     ),
     "tail": CommandEntry(
-        "messages.receive:tail",
-        "Print messages as they arrive, without consuming them. Ctrl-C stops it.",
+        "messages.receive:tail", "Print messages as they arrive, without consuming them. Ctrl-C stops it."
     ),
     "top": CommandEntry(
-        "queues.top:top",
-        "Watch nodes and queues: depth, age of the oldest message, rates and consumers.",
+        "queues.top:top", "Watch nodes and queues: depth, age of the oldest message, rates and consumers."
     ),
     "mirror": CommandEntry(
-        "replication.mirror:mirror",
-        "Copy a queue to another cluster continuously, exactly once and in order.",
+        "replication.mirror:mirror", "Copy a queue to another cluster continuously, exactly once and in order."
     ),
     "usage": CommandEntry(
         "security.usage:usage",
         "Report the messages and bytes that each user sent and received, and throttled requests.",
     ),
     "audit": CommandEntry(
-        "logs.audit:audit",
-        "Account for every message in a cluster's logs, and check storage, replicas and deliveries.",
+        "logs.audit:audit", "Account for every message in a cluster's logs, and check storage, replicas and deliveries."
     ),
     "analyze": CommandEntry(
-        "logs.analyze:analyze",
-        "Explain how long messages waited, why they waited too long, and what failed.",
+        "logs.analyze:analyze", "Explain how long messages waited, why they waited too long, and what failed."
     ),
     "archive": CommandEntry(
         "backup.archive:archive",
@@ -74,43 +60,29 @@ COMMANDS: Final = {
         "Export messages to Parquet, partitioned by queue and day, so that they outlive retention.",
     ),
     "replay": CommandEntry(
-        "logs.replay:replay",
-        "Replay a recorded log against a cluster, measure it, and verify the result.",
+        "logs.replay:replay", "Replay a recorded log against a cluster, measure it, and verify the result."
     ),
     "simulate": CommandEntry(
-        "simulate:simulate",
-        "Run the real node and client code on simulated disks, networks and clocks.",
+        "simulate:simulate", "Run the real node and client code on simulated disks, networks and clocks."
     ),
     "demo": CommandEntry(
-        "demo.command:demo",
-        "Send real files through a local cluster, kill a leader halfway, and verify the result.",
+        "demo.command:demo", "Send real files through a local cluster, kill a leader halfway, and verify the result."
     ),
-    "queue": CommandEntry(
-        "queues.commands:app", "Create, inspect, update, pause, move, promote and delete queues."
-    ),
+    "queue": CommandEntry("queues.commands:app", "Create, inspect, update, pause, move, promote and delete queues."),
     "job": CommandEntry(
-        "messages.jobs:app",
-        "Show, list, run, retry, cancel and abort the jobs of raftq.jobs and Django.",
+        "messages.jobs:app", "Show, list, run, retry, cancel and abort the jobs of raftq.jobs and Django."
     ),
     "dead": CommandEntry("messages.dead:app", "Inspect, redrive and purge dead letters."),
     "cluster": CommandEntry(
         "cluster.commands:app",
         "Show status and risks; rebalance; drain, remove or replace a node; recover from quorum loss.",
     ),
-    "federation": CommandEntry(
-        "replication.federation:app", "Use several clusters behind one name."
-    ),
-    "backup": CommandEntry(
-        "backup.commands:app", "Back up a running cluster, and restore queues into one."
-    ),
+    "federation": CommandEntry("replication.federation:app", "Use several clusters behind one name."),
+    "backup": CommandEntry("backup.commands:app", "Back up a running cluster, and restore queues into one."),
     "tls": CommandEntry("security.tls:app", "Create and renew TLS certificates."),
-    "user": CommandEntry(
-        "security.users:app", "Manage users, permissions, tokens and access keys."
-    ),
+    "user": CommandEntry("security.users:app", "Manage users, permissions, tokens and access keys."),
     "quota": CommandEntry("security.users:quotas", "Limit what users and queues may use."),
-    "log": CommandEntry(
-        "logs.log:app", "Inspect and verify log files offline, without changing them."
-    ),
+    "log": CommandEntry("logs.log:app", "Inspect and verify log files offline, without changing them."),
     "bench": CommandEntry("bench.group:app", "Benchmark raftq, alone or against other brokers."),
 }
 

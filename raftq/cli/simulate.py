@@ -38,91 +38,52 @@ _LONE_MODES = ("appends", "removal", "ageing", "failover", "programs", "copies",
 """The flags that combine with no other."""
 
 KindsOption = Annotated[
-    list[str] | None,
-    typer.Option("--kind", help="Only faults of this kind, e.g. kill; may be repeated."),
+    list[str] | None, typer.Option("--kind", help="Only faults of this kind, e.g. kill; may be repeated.")
 ]
-OneSeedOption = Annotated[
-    int | None, typer.Option(min=0, help="One seed: the same as --first SEED --seeds 1.")
-]
-NodesOption = Annotated[
-    int | None, typer.Option(min=1, max=9, help="Number of nodes. By default the seed chooses.")
-]
+OneSeedOption = Annotated[int | None, typer.Option(min=0, help="One seed: the same as --first SEED --seeds 1.")]
+NodesOption = Annotated[int | None, typer.Option(min=1, max=9, help="Number of nodes. By default the seed chooses.")]
 LastingOption = Annotated[
-    float | None,
-    typer.Option("--for", **DURATION, help="Run seeds for this long, then print a summary."),
+    float | None, typer.Option("--for", **DURATION, help="Run seeds for this long, then print a summary.")
 ]
-MovesOption = Annotated[
-    bool, typer.Option("--moves", help="Move partitions in every run, not in one of three.")
-]
-LimitsOption = Annotated[
-    bool, typer.Option("--limits", help="Use fair queues, delivery limits and pauses.")
-]
+MovesOption = Annotated[bool, typer.Option("--moves", help="Move partitions in every run, not in one of three.")]
+LimitsOption = Annotated[bool, typer.Option("--limits", help="Use fair queues, delivery limits and pauses.")]
 BuffersOption = Annotated[
-    bool,
-    typer.Option("--buffers", help="Give every run a small buffer budget, and stalled clients."),
+    bool, typer.Option("--buffers", help="Give every run a small buffer budget, and stalled clients.")
 ]
-TableOption = Annotated[
-    bool, typer.Option("--table", help="Print the events, with one column per node.")
-]
+TableOption = Annotated[bool, typer.Option("--table", help="Print the events, with one column per node.")]
 ProgressOption = Annotated[
-    bool,
-    typer.Option("--progress", help="Make hardware slow, and demand that calls end in time."),
+    bool, typer.Option("--progress", help="Make hardware slow, and demand that calls end in time.")
 ]
 FixedConditionsOption = Annotated[
-    str | None,
-    typer.Option(help='--progress with only these conditions, e.g. "sync=500ms mbit=10".'),
+    str | None, typer.Option(help='--progress with only these conditions, e.g. "sync=500ms mbit=10".')
 ]
 BackupsOption = Annotated[
-    bool,
-    typer.Option(
-        "--backups", help="Give every run a pipeline, and a restored, promoted or recovered copy."
-    ),
+    bool, typer.Option("--backups", help="Give every run a pipeline, and a restored, promoted or recovered copy.")
 ]
-FleetOption = Annotated[
-    bool,
-    typer.Option("--fleet", help="Run fleets of workers, and check the scheduling rules."),
-]
+FleetOption = Annotated[bool, typer.Option("--fleet", help="Run fleets of workers, and check the scheduling rules.")]
 FailoverOption = Annotated[
-    bool,
-    typer.Option("--failover", help="Inject one fault after another, and time every call."),
+    bool, typer.Option("--failover", help="Inject one fault after another, and time every call.")
 ]
 AgeingOption = Annotated[
-    bool,
-    typer.Option("--ageing", help="Check that files and objects level off under steady churn."),
+    bool, typer.Option("--ageing", help="Check that files and objects level off under steady churn.")
 ]
-AppendsOption = Annotated[
-    bool,
-    typer.Option("--appends", help="Give every run conditional appends and key reads."),
-]
+AppendsOption = Annotated[bool, typer.Option("--appends", help="Give every run conditional appends and key reads.")]
 RemovalOption = Annotated[
-    bool,
-    typer.Option(
-        "--removal",
-        help="Give every run split batches, and logs whose keys are removed and erased.",
-    ),
+    bool, typer.Option("--removal", help="Give every run split batches, and logs whose keys are removed and erased.")
 ]
 ProgramsOption = Annotated[
-    bool,
-    typer.Option("--programs", help="Run short programs on new clients while nodes restart."),
+    bool, typer.Option("--programs", help="Run short programs on new clients while nodes restart.")
 ]
 WithProgramsOption = Annotated[
-    bool,
-    typer.Option("--with-programs", help="Add those programs to the usual workloads and faults."),
+    bool, typer.Option("--with-programs", help="Add those programs to the usual workloads and faults.")
 ]
 CopiesOption = Annotated[
-    bool,
-    typer.Option(
-        "--copies", help="Take backups and standbys from a primary that goes back in time."
-    ),
+    bool, typer.Option("--copies", help="Take backups and standbys from a primary that goes back in time.")
 ]
 TasksOption = Annotated[
-    bool,
-    typer.Option("--tasks", help="Run tasks and flows through deploys, crashes and restores."),
+    bool, typer.Option("--tasks", help="Run tasks and flows through deploys, crashes and restores.")
 ]
-BugOption = Annotated[
-    str | None,
-    typer.Option(help="Plant this known bug and run the scenario that detects it."),
-]
+BugOption = Annotated[str | None, typer.Option(help="Plant this known bug and run the scenario that detects it.")]
 
 
 class _Campaign(NamedTuple):
@@ -198,9 +159,7 @@ class _Campaign(NamedTuple):
         if self.removal:
             return run_with_faults(seed, table=table, workload=REMOVAL)
         if self.backups or self.appends:
-            return run_with_faults(
-                seed, table=table, workload=PIPELINE if self.backups else APPENDS
-            )
+            return run_with_faults(seed, table=table, workload=PIPELINE if self.backups else APPENDS)
         return run_with_faults(seed, **self.options)
 
     def command(self, seed: int) -> str:
@@ -296,9 +255,7 @@ def simulate(
     _run_campaign(campaign, range(first, first + seeds), lasting, jobs=jobs, as_json=as_json)
 
 
-def _run_campaign(
-    campaign: _Campaign, seeds: range, lasting: float | None, *, jobs: int, as_json: bool
-) -> None:
+def _run_campaign(campaign: _Campaign, seeds: range, lasting: float | None, *, jobs: int, as_json: bool) -> None:
     campaign.check()
     if lasting is not None:
         return _soak(lasting, seeds.start, jobs, campaign, as_json=as_json)
@@ -344,9 +301,7 @@ def _mark_refused(coverage: "Coverage") -> None:
         coverage.refused = refused_among(coverage.unjudged())
 
 
-def _further_results(
-    coverage: "Coverage", seeds: range, campaign: _Campaign
-) -> "Iterator[SimResult]":
+def _further_results(coverage: "Coverage", seeds: range, campaign: _Campaign) -> "Iterator[SimResult]":
     """Run later seeds for the pairs that are not covered yet, so that a campaign does not fail by chance.
 
     The caller adds each result to `coverage`.
@@ -435,16 +390,12 @@ def _flags(options: dict[str, Any]) -> list[str]:
     return flags + [f"--{name.replace('_', '-')}" for name in switches if options.get(name)]
 
 
-def _conclude(
-    failed: Collection[int], seeds: int, campaign: _Campaign, coverage: "Coverage", *, as_json: bool
-) -> None:
+def _conclude(failed: Collection[int], seeds: int, campaign: _Campaign, coverage: "Coverage", *, as_json: bool) -> None:
     if coverage.seeds and not as_json:
         _print_crossings(coverage)
     if failed:
         again = campaign.command(min(failed))
-        print_error(
-            "Violation", f"{len(failed)} of {seeds} seeds are not clean; to reproduce: {again}"
-        )
+        print_error("Violation", f"{len(failed)} of {seeds} seeds are not clean; to reproduce: {again}")
         raise typer.Exit(FAILED)
     if campaign.must_cross_all(seeds) and (unjudged := coverage.unjudged()):
         pairs = ", ".join(map(str, unjudged))
@@ -462,9 +413,7 @@ def _results(seeds: range, jobs: int, campaign: _Campaign) -> "Iterator[SimResul
         yield from pool.map(campaign.run, seeds)
 
 
-def _results_until(
-    deadline: float, first: int, jobs: int, campaign: _Campaign
-) -> "Iterator[SimResult]":
+def _results_until(deadline: float, first: int, jobs: int, campaign: _Campaign) -> "Iterator[SimResult]":
     """Yield results as runs finish. No run starts after `deadline` (monotonic seconds)."""
     seeds = itertools.count(first)
     running: set[Future[SimResult]] = set()

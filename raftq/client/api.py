@@ -18,13 +18,7 @@ from raftq.client.message import BaseMessage, Message_co
 from raftq.client.options import ManyOptions, MessageOptions, QueueOptions, Start
 from raftq.client.ports import Outside
 from raftq.client.producing.receipts import Receipt
-from raftq.client.results import (
-    DeadLetter,
-    QueueDescription,
-    QueueSummary,
-    Redriven,
-    SubscriptionUpdate,
-)
+from raftq.client.results import DeadLetter, QueueDescription, QueueSummary, Redriven, SubscriptionUpdate
 from raftq.client.transport.credentials import Credentials
 from raftq.client.transport.tls import Trust
 
@@ -55,10 +49,7 @@ class AsyncBlock(Protocol):
     async def __aenter__(self) -> Self: ...
 
     async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None: ...
 
 
@@ -69,21 +60,11 @@ class QueueProducer(AsyncBlock, Protocol):
     async def flush(self) -> None: ...
 
     async def send(
-        self,
-        body: bytes,
-        *,
-        key: bytes | None = ...,
-        headers: Headers | None = ...,
-        **options: Unpack[MessageOptions],
+        self, body: bytes, *, key: bytes | None = ..., headers: Headers | None = ..., **options: Unpack[MessageOptions]
     ) -> Receipt: ...
 
     async def submit(
-        self,
-        body: bytes,
-        *,
-        key: bytes | None = ...,
-        headers: Headers | None = ...,
-        **options: Unpack[MessageOptions],
+        self, body: bytes, *, key: bytes | None = ..., headers: Headers | None = ..., **options: Unpack[MessageOptions]
     ) -> "FutureReceipt": ...
 
     async def send_many(
@@ -149,12 +130,7 @@ class QueueClient(AsyncBlock, Protocol[Message_co]):
     ) -> Sequence[Receipt]: ...
 
     def producer(
-        self,
-        queue: str,
-        *,
-        name: str | None = ...,
-        linger: Duration | None = ...,
-        window: int = ...,
+        self, queue: str, *, name: str | None = ..., linger: Duration | None = ..., window: int = ...
     ) -> QueueProducer: ...
 
     async def receive(
@@ -185,13 +161,7 @@ class QueueClient(AsyncBlock, Protocol[Message_co]):
     async def extend(self, messages: Messages, seconds: Duration) -> None: ...
 
     async def nack(
-        self,
-        messages: Messages,
-        *,
-        delay: Duration = ...,
-        reason: str = ...,
-        count: bool = ...,
-        reject: bool = ...,
+        self, messages: Messages, *, delay: Duration = ..., reason: str = ..., count: bool = ..., reject: bool = ...
     ) -> None: ...
 
     # A lease is an SQS-style delivery: it outlives this client, and any client can settle it by its handle.
@@ -206,9 +176,7 @@ class QueueClient(AsyncBlock, Protocol[Message_co]):
         request_id: str | None = ...,
     ) -> list[Lease]: ...
 
-    async def ack_leases(
-        self, queue: str, handles: Iterable[str], *, subscription: str = ...
-    ) -> list[LeaseResult]: ...
+    async def ack_leases(self, queue: str, handles: Iterable[str], *, subscription: str = ...) -> list[LeaseResult]: ...
 
     async def set_lease_timeouts(
         self, queue: str, timeouts: Iterable[tuple[str, Duration]], *, subscription: str = ...
@@ -249,11 +217,7 @@ class QueueClient(AsyncBlock, Protocol[Message_co]):
     ) -> None: ...
 
     async def update_labels(
-        self,
-        name: str,
-        changes: Mapping[str, str | None],
-        *,
-        expected: Mapping[str, str | None] | None = ...,
+        self, name: str, changes: Mapping[str, str | None], *, expected: Mapping[str, str | None] | None = ...
     ) -> bool: ...
 
     async def dead_letters(
@@ -268,11 +232,7 @@ class QueueClient(AsyncBlock, Protocol[Message_co]):
     ) -> Sequence[DeadLetter]: ...
 
     async def cancel(
-        self,
-        name: str,
-        receipts: Receipt | Iterable[Receipt | tuple[int, int]],
-        *,
-        ready: bool = ...,
+        self, name: str, receipts: Receipt | Iterable[Receipt | tuple[int, int]], *, ready: bool = ...
     ) -> int: ...
 
     async def redrive(

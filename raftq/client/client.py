@@ -38,14 +38,7 @@ from raftq.client.message import AnyMessage, BaseMessage, Message, Settler, Wrap
 from raftq.client.options import ManyOptions, MessageExtras, MessageOptions, Start, visibility_us
 from raftq.client.ports import Outside, default_outside
 from raftq.client.producing.direct import DirectProducer
-from raftq.client.producing.encoding import (
-    Envelope,
-    MessageColumns,
-    as_bytes,
-    checked_key,
-    encode_many,
-    envelope_of,
-)
+from raftq.client.producing.encoding import Envelope, MessageColumns, as_bytes, checked_key, encode_many, envelope_of
 from raftq.client.producing.producer import DEFAULT_WINDOW, Producer
 from raftq.client.producing.receipts import Receipt, Receipts
 from raftq.client.reading.by_key import KeyHistory, KeyRead
@@ -70,9 +63,7 @@ DEFAULT_TIMEOUT: Final = 30.0
 _NAME: Final = "raftq-python"
 
 
-class BaseClient(
-    Administration, DirectSettler, Leasing, UserAdministration, ManagedClient, Generic[AnyMessage]
-):
+class BaseClient(Administration, DirectSettler, Leasing, UserAdministration, ManagedClient, Generic[AnyMessage]):
     """Implements `AsyncClient` and the core of the blocking `Client`.
 
     Received messages have the class `kind`. A `Settler` sends their acks and nacks, and `wrap_settler` lets the
@@ -101,9 +92,7 @@ class BaseClient(
     ) -> None:
         timeout = parse_duration(timeout, "timeout")
         if not 0 < timeout <= 86_400:
-            raise InvalidArgument(
-                f"timeout must be above 0 seconds and at most a day, not {timeout!r:.100}"
-            )
+            raise InvalidArgument(f"timeout must be above 0 seconds and at most a day, not {timeout!r:.100}")
         self.timeout = timeout
         self._outside = outside or default_outside()
         self._kind = kind
@@ -279,9 +268,7 @@ class BaseClient(
         earlier: RaftqError | None = None
         while True:
             if producer.queue != queue:
-                marked = [
-                    _fallback_headers(queue, each) for each in messages.headers or [b""] * count
-                ]
+                marked = [_fallback_headers(queue, each) for each in messages.headers or [b""] * count]
                 messages = MessageColumns(messages.bodies, messages.keys, marked, messages.times)
             try:
                 return await producer.send_columns(messages)
@@ -331,9 +318,7 @@ class BaseClient(
             )  # fmt: skip
             return await tracing.batch_span(log, self._router.server, headers, bodies).send(work)
         messages = encode_many(bodies, keys, headers, {}, self._outside.clock)
-        arguments = AppendArguments(
-            log, messages, partition, expected_offset, expected_versions, expected_queue_id
-        )
+        arguments = AppendArguments(log, messages, partition, expected_offset, expected_versions, expected_queue_id)
         append = await arguments.prepare(self._router, self.timeout)
         try:
             return await self._commit_append(append)
@@ -364,12 +349,7 @@ class BaseClient(
         return other
 
     def producer(
-        self,
-        queue: str,
-        *,
-        name: str | None = None,
-        linger: Duration | None = None,
-        window: int = DEFAULT_WINDOW,
+        self, queue: str, *, name: str | None = None, linger: Duration | None = None, window: int = DEFAULT_WINDOW
     ) -> Producer:
         """Create a producer: `async with client.producer("orders") as producer`.
 
@@ -384,13 +364,7 @@ class BaseClient(
             InvalidArgument: An argument is invalid.
         """
         producer = Producer(
-            self._router,
-            self._times,
-            queue,
-            name=name,
-            linger=linger,
-            window=window,
-            seconds=self.timeout,
+            self._router, self._times, queue, name=name, linger=linger, window=window, seconds=self.timeout
         )
         producer.keep_open = self._finalizer
         producer.open_producers = self._resources.producers
@@ -497,12 +471,7 @@ class BaseClient(
         wait = check_receive(max_messages, wait)
         timeout_us = visibility_us(visibility_timeout)
         return await self._receivers.receive(
-            queue,
-            subscription,
-            max_messages=max_messages,
-            wait=wait,
-            seconds=self.timeout,
-            visibility_us=timeout_us,
+            queue, subscription, max_messages=max_messages, wait=wait, seconds=self.timeout, visibility_us=timeout_us
         )
 
     async def _receiver(
@@ -511,9 +480,7 @@ class BaseClient(
         check_subscription(subscription)
         info = await self._router.queue(queue, self.timeout, refresh=refresh)
         settler = self._wrap_settler(settler)
-        receiver = Receiver(
-            self._router, self._sessions, self._times, info, subscription, settler, self._kind
-        )
+        receiver = Receiver(self._router, self._sessions, self._times, info, subscription, settler, self._kind)
         return receiver, info
 
     def consumer(
@@ -622,12 +589,7 @@ class BaseClient(
         )
 
     async def read_key(
-        self,
-        log: str,
-        key: bytes,
-        after: int | None = None,
-        limit: int | None = None,
-        reverse: bool = False,
+        self, log: str, key: bytes, after: int | None = None, limit: int | None = None, reverse: bool = False
     ) -> KeyHistory[AnyMessage]:
         """Return a key's retained messages and its version, without a scan and without consuming.
 
@@ -690,13 +652,7 @@ class BaseClient(
         await self._settling.ack(_many(messages))
 
     async def nack(
-        self,
-        messages: Messages,
-        *,
-        delay: Duration = 0.0,
-        reason: str = "",
-        count: bool = True,
-        reject: bool = False,
+        self, messages: Messages, *, delay: Duration = 0.0, reason: str = "", count: bool = True, reject: bool = False
     ) -> None:
         """Report a failure, so that the messages are delivered again.
 
@@ -714,9 +670,7 @@ class BaseClient(
             work = partial(self.nack, delay=delay, reason=reason, count=count, reject=reject)
             await tracing.settle(work, "nack", messages, self._router.server)
             return
-        await self._settling.nack(
-            _many(messages), delay=delay, reason=reason, count=count, reject=reject
-        )
+        await self._settling.nack(_many(messages), delay=delay, reason=reason, count=count, reject=reject)
 
     async def extend(self, messages: Messages, seconds: Duration) -> None:
         """Extend the visibility timeout of messages. This never shortens it.

@@ -82,9 +82,7 @@ class ScopedKeys(dict[str, list[bytes]]):
             that are too old to name a queue's sources.
     """
 
-    def __init__(
-        self, keys: Mapping[str, list[bytes]], targets: Callable[[], Awaitable[dict[str, str]]]
-    ) -> None:
+    def __init__(self, keys: Mapping[str, list[bytes]], targets: Callable[[], Awaitable[dict[str, str]]]) -> None:
         super().__init__(keys)
         self._targets = targets
 
@@ -132,8 +130,7 @@ class Keyring:
             if not some or any(type(key) is not bytes or len(key) != KEY_BYTES for key in some):
                 # The name is left out: with name and key swapped, it is the secret.
                 raise InvalidArgument(
-                    f"entry {position} of encryption_keys must map a queue name to a key of "
-                    f"{KEY_BYTES} random bytes"
+                    f"entry {position} of encryption_keys must map a queue name to a key of {KEY_BYTES} random bytes"
                 )
             self._sealing[queue] = _id(some[0])
             self._ids[queue] = {_id(key) for key in some}
@@ -188,8 +185,7 @@ class Keyring:
         number = self._sealing.get(queue) or self._sealing.get("*")
         if number is None:
             raise AccessDenied(
-                f"the messages of {queue!r} are encrypted: give the client its key, "
-                f"encryption_keys={{{queue!r}: ...}}"
+                f"the messages of {queue!r} are encrypted: give the client its key, encryption_keys={{{queue!r}: ...}}"
             )
         cipher: Any = None
         head, count = b"", 0
@@ -210,9 +206,7 @@ class Keyring:
         """Return whether some of a queue's bodies may be encrypted, so that they need `opener`."""
         return queue.is_encrypted or bool(self._keys) or queue.may_hold_marked
 
-    async def opener(
-        self, queue: QueueFacts, call: Call, bodies: Iterable[bytes] | None = None
-    ) -> Open:
+    async def opener(self, queue: QueueFacts, call: Call, bodies: Iterable[bytes] | None = None) -> Open:
         """Return the function that decrypts `queue`, or just `bodies`. Only `ScopedKeys` make
         requests.
 
@@ -256,18 +250,13 @@ class Keyring:
         number, half = sealed[1 : 1 + _ID_BYTES], sealed[1 + _ID_BYTES : _HEAD_BYTES - _HALF_BYTES]
         if number not in self._keys:
             raise AccessDenied(
-                f"the message is encrypted with key {number.hex()}, which this client does not have "
-                "(encryption_keys)"
+                f"the message is encrypted with key {number.hex()}, which this client does not have (encryption_keys)"
             )
         cipher = self._cipher(number, half)
         try:
-            body: bytes = cipher.decrypt(
-                sealed[_HEAD_BYTES - _HALF_BYTES : _HEAD_BYTES], sealed[_HEAD_BYTES:], None
-            )
+            body: bytes = cipher.decrypt(sealed[_HEAD_BYTES - _HALF_BYTES : _HEAD_BYTES], sealed[_HEAD_BYTES:], None)
         except _library("exceptions").InvalidTag:
-            raise ProtocolError(
-                "an encrypted message was changed in transit or in storage"
-            ) from None
+            raise ProtocolError("an encrypted message was changed in transit or in storage") from None
         return body
 
     def _cipher(self, number: bytes, half: bytes) -> Any:

@@ -148,9 +148,7 @@ class LedgerReader:
             with TextIOWrapper(raw, encoding=encoding, errors="replace") as file:
                 yield from self.rows(enumerate(file, 1), is_start=True)
 
-    def rows(
-        self, numbered: Iterable[tuple[int, str]], *, is_start: bool
-    ) -> Iterator[dict[str, Any]]:
+    def rows(self, numbered: Iterable[tuple[int, str]], *, is_start: bool) -> Iterator[dict[str, Any]]:
         """Yield the rows in numbered lines, which may be only a part of the ledger.
 
         Lines with the number 0 follow that part. They only help to tell whether its last line is torn.
@@ -158,9 +156,7 @@ class LedgerReader:
         lines = ((n, text) for n, line in numbered if (text := line.lstrip("\ufeff").lstrip()))
         start, first = next(lines, (int(is_start), ""))
         if is_start and not _is_header(_parse(first)):
-            raise Corrupted(
-                f"{self.path} is not a ledger: its first line (line {start}) does not say {FORMAT!r}"
-            )
+            raise Corrupted(f"{self.path} is not a ledger: its first line (line {start}) does not say {FORMAT!r}")
         for (number, line), (_, following) in pairwise(chain([(start, first)], lines, [(0, "")])):
             if not number:
                 return

@@ -211,10 +211,7 @@ class ManagedClient(ABC):
         return await self.connect()
 
     async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.close(**close_options(error))
 
@@ -229,10 +226,7 @@ class ManagedClient(ABC):
 
 def close_options(error: BaseException | None) -> dict[str, bool]:
     """Return the arguments of `close` for when a block ends. An interrupt or cancellation skips the flush."""
-    return {
-        "flush": error is None or isinstance(error, Exception),
-        "goodbye": not is_failure(error),
-    }
+    return {"flush": error is None or isinstance(error, Exception), "goodbye": not is_failure(error)}
 
 
 def announce_outages(client: ManagedClient) -> None:

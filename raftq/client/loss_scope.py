@@ -16,9 +16,7 @@ class LossScope:
     Its timer is on the block's own event loop, which in a worker is not the client's.
     """
 
-    def __init__(
-        self, state: DeliveryState, offset: int, error_for: Callable[[str], StaleReceipt]
-    ) -> None:
+    def __init__(self, state: DeliveryState, offset: int, error_for: Callable[[str], StaleReceipt]) -> None:
         self._state = state
         self._offset = offset
         self._error_for = error_for
@@ -40,10 +38,7 @@ class LossScope:
         self._check_soon()
 
     async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         task = self._task
         assert task is not None

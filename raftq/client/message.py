@@ -77,9 +77,7 @@ class Settler(Protocol):
 
     def settle_ack(self, messages: "Sequence[BaseMessage]") -> Coroutine[Any, Any, None]: ...
 
-    async def settle_nack(
-        self, messages: "Sequence[BaseMessage]", **how: Unpack[NackOptions]
-    ) -> None: ...
+    async def settle_nack(self, messages: "Sequence[BaseMessage]", **how: Unpack[NackOptions]) -> None: ...
 
     async def settle_extend(self, messages: "Sequence[BaseMessage]", seconds: Duration) -> None: ...
 
@@ -291,9 +289,7 @@ class BaseMessage(msgspec.Struct, eq=False, gc=False):
         return self.source.receipt(self.offset)
 
     def __repr__(self) -> str:
-        return (
-            f"<message {self.queue}/{self.partition} offset {self.offset}, {len(self.body)} bytes>"
-        )
+        return f"<message {self.queue}/{self.partition} offset {self.offset}, {len(self.body)} bytes>"
 
 
 class Message(BaseMessage):
@@ -340,9 +336,7 @@ class Message(BaseMessage):
             return _traced("ack", self, self.source.settler.settle_ack([self]))
         return self.source.settler.settle_ack([self])
 
-    async def nack(
-        self, *, delay: Duration = 0.0, reason: str = "", count: bool = True, reject: bool = False
-    ) -> None:
+    async def nack(self, *, delay: Duration = 0.0, reason: str = "", count: bool = True, reject: bool = False) -> None:
         """Report a failure, so that the message is delivered again.
 
         Args:
@@ -430,14 +424,10 @@ def delivered_messages(
                     run, bodies = contents[0], contents[1][at - base : until - base]
                     source = SinglesSource(target, settler, run, first, delivery, count, at, until)
                 elif isinstance(contents, Batch):
-                    source = BatchSource(
-                        target, settler, contents, first, delivery, count, at, until
-                    )
+                    source = BatchSource(target, settler, contents, first, delivery, count, at, until)
                     bodies = source.bodies()
                 else:
-                    unread.setdefault(contents, []).append(
-                        SettleItem(partition, delivery, at, until)
-                    )
+                    unread.setdefault(contents, []).append(SettleItem(partition, delivery, at, until))
                     continue
                 source.suspicion = suspicions[number] if suspicions else 0
                 source.received_us = received_us
@@ -451,9 +441,7 @@ def delivered_messages(
     return found
 
 
-def _open(
-    batches: Sequence[BatchFields], queue: QueueId, times: HybridClock
-) -> dict[Partition, list[_Opened]]:
+def _open(batches: Sequence[BatchFields], queue: QueueId, times: HybridClock) -> dict[Partition, list[_Opened]]:
     """Verify batches, which may come in any order, and sort them by partition and offset."""
     opened: dict[Partition, list[_Opened]] = {}
     contents: _Contents
@@ -494,6 +482,4 @@ def detach(message: BaseMessage) -> None:
     position = offset - source.base_offset
     data = source.batch.cut(position, position + 1)
     stored = (source.partition, offset, source.log_time, data)
-    message.source = BatchSource(
-        source.target, source.settler, Batch(data), stored, 0, 0, offset, Offset(offset + 1)
-    )
+    message.source = BatchSource(source.target, source.settler, Batch(data), stored, 0, 0, offset, Offset(offset + 1))

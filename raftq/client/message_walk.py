@@ -255,10 +255,7 @@ class MessageWalker:
             for start in range(0, len(positions), _DETAILS_AT_ONCE):
                 part = positions[start : start + _DETAILS_AT_ONCE]
                 details += await together(self.detail_at(*each) for each in part)
-        return [
-            WalkedMessage(each.message, detail, each.batch)
-            for each, detail in zip(found, details, strict=True)
-        ]
+        return [WalkedMessage(each.message, detail, each.batch) for each, detail in zip(found, details, strict=True)]
 
     async def dead_at(self, partition: int, offset: int) -> WalkedMessage | None:
         """Return the message at a position if it is a dead letter, even one that a READ leaves out."""
@@ -271,12 +268,7 @@ class MessageWalker:
         return found[0] if found else None
 
     async def walk(
-        self,
-        partition: int,
-        offsets: range,
-        *,
-        tried: str | None,
-        keeps: Callable[[MessageStateRange], bool],
+        self, partition: int, offsets: range, *, tried: str | None, keeps: Callable[[MessageStateRange], bool]
     ) -> AsyncGenerator[WalkStep]:
         """Yield the unfinished messages among `offsets` whose rows `keeps` accepts, in the order of offsets.
 
@@ -296,9 +288,7 @@ class MessageWalker:
         async for step in self.read_lazily(partition, rows):
             yield _collected(step)
 
-    async def read_lazily(
-        self, partition: int, rows: list[MessageStateRange]
-    ) -> AsyncGenerator[LazyWalkStep]:
+    async def read_lazily(self, partition: int, rows: list[MessageStateRange]) -> AsyncGenerator[LazyWalkStep]:
         """Like `read`, for a caller that may stop within a step, or that shows unreadable messages."""
         pending = deque(rows)
         dead = deque(each for each in rows if each.state == "dead")
@@ -314,9 +304,7 @@ class MessageWalker:
                 async for step in self._dead_letters(Partition(partition), missed, decrypt):
                     yield step
             # A read can go beyond the rows, and the caller's next page may want those messages.
-            yield LazyWalkStep(
-                self._decode(_drained(parts), decrypt), min(stop, rows[-1].stop), fetched_bytes
-            )
+            yield LazyWalkStep(self._decode(_drained(parts), decrypt), min(stop, rows[-1].stop), fetched_bytes)
             await asyncio.sleep(0)
 
     async def _read_next(
@@ -369,9 +357,7 @@ class MessageWalker:
             messages = self._decode(parts, decrypt, is_partial=True)
             yield LazyWalkStep(messages, dead.start, sum(len(part.stored.data) for part in parts))
 
-    async def _first_dead_letters(
-        self, partition: Partition, dead: MessageStateRange
-    ) -> list[_BatchPart]:
+    async def _first_dead_letters(self, partition: Partition, dead: MessageStateRange) -> list[_BatchPart]:
         request = ops.DEAD_LETTERS(
             name=self.name,
             subscription=self._subscription,
@@ -405,9 +391,7 @@ class MessageWalker:
         for stored, same_batch in groupby(parts, key=attrgetter("stored")):
             identity = None
             if not is_partial:
-                identity = stored_batch(
-                    self._router.cluster, bytes(stored.data), stored.partition, stored.base_offset
-                )
+                identity = stored_batch(self._router.cluster, bytes(stored.data), stored.partition, stored.base_offset)
             for row, messages in self._unpack(stored, [part.row for part in same_batch]):
                 if messages is None:
                     yield UnreadableMessages(row.stop - row.start)
@@ -478,23 +462,17 @@ class MessageWalker:
 
     async def _states(self, partition: int, start: int) -> StatePage:
         """Request a page of states without errors, which older leaders can also give."""
-        request = ops.MESSAGE_STATES(
-            name=self.name, subscription=self._subscription, partition=partition, start=start
-        )
+        request = ops.MESSAGE_STATES(name=self.name, subscription=self._subscription, partition=partition, start=start)
         group = self._info.groups[partition]
         reply = await self._router.call(request, self._seconds, group=group)
         # The response does not tell failures from deliveries, so every ended delivery counts as one.
         rows = [
-            MessageStateRange(
-                low, high, state, count, failures=count - (state == "in_flight"), until_us=until
-            )
+            MessageStateRange(low, high, state, count, failures=count - (state == "in_flight"), until_us=until)
             for low, high, state, count, until in reply["ranges"]
         ]
         return StatePage(rows, reply["stop"], reply["more"])
 
-    async def _with_statuses(
-        self, partition: int, rows: list[MessageStateRange]
-    ) -> list[MessageStateRange]:
+    async def _with_statuses(self, partition: int, rows: list[MessageStateRange]) -> list[MessageStateRange]:
         """Add the errors that an older leader's rows lack. It tells them only to a user who may send."""
         with suppress(AccessDenied, UnsupportedVersion):
             positions = [(partition, each.start) for each in rows]
@@ -543,9 +521,7 @@ def _decrypted(found: WalkedMessage, decrypt: Open | None) -> WalkedMessage | Un
     return found
 
 
-def _without(
-    offsets: AbsentOffsets | OffsetSet, rows: Iterable[MessageStateRange]
-) -> Iterator[MessageStateRange]:
+def _without(offsets: AbsentOffsets | OffsetSet, rows: Iterable[MessageStateRange]) -> Iterator[MessageStateRange]:
     for row in rows:
         for part in offsets.around(range(row.start, row.stop)):
             yield row._replace(start=part.start, stop=part.stop)

@@ -276,10 +276,7 @@ def _read_options(options: Mapping[str, Any], now: int) -> tuple[MessageExtras, 
     )
     refusable = tuple(name for name in _REFUSABLE if options.get(name) is not None)
     shared = SharedOptions(
-        _delay_us(options.get("delay")),
-        _ttl_us(options.get("ttl")),
-        read_acks(options.get("acks")),
-        refusable,
+        _delay_us(options.get("delay")), _ttl_us(options.get("ttl")), read_acks(options.get("acks")), refusable
     )
     return (PLAIN if extras == PLAIN else extras), shared
 
@@ -387,9 +384,7 @@ def each_key(keys: object, count: int) -> list[bytes | None] | None:
         return each(keys, count, "keys")
     if isinstance(keys, bytes):
         return [keys] * count
-    raise InvalidArgument(
-        f"keys must be a list with a key for each message, or one key, not {keys!r:.100}"
-    )
+    raise InvalidArgument(f"keys must be a list with a key for each message, or one key, not {keys!r:.100}")
 
 
 def each(value: object, count: int, name: str) -> list[Any] | None:
@@ -400,7 +395,5 @@ def each(value: object, count: int, name: str) -> list[Any] | None:
     if not isinstance(value, list | tuple):
         return None
     if len(value) != count:
-        raise InvalidArgument(
-            f"{name} has {counted(len(value), 'item')} for {counted(count, 'message')}"
-        )
+        raise InvalidArgument(f"{name} has {counted(len(value), 'item')} for {counted(count, 'message')}")
     return list(value)

@@ -96,9 +96,7 @@ class PartitionClient(AsyncClient):
         """Run a repeatable CONTROL operation."""
         return await self._call(request)
 
-    async def call_node(
-        self, address: Address, request: ops.Call[ops.Reply], seconds: float
-    ) -> ops.Reply:
+    async def call_node(self, address: Address, request: ops.Call[ops.Reply], seconds: float) -> ops.Reply:
         """Run a repeatable CONTROL operation on one node, retrying for `seconds`."""
 
         async def attempt(deadline: RetryDeadline) -> ops.Reply:
@@ -216,13 +214,7 @@ class PartitionClient(AsyncClient):
         return spooled()
 
     async def _stretches(
-        self,
-        queue: QueueInfo,
-        partition: int,
-        offsets: range,
-        *,
-        skips_removed: bool,
-        narrow: Narrow | None = None,
+        self, queue: QueueInfo, partition: int, offsets: range, *, skips_removed: bool, narrow: Narrow | None = None
     ) -> AsyncGenerator[Stretch, None]:
         if not offsets:
             return
@@ -242,20 +234,11 @@ class PartitionClient(AsyncClient):
             await cancel_all([ahead])
 
     async def _stretch(
-        self,
-        queue: QueueInfo,
-        partition: int,
-        offsets: range,
-        max_bytes: int | None = None,
-        *,
-        skips_removed: bool,
+        self, queue: QueueInfo, partition: int, offsets: range, max_bytes: int | None = None, *, skips_removed: bool
     ) -> Stretch:
         """Fetch the first stretch of `offsets`."""
         reply = await self.reads(queue).raw_read(
-            Partition(partition),
-            Offset(offsets.start),
-            max_bytes=max_bytes,
-            omits_removed=skips_removed,
+            Partition(partition), Offset(offsets.start), max_bytes=max_bytes, omits_removed=skips_removed
         )
         wanted = bisect_left(reply.batches, offsets.stop, key=attrgetter("base_offset"))
         batches = reply.batches[:wanted]
@@ -296,9 +279,7 @@ class _PinnedBatch(OutgoingBatch):
 
     __slots__ = ("_columns", "_pinned", "on_ack", "on_stored")
 
-    def __init__(
-        self, columns: Columns, sequence: int, until: int, on_ack: Callable[[], None] | None
-    ) -> None:
+    def __init__(self, columns: Columns, sequence: int, until: int, on_ack: Callable[[], None] | None) -> None:
         super().__init__(until=until, shared=SharedOptions(acks=ACKS_QUORUM))
         self.bodies = columns.bodies
         self.on_ack = on_ack
@@ -329,12 +310,7 @@ class PartitionWriter:
     """
 
     def __init__(
-        self,
-        router: Router,
-        identity: ProducerIdentity,
-        queue: QueueInfo,
-        partition: Partition,
-        seconds: float,
+        self, router: Router, identity: ProducerIdentity, queue: QueueInfo, partition: Partition, seconds: float
     ) -> None:
         self.producer = identity.producer
         self.first_sequence = self._sequence = identity.next_sequence

@@ -137,15 +137,7 @@ class DeletedData:
     until: float | None
 
 
-@added_fields(
-    "history_since",
-    "keys",
-    "removed",
-    "erase_within",
-    "erased_before",
-    "erasure_blocker",
-    "deleted_data",
-)
+@added_fields("history_since", "keys", "removed", "erase_within", "erased_before", "erasure_blocker", "deleted_data")
 @dataclass(frozen=True, slots=True)
 class PartitionDescription:
     """The location and offsets of one partition.

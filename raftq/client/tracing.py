@@ -107,8 +107,7 @@ class SendSpan:
         self._is_batch = count is not None
         carrier = _carrier(self._span)
         merged = [
-            each if context else _with_context(each, carrier)
-            for each, context in zip(given, contexts, strict=True)
+            each if context else _with_context(each, carrier) for each, context in zip(given, contexts, strict=True)
         ]
         self.headers: Any = merged if is_list else merged[0]
 
@@ -267,9 +266,7 @@ def process_lost(message: ReceivedMessage, started_ns: int, error_type: str, rea
 
 
 @contextmanager
-def settle_span(
-    name: str, messages: Any, server: Server = None, *, is_automatic: bool = False
-) -> Iterator[None]:
+def settle_span(name: str, messages: Any, server: Server = None, *, is_automatic: bool = False) -> Iterator[None]:
     """Trace an ack or a nack of a message or a list. Invalid ones are left for the caller to refuse.
 
     The span of a single message joins the sender's trace if no span is current, or `is_automatic`.
@@ -291,9 +288,7 @@ def settle_span(
         yield
 
 
-async def settle(
-    work: Callable[..., Awaitable[None]], name: str, messages: Any, server: Server = None
-) -> None:
+async def settle(work: Callable[..., Awaitable[None]], name: str, messages: Any, server: Server = None) -> None:
     """Trace a client's `ack` or `nack`."""
     if isinstance(messages, Iterable):
         messages = list(messages)
@@ -346,9 +341,7 @@ def _record(span: Any, error: BaseException) -> None:
     if not span.is_recording():
         return
     kind = type(error)
-    span.set_attribute(
-        "error.type", f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
-    )
+    span.set_attribute("error.type", f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins."))
     description = kind.__name__
     with suppress(Exception):  # Its `__str__` may raise.
         description = f"{description}: {error}"

@@ -12,9 +12,7 @@ from raftq.errors import NotInstalled
 try:
     import pytest
 except ImportError as missing:
-    raise NotInstalled(
-        'the fixtures need pytest: run pip install ".[pytest]" in a checkout of raftq'
-    ) from missing
+    raise NotInstalled('the fixtures need pytest: run pip install ".[pytest]" in a checkout of raftq') from missing
 
 if TYPE_CHECKING:
     from raftq import Client

@@ -70,12 +70,7 @@ def format_address(address: Address) -> str:
 
 
 async def free_addresses(
-    network: Network,
-    entropy: Entropy,
-    count: int,
-    *,
-    host: str = "127.0.0.1",
-    reservations: ExitStack | None = None,
+    network: Network, entropy: Entropy, count: int, *, host: str = "127.0.0.1", reservations: ExitStack | None = None
 ) -> list[Address]:
     """Addresses that are free now, and that no raftq process picks while they are reserved.
 
@@ -102,9 +97,7 @@ async def free_addresses(
     return found
 
 
-async def repeatable_address(
-    network: Network, host: str, key: str, reservations: ExitStack
-) -> Address:
+async def repeatable_address(network: Network, host: str, key: str, reservations: ExitStack) -> Address:
     """Like `free_addresses`, but the same for the same `key`, unless that one is in use or reserved.
 
     Raises: OSError when none is found.

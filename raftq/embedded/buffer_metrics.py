@@ -11,13 +11,9 @@ from raftq.broker.server.buffers import BufferBudget
 def buffer_metrics(buffers: BufferBudget) -> Iterator[Metric]:
     requests, responses = buffers.requests, buffers.responses
     limit = GaugeMetricFamily(
-        "raftq_buffer_limit_bytes",
-        "The halves of --buffer-memory, for requests and for responses.",
-        labels=["pool"],
+        "raftq_buffer_limit_bytes", "The halves of --buffer-memory, for requests and for responses.", labels=["pool"]
     )
-    used = GaugeMetricFamily(
-        "raftq_buffer_used_bytes", "The part of each half that is in use.", labels=["pool"]
-    )
+    used = GaugeMetricFamily("raftq_buffer_used_bytes", "The part of each half that is in use.", labels=["pool"])
     limit.add_metric(["requests"], requests.limit)
     limit.add_metric(["responses"], responses.limit)
     used.add_metric(["requests"], requests.used)
@@ -25,9 +21,7 @@ def buffer_metrics(buffers: BufferBudget) -> Iterator[Metric]:
     yield limit
     yield used
     yield GaugeMetricFamily(
-        "raftq_buffer_waiting_requests",
-        "Requests that wait for memory for their responses.",
-        value=responses.waiting,
+        "raftq_buffer_waiting_requests", "Requests that wait for memory for their responses.", value=responses.waiting
     )
     yield CounterMetricFamily(
         "raftq_buffer_refused_requests",

@@ -10,10 +10,7 @@ from raftq.compat import released_path
 
 class _ReleasedNames(pickle.Pickler):
     def reducer_override(self, value: object) -> Any:
-        if (
-            isinstance(value, type)
-            and (path := released_path(value.__module__)) != value.__module__
-        ):
+        if isinstance(value, type) and (path := released_path(value.__module__)) != value.__module__:
             return resolve_name, (f"{path}:{value.__qualname__}",)
         return NotImplemented
 

@@ -82,9 +82,7 @@ class Cluster(Lifecycle[BlockingCluster]):
         self._tls_cert, self._tls_key, self._tls_ca = tls_cert, tls_key, tls_ca
         self._peer_tls = peer_tls_cert, peer_tls_key, peer_tls_ca
         self._run_in = run_in
-        self._admin_password = (
-            default_admin_password() if admin_password is None else admin_password
-        )
+        self._admin_password = default_admin_password() if admin_password is None else admin_password
         self._clock = clock
         self._port = port
         self._groups = groups
@@ -99,9 +97,7 @@ class Cluster(Lifecycle[BlockingCluster]):
     def url(self) -> str:
         """The URL for clients."""
         if not self._listen:
-            raise InvalidArgument(
-                "the cluster is not started; use `with Cluster(...) as cluster` or `async with`"
-            )
+            raise InvalidArgument("the cluster is not started; use `with Cluster(...) as cluster` or `async with`")
         scheme = "raftqs" if self._tls_cert else "raftq"
         return f"{scheme}://{','.join(self._listen[name] for name in self.names)}"
 
@@ -136,9 +132,7 @@ class Cluster(Lifecycle[BlockingCluster]):
         given = range(self._port, self._port + count) if self._port else ()
         for port in given:
             reserve_given_port(port, self._reservations)
-        free = await free_addresses(
-            RealNetwork(), RealEntropy(), 2 * count, reservations=self._reservations
-        )
+        free = await free_addresses(RealNetwork(), RealEntropy(), 2 * count, reservations=self._reservations)
         for position, name in enumerate(self.names):
             own = free[position]._replace(port=given[position]) if given else free[position]
             self._listen[name] = format_address(own)
@@ -197,10 +191,7 @@ class Cluster(Lifecycle[BlockingCluster]):
     def not_ready(self) -> list[str]:
         """What the running nodes are waiting for; empty when they are ready."""
         return [
-            f"{node.name}: {reason}"
-            for node in self.nodes.values()
-            if node.is_running
-            for reason in node.not_ready()
+            f"{node.name}: {reason}" for node in self.nodes.values() if node.is_running for reason in node.not_ready()
         ]
 
     async def stop(self) -> None:

@@ -11,12 +11,7 @@ from raftq.client.transport.url import parse_url
 
 
 async def dial(
-    url: str,
-    token: str,
-    cluster: str,
-    *,
-    outside: Outside | None = None,
-    tls_ca: Trust | None = None,
+    url: str, token: str, cluster: str, *, outside: Outside | None = None, tls_ca: Trust | None = None
 ) -> Router:
     """Return a router that accepts only the cluster with the id `cluster`. It connects on first use."""
     servers, outside = parse_url(url).with_login(user="", token=token), outside or real_outside()

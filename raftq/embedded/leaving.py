@@ -11,14 +11,7 @@ from typing import Final, NoReturn
 from raftq.base.task_groups import together
 from raftq.broker.server import is_removal
 from raftq.embedded.runtime import NodeRuntime
-from raftq.errors import (
-    ClusterMismatch,
-    ConnectionFailed,
-    InvalidArgument,
-    Outcome,
-    RaftqError,
-    Timeout,
-)
+from raftq.errors import ClusterMismatch, ConnectionFailed, InvalidArgument, Outcome, RaftqError, Timeout
 
 REFUSAL_SECONDS: Final = 5.0
 """How long a refusal that may pass is retried: enough for an election, or for links to come up."""
@@ -45,8 +38,7 @@ class NodeDeparture:
             if not limit.expired():
                 raise
             raise Timeout(
-                f"node {self._name!r} has not left within {seconds:g} s: {self._obstacle}. "
-                + self._consequence(),
+                f"node {self._name!r} has not left within {seconds:g} s: {self._obstacle}. " + self._consequence(),
                 outcome=self._outcome,
             ) from None
 
@@ -82,8 +74,7 @@ class NodeDeparture:
             await asyncio.sleep(_POLL_SECONDS)
             if self._is_stopped():
                 raise ConnectionFailed(
-                    f"node {self._name!r} was stopped before it had left; start it again and "
-                    "call leave()",
+                    f"node {self._name!r} was stopped before it had left; start it again and call leave()",
                     outcome=self._outcome,
                 )
             try:

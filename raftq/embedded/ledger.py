@@ -6,16 +6,7 @@
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from raftq.client.ledger import (
-    FORMAT,
-    NO_GROUP,
-    VERSION,
-    LedgerReader,
-    LedgerRow,
-    digest_of,
-    header_line,
-    row_line,
-)
+from raftq.client.ledger import FORMAT, NO_GROUP, VERSION, LedgerReader, LedgerRow, digest_of, header_line, row_line
 from raftq.errors import Corrupted
 
 __all__ = ["FORMAT", "NO_GROUP", "VERSION", "LedgerRow", "digest_of", "read_ledger", "write_ledger"]

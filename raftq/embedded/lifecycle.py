@@ -100,9 +100,7 @@ def _after_clients(stop: Callable[..., object]) -> Callable[..., None]:
     return call
 
 
-async def wait_until_ready(
-    subject: str, not_ready: Callable[[], list[str]], seconds: Duration | None
-) -> None:
+async def wait_until_ready(subject: str, not_ready: Callable[[], list[str]], seconds: Duration | None) -> None:
     """Poll until `not_ready` gives no reason. Raises NoQuorum with the last reasons."""
     limit = None if seconds is None else parse_duration(seconds, "seconds")
     reasons: list[str] = []
@@ -112,6 +110,5 @@ async def wait_until_ready(
                 await asyncio.sleep(_POLL_SECONDS)
     except TimeoutError:
         raise NoQuorum(
-            f"{subject} was not ready within {limit:g} s: {'; '.join(reasons)}",
-            outcome="not_applied",
+            f"{subject} was not ready within {limit:g} s: {'; '.join(reasons)}", outcome="not_applied"
         ) from None

@@ -79,15 +79,9 @@ class NodeCollector(Collector):
         )
         build.add_metric([identity.name, VERSION, f"{identity.cluster:032x}"], 1)
         yield build
+        yield GaugeMetricFamily("raftq_node_is_ready", "1 while /health/ready succeeds.", value=not not_ready(node))
         yield GaugeMetricFamily(
-            "raftq_node_is_ready",
-            "1 while /health/ready succeeds.",
-            value=not not_ready(node),
-        )
-        yield GaugeMetricFamily(
-            "raftq_node_linked_peers",
-            "Connected peer nodes.",
-            value=len(list(node.host.links.up())),
+            "raftq_node_linked_peers", "Connected peer nodes.", value=len(list(node.host.links.up()))
         )
         yield GaugeMetricFamily(
             "raftq_node_cut_links",
@@ -96,14 +90,10 @@ class NodeCollector(Collector):
         )
         yield self._cut_links()
         yield GaugeMetricFamily(
-            "raftq_client_connections",
-            "Open client connections.",
-            value=len(node.listener.connections),
+            "raftq_client_connections", "Open client connections.", value=len(node.listener.connections)
         )
         yield CounterMetricFamily(
-            "raftq_client_refused",
-            "Client connections refused since the node started.",
-            value=node.listener.refused,
+            "raftq_client_refused", "Client connections refused since the node started.", value=node.listener.refused
         )
         yield from self._disk()
         yield CounterMetricFamily(
@@ -234,9 +224,7 @@ class NodeCollector(Collector):
         This covers groups without a replica here, so that a group whose nodes are all down is reported.
         """
         family = GaugeMetricFamily(
-            "raftq_group_is_dead",
-            "1 if the queue group has no leader and cannot elect one.",
-            labels=["group"],
+            "raftq_group_is_dead", "1 if the queue group has no leader and cannot elect one.", labels=["group"]
         )
         machine = self._node.metadata.machine
         for group in machine.groups() if machine is not None else ():
@@ -315,9 +303,7 @@ class NodeCollector(Collector):
             self._commits.drain(group.leadership.commit_durations)
             self._syncs.drain(group.outgoing.sync_durations)
         yield _histogram(
-            "raftq_commit_duration_seconds",
-            "From appending an entry as leader to applying it.",
-            self._commits,
+            "raftq_commit_duration_seconds", "From appending an entry as leader to applying it.", self._commits
         )
         yield _histogram("raftq_disk_sync_duration_seconds", "One sync of a log.", self._syncs)
         yield _histogram(
@@ -329,9 +315,7 @@ class NodeCollector(Collector):
     def _groups(self) -> Iterator[Metric]:
         kinds = ((GaugeMetricFamily, _GROUP_GAUGES), (CounterMetricFamily, _GROUP_COUNTERS))
         families: dict[str, GaugeMetricFamily | CounterMetricFamily] = {
-            name: kind(name, text, labels=["group"])
-            for kind, texts in kinds
-            for name, text in texts.items()
+            name: kind(name, text, labels=["group"]) for kind, texts in kinds for name, text in texts.items()
         }
         for group in self._node.host.groups.values():
             values: dict[str, float] = {
@@ -341,12 +325,8 @@ class NodeCollector(Collector):
                 "raftq_group_last_index": group.raft.last_index,
                 "raftq_group_is_leader": group.leading,
                 "raftq_group_has_leader": group.leader_node is not None,
-                "raftq_group_log_time_lead_seconds": (
-                    group.raft.lead_micros() / SECOND if group.leading else 0
-                ),
-                "raftq_group_lost_entries": sum(
-                    hole.last - hole.first + 1 for hole in group.log.holes
-                ),
+                "raftq_group_log_time_lead_seconds": (group.raft.lead_micros() / SECOND if group.leading else 0),
+                "raftq_group_lost_entries": sum(hole.last - hole.first + 1 for hole in group.log.holes),
                 "raftq_group_is_incomplete": not group.log.kept.is_complete,
                 "raftq_group_kept_bytes": group.log.kept.stored_bytes,
                 "raftq_group_is_quarantined": group.quarantined is not None,

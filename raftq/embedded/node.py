@@ -14,13 +14,7 @@ from raftq.client.transport.url import default_admin_password
 from raftq.embedded.leaving import NodeDeparture
 from raftq.embedded.lifecycle import LEAVE_SECONDS, READY_SECONDS, Lifecycle, wait_until_ready
 from raftq.embedded.process import ProcessRuntime
-from raftq.embedded.runtime import (
-    ANY_LOCAL_PORT,
-    BoundAddresses,
-    LoopRuntime,
-    NodeOptions,
-    NodeRuntime,
-)
+from raftq.embedded.runtime import ANY_LOCAL_PORT, BoundAddresses, LoopRuntime, NodeOptions, NodeRuntime
 from raftq.embedded.thread import ThreadRuntime
 from raftq.embedded.wording import ArgumentWording, FlagWording
 from raftq.errors import InvalidArgument
@@ -164,9 +158,7 @@ class Node(Lifecycle[BlockingNode]):
         reset_admin_password: bool = False,
         clock: Clock | None = None,
     ) -> None:
-        self._admin_password = (
-            default_admin_password() if admin_password is None else admin_password
-        )
+        self._admin_password = default_admin_password() if admin_password is None else admin_password
         self.name = name
         self.data = parse_path(data)
         self._run_in = _read_run_in(run_in, shared=shared)

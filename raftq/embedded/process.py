@@ -25,13 +25,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftq import errors
-from raftq.base.env.child_sockets import (
-    ChildEndpoint,
-    Inherited,
-    PrivateEndpoint,
-    SharedEndpoint,
-    network_namespace,
-)
+from raftq.base.env.child_sockets import ChildEndpoint, Inherited, PrivateEndpoint, SharedEndpoint, network_namespace
 from raftq.base.env.disk import RealDisk
 from raftq.base.env.loop import run
 from raftq.base.env.service_output import buffer_output, exit_at_once
@@ -160,8 +154,7 @@ class ProcessRuntime:
                     raise _decode_error(*reply["error"])
                 if reply["name"] != self._options.name:
                     raise errors.ClusterMismatch(
-                        f"{self._options.data} belongs to node {reply['name']!r}; "
-                        "give each node its own data directory"
+                        f"{self._options.data} belongs to node {reply['name']!r}; give each node its own data directory"
                     )
                 if len({reply.get("network"), network_namespace()} - {None}) > 1:
                     raise errors.InvalidArgument(
@@ -200,8 +193,7 @@ class ProcessRuntime:
         line = self._exchange(f"ask {question}")
         if not line and self._exchange("status"):  # It runs, but ignores the request.
             raise errors.UnsupportedVersion(
-                "the node's process runs an older release; stop all processes that share it, "
-                "and start them again"
+                "the node's process runs an older release; stop all processes that share it, and start them again"
             )
         if not line:
             raise errors.ConnectionFailed(NOT_RUNNING)
@@ -264,9 +256,7 @@ def _encode_error(error: BaseException) -> list[Any]:
 
 
 def _decode_error(name: str, *arguments: Any) -> Exception:
-    kind: type[Exception] = (
-        OSError if name == "OSError" else getattr(errors, name, errors.RaftqError)
-    )
+    kind: type[Exception] = OSError if name == "OSError" else getattr(errors, name, errors.RaftqError)
     return kind(*arguments)
 
 
@@ -354,8 +344,7 @@ class _NodeProcess:
         try:
             if not is_owner and question not in _PUBLIC_QUESTIONS:
                 raise errors.AccessDenied(
-                    "the node runs as root, so only root or the owner of its data directory "
-                    "may make it leave"
+                    "the node runs as root, so only root or the owner of its data directory may make it leave"
                 )
             if not self._greeting:
                 raise errors.ConnectionFailed(NOT_RUNNING)

@@ -24,9 +24,7 @@ async def _check_removal(node: Node) -> None:
     if (own := machine.node(name)) is not None and own.departure == "remove":
         return
     responding = (await node.health.query_nodes()).nodes
-    down = [
-        each.name for each in machine.nodes() if each.is_staying and each.name not in responding
-    ]
+    down = [each.name for each in machine.nodes() if each.is_staying and each.name not in responding]
     if down:
         raise NoQuorum(
             f"it cannot reach {', '.join(down)}; bring every node back, or remove one that is gone "
@@ -52,9 +50,7 @@ async def _removal_obstacle(node: Node) -> str:
         raise InvalidArgument("its removal was cancelled")
     reasons = [progress["departing"].get(name, "it has not learned of its removal yet")]
     reasons += [
-        f"group {step['group']} cannot move: {step['blocked']}"
-        for step in progress["steps"]
-        if step["blocked"]
+        f"group {step['group']} cannot move: {step['blocked']}" for step in progress["steps"] if step["blocked"]
     ]
     return "; ".join(reasons)
 

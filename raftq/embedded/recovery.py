@@ -121,13 +121,7 @@ class QuorumRecovery:
         assert self._identity is not None, "call inspect first"
         return survivor(self._identity.name, self._identity.first_cluster, self._reports)
 
-    def check(
-        self,
-        groups: list[GroupId],
-        skipped: Collection[GroupId] = (),
-        *,
-        accepts_loss: bool = False,
-    ) -> None:
+    def check(self, groups: list[GroupId], skipped: Collection[GroupId] = (), *, accepts_loss: bool = False) -> None:
         """Check that these groups can be recovered here, leaving out the `skipped` ones.
 
         With `accepts_loss`, their replicas may have lost messages or entries. The recovery gives those up.
@@ -191,10 +185,5 @@ class QuorumRecovery:
         """
         assert self._identity is not None, "call inspect first"
         return recover.decide(
-            self._environment,
-            self._identity,
-            self._reports,
-            groups,
-            rejoins=rejoins,
-            source=self._source,
+            self._environment, self._identity, self._reports, groups, rejoins=rejoins, source=self._source
         )

@@ -37,7 +37,5 @@ def relocate(
 def _member(name: str, text: str) -> Member:
     host, port = parse_advertised(text, f"the address of {name!r}")
     if not port:
-        raise InvalidArgument(
-            f"the address of {name!r} needs a port, as in {name}={Address(host, 7500)}"
-        )
+        raise InvalidArgument(f"the address of {name!r} needs a port, as in {name}={Address(host, 7500)}")
     return Member(name, host, port)

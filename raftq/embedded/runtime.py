@@ -22,14 +22,7 @@ from raftq.base.env.disk import RealDisk
 from raftq.base.env.entropy import RealEntropy, secure_bytes
 from raftq.base.env.network import RealNetwork, is_wildcard, own_host, parse_ip
 from raftq.base.env.offload import offload
-from raftq.base.limits import (
-    BALLAST_BYTES,
-    FEATURE_LEVEL,
-    MAX_NODE_NAME,
-    MIB,
-    READ_RETRY_MICROS,
-    SECOND,
-)
+from raftq.base.limits import BALLAST_BYTES, FEATURE_LEVEL, MAX_NODE_NAME, MIB, READ_RETRY_MICROS, SECOND
 from raftq.base.observability.logs import logger
 from raftq.base.security import scram
 from raftq.base.security.pending_connections import small_port_limit
@@ -197,15 +190,12 @@ class LoopRuntime:
         self._config = NodeConfig(
             name=name,
             listen=parse_address(listen),
-            members=tuple(
-                Member(member, *parse_address(address)) for member, address in members.items()
-            ),
+            members=tuple(Member(member, *parse_address(address)) for member, address in members.items()),
             advertise=parse_advertised(advertise, "--advertise") if advertise else None,
             peer_listen=parse_address(peer_listen) if peer_listen else None,
             has_seeds=options.seeds is not None,
             pinned_peer_address=parse_address(pinned) if pinned else None,
-            is_seed_in_certificate=self._tls is None
-            or self._tls.covers_peer_host(parse_address(members[name]).host),
+            is_seed_in_certificate=self._tls is None or self._tls.covers_peer_host(parse_address(members[name]).host),
             groups=options.groups,
             buffer_bytes=buffer_share(options.buffer_memory, processes=1),
             ballast_bytes=BALLAST_BYTES,  # A spare file, which the node deletes on a full disk.
@@ -246,9 +236,7 @@ class LoopRuntime:
             verifier = await offload(scram.make_verifier, password, secure_bytes(scram.SALT_BYTES))
             config = replace(config, admin_verifier=verifier, reset_admin_password=reset)
         elif reset:
-            raise InvalidArgument(
-                "give the new password in RAFTQ_ADMIN_PASSWORD or --admin-password-file"
-            )
+            raise InvalidArgument("give the new password in RAFTQ_ADMIN_PASSWORD or --admin-password-file")
         own = config.members[0]
         picks_peer_port = self._options.members is None and own.port == 0
         try:
@@ -276,9 +264,7 @@ class LoopRuntime:
         client_addresses = {self.server.client_address, self.server.context.advertised_address()}
         # Lets a blocking call on this loop refuse to wait for this node, which would deadlock.
         self._unregister = own_loop.register(
-            own_loop.LoopNode(
-                frozenset(client_addresses), lambda: len(self.server.identity.members)
-            )
+            own_loop.LoopNode(frozenset(client_addresses), lambda: len(self.server.identity.members))
         )
         return self._addresses
 
@@ -292,9 +278,7 @@ class LoopRuntime:
             key = f"{own.name} {config.listen.host}:{config.listen.port}"
             free = await repeatable_address(network, own.host, key, reservations)
         else:
-            [free] = await free_addresses(
-                network, RealEntropy(), 1, host=own.host, reservations=reservations
-            )
+            [free] = await free_addresses(network, RealEntropy(), 1, host=own.host, reservations=reservations)
         return replace(config, members=(Member(own.name, own.host, free.port),), peer_listen=None)
 
     async def serve(
@@ -495,9 +479,7 @@ def buffer_share(buffer_memory: Size | None, processes: int) -> int:
     container_bytes = memory_limit(hard_only=buffer_memory is not None)
     share = read_buffer_memory(buffer_memory, container_bytes) // processes
     if share < MIB:
-        raise InvalidArgument(
-            f"{processes} processes share buffer_memory, and each needs 1 MiB; raise it"
-        )
+        raise InvalidArgument(f"{processes} processes share buffer_memory, and each needs 1 MiB; raise it")
     return share
 
 
@@ -588,15 +570,11 @@ def _with_membership(config: NodeConfig, options: NodeOptions) -> NodeConfig:
     if type(options.replication_factor) is not int or factor not in (1, 3, 5):
         raise InvalidArgument(f"the replication factor must be 1, 3 or 5, not {factor!r}")
     if factor != config.replication_factor and not levels.SCALING.at(config.max_feature_level):
-        raise InvalidArgument(
-            f"another replication factor than 3 needs feature level {levels.SCALING.level}"
-        )
+        raise InvalidArgument(f"another replication factor than 3 needs feature level {levels.SCALING.level}")
     if options.join is not None:
         parse_url(options.join)
         if len(config.members) > 1:
-            raise InvalidArgument(
-                "give either the initial members (--cluster) or a cluster to join (--join), not both"
-            )
+            raise InvalidArgument("give either the initial members (--cluster) or a cluster to join (--join), not both")
     config = replace(config, replication_factor=factor, is_joining=options.join is not None)
     own = Address(config.members[0].host, config.members[0].port)
     if options.members is not None or not own.port:

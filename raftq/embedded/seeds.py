@@ -23,9 +23,7 @@ def parse_seeds(seeds: str | Sequence[str], *, port: int = PEER_PORT) -> dict[st
     for entry in entries:
         name, equals, text = map(str.strip, entry.rpartition("="))
         if not text or (equals and not name) or "/" in text or len(text.split()) > 1:
-            raise InvalidArgument(
-                f"{entry!r} in --seeds must look like n1.example.com or n1=10.0.0.1:7500"
-            )
+            raise InvalidArgument(f"{entry!r} in --seeds must look like n1.example.com or n1=10.0.0.1:7500")
         address = parse_advertised(text, "an entry of --seeds", port)
         if not address.port:
             raise InvalidArgument(f"the peer port of {entry!r} in --seeds must not be 0")

@@ -98,9 +98,7 @@ class ControlledCluster:
             raise InvalidArgument(f"advance takes 0 seconds to 100 years, not {seconds:g} s")
         self._clock.offset += round(seconds * SECOND)
         target = self._clock.wall()
-        self._bridge.run(
-            wait_until_ready("the cluster", lambda: self._behind(target), READY_SECONDS)
-        )
+        self._bridge.run(wait_until_ready("the cluster", lambda: self._behind(target), READY_SECONDS))
 
     def _behind(self, target: Micros) -> list[str]:
         """Return the groups that have not reached `target` yet."""

@@ -101,8 +101,7 @@ class ThreadRuntime:
     def _check_not_forked(self) -> None:
         if self._owner != process_id():
             raise InvalidArgument(
-                'the node runs on a thread of the parent process; use run_in="process" '
-                "to inspect it after a fork"
+                'the node runs on a thread of the parent process; use run_in="process" to inspect it after a fork'
             )
 
     def not_ready(self) -> list[str]:

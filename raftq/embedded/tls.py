@@ -130,9 +130,7 @@ class NodeTls:
     def secure(self, environment: Environment) -> Environment:
         """The environment with TLS for clients and mutual TLS for peers."""
         # ProtocolError, because clients of every version know it and do not retry it.
-        to_client = ProtocolError(
-            "this port requires TLS: use a raftqs:// url, with the cluster's CA in RAFTQ_TLS_CA"
-        )
+        to_client = ProtocolError("this port requires TLS: use a raftqs:// url, with the cluster's CA in RAFTQ_TLS_CA")
         to_peer = ProtocolError(
             "this peer port requires TLS: start the node with --tls-cert and --tls-mode prefer or require"
         )

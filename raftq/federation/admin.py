@@ -69,9 +69,7 @@ class MovedMessages(int):
         return made
 
 
-async def _why_not_exact(
-    queue: QueueRecord, source: MemberClient, target: MemberClient
-) -> str | None:
+async def _why_not_exact(queue: QueueRecord, source: MemberClient, target: MemberClient) -> str | None:
     """Return why the part must be moved by publishing it again; None if it can move exactly.
 
     Raises: AccessDenied if an exact move has begun that this user cannot continue.
@@ -164,9 +162,7 @@ class FederationAdministration:
     async def _put(self, record: ClusterRecord, **changes: bool) -> None:
         record = msgspec.structs.replace(record, **changes)
         await self._registry.call_home(
-            ops.PUT_FEDERATION_CLUSTER(
-                name=record.name, id=record.id, url=record.url, draining=record.draining
-            )
+            ops.PUT_FEDERATION_CLUSTER(name=record.name, id=record.id, url=record.url, draining=record.draining)
         )
 
     async def status(self) -> FederationStatus:
@@ -219,13 +215,7 @@ class FederationAdministration:
         return row
 
     async def move_queue(
-        self,
-        name: str,
-        to: str,
-        *,
-        source: str | None = None,
-        redrive: bool = False,
-        progress: Progress | None = None,
+        self, name: str, to: str, *, source: str | None = None, redrive: bool = False, progress: Progress | None = None
     ) -> MovedMessages:
         """Move a live queue, or finish an interrupted move. Returns the number of messages copied.
 
@@ -259,18 +249,14 @@ class FederationAdministration:
         if source is not None and source not in queue.layout.parts:
             raise InvalidArgument(f"queue {name!r} has no part on cluster {source!r}")
         wanted = [source] if source else sorted(queue.layout.parts)
-        parts = [
-            p for p in dict.fromkeys([running.source, *wanted] if running else wanted) if p != to
-        ]
+        parts = [p for p in dict.fromkeys([running.source, *wanted] if running else wanted) if p != to]
         for at, part in enumerate(parts):
             members = registry.member(part), registry.member(to)
             await together(each.reach() for each in members)
             reason = await _why_not_exact(queue, *members)
             try:
                 if queue.layout.move is None:
-                    await self._prepare_move(
-                        queue, parts[at:], to, is_exact=not reason, redrive=redrive
-                    )
+                    await self._prepare_move(queue, parts[at:], to, is_exact=not reason, redrive=redrive)
             except (Busy, QueueExists, QueueNotFound):
                 if (await registry.fetch(name)).revision == queue.revision:
                     raise
@@ -278,9 +264,7 @@ class FederationAdministration:
             if now.revision != queue.revision:  # Another client is moving it.
                 if source and source not in now.layout.parts and not now.layout.move:
                     break
-                more = await self.move_queue(
-                    name, to, source=source, redrive=redrive, progress=progress
-                )
+                more = await self.move_queue(name, to, source=source, redrive=redrive, progress=progress)
                 return MovedMessages(copied + more, is_exact=is_exact and more.is_exact)
             if reason:
                 log.warning("moving %r by publishing its messages again, because %s", name, reason)
@@ -301,9 +285,7 @@ class FederationAdministration:
         await together(ending.clean_source(queue, each) for each in sources)
         await ending.remove_copy(queue, target)
         is_merge = to in queue.layout.parts
-        await check_move(
-            queue.name, sources, target, is_merge=is_merge, is_exact=is_exact, redrive=redrive
-        )
+        await check_move(queue.name, sources, target, is_merge=is_merge, is_exact=is_exact, redrive=redrive)
         if not is_merge:
             await check_quotas(sources[0], target, queue.name)
         config = (await sources[0].get_queue(queue.name)).config
@@ -362,12 +344,7 @@ class FederationAdministration:
             log.warning("delete the partial copy of %r on cluster %r", name, cluster)
 
     async def drain_cluster(
-        self,
-        name: str,
-        *,
-        cancel: bool = False,
-        redrive: bool = False,
-        progress: Progress | None = None,
+        self, name: str, *, cancel: bool = False, redrive: bool = False, progress: Progress | None = None
     ) -> dict[str, str]:
         """Close a cluster to new queues and move its queues away. Returns where each went.
 
@@ -383,18 +360,13 @@ class FederationAdministration:
         while not cancel and (queues := await self._queues_on(name)):
             member = registry.member(name)
             await member.reach()
-            fed = {
-                each.config.get("dead_letter_queue")
-                for each in require_complete(await member.list_queues())
-            }
+            fed = {each.config.get("dead_letter_queue") for each in require_complete(await member.list_queues())}
             for queue in [each for each in queues if each.name not in fed] or queues[:1]:
                 if to := await self._move_away(queue.name, name, progress, redrive=redrive):
                     moved[queue.name] = to
         return moved
 
-    async def _move_away(
-        self, name: str, cluster: str, progress: Progress | None, *, redrive: bool
-    ) -> str | None:
+    async def _move_away(self, name: str, cluster: str, progress: Progress | None, *, redrive: bool) -> str | None:
         """Run or end one move of a queue, if it is still on the cluster. Returns where it went."""
         registry = self._registry
         try:
@@ -470,10 +442,7 @@ class FederationAdministration:
             await registry.write(queue.name, queue.revision, None)
             return
         # Keys hash to slots, each of which names a cluster.
-        slots = tuple(
-            others[at % len(others)] if name == cluster else name
-            for at, name in enumerate(layout.slots)
-        )
+        slots = tuple(others[at % len(others)] if name == cluster else name for at, name in enumerate(layout.slots))
         move = None if move and cluster in (move.source, move.target) else move
         ended = await registry.update(queue, parts=parts, slots=slots, move=move)
         if move is None and layout.move and layout.move.source in parts:

@@ -84,9 +84,7 @@ async def adopt(registry: Registry, added: str, report: Callable[[Adoption], Non
             log.warning("%s", text)
 
 
-async def find_conflicts(
-    registry: Registry, clusters: Iterable[str], queues: list[QueueRecord]
-) -> list[ConflictRow]:
+async def find_conflicts(registry: Registry, clusters: Iterable[str], queues: list[QueueRecord]) -> list[ConflictRow]:
     """Find unregistered queues that have a federated queue's name, on the clusters that respond."""
     if registry.shards is None or not queues:
         return []
@@ -129,10 +127,7 @@ async def _await_fence(registry: Registry, member: MemberClient) -> None:
 
 
 async def _find_strays(
-    registry: Registry,
-    clusters: Iterable[str],
-    records: Mapping[str, QueueRecord],
-    is_wanted: Callable[[str], bool],
+    registry: Registry, clusters: Iterable[str], records: Mapping[str, QueueRecord], is_wanted: Callable[[str], bool]
 ) -> tuple[dict[str, list[FoundQueue]], list[str]]:
     """Return this federation's queues that are not in their record, and the errors of the search."""
     assert registry.shards is not None
@@ -159,9 +154,7 @@ async def _find_strays(
             member.problem = None
             queues = (
                 each
-                for each in filter(
-                    may_be_part, require_complete(await member.run(member.list_queues()))
-                )
+                for each in filter(may_be_part, require_complete(await member.run(member.list_queues())))
                 if is_wanted(each.name) and _is_stray(records.get(each.name), member, each.id)
             )
             await at_most(_AT_ONCE, (look_at(member, each) for each in queues))
@@ -172,9 +165,7 @@ async def _find_strays(
     return strays, sorted(errors)
 
 
-async def _register(
-    registry: Registry, name: str, located: list[FoundQueue], result: Adoption
-) -> None:
+async def _register(registry: Registry, name: str, located: list[FoundQueue], result: Adoption) -> None:
     """Adopt the queues of one name, or report a conflict.
 
     The record is read again, because another client may be creating, moving or deleting the queue.
@@ -214,9 +205,7 @@ async def _gone_parts(registry: Registry, queue: QueueRecord) -> list[str]:
     ]
 
 
-async def _follow_moves(
-    registry: Registry, queue: QueueRecord, gone: list[str], located: list[FoundQueue]
-) -> bool:
+async def _follow_moves(registry: Registry, queue: QueueRecord, gone: list[str], located: list[FoundQueue]) -> bool:
     """Replace each part that is gone with the queue whose markers claim its slots. False unless all match."""
     layout, slots = queue.layout, queue.layout.slots
     replacements = {
@@ -231,16 +220,12 @@ async def _follow_moves(
     await registry.update(
         queue,
         parts=parts | {each.member.name: each.queue.id for each in located},
-        slots=tuple(
-            replacements[name].member.name if name in replacements else name for name in slots
-        ),
+        slots=tuple(replacements[name].member.name if name in replacements else name for name in slots),
     )
     return True
 
 
-async def _write_record(
-    registry: Registry, name: str, revision: int, located: list[FoundQueue]
-) -> bool:
+async def _write_record(registry: Registry, name: str, revision: int, located: list[FoundQueue]) -> bool:
     assert registry.shards is not None
     located = [
         await inspect(registry.shards.home, each.member, each.queue)

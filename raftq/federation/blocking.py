@@ -8,11 +8,7 @@ from raftq.client.blocking.client import BaseBlockingClient
 from raftq.client.blocking.consumer import BlockingConsumer
 from raftq.client.blocking.message import requeue_missed
 from raftq.client.blocking.producer import BlockingPendingReceipt, BlockingProducer
-from raftq.client.blocking.wrappers import (
-    blocking,
-    blocking_factory,
-    blocking_receive,
-)
+from raftq.client.blocking.wrappers import blocking, blocking_factory, blocking_receive
 from raftq.federation.client import AsyncFederatedClient, BaseFederatedClient
 from raftq.federation.clusters.registry import ClusterOptions
 from raftq.federation.message import BlockingFederatedMessage
@@ -54,20 +50,12 @@ class FederatedClient(BaseBlockingClient[BaseFederatedClient[BlockingFederatedMe
     """
 
     def __init__(
-        self,
-        url: str | None = None,
-        *,
-        cluster_options: ClusterOptions | None = None,
-        **options: Unpack[ClientOptions],
+        self, url: str | None = None, *, cluster_options: ClusterOptions | None = None, **options: Unpack[ClientOptions]
     ) -> None:
         kind = BlockingFederatedMessage
-        super().__init__(
-            partial(BaseFederatedClient, url, kind, cluster_options=cluster_options, **options)
-        )
+        super().__init__(partial(BaseFederatedClient, url, kind, cluster_options=cluster_options, **options))
 
-    receive = blocking_receive(
-        AsyncFederatedClient.receive, BlockingFederatedMessage, requeue_missed
-    )
+    receive = blocking_receive(AsyncFederatedClient.receive, BlockingFederatedMessage, requeue_missed)
     producer = blocking_factory(AsyncFederatedClient.producer, BlockingFederatedProducer)
     consumer = blocking_factory(AsyncFederatedClient.consumer, BlockingFederatedConsumer)
 

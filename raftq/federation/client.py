@@ -25,11 +25,7 @@ from raftq.client.consuming.settle import error_about, settle_error
 from raftq.client.lifetime import ManagedClient
 from raftq.client.message import BaseMessage, WrapSettler
 from raftq.client.options import ManyOptions, MessageOptions
-from raftq.client.producing.encoding import (
-    as_bytes,
-    encode_many,
-    envelope_of,
-)
+from raftq.client.producing.encoding import as_bytes, encode_many, envelope_of
 from raftq.client.producing.producer import DEFAULT_WINDOW, check_batching
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.federation.admin import FederationAdministration
@@ -48,11 +44,7 @@ from raftq.federation.subscriptions import refuse_filter
 
 
 class BaseFederatedClient(
-    QueueAdministration,
-    FederationAdministration,
-    ShardAdministration,
-    ManagedClient,
-    Generic[AnyFederated],
+    QueueAdministration, FederationAdministration, ShardAdministration, ManagedClient, Generic[AnyFederated]
 ):
     """The implementation that the asynchronous and the blocking federated client share.
 
@@ -138,12 +130,7 @@ class BaseFederatedClient(
         raise _needs_one_cluster("trim", log)
 
     def producer(
-        self,
-        queue: str,
-        *,
-        name: str | None = None,
-        linger: Duration | None = None,
-        window: int = DEFAULT_WINDOW,
+        self, queue: str, *, name: str | None = None, linger: Duration | None = None, window: int = DEFAULT_WINDOW
     ) -> FederatedProducer:
         """A buffering producer: `async with client.producer("orders") as producer`.
 
@@ -212,10 +199,7 @@ class BaseFederatedClient(
 
         async def take(member: MemberClient, count: int) -> list[Any]:
             taken[member] = await member.receive(
-                queue,
-                max_messages=count,
-                subscription=subscription,
-                visibility_timeout=visibility_timeout,
+                queue, max_messages=count, subscription=subscription, visibility_timeout=visibility_timeout
             )
             return taken[member]
 
@@ -265,13 +249,7 @@ class BaseFederatedClient(
         await self._by_cluster(messages, MemberClient.ack)
 
     async def nack(
-        self,
-        messages: Messages,
-        *,
-        delay: Duration = 0.0,
-        reason: str = "",
-        count: bool = True,
-        reject: bool = False,
+        self, messages: Messages, *, delay: Duration = 0.0, reason: str = "", count: bool = True, reject: bool = False
     ) -> None:
         """Report a failure; see `Message.nack`."""
         if tracing.is_enabled and tracing.is_outermost():
@@ -339,34 +317,24 @@ class BaseFederatedClient(
         return await self._settle_leases(
             queue,
             [(handle, 0) for handle in handles],
-            lambda member, pairs: member.ack_leases(
-                queue, [handle for handle, _ in pairs], subscription=subscription
-            ),
+            lambda member, pairs: member.ack_leases(queue, [handle for handle, _ in pairs], subscription=subscription),
         )
 
     async def set_lease_timeouts(
-        self,
-        queue: str,
-        timeouts: Iterable[tuple[str, Duration]],
-        *,
-        subscription: str = DEFAULT_SUBSCRIPTION,
+        self, queue: str, timeouts: Iterable[tuple[str, Duration]], *, subscription: str = DEFAULT_SUBSCRIPTION
     ) -> list[LeaseResult]:
         """Extend or shorten leases, given pairs of a handle and seconds from now."""
         return await self._settle_leases(
             queue,
             [(handle, seconds) for handle, seconds in timeouts],
-            lambda member, pairs: member.set_lease_timeouts(
-                queue, pairs, subscription=subscription
-            ),
+            lambda member, pairs: member.set_lease_timeouts(queue, pairs, subscription=subscription),
         )
 
     async def _settle_leases(
         self,
         queue: str,
         pairs: list[tuple[str, Duration]],
-        settle: Callable[
-            [MemberClient, list[tuple[str, Duration]]], Coroutine[Any, Any, list[LeaseResult]]
-        ],
+        settle: Callable[[MemberClient, list[tuple[str, Duration]]], Coroutine[Any, Any, list[LeaseResult]]],
     ) -> list[LeaseResult]:
         registry = self._registry
         await registry.lookup(queue)
@@ -433,11 +401,7 @@ class AsyncFederatedClient(BaseFederatedClient[FederatedMessage]):
     """
 
     def __init__(
-        self,
-        url: str | None = None,
-        *,
-        cluster_options: ClusterOptions | None = None,
-        **options: Unpack[ClientOptions],
+        self, url: str | None = None, *, cluster_options: ClusterOptions | None = None, **options: Unpack[ClientOptions]
     ) -> None:
         super().__init__(url, FederatedMessage, cluster_options=cluster_options, **options)
 

@@ -88,10 +88,7 @@ class FederatedConsumer(Generic[AnyFederated]):
         return await self.open()
 
     async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.is_closed = True
         try:
@@ -225,9 +222,7 @@ class FederatedConsumer(Generic[AnyFederated]):
     def _is_done(self, consumer: Consumer[AnyFederated]) -> bool:
         return bool(self._options.get("auto_ack")) or not consumer.has_unsettled()
 
-    async def _close_part(
-        self, consumer: Consumer[AnyFederated], error: BaseException | None = None
-    ) -> None:
+    async def _close_part(self, consumer: Consumer[AnyFederated], error: BaseException | None = None) -> None:
         member = self._former[consumer]
         with suppress(RaftqError):
             await member.run(consumer.__aexit__(None, error, None))
@@ -296,9 +291,7 @@ class FederatedConsumer(Generic[AnyFederated]):
                 self._drop_part(member)
         return self._taken.popleft()
 
-    async def _take(
-        self, member: MemberClient, consumer: Consumer[AnyFederated], gone: list[MemberClient]
-    ) -> None:
+    async def _take(self, member: MemberClient, consumer: Consumer[AnyFederated], gone: list[MemberClient]) -> None:
         try:
             self._taken.append(await anext(consumer))
             self._share()

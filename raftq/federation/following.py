@@ -15,12 +15,7 @@ from raftq.base.partial_effects import after_effect
 from raftq.base.task_groups import cancel_all
 from raftq.base.wire import operations as ops
 from raftq.base.wire.requests import NACK, SettleItem
-from raftq.client.consuming.settle import (
-    RangesByTarget,
-    SettleAction,
-    Settling,
-    unapplied_items,
-)
+from raftq.client.consuming.settle import RangesByTarget, SettleAction, Settling, unapplied_items
 from raftq.client.message import Target
 from raftq.client.ports import Outside
 from raftq.client.transport.queue_info import QueueInfo, queue_info
@@ -50,20 +45,14 @@ async def queue_with_id(router: Router, name: str, queue: int, seconds: float) -
 class FollowingSettling(Settling):
     """Settles messages in one cluster of a federation, and passes on those whose queue has moved away."""
 
-    def __init__(
-        self, router: Router, sessions: Sessions, outside: Outside, seconds: float, follow: Follow
-    ) -> None:
+    def __init__(self, router: Router, sessions: Sessions, outside: Outside, seconds: float, follow: Follow) -> None:
         super().__init__(sessions, outside, seconds, router.hurry)
         self._router = router
         self._follow = follow
         self._requeues: set[asyncio.Task[None]] = set()
 
     async def send(
-        self,
-        deadline: RetryDeadline,
-        target: Target,
-        items: list[SettleItem],
-        action: SettleAction,
+        self, deadline: RetryDeadline, target: Target, items: list[SettleItem], action: SettleAction
     ) -> list[SettleItem]:
         try:
             stale = await super().send(deadline, target, items, action)
@@ -83,25 +72,15 @@ class FollowingSettling(Settling):
             return await self._send_on(deadline, target, stale, action)
 
     async def _send_on(
-        self,
-        deadline: RetryDeadline,
-        target: Target,
-        items: list[SettleItem],
-        action: SettleAction,
+        self, deadline: RetryDeadline, target: Target, items: list[SettleItem], action: SettleAction
     ) -> list[SettleItem]:
         destination = await self._follow(target.queue, target.queue_id)
         if destination is None:
             raise QueueNotFound(f"queue {target.queue!r} was deleted, or its messages were copied")
-        return await destination[0].adopt(
-            deadline, target._replace(queue_id=destination[1]), items, action
-        )
+        return await destination[0].adopt(deadline, target._replace(queue_id=destination[1]), items, action)
 
     async def adopt(
-        self,
-        deadline: RetryDeadline,
-        target: Target,
-        items: list[SettleItem],
-        action: SettleAction,
+        self, deadline: RetryDeadline, target: Target, items: list[SettleItem], action: SettleAction
     ) -> list[SettleItem]:
         """Settle deliveries that began in another cluster. Returns the stale ranges."""
         info = await queue_with_id(self._router, target.queue, target.queue_id, deadline.left())
@@ -120,9 +99,7 @@ class FollowingSettling(Settling):
     def requeue(self, runs: RangesByTarget, delay_us: int = 0) -> None:
         async def nack() -> None:
             with suppress(RaftqError):  # The visibility timeout requeues them.
-                await self.settle(
-                    runs, NACK, time_us=delay_us, count=False, seconds=REQUEUE_SECONDS
-                )
+                await self.settle(runs, NACK, time_us=delay_us, count=False, seconds=REQUEUE_SECONDS)
 
         if runs:
             task = asyncio.get_running_loop().create_task(nack())

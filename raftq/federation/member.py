@@ -107,11 +107,7 @@ class ClusterClient(PartitionClient):
         return f"{self._router.cluster:032x}"
 
     async def call_within(
-        self,
-        request: ops.Call[ops.Reply],
-        seconds: float,
-        *,
-        no_retry: tuple[type[RaftqError], ...] = (),
+        self, request: ops.Call[ops.Reply], seconds: float, *, no_retry: tuple[type[RaftqError], ...] = ()
     ) -> ops.Reply:
         """`call` with a timeout of its own."""
         return await self._router.call(request, seconds, no_retry=no_retry)
@@ -147,9 +143,7 @@ class MemberClient(ClusterClient):
         """Weak, as is `_settling`'s reference to this member, so that a dropped client is freed at once."""
         follow = weakref.WeakMethod(self._settling_after_move)
 
-        async def follow_move(
-            name: str, queue: QueueId
-        ) -> tuple[FollowingSettling, QueueId] | None:
+        async def follow_move(name: str, queue: QueueId) -> tuple[FollowingSettling, QueueId] | None:
             method = follow()
             return await method(name, queue) if method else None
 
@@ -293,9 +287,7 @@ class MemberClient(ClusterClient):
         if key in self._part_producers:
             return
         locate = partial(_arrival, weakref.ref(self))
-        producer = PartProducer(
-            self._router, self._times, queue, locate, window=key.window, seconds=self.timeout
-        )
+        producer = PartProducer(self._router, self._times, queue, locate, window=key.window, seconds=self.timeout)
         producer.open_producers = self._resources.producers
         await self.run(producer.open())
         if producer.queue_id != key.queue_id:
@@ -328,9 +320,7 @@ class MemberClient(ClusterClient):
 
     async def call_group(self, request: ops.Call[ops.Reply], seconds: float) -> ops.Reply:
         """Run an operation on the leader of the group that it names. A full group is not waited for."""
-        return await self._router.call(
-            request, seconds, group=request["group"], no_retry=(QueueFull, StorageFull)
-        )
+        return await self._router.call(request, seconds, group=request["group"], no_retry=(QueueFull, StorageFull))
 
     def destination(self, queue: int = 0, revision: int = 0) -> Destination:
         """This cluster, as a source records it."""
@@ -375,9 +365,7 @@ class MemberClient(ClusterClient):
         member = await member_at(destination) if member_at else None
         return (member, QueueId(destination.queue)) if member else None
 
-    async def _settling_after_move(
-        self, name: str, queue: QueueId
-    ) -> tuple[FollowingSettling, QueueId] | None:
+    async def _settling_after_move(self, name: str, queue: QueueId) -> tuple[FollowingSettling, QueueId] | None:
         moved = await self.moved_to(name, queue)
         return (moved[0]._settling, moved[1]) if moved else None  # noqa: SLF001
 
@@ -403,9 +391,7 @@ class MemberClient(ClusterClient):
         message = self._kind(lease.message.body, lease.message.offset, lease.message.source)
         return lease._replace(handle=f"{lease.handle}.{self.name}", message=message)
 
-    async def wait_for_messages(
-        self, queue: str, subscription: str, seconds: float, *, workers: int = 0
-    ) -> None:
+    async def wait_for_messages(self, queue: str, subscription: str, seconds: float, *, workers: int = 0) -> None:
         """Return when a message may be ready, without taking it."""
         receiver, _ = await self._receiver(queue, subscription, self)
         await receiver.wait_ready(seconds, workers=workers)
@@ -428,9 +414,7 @@ class MemberClient(ClusterClient):
         await self.close(flush=False, goodbye=False)
 
 
-async def _arrival(
-    reference: "weakref.ref[MemberClient]", name: str, queue: QueueId
-) -> QueueLocation | None:
+async def _arrival(reference: "weakref.ref[MemberClient]", name: str, queue: QueueId) -> QueueLocation | None:
     member = reference()
     moved = await member.moved_to(name, queue) if member else None
     return await moved[0].arrival(name, moved[1]) if moved else None
@@ -464,11 +448,7 @@ class _ConsumerSettler:
     Those messages are delivered again.
     """
 
-    def __init__(
-        self,
-        settler: Settler,
-        run: Callable[[Coroutine[Any, Any, None]], Coroutine[Any, Any, None]],
-    ) -> None:
+    def __init__(self, settler: Settler, run: Callable[[Coroutine[Any, Any, None]], Coroutine[Any, Any, None]]) -> None:
         self._settler = settler
         self._run = run
 
@@ -477,9 +457,7 @@ class _ConsumerSettler:
             with suppress(ConnectionFailed, QueueNotFound):
                 await self._run(self._settler.settle_ack(rest))
 
-    async def settle_nack(
-        self, messages: Sequence[BaseMessage], **how: Unpack[NackOptions]
-    ) -> None:
+    async def settle_nack(self, messages: Sequence[BaseMessage], **how: Unpack[NackOptions]) -> None:
         try:
             await self._run(self._settler.settle_nack(messages, **how))
         except (ConnectionFailed, QueueNotFound):

@@ -111,9 +111,7 @@ class PartProducer(Producer):
         added_bytes = 0 if self._seal_body is None else OVERHEAD_BYTES
         return max(map(len, bodies)) + added_bytes > self._max_message_bytes
 
-    def try_send(
-        self, messages: EncodedMessages, *, is_bounded: bool
-    ) -> Callable[[], Awaitable[Results]]:
+    def try_send(self, messages: EncodedMessages, *, is_bounded: bool) -> Callable[[], Awaitable[Results]]:
         """Start to send, and return a function that waits for the results.
 
         The function may be called again if its caller was cancelled. Unless it `is_bounded`, the
@@ -206,9 +204,7 @@ class PartProducer(Producer):
                 return None
         return None
 
-    async def _resend_to(
-        self, arrival: QueueLocation, failed: OutgoingBatch, data: bytes
-    ) -> MovedReceipts:
+    async def _resend_to(self, arrival: QueueLocation, failed: OutgoingBatch, data: bytes) -> MovedReceipts:
         header, seconds = read_header(data), self._seconds
         # The producer id, epoch and next sequence number, as Kafka has them.
         identity = ProducerIdentity(arrival.router, arrival.queue, header.partition, None)

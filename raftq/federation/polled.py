@@ -52,9 +52,7 @@ class PolledParts(FederatedConsumer[Any]):
 
     async def _first_info(self) -> QueueInfo:
         registry = self._registry
-        for member in map(
-            registry.member, sorted((await registry.lookup(self._queue)).layout.parts)
-        ):
+        for member in map(registry.member, sorted((await registry.lookup(self._queue)).layout.parts)):
             with suppress(ConnectionFailed, QueueNotFound):
                 return await member.run(member.current_queue(self._queue))
         raise ConnectionFailed(f"no part of queue {self._queue!r} is available")
@@ -123,9 +121,7 @@ class PolledParts(FederatedConsumer[Any]):
                 # `tolerant` does not wait for a cluster that is down.
                 await member.tolerant(consumer).settle_ack([message])
 
-    async def settle_nack(
-        self, messages: Sequence[BaseMessage], **how: Unpack[NackOptions]
-    ) -> None:
+    async def settle_nack(self, messages: Sequence[BaseMessage], **how: Unpack[NackOptions]) -> None:
         for message in messages:
             for member, consumer in self._holding(message):
                 await member.tolerant(consumer).settle_nack([message], **how)

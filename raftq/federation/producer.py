@@ -18,12 +18,7 @@ from raftq.base.outcomes import own_copy
 from raftq.base.single_flight import SingleFlight
 from raftq.client import tracing
 from raftq.client.options import ManyOptions, MessageOptions
-from raftq.client.producing.encoding import (
-    Envelope,
-    as_bytes,
-    encode_many,
-    envelope_of,
-)
+from raftq.client.producing.encoding import Envelope, as_bytes, encode_many, envelope_of
 from raftq.client.producing.failures import SubmitFailures
 from raftq.client.producing.producer import BUFFER_BYTES, too_large_error
 from raftq.client.transport.retry import final_error
@@ -71,12 +66,7 @@ class FederatedProducer:
     """
 
     def __init__(
-        self,
-        registry: Registry,
-        sender: FederatedSender,
-        queue: str,
-        linger: float | None,
-        window: int,
+        self, registry: Registry, sender: FederatedSender, queue: str, linger: float | None, window: int
     ) -> None:
         self.queue = queue
         self._registry = registry  # Has each queue's parts (its layout), and the clusters' clients.
@@ -125,10 +115,7 @@ class FederatedProducer:
             else:
                 limits.append(info.max_message_bytes)
 
-        requests = [
-            partial(request_limit, registry.member(name))
-            for name in registry.available(layout.writable)
-        ]
+        requests = [partial(request_limit, registry.member(name)) for name in registry.available(layout.writable)]
         if requests:
             await race([*requests, partial(asyncio.sleep, min(_LIMIT_SECONDS, registry.timeout))])
         self._max_bytes = max(limits, default=None)
@@ -143,10 +130,7 @@ class FederatedProducer:
         return await self.open()
 
     async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._is_closed = True
         self._is_due.set()
@@ -238,9 +222,7 @@ class FederatedProducer:
         envelope = envelope_of(key, headers, options, self._registry.outside.clock)
         return await self._offer(as_bytes(body), envelope, is_awaited=False)
 
-    async def _offer(
-        self, body: bytes, envelope: Envelope, *, is_awaited: bool
-    ) -> asyncio.Future[FederatedReceipt]:
+    async def _offer(self, body: bytes, envelope: Envelope, *, is_awaited: bool) -> asyncio.Future[FederatedReceipt]:
         """Buffer a message as soon as there is space."""
         if self._is_closed or self._task is None or thread_id() != self._thread:
             self._check_open()

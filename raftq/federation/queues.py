@@ -21,24 +21,13 @@ from raftq.base.queue_options import FILTERS_KEY, exported_options
 from raftq.base.task_groups import together
 from raftq.base.text.parsing import Duration, parse_choice
 from raftq.base.wire import operations as ops
-from raftq.client.administration.existing import (
-    check_encryption,
-    check_exist_ok,
-    differences,
-    log_differences,
-)
+from raftq.client.administration.existing import check_encryption, check_exist_ok, differences, log_differences
 from raftq.client.administration.unread import check_read
 from raftq.client.arguments import own_argument
 from raftq.client.compat.pickles import added_fields_of
 from raftq.client.options import QueueOptions, Start, read_queue_options
 from raftq.client.producing.receipts import Receipt
-from raftq.client.results import (
-    DeadLetter,
-    QueueDescription,
-    QueueSummary,
-    Redriven,
-    SubscriptionUpdate,
-)
+from raftq.client.results import DeadLetter, QueueDescription, QueueSummary, Redriven, SubscriptionUpdate
 from raftq.errors import (
     AccessDenied,
     Busy,
@@ -54,12 +43,7 @@ from raftq.federation.clusters.registry import REFRESH_SECONDS, Registry
 from raftq.federation.clusters.tenancy import create_part
 from raftq.federation.member import MemberClient, log
 from raftq.federation.sending import moving_error
-from raftq.federation.subscriptions import (
-    PartSubscriptions,
-    check_unfiltered,
-    copy_subscriptions,
-    refuse_filter,
-)
+from raftq.federation.subscriptions import PartSubscriptions, check_unfiltered, copy_subscriptions, refuse_filter
 
 Result = TypeVar("Result")
 
@@ -95,15 +79,11 @@ class FederatedDeadLetter(DeadLetter):
 
 
 def _on_cluster(dead_letter: DeadLetter, cluster: str) -> FederatedDeadLetter:
-    values = {
-        each.name: getattr(dead_letter, each.name) for each in fields(dead_letter) if each.init
-    }
+    values = {each.name: getattr(dead_letter, each.name) for each in fields(dead_letter) if each.init}
     return FederatedDeadLetter(**values, cluster=cluster)
 
 
-def _own_positions(
-    positions: Iterable[Receipt | tuple[int, int]],
-) -> list[Receipt | tuple[int, int]]:
+def _own_positions(positions: Iterable[Receipt | tuple[int, int]]) -> list[Receipt | tuple[int, int]]:
     """Copy positions, and any pair that is a list. Raises: InvalidArgument."""
     if not isinstance(positions, Iterable):
         raise InvalidArgument("expected a list of receipts, or of pairs (partition, offset)")
@@ -132,9 +112,7 @@ def _by_cluster(
 def _only_part(name: str, parts: list[MemberClient], argument: str) -> str:
     """The cluster to which a bare offset refers. Raises: InvalidArgument if that is ambiguous."""
     if len(parts) > 1:
-        raise InvalidArgument(
-            f"{argument} needs cluster=, because each part of queue {name!r} has its own offsets"
-        )
+        raise InvalidArgument(f"{argument} needs cluster=, because each part of queue {name!r} has its own offsets")
     return parts[0].name
 
 
@@ -163,9 +141,7 @@ def _check_can_split(name: str, config: Mapping[str, Any]) -> None:
         )
 
 
-async def extend_dead_letter_queue(
-    registry: Registry, config: Mapping[str, Any], clusters: Sequence[str]
-) -> None:
+async def extend_dead_letter_queue(registry: Registry, config: Mapping[str, Any], clusters: Sequence[str]) -> None:
     """Give the dead-letter queue in `config` a part on each of these clusters, as dead letters never leave one."""
     if not (name := config.get("dead_letter_queue")):
         return
@@ -225,9 +201,7 @@ class QueueAdministration:
         prefer = cast("Preference", parse_choice(prefer, get_args(Preference), "prefer"))
         check_exist_ok(exist_ok)
         read_queue_options(options)
-        if clusters is not None and (
-            isinstance(clusters, str) or not clusters or len(set(clusters)) < len(clusters)
-        ):
+        if clusters is not None and (isinstance(clusters, str) or not clusters or len(set(clusters)) < len(clusters)):
             raise InvalidArgument(f"clusters is a list of distinct names, not {clusters!r:.100}")
         clusters = requested = None if clusters is None else list(clusters)
         with suppress(QueueNotFound):
@@ -261,9 +235,7 @@ class QueueAdministration:
         parts = {cluster: part.id for cluster, part in zip(clusters, made, strict=True)}
         layout = Layout(parts, tuple(clusters), prefer)
         with after_effect(), suppress(Busy):
-            return _summary(
-                QueueRecord(name, await registry.write(name, 0, layout), layout), made[0]
-            )
+            return _summary(QueueRecord(name, await registry.write(name, 0, layout), layout), made[0])
         known = await registry.fetch(name)  # Another client was first, and chose other clusters.
         for member in members:
             # `involved` has the clusters with a part, and the target of a move.
@@ -278,19 +250,14 @@ class QueueAdministration:
                 described = await self._registry.member(cluster).describe_queue(queue.name)
                 check_unfiltered(queue.name, described.filters)
 
-    async def _share_subscriptions(
-        self, name: str, adopted: MemberClient, new: list[MemberClient]
-    ) -> None:
+    async def _share_subscriptions(self, name: str, adopted: MemberClient, new: list[MemberClient]) -> None:
         """Give new parts the subscriptions of an adopted queue, if the user may subscribe."""
         for member in new:
             try:
                 await copy_subscriptions(adopted, member, name, self._registry.timeout)
             except AccessDenied as error:
                 log.warning(
-                    "the new part of queue %r on %r lacks the subscriptions of the others: %s",
-                    name,
-                    member.name,
-                    error,
+                    "the new part of queue %r on %r lacks the subscriptions of the others: %s", name, member.name, error
                 )
 
     async def _confirm(
@@ -382,13 +349,10 @@ class QueueAdministration:
         listed = await self._on_available(clusters, MemberClient.list_queues)
         parts = {(cluster, part.id): part for cluster, some in listed.items() for part in some}
         return [
-            _summary(queue, next(filter(None, map(parts.get, queue.layout.parts.items())), None))
-            for queue in queues
+            _summary(queue, next(filter(None, map(parts.get, queue.layout.parts.items())), None)) for queue in queues
         ]
 
-    async def describe_queue(
-        self, name: str, *, subscription: str = DEFAULT_SUBSCRIPTION
-    ) -> FederatedDescription:
+    async def describe_queue(self, name: str, *, subscription: str = DEFAULT_SUBSCRIPTION) -> FederatedDescription:
         """Count a subscription's messages over the available parts."""
 
         def describe(member: MemberClient) -> Coroutine[Any, Any, QueueDescription]:
@@ -463,11 +427,7 @@ class QueueAdministration:
         raise partly from error
 
     async def update_labels(
-        self,
-        name: str,
-        changes: Mapping[str, str | None],
-        *,
-        expected: Mapping[str, str | None] | None = None,
+        self, name: str, changes: Mapping[str, str | None], *, expected: Mapping[str, str | None] | None = None
     ) -> bool:
         """Change labels on every part, if the first part has the `expected` ones."""
         changes = own_argument(changes)
@@ -584,9 +544,7 @@ class QueueAdministration:
             for part in parts
         )
         pairs = zip(parts, found, strict=True)
-        return [
-            _on_cluster(dead_letter, part.name) for part, some in pairs for dead_letter in some
-        ][:limit]
+        return [_on_cluster(dead_letter, part.name) for part, some in pairs for dead_letter in some][:limit]
 
     async def cancel(
         self,

@@ -25,12 +25,7 @@ from raftq.base.wire import operations as ops
 from raftq.client.results import QueueSummary, require_complete
 from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, RaftqError
 from raftq.federation.clusters.registry import Registry
-from raftq.federation.clusters.slot_markers import (
-    SlotMarker,
-    are_complete,
-    noted_layout,
-    read_notes,
-)
+from raftq.federation.clusters.slot_markers import SlotMarker, are_complete, noted_layout, read_notes
 from raftq.federation.member import DepartureStatus, MemberClient
 from raftq.federation.moves import compat, ending
 from raftq.federation.moves.republishing import adopt_copy, is_unfinished_copy
@@ -85,9 +80,7 @@ async def rebuild(
     """
     # A handover is a pair of shards: the previous owner of some names, and the new one.
     pairs = [pair for pair in shards.handovers() if pair[0] in shards.lost]
-    found: dict[tuple[str, str], list[QueueRecord]] = {
-        pair: [] for pair in pairs if pair[1] not in shards.lost
-    }
+    found: dict[tuple[str, str], list[QueueRecord]] = {pair: [] for pair in pairs if pair[1] not in shards.lost}
     if not found:
         return []
 
@@ -159,9 +152,7 @@ async def _restore(
     registry: Registry, shards: ShardMap, lost: str, receiver: str, records: bytes, *, is_last: bool
 ) -> None:
     await registry.call_home(
-        ops.RESTORE_RECORDS(
-            ring_epoch=shards.ring_epoch, lost=lost, to=receiver, records=records, is_last=is_last
-        )
+        ops.RESTORE_RECORDS(ring_epoch=shards.ring_epoch, lost=lost, to=receiver, records=records, is_last=is_last)
     )
 
 

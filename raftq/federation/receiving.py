@@ -121,9 +121,7 @@ class FederatedReceiver:
             if has_place:
                 places.release()
 
-    async def _watch(
-        self, members: list[MemberClient], queue: str, subscription: str, *, seconds_max: float
-    ) -> None:
+    async def _watch(self, members: list[MemberClient], queue: str, subscription: str, *, seconds_max: float) -> None:
         """Wait until one of the parts may have a message, or it is time to start over (rule 1)."""
         if not members:
             await asyncio.sleep(_RETRY_SECONDS)

@@ -16,14 +16,7 @@ from raftq.base.text.commands import raftq_command
 from raftq.client.producing.many import Results
 from raftq.client.producing.producer import DEFAULT_WINDOW
 from raftq.client.producing.receipts import Receipt
-from raftq.errors import (
-    Busy,
-    ClusterMismatch,
-    InvalidArgument,
-    MessageTooLarge,
-    QueueNotFound,
-    RaftqError,
-)
+from raftq.errors import Busy, ClusterMismatch, InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient, ProducerKey
 from raftq.federation.part_producer import MovedReceipts
@@ -270,14 +263,7 @@ class FederatedSender:
         self._record(call, sent.member, sent.share, sent.key, results, was_sent=True)
 
     def _record(
-        self,
-        call: SendCall,
-        member: MemberClient,
-        share: _Share,
-        key: ProducerKey,
-        results: Results,
-        *,
-        was_sent: bool,
+        self, call: SendCall, member: MemberClient, share: _Share, key: ProducerKey, results: Results, *, was_sent: bool
     ) -> None:
         positions = share.positions
         for within, result in results:
@@ -298,12 +284,8 @@ class FederatedSender:
             if isinstance(result, QueueNotFound):
                 member.forget_producer(key)
                 self._registry.suspect_move(call.queue)
-            is_lost = isinstance(result, ClusterMismatch) or (
-                result.retriable and member.problem is not None
-            )
-            may_retry = isinstance(result, QueueNotFound) or (
-                is_lost and (share.fails_over or not was_sent)
-            )
+            is_lost = isinstance(result, ClusterMismatch) or (result.retriable and member.problem is not None)
+            may_retry = isinstance(result, QueueNotFound) or (is_lost and (share.fails_over or not was_sent))
             if not call.is_final:
                 call.error = member.unavailable() if is_lost and member.problem else result
                 call.is_final = not may_retry

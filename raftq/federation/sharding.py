@@ -152,9 +152,7 @@ class ShardAdministration:
         while (shards := await self._current_map()).unrebuilt:
             lost = registry.name_of(shards.unrebuilt[0])
             if shards.previous:  # The ring is changing.
-                rows = await rebuild(
-                    registry, shards, unnoted, lambda done: progress("rebuilding", done, None)
-                )
+                rows = await rebuild(registry, shards, unnoted, lambda done: progress("rebuilding", done, None))
                 if rebuilt:
                     for row in rows:
                         rebuilt(row)

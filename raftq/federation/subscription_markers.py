@@ -53,9 +53,7 @@ class SubscriptionMarker:
             notes = self._notes_among(cursors)
             if self._cursor not in notes and len(cursors) < _CURSORS_MAX:
                 await member.call(
-                    ops.COMMIT_CURSOR(
-                        name=self._queue, cursor=self._cursor, partition=0, offset=0, **scope
-                    )
+                    ops.COMMIT_CURSOR(name=self._queue, cursor=self._cursor, partition=0, offset=0, **scope)
                 )
             for outdated in sorted(notes - {self._cursor}):
                 await member.call(ops.DROP_CURSOR(name=self._queue, cursor=outdated, **scope))

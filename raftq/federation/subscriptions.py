@@ -29,9 +29,7 @@ _CHECK_SECONDS: Final = 30.0
 def refuse_filter(filter: Filter | None) -> None:  # noqa: A002
     """Raise InvalidArgument if a filter is given. Older clients would copy the subscription without it."""
     if filter is not None:
-        raise InvalidArgument(
-            "a federated queue cannot have a subscription with a filter; use a queue in one cluster"
-        )
+        raise InvalidArgument("a federated queue cannot have a subscription with a filter; use a queue in one cluster")
 
 
 def check_unfiltered(queue: str, filtered: Iterable[str]) -> None:
@@ -59,9 +57,7 @@ async def subscribe_like(member: MemberClient, queue: str, spec: SubscriptionSpe
     await member.subscribe(queue, spec.name, expires_after=spec.expires_us / SECOND_US or None)
 
 
-async def copy_subscriptions(
-    model: MemberClient, part: MemberClient, queue: str, seconds: float
-) -> None:
+async def copy_subscriptions(model: MemberClient, part: MemberClient, queue: str, seconds: float) -> None:
     """Give a new part the subscriptions of the part on `model`, and no other `default`.
 
     A queue is created with a `default`, which would keep every message if nobody reads it.
@@ -101,11 +97,7 @@ class PartSubscriptions:
         self._checks = SingleFlight[None]()
 
     async def create(
-        self,
-        queue: str,
-        name: str,
-        layout: Layout,
-        subscribe: Callable[[MemberClient], Awaitable[None]],
+        self, queue: str, name: str, layout: Layout, subscribe: Callable[[MemberClient], Awaitable[None]]
     ) -> None:
         """Call `subscribe` for every part. The available ones suffice if all are known to have it.
 
@@ -207,16 +199,10 @@ def _is_lasting(spec: SubscriptionSpec | None) -> bool:
     return spec is not None and not spec.expires_us
 
 
-async def _find(
-    members: list[MemberClient], queue: str, name: str
-) -> dict[MemberClient, SubscriptionSpec | None]:
+async def _find(members: list[MemberClient], queue: str, name: str) -> dict[MemberClient, SubscriptionSpec | None]:
     """The subscription in each part that responds; None where it is missing."""
     replies = await together(_try_specs(each, queue) for each in members)
-    return {
-        member: specs.get(name)
-        for member, specs in zip(members, replies, strict=True)
-        if specs is not None
-    }
+    return {member: specs.get(name) for member, specs in zip(members, replies, strict=True) if specs is not None}
 
 
 async def _try_specs(member: MemberClient, queue: str) -> dict[str, SubscriptionSpec] | None:
@@ -228,9 +214,7 @@ async def _try_specs(member: MemberClient, queue: str) -> dict[str, Subscription
         raise
 
 
-async def _keep(
-    member: MemberClient, queue: str, spec: SubscriptionSpec, *, is_missing: bool
-) -> None:
+async def _keep(member: MemberClient, queue: str, spec: SubscriptionSpec, *, is_missing: bool) -> None:
     if is_missing:
         log.warning(
             "subscription %r of queue %r is missing in cluster %r, and starts at the earliest message there",

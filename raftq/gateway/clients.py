@@ -25,13 +25,7 @@ _CACHE_SECONDS: Final = 1.0
 """How long a deleted access key, or an open cluster's first user, can go unnoticed."""
 IDLE_SECONDS: Final = 600.0
 """A sweep closes the clients that were unused for this long, and those of deleted users."""
-_NO_LOGIN: Final[dict[str, Any]] = {
-    "user": "",
-    "password": "",
-    "token": None,
-    "credentials": None,
-    "token_file": None,
-}
+_NO_LOGIN: Final[dict[str, Any]] = {"user": "", "password": "", "token": None, "credentials": None, "token_file": None}
 """The client options for anonymous callers. With the gateway's login they would be administrators
 of a cluster that has just been secured, or of a secured member of a federation."""
 
@@ -134,9 +128,7 @@ class GatewayClients:
         await shared.client.close(flush=False)
         return user not in self._by_user
 
-    def _acting_as(
-        self, user: str | None, *, federated: bool
-    ) -> AsyncClient | GatewayFederatedClient:
+    def _acting_as(self, user: str | None, *, federated: bool) -> AsyncClient | GatewayFederatedClient:
         login = _NO_LOGIN if user is None else {}
         if not federated:
             return self.create(act_as=user, **login)
@@ -144,9 +136,7 @@ class GatewayClients:
         return GatewayFederatedClient(**self._options(act_as=user, cluster_options=each, **login))
 
     @asynccontextmanager
-    async def for_task(
-        self, user: str | None, queue: str, *, home_only: bool = False
-    ) -> AsyncIterator[GatewayClient]:
+    async def for_task(self, user: str | None, queue: str, *, home_only: bool = False) -> AsyncIterator[GatewayClient]:
         """A client with the user's permissions, for a background task that receives from `queue`.
 
         A connection counts as a consumer until it closes, so the task gets its own, unless a

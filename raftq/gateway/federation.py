@@ -34,12 +34,7 @@ class GatewayClient(QueueClient[Message], Protocol):
     async def list_users(self) -> list[User]: ...
     async def grant(self, user: str, permissions: Iterable[str], *, queues: str) -> None: ...
     async def revoke(
-        self,
-        user: str,
-        permissions: Iterable[str],
-        *,
-        queues: str,
-        keep_subscriptions: bool = False,
+        self, user: str, permissions: Iterable[str], *, queues: str, keep_subscriptions: bool = False
     ) -> None: ...
 
 
@@ -61,17 +56,10 @@ class GatewayFederatedClient(AsyncFederatedClient):
             await client.grant(user, permissions, queues=queues)
 
     async def revoke(
-        self,
-        user: str,
-        permissions: Iterable[str],
-        *,
-        queues: str,
-        keep_subscriptions: bool = False,
+        self, user: str, permissions: Iterable[str], *, queues: str, keep_subscriptions: bool = False
     ) -> None:
         for client in (self._registry.home, *await self._parts(queues)):
-            await client.revoke(
-                user, permissions, queues=queues, keep_subscriptions=keep_subscriptions
-            )
+            await client.revoke(user, permissions, queues=queues, keep_subscriptions=keep_subscriptions)
 
     async def find_original(
         self, queue: str, *, key: bytes, dedup_id: str, compares_key: bool
@@ -85,9 +73,7 @@ class GatewayFederatedClient(AsyncFederatedClient):
             problem: RaftqError = moving_error(queue, layout)
             if name := layout.cluster_for(key, registry.available(layout.writable)):
                 member = registry.member(name)
-                finding = find_original(
-                    member, queue, key=key, dedup_id=dedup_id, compares_key=compares_key
-                )
+                finding = find_original(member, queue, key=key, dedup_id=dedup_id, compares_key=compares_key)
                 try:
                     found = await member.run(finding)
                     return found and found._replace(cluster=name)
@@ -110,9 +96,7 @@ class _FederatedLeaseSource:
         self._queue = queue
         self._subscription = subscription
 
-    async def lease(
-        self, *, max_messages: int, visibility_timeout: int | None, request_id: str | None
-    ) -> list[Lease]:
+    async def lease(self, *, max_messages: int, visibility_timeout: int | None, request_id: str | None) -> list[Lease]:
         return await self._client.lease(
             self._queue,
             max_messages=max_messages,
@@ -129,26 +113,18 @@ class _FederatedLeaseSource:
         layout = (await self._registry.lookup(self._queue)).layout
         members = map(self._registry.member, layout.readable)
         # A member has a `problem` while its cluster is down.
-        watches = [
-            partial(self._watch, member, workers) for member in members if member.problem is None
-        ]
+        watches = [partial(self._watch, member, workers) for member in members if member.problem is None]
         await race([*watches, partial(asyncio.sleep, _WATCH_SECONDS)])
 
     async def _watch(self, member: MemberClient, workers: int) -> None:
         try:
-            await member.run(
-                member.wait_for_messages(
-                    self._queue, self._subscription, _WATCH_SECONDS, workers=workers
-                )
-            )
+            await member.run(member.wait_for_messages(self._queue, self._subscription, _WATCH_SECONDS, workers=workers))
         except RaftqError:
             # The next `lease` reports it, unless other parts work. It must not follow in a tight loop.
             await asyncio.sleep(_BACKOFF.limit)
 
     async def requeue(self, handles: Iterable[str]) -> list[LeaseResult]:
-        async def requeue_in(
-            member: MemberClient, pairs: list[tuple[str, Duration]]
-        ) -> list[LeaseResult]:
+        async def requeue_in(member: MemberClient, pairs: list[tuple[str, Duration]]) -> list[LeaseResult]:
             source = LeaseSource(member, self._queue, self._subscription)
             return await source.requeue(handle for handle, _ in pairs)
 
@@ -171,9 +147,7 @@ async def original_in(
 ) -> OriginalPosition | None:
     """Find the earlier message that a send with this dedup id would duplicate, in a cluster or a federation."""
     if isinstance(client, GatewayFederatedClient):
-        return await client.find_original(
-            queue, key=key, dedup_id=dedup_id, compares_key=compares_key
-        )
+        return await client.find_original(queue, key=key, dedup_id=dedup_id, compares_key=compares_key)
     assert isinstance(client, AsyncClient)
     return await find_original(client, queue, key=key, dedup_id=dedup_id, compares_key=compares_key)
 

@@ -36,22 +36,14 @@ class HostCheck:
         hosts = [value for name, value in scope["headers"] if name == b"host"]
         match = HOST.fullmatch(b",".join(hosts).decode("latin-1"))
         if match is None:
-            return _refusal(
-                scope, 400, "InvalidAddress", "The request needs one valid Host header."
-            )
+            return _refusal(scope, 400, "InvalidAddress", "The request needs one valid Host header.")
         name = (match[1] or match[2]).lower()
         try:
-            if (
-                name in self._allowed
-                or _PRIVATE.fullmatch(name)
-                or not await self._clients.is_open()
-            ):
+            if name in self._allowed or _PRIVATE.fullmatch(name) or not await self._clients.is_open():
                 return None
         except RaftqError:
             return _refusal(scope, 503, "ServiceUnavailable", "The cluster is unavailable.")
-        return _refusal(
-            scope, 421, "InvalidAddress", f"Start the gateway with --allow-host {name}."
-        )
+        return _refusal(scope, 421, "InvalidAddress", f"Start the gateway with --allow-host {name}.")
 
 
 def _refusal(scope: Scope, status: int, code: str, message: str) -> Response:

@@ -31,12 +31,7 @@ _LOOKUPS_AT_ONCE: Final = 32
 
 
 async def queue_names(
-    client: GatewayClient,
-    *,
-    prefix: str = "",
-    after: str = "",
-    limit: int = _ALL,
-    dead_letter_queue: str | None = None,
+    client: GatewayClient, *, prefix: str = "", after: str = "", limit: int = _ALL, dead_letter_queue: str | None = None
 ) -> list[str]:
     """Return up to `limit` names with this prefix that sort after `after`.
 
@@ -67,8 +62,7 @@ async def queue_names(
 
 
 async def _fetch(
-    send: Callable[[ops.Call[ops.QueueNames]], Awaitable[ops.QueueNames]],
-    request: ops.Call[ops.QueueNames],
+    send: Callable[[ops.Call[ops.QueueNames]], Awaitable[ops.QueueNames]], request: ops.Call[ops.QueueNames]
 ) -> list[str]:
     found: Listing[str] = Listing()
     while limit := min(request["limit"] - len(found), ops.NAMES_MAX):

@@ -6,14 +6,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import cache
 from typing import TYPE_CHECKING, Final
 
-from prometheus_client import (
-    CONTENT_TYPE_LATEST,
-    CollectorRegistry,
-    Counter,
-    Gauge,
-    Histogram,
-    generate_latest,
-)
+from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.multiprocess import MultiProcessCollector
 from prometheus_client.registry import Collector
@@ -46,12 +39,8 @@ class GatewayMetrics:
 
     def __init__(self, tls: "TlsIdentity | None" = None) -> None:
         registry = self.registry = CollectorRegistry()
-        self._requests = Counter(
-            "raftq_gateway_requests", "SQS requests.", ("operation", "code"), registry=registry
-        )
-        self._messages = Counter(
-            "raftq_gateway_messages", "Messages handled.", ("operation",), registry=registry
-        )
+        self._requests = Counter("raftq_gateway_requests", "SQS requests.", ("operation", "code"), registry=registry)
+        self._messages = Counter("raftq_gateway_messages", "Messages handled.", ("operation",), registry=registry)
         self._seconds = Histogram(
             "raftq_gateway_request_seconds",
             "Request duration, including long polling.",
@@ -75,9 +64,7 @@ class GatewayMetrics:
             ("reason",),
             registry=registry,
         )
-        self.login_failures = Counter(
-            "raftq_gateway_login_failures", "Failed dashboard logins.", registry=registry
-        )
+        self.login_failures = Counter("raftq_gateway_login_failures", "Failed dashboard logins.", registry=registry)
         self._dropped_lines = Counter(DROPPED_LINES_METRIC, DROPPED_LINES_HELP, registry=registry)
         self._counted_lines = 0
         if "PROMETHEUS_MULTIPROC_DIR" in os.environ:
@@ -105,9 +92,7 @@ class GatewayMetrics:
         self._dropped_lines.inc(dropped - self._counted_lines)
         self._counted_lines = dropped
 
-    async def scrape(
-        self, not_ready: Callable[[], Awaitable[list[str]]], _request: Request
-    ) -> Response:
+    async def scrape(self, not_ready: Callable[[], Awaitable[list[str]]], _request: Request) -> Response:
         """Serve the metrics. It probes the cluster, because nothing else may be asking for readiness."""
         self._readiness.is_ready = not await not_ready()
         self._count_dropped_lines()

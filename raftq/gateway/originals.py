@@ -34,10 +34,7 @@ async def find_original(
     info = await router.queue(queue, client.timeout)
     partition = partition_for(key, len(info.groups))
     request = ops.FIND_ORIGINAL(
-        name=queue,
-        partition=partition,
-        dedup_hash=dedup_hash(dedup_id.encode()),
-        key=key if compares_key else None,
+        name=queue, partition=partition, dedup_hash=dedup_hash(dedup_id.encode()), key=key if compares_key else None
     )
     try:
         reply = await router.call(request, client.timeout, group=info.groups[partition])
@@ -46,9 +43,7 @@ async def find_original(
     except InvalidArgument:  # The queue may have been created again, with fewer partitions.
         if (await router.queue(queue, client.timeout, refresh=True)).id == info.id:
             raise
-        return await find_original(
-            client, queue, key=key, dedup_id=dedup_id, compares_key=compares_key
-        )
+        return await find_original(client, queue, key=key, dedup_id=dedup_id, compares_key=compares_key)
     except ProtocolError as error:
         if not older_nodes.lacks_operation(error):
             raise

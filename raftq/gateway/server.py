@@ -67,9 +67,7 @@ async def serving(settings: Settings) -> AsyncIterator[str]:
             await task
 
 
-def run(
-    settings: Settings, workers: int, on_listening: Callable[[str], None], service: ServiceManager
-) -> None:
+def run(settings: Settings, workers: int, on_listening: Callable[[str], None], service: ServiceManager) -> None:
     """Serve in `workers` processes until SIGTERM or SIGINT. `on_listening` gets the URL."""
     raise_open_file_limit()
     logs.configure()
@@ -95,9 +93,7 @@ def run(
         supervisor.run()
 
 
-async def _serve_until_signal(
-    settings: Settings, on_listening: Callable[[str], None], service: ServiceManager
-) -> None:
+async def _serve_until_signal(settings: Settings, on_listening: Callable[[str], None], service: ServiceManager) -> None:
     stop = asyncio.Event()
     service.start_heartbeat()
     reload_on_hangup(service)
@@ -156,13 +152,10 @@ async def _prepare(settings: Settings) -> socket.socket:
     # Accepted sockets inherit both options.
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     if hasattr(socket, "TCP_USER_TIMEOUT"):
-        listener.setsockopt(
-            socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(RESPONSE_SECONDS * 1000)
-        )
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(RESPONSE_SECONDS * 1000))
     if is_open and not ip_address(listener.getsockname()[0]).is_loopback:
         _log.warning(
-            "the cluster has no users: anyone who reaches the gateway can use every queue",
-            listen=str(address),
+            "the cluster has no users: anyone who reaches the gateway can use every queue", listen=str(address)
         )
     return listener
 
@@ -172,9 +165,7 @@ def _endpoint(settings: Settings, listener: socket.socket) -> str:
     return f"{'https' if settings.tls_cert else 'http'}://{address}"
 
 
-def _config(
-    settings: Settings, factory: Callable[[Settings], Starlette], workers: int = 1
-) -> uvicorn.Config:
+def _config(settings: Settings, factory: Callable[[Settings], Starlette], workers: int = 1) -> uvicorn.Config:
     return uvicorn.Config(
         partial(factory, settings),
         factory=True,

@@ -104,8 +104,7 @@ def read_key_file(path: Path) -> dict[str, list[bytes]]:
         match = _KEY_LINE.fullmatch(line)
         if match is None:
             raise InvalidArgument(
-                f"line {number} of {path} is not KEY or QUEUE=KEY; "
-                "create a key with `openssl rand -hex 32`"
+                f"line {number} of {path} is not KEY or QUEUE=KEY; create a key with `openssl rand -hex 32`"
             )
         keys.setdefault(match[1] or ANY_QUEUE, []).append(bytes.fromhex(match[3]))
     if not keys:

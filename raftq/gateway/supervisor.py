@@ -161,10 +161,7 @@ class GatewaySupervisor(Multiprocess):
             activity = watch.probe.activity()
             is_starting = not watch.has_started
             if watch.detector.check(
-                activity,
-                seconds=HEARTBEAT_SECONDS,
-                is_starting=is_starting,
-                may_be_older=is_starting,
+                activity, seconds=HEARTBEAT_SECONDS, is_starting=is_starting, may_be_older=is_starting
             ):
                 silent_seconds = watch.detector.silent_seconds
                 _log.error("a worker is frozen; killing it", pid=worker.pid, seconds=silent_seconds)

@@ -31,9 +31,7 @@ class UsageLog:
         self._totals = defaultdict[tuple[str | None, ...], Counter[str]](Counter)
         self._flushing: asyncio.Task[None] | None = None
 
-    def record(
-        self, subject: tuple[str | None, ...], messages: int, bytes_in: int, bytes_out: int
-    ) -> None:
+    def record(self, subject: tuple[str | None, ...], messages: int, bytes_in: int, bytes_out: int) -> None:
         if self._path is None:
             return
         totals = self._totals[subject]

@@ -48,9 +48,7 @@ def package_of(task_name: str) -> str:
     return package if dot else ""
 
 
-def jobs_application(
-    settings: Settings, tasks: TaskRegistry, consumed: Iterable[str]
-) -> QueueOwnership:
+def jobs_application(settings: Settings, tasks: TaskRegistry, consumed: Iterable[str]) -> QueueOwnership:
     """Describe a `Jobs` application. Services can share a prefix, so it owns only the tasks of its packages."""
     packages = {package_of(task.name) for task in tasks}
     modules = filter(None, (getattr(task.function, "__module__", None) for task in tasks))
@@ -82,9 +80,7 @@ async def warn_of_abandoned_queues(
             await at_most(_QUEUES_AT_ONCE, map(warn, unused))
 
 
-async def find_abandoned_queues(
-    client: BaseClient[Any], application: QueueOwnership
-) -> list[QueueDescription]:
+async def find_abandoned_queues(client: BaseClient[Any], application: QueueOwnership) -> list[QueueDescription]:
     """Return the abandoned queues that the user may see, without a time limit. Raises: RaftqError."""
     unused = _candidates(require_complete(await client.list_queues()), application)
     found = [await _if_abandoned(client, application, queue) for queue in unused]
@@ -96,20 +92,14 @@ def _candidates(queues: list[QueueSummary], application: QueueOwnership) -> list
     prefix = application.prefix
     excluded = {*application.in_use, *(queue.config.get("dead_letter_queue") for queue in queues)}
     listed = by_name(queues)
-    possible = [
-        queue
-        for queue in queues
-        if belongs_to(prefix, queue.name, listed) and queue.name not in excluded
-    ]
+    possible = [queue for queue in queues if belongs_to(prefix, queue.name, listed) and queue.name not in excluded]
     # `application_of` reads the label in which `Jobs` stores its prefix.
     labeled = [queue for queue in possible if application_of(queue) == prefix]
     # The same code may also run under a longer prefix, which a queue like "staging.default" reveals.
     defaults = (queue.name for queue in possible if queue.name.endswith("default"))
     longer_prefixes = tuple({name.removesuffix("default") for name in defaults} - {prefix})
     unlabeled = [
-        queue
-        for queue in possible
-        if application_of(queue) is None and not queue.name.startswith(longer_prefixes)
+        queue for queue in possible if application_of(queue) is None and not queue.name.startswith(longer_prefixes)
     ]
     # Every release gives a queue of tasks a `dedup_window`, which rules out most other queues.
     for_tasks = [queue for queue in unlabeled if queue.config.get("dedup_window_us")]
@@ -128,16 +118,12 @@ async def _if_abandoned(
     return None
 
 
-async def _has_own_call(
-    client: BaseClient[Any], application: QueueOwnership, queue: QueueDescription
-) -> bool:
+async def _has_own_call(client: BaseClient[Any], application: QueueOwnership, queue: QueueDescription) -> bool:
     """Whether the newest message of some partition calls one of the application's tasks."""
     for each in queue.partitions:
         if not each.next_offset:
             continue
-        newest = await read_stored(
-            client, queue.name, partition=each.partition, offset=each.next_offset - 1
-        )
+        newest = await read_stored(client, queue.name, partition=each.partition, offset=each.next_offset - 1)
         call = None if newest is None else call_in(newest.message.body)
         if call is not None and application.owns_task(call.task):
             return True

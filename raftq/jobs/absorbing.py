@@ -97,9 +97,7 @@ def has_been_run_early(status: MessageStatus, call: UniqueCallProperties) -> boo
     return call.delay is None and not is_scheduled
 
 
-def is_in_time(
-    status: MessageStatus, call: UniqueCallProperties, *, sent_at: float, tolerance: float
-) -> bool:
+def is_in_time(status: MessageStatus, call: UniqueCallProperties, *, sent_at: float, tolerance: float) -> bool:
     """Return whether a waiting job, known only by its status, is neither too late nor too early (rules 1, 2)."""
     if status.until is None or status.delivery_count:
         return call.delay == 0
@@ -133,9 +131,7 @@ def own_queue_advice(name: str, other_name: str) -> str:
     )
 
 
-def originals_in_batch(
-    calls: Mapping[int, OutgoingCall], queue: QueueRules, now: float
-) -> dict[int, int]:
+def originals_in_batch(calls: Mapping[int, OutgoingCall], queue: QueueRules, now: float) -> dict[int, int]:
     """Map the position of each call to one queue to that of the call that absorbs it, or else to itself."""
     originals = {}
     position_of: dict[UniqueCallProperties, int] = {}

@@ -9,17 +9,7 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Se
 from contextlib import closing, contextmanager
 from datetime import tzinfo
 from importlib import import_module
-from typing import (
-    TYPE_CHECKING,
-    Any,
-    Final,
-    NamedTuple,
-    ParamSpec,
-    Protocol,
-    TypeVar,
-    Unpack,
-    overload,
-)
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, Protocol, TypeVar, Unpack, overload
 from uuid import UUID
 from weakref import WeakSet
 
@@ -177,9 +167,7 @@ class Jobs:
         self._connection = None  # It closes once no job and no call uses it.
 
     @overload
-    def task(
-        self, function: Callable[Arguments, Coroutine[Any, Any, Result]], /
-    ) -> AsyncTask[Arguments, Result]: ...
+    def task(self, function: Callable[Arguments, Coroutine[Any, Any, Result]], /) -> AsyncTask[Arguments, Result]: ...
     @overload
     def task(self, function: Callable[Arguments, Result], /) -> Task[Arguments, Result]: ...
     @overload
@@ -370,9 +358,7 @@ class Jobs:
         backend = self._backend()
         return Job(await backend.run_async(backend.find(id)), backend, self._tasks)
 
-    def worker(
-        self, queues: str | Sequence[str] | None = None, **worker_options: Any
-    ) -> "raftq.worker.Worker":
+    def worker(self, queues: str | Sequence[str] | None = None, **worker_options: Any) -> "raftq.worker.Worker":
         """Return a `Worker` for the tasks, and their schedules. Call its `run` or `serve`.
 
         Args:
@@ -386,9 +372,7 @@ class Jobs:
         from raftq.jobs.handler import JobHandler  # noqa: PLC0415
 
         plan = self._plan(queues, worker_options)
-        connection = {
-            name: worker_options.pop(name) for name in _CONNECTION & worker_options.keys()
-        }
+        connection = {name: worker_options.pop(name) for name in _CONNECTION & worker_options.keys()}
         # A worker may be built at import, before `RAFTQ_URL` is set. It needs a URL only to run.
         settings = self._settings_with(connection, needs_url=False)
         more_schedules = worker_options.pop("schedules", ())
@@ -446,9 +430,7 @@ class Jobs:
             facts = thread.run(gather(thread.client, deployment, progress or (lambda *_: None)))
         return assess(deployment, facts)
 
-    def _plan(
-        self, queues: str | Sequence[str] | None, worker_options: Mapping[str, Any]
-    ) -> WorkerPlan:
+    def _plan(self, queues: str | Sequence[str] | None, worker_options: Mapping[str, Any]) -> WorkerPlan:
         _check_worker_options(worker_options)
         names = self._queue_names(queues)
         if worker_options.get("concurrency", 1) != 1:
@@ -465,21 +447,15 @@ class Jobs:
         declared = sorted(self._tasks.own_queues())
         if given is None:
             return declared or ["default"]
-        names = (
-            list(given) if isinstance(given, Iterable) and not isinstance(given, str) else [given]
-        )
+        names = list(given) if isinstance(given, Iterable) and not isinstance(given, str) else [given]
         if RESULTS_LOG in names:
-            raise InvalidArgument(
-                f"the queue {RESULTS_LOG!r} is the log of results, and has no jobs"
-            )
+            raise InvalidArgument(f"the queue {RESULTS_LOG!r} is the log of results, and has no jobs")
         if FLOWS_QUEUE in names:
             raise InvalidArgument(f"every worker runs flows; leave out the queue {FLOWS_QUEUE!r}")
         for name in declared:
             in_cluster = self._settings.queue(name)
             if in_cluster in names and in_cluster not in declared:
-                raise InvalidArgument(
-                    f"name a queue without its prefix: {name!r}, not {in_cluster!r}"
-                )
+                raise InvalidArgument(f"name a queue without its prefix: {name!r}, not {in_cluster!r}")
         return list(dict.fromkeys(names))
 
     def _omitted_queues(self, consumed: Sequence[str]) -> list[str]:
@@ -488,9 +464,7 @@ class Jobs:
         all_options = [settings.queue_options, *settings.queues.values()]
         dead_letter_queues = {options.get("dead_letter_queue") for options in all_options}
         names = settings.queues.keys() - {*consumed, *self._tasks.named_queues(), RESULTS_LOG}
-        return sorted(
-            name for name in names if settings.queue_prefix + name not in dead_letter_queues
-        )
+        return sorted(name for name in names if settings.queue_prefix + name not in dead_letter_queues)
 
     def _reduction(self) -> Reduction:
         """Return the recipe (as for `__reduce__`) with which a handler process rebuilds the handler.
@@ -505,9 +479,7 @@ class Jobs:
             for name, value in list(getattr(sys.modules.get(module), "__dict__", {}).items()):
                 if value is self:
                     return _load_handler, (module, name, modules, self._configured)
-        raise InvalidArgument(
-            "with processes, the `Jobs` object must be assigned at the top level of a module"
-        )
+        raise InvalidArgument("with processes, the `Jobs` object must be assigned at the top level of a module")
 
     @contextmanager
     def testing(self) -> Iterator[Recorded]:
@@ -516,10 +488,7 @@ class Jobs:
         It needs no cluster. The application's middleware runs. Schedules, time limits, `on_start` and
         `on_stop` do not apply.
         """
-        outer, recording = (
-            self._recording,
-            RecordingBackend(self._settings, self._tasks, self._hooks),
-        )
+        outer, recording = (self._recording, RecordingBackend(self._settings, self._tasks, self._hooks))
         self._recording = recording
         try:
             yield recording.recorded
@@ -579,9 +548,7 @@ class Jobs:
         return Settings.read(given)
 
 
-def _load_handler(
-    module: str, name: str, all_modules: list[str], configured: dict[str, Any]
-) -> "JobHandler":
+def _load_handler(module: str, name: str, all_modules: list[str], configured: dict[str, Any]) -> "JobHandler":
     """Import the application in a handler process, and build its handler."""
     from raftq.jobs.handler import JobHandler  # noqa: PLC0415
 

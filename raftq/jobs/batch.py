@@ -38,9 +38,7 @@ class Batch:
         self._is_used = False
         self._refusal: MessageTooLarge | None = None
 
-    def add(
-        self, task: Task[Arguments, Any], /, *args: Arguments.args, **kwargs: Arguments.kwargs
-    ) -> None:
+    def add(self, task: Task[Arguments, Any], /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> None:
         """Check and encode a call. Later changes to its arguments have no effect.
 
         It waits only if the call seems too large, for at most two seconds, to confirm the limit.
@@ -58,9 +56,7 @@ class Batch:
         if not self._is_open:
             raise InvalidArgument("add calls inside the block: `with jobs.batch() as batch:`")
         if not isinstance(task, Task) or task._tasks is not self._tasks:  # noqa: SLF001
-            raise InvalidArgument(
-                f"a batch takes a task of its own `Jobs`, and then the arguments, not {shown(task)}"
-            )
+            raise InvalidArgument(f"a batch takes a task of its own `Jobs`, and then the arguments, not {shown(task)}")
         outgoing = task._outgoing(args, kwargs)  # noqa: SLF001
         if self._size_checker is None:
             self._size_checker = self._backend()
@@ -77,9 +73,7 @@ class Batch:
         self._is_open = self._is_used = True
         return self
 
-    def __exit__(
-        self, error_type: type[BaseException] | None, error: object = None, *_: object
-    ) -> None:
+    def __exit__(self, error_type: type[BaseException] | None, error: object = None, *_: object) -> None:
         calls = self._close(error)
         if calls and error_type is None:
             backend = self._backend()
@@ -88,9 +82,7 @@ class Batch:
     async def __aenter__(self) -> Self:
         return self.__enter__()
 
-    async def __aexit__(
-        self, error_type: type[BaseException] | None, error: object = None, *_: object
-    ) -> None:
+    async def __aexit__(self, error_type: type[BaseException] | None, error: object = None, *_: object) -> None:
         calls = self._close(error)
         if calls and error_type is None:
             backend = self._backend()
@@ -105,10 +97,7 @@ class Batch:
         return calls
 
     def _finish(
-        self,
-        calls: list[OutgoingCall],
-        results: Sequence[JobTracker | RaftqError],
-        backend: JobBackend,
+        self, calls: list[OutgoingCall], results: Sequence[JobTracker | RaftqError], backend: JobBackend
     ) -> None:
         errors: dict[int, RaftqError] = {}
         for position, result in enumerate(results):

@@ -62,8 +62,7 @@ class BulkSend:
             by_queue[call.queue_name].append(position)
         await together(self._send_to(name, positions) for name, positions in by_queue.items())
         return [
-            self._results.get(position) or self._errors[call.queue_name]
-            for position, call in enumerate(self._calls)
+            self._results.get(position) or self._errors[call.queue_name] for position, call in enumerate(self._calls)
         ]
 
     async def _send_to(self, queue_name: str, positions: list[int]) -> None:
@@ -116,10 +115,7 @@ class BulkSend:
         try:
             check_call_size(call, queue.config)
             check_delay(call, queue.name, queue.config)
-            read_options(
-                self._queues.message_in(queue, call).options,
-                int(ambient.wall_seconds() * SECOND),
-            )
+            read_options(self._queues.message_in(queue, call).options, int(ambient.wall_seconds() * SECOND))
         except (InvalidArgument, MessageTooLarge) as error:
             return error
         return None

@@ -75,9 +75,7 @@ class TaskDefinition(DeclaredTask):
         if self.queue_name in APPLICATION_LOGS:
             raise InvalidArgument(f"the queue {self.queue_name!r} is a log of raftq; use another")
         if self.queue_name == FLOWS_QUEUE:
-            raise InvalidArgument(
-                f"the queue {FLOWS_QUEUE!r} holds the plans of flows; use another"
-            )
+            raise InvalidArgument(f"the queue {FLOWS_QUEUE!r} holds the plans of flows; use another")
         check_priority(self.priority)
         self.check_templates()
         self._check_unique()
@@ -88,25 +86,17 @@ class TaskDefinition(DeclaredTask):
             return
         self._check_template(self.unique, "unique")
         if self.options.dedup_id is not None:
-            raise InvalidArgument(
-                "give unique or dedup_id, not both: dedup_id also drops the calls after a run"
-            )
+            raise InvalidArgument("give unique or dedup_id, not both: dedup_id also drops the calls after a run")
         if self.expires is not None:
-            raise InvalidArgument(
-                "give unique or expires, not both: the absorbed calls would expire with their job"
-            )
+            raise InvalidArgument("give unique or expires, not both: the absorbed calls would expire with their job")
         if self.timing:
-            raise InvalidArgument(
-                "a task with a schedule cannot be unique; to keep ticks from piling up, use expires"
-            )
+            raise InvalidArgument("a task with a schedule cannot be unique; to keep ticks from piling up, use expires")
 
     @property
     def needs_dedup_window(self) -> bool:
         return self.unique is not None or super().needs_dedup_window
 
-    def unique_id(
-        self, queue_name: str, args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> str | None:
+    def unique_id(self, queue_name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
         """Return the hash that is equal for calls which may share one unique job. Raises: InvalidArgument."""
         value = self._render(self.unique, "unique", args, kwargs)
         if value is None:
@@ -163,9 +153,7 @@ class TaskDefinition(DeclaredTask):
             call = replace(call, annotated_by=failed.name)
         return write_arguments(call, functions, is_remote=self.is_remote)
 
-    def _format(
-        self, template: str, numbered: list[Any], named: dict[str, Any], arguments: list[Any]
-    ) -> str:
+    def _format(self, template: str, numbered: list[Any], named: dict[str, Any], arguments: list[Any]) -> str:
         return fill_template(template, numbered, named, arguments)
 
     def schedule(self, settings: Settings) -> TaskSchedule | None:
@@ -230,10 +218,7 @@ class TaskRegistry:
     def keyed(self) -> dict[str, list[str]]:
         """Return, by a queue's name, the tasks that send declared keys to it, also remote ones."""
         names = self.named_queues().union(queue for queue, _ in list(self._senders))
-        return {
-            name: sorted({task.name for task in self._using(name) if task.options.key})
-            for name in names
-        }
+        return {name: sorted({task.name for task in self._using(name) if task.options.key}) for name in names}
 
     def is_remote(self, queue_name: str, name: str) -> bool:
         """Whether the application says that another service runs this task from this queue."""
@@ -292,11 +277,7 @@ class TaskRegistry:
 
     def sent_to(self, queue_name: str) -> list[TaskDefinition]:
         """The queue's own tasks, and those that `using` has named it for so far."""
-        return [
-            task
-            for task in self
-            if task.queue_name == queue_name or (queue_name, task.name) in self._senders
-        ]
+        return [task for task in self if task.queue_name == queue_name or (queue_name, task.name) in self._senders]
 
     def why_unknown(self, name: str) -> str:
         """Explain an unknown task name. One common cause is a module that is imported under two names."""
@@ -304,9 +285,7 @@ class TaskRegistry:
         similar = [task.name for task in self if task.name.rpartition(".")[2] == function_name]
         advice = "deploy the code that has it"
         if similar:
-            advice += (
-                f", or if it is {similar[0]!r}, import its module under the same name everywhere"
-            )
+            advice += f", or if it is {similar[0]!r}, import its module under the same name everywhere"
         elif close := get_close_matches(name[:_NAME_LENGTH_MAX], list(self._tasks), cutoff=0.85):
             advice = f"did you mean {close[0]!r}? Otherwise {advice}"
         return f"{name[:_NAME_LENGTH_MAX]!r} is not declared in this worker; {advice}"
@@ -337,10 +316,7 @@ class TaskRegistry:
             return settings.new_flows_queue(has_encrypted_sibling=False)
         tasks = self._using(queue_name)
         limits = [task.options.delivery_limit or 0 for task in tasks]
-        defaults: dict[str, Any] = {
-            "delivery_limit": max([_DELIVERY_LIMIT, *limits]),
-            "backoff": _BACKOFF_SECONDS,
-        }
+        defaults: dict[str, Any] = {"delivery_limit": max([_DELIVERY_LIMIT, *limits]), "backoff": _BACKOFF_SECONDS}
         has_keys = any(task.options.key for task in tasks)
         if has_keys and not has_own_order(settings.given_for(queue_name)):
             defaults["ordering"] = "key"
@@ -367,9 +343,7 @@ def promises_result(call: Call) -> bool:
 def task_name(function: Callable[..., Any], given: str | None) -> str:
     """Return the task's name. Raises: InvalidArgument unless the name is the same in every process."""
     if not callable(function) or not isinstance(function, Hashable):
-        raise InvalidArgument(
-            f"a task is a function, not {shown(function)}; pass options by keyword"
-        )
+        raise InvalidArgument(f"a task is a function, not {shown(function)}; pass options by keyword")
     name = given
     if name is None:
         module = getattr(function, "__module__", None)
@@ -381,9 +355,7 @@ def task_name(function: Callable[..., Any], given: str | None) -> str:
             )
         name = f"{module}.{own_name}"
     if not isinstance(name, str) or not 0 < len(name) <= _NAME_LENGTH_MAX or not name.isprintable():
-        raise InvalidArgument(
-            f"a task's name is 1 to {_NAME_LENGTH_MAX} printable characters, not {shown(name)}"
-        )
+        raise InvalidArgument(f"a task's name is 1 to {_NAME_LENGTH_MAX} printable characters, not {shown(name)}")
     return name
 
 
@@ -397,9 +369,7 @@ def check_priority(priority: object) -> None:
     """Refuse a priority that is not a whole number in range. Raises: InvalidArgument."""
     is_number = isinstance(priority, int) and not isinstance(priority, bool)
     if not is_number or priority not in range(-PRIORITY_MAX, PRIORITY_MAX + 1):
-        raise InvalidArgument(
-            f"priority is -{PRIORITY_MAX} to {PRIORITY_MAX}, not {shown(priority)}"
-        )
+        raise InvalidArgument(f"priority is -{PRIORITY_MAX} to {PRIORITY_MAX}, not {shown(priority)}")
 
 
 def expiry_seconds(given: Duration | None) -> float | None:

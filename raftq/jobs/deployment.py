@@ -14,12 +14,7 @@ from raftq.errors import JobFailed
 from raftq.jobs.abandoned import QueueOwnership, find_abandoned_queues, jobs_application, package_of
 from raftq.jobs.absorbing import own_queue_advice
 from raftq.jobs.calls.format import Call
-from raftq.jobs.checking.deployment import (
-    Deployment,
-    Incompatibility,
-    UnreadableResult,
-    WorkerPermission,
-)
+from raftq.jobs.checking.deployment import Deployment, Incompatibility, UnreadableResult, WorkerPermission
 from raftq.jobs.checking.verdicts import incompatibility_of
 from raftq.jobs.core.arguments import undescribed_class
 from raftq.jobs.core.findings import Finding
@@ -36,9 +31,7 @@ _GONE: Final = Incompatibility(
     "Keep the task until those jobs have run, or give its successor the old name with name=. "
     "If another service runs it, declare it with jobs.remote",
 )
-_REMOTE: Final = Incompatibility(
-    "unchecked", "remote_task", "the task is remote, so only its own service can check it"
-)
+_REMOTE: Final = Incompatibility("unchecked", "remote_task", "the task is remote, so only its own service can check it")
 _FOREIGN: Final = Incompatibility(
     "unchecked",
     "unknown_task",

@@ -13,15 +13,7 @@ from typing import Any, TypeVar
 from raftq import BlockingMessage
 from raftq.base.env import ambient
 from raftq.base.env.threads import Promise
-from raftq.base.ids import (
-    DEFAULT_SUBSCRIPTION,
-    GroupId,
-    Micros,
-    Offset,
-    Partition,
-    QueueId,
-    SessionId,
-)
+from raftq.base.ids import DEFAULT_SUBSCRIPTION, GroupId, Micros, Offset, Partition, QueueId, SessionId
 from raftq.base.limits import SECOND
 from raftq.base.text.parsing import Duration
 from raftq.client.internal.deliveries import check_nack
@@ -38,9 +30,7 @@ class RecordedSource(BatchSource):
 
     __slots__ = ("_key",)
 
-    def __init__(
-        self, queue: str, key: bytes | None, *, delivery_count: int, failures: int
-    ) -> None:
+    def __init__(self, queue: str, key: bytes | None, *, delivery_count: int, failures: int) -> None:
         self._key = key
         self.target = Target(queue, QueueId(0), DEFAULT_SUBSCRIPTION, GroupId(0), SessionId(0))
         self.partition = Partition(0)
@@ -69,9 +59,7 @@ class RecordedMessage(BlockingMessage):
     def ack(self) -> None:
         self.is_acked = True
 
-    def nack(
-        self, *, delay: Duration = 0.0, reason: str = "", count: bool = True, reject: bool = False
-    ) -> None:
+    def nack(self, *, delay: Duration = 0.0, reason: str = "", count: bool = True, reject: bool = False) -> None:
         check_nack(delay=delay, reason=reason, reject=reject)
         if not self.is_acked:
             self.nacked = NackOptions(delay=delay, reason=reason, count=count, reject=reject)
@@ -127,9 +115,7 @@ class DrainLoop:
         return self._thread.submit(work).result()
 
 
-async def call_on_this_loop(
-    hooks: Hooks, message: RecordedMessage, task: Callable[[], object]
-) -> object:
+async def call_on_this_loop(hooks: Hooks, message: RecordedMessage, task: Callable[[], object]) -> object:
     """Call the task inside the middleware on the caller's event loop, and return its value."""
     async with AsyncExitStack() as stack:
         await hooks.enter_async(stack, message)

@@ -23,12 +23,7 @@ from raftq.jobs.calls.ids import JobId
 from raftq.jobs.cluster import ClusterBackend, ClusterJobs
 from raftq.jobs.context import Context, Retry, running
 from raftq.jobs.core.arguments import misfit_behind
-from raftq.jobs.core.attempts import (
-    call_or_reject,
-    job_options,
-    refuse_generator,
-    wait_for_newer_worker,
-)
+from raftq.jobs.core.attempts import call_or_reject, job_options, refuse_generator, wait_for_newer_worker
 from raftq.jobs.core.findings import warn_of
 from raftq.jobs.core.monitor import ApplicationMonitor
 from raftq.jobs.core.note_writers import NoteWriters
@@ -49,14 +44,7 @@ from raftq.jobs.values.hints import ANY
 from raftq.jobs.worker_plan import WorkerPlan, shared_keys
 from raftq.worker.control import JobControl
 from raftq.worker.hooks import Hooks
-from raftq.worker.jobs import (
-    JobEnding,
-    JobOptions,
-    JobReport,
-    Postponed,
-    SupervisedHandler,
-    WorkerFacts,
-)
+from raftq.worker.jobs import JobEnding, JobOptions, JobReport, Postponed, SupervisedHandler, WorkerFacts
 from raftq.worker.logs import log
 
 _RETRY_SECONDS_MIN: Final = 0.001
@@ -130,9 +118,7 @@ class JobHandler(SupervisedHandler):
         assert isinstance(client, BaseClient), "`Jobs.worker` refuses a federation"
         settings = self._settings
         work = self._plan.workload(
-            self._tasks,
-            has_processes=facts.has_processes,
-            max_handling_time=facts.max_handling_time,
+            self._tasks, has_processes=facts.has_processes, max_handling_time=facts.max_handling_time
         )
         own_tasks = work.tasks_on(*work.queue_names)
         if not facts.has_main_thread:
@@ -146,11 +132,7 @@ class JobHandler(SupervisedHandler):
         for name in work.queue_names:
             await self._on_failure.prepare(name, self._tasks.sent_to(name))
         self._results = ResultLog(client, queues, self._tasks.queues_with_results)
-        with_results = [
-            name
-            for name in work.queue_names
-            if any(task.keep_result for task in self._tasks.on(name))
-        ]
+        with_results = [name for name in work.queue_names if any(task.keep_result for task in self._tasks.on(name))]
         if with_results:
             await prepare_results(self._results, settings, with_results)
         for name in work.queue_names:
@@ -182,9 +164,7 @@ class JobHandler(SupervisedHandler):
     def _log_queues(self) -> None:
         for name in self._plan.queue_names:
             if names := sorted(task.name for task in self._tasks.on(name)):
-                log.info(
-                    "the queue %r has the tasks %s", self._settings.queue(name), ", ".join(names)
-                )
+                log.info("the queue %r has the tasks %s", self._settings.queue(name), ", ".join(names))
 
     def job_options(self, message: BaseMessage) -> JobOptions:
         return job_options(message, self._options_of, caps_queue_backoff=True)
@@ -209,9 +189,7 @@ class JobHandler(SupervisedHandler):
             return None
         return partial(self._send_on_failure, task.on_failure, call, message)
 
-    async def _send_on_failure(
-        self, on_failure: OnFailure, call: Call, message: BaseMessage, error: str
-    ) -> None:
+    async def _send_on_failure(self, on_failure: OnFailure, call: Call, message: BaseMessage, error: str) -> None:
         assert self._on_failure is not None
         is_encrypted = self._is_encrypted(call, message)
         outgoing = failure_call(on_failure, call, self._tasks, is_encrypted=is_encrypted)
@@ -308,9 +286,7 @@ class JobHandler(SupervisedHandler):
         attempt.value = value
         return None
 
-    async def _await_value(
-        self, attempt: _JobAttempt, message: BaseMessage, work: Awaitable[object]
-    ) -> None:
+    async def _await_value(self, attempt: _JobAttempt, message: BaseMessage, work: Awaitable[object]) -> None:
         try:
             self._check_blocking()
         except InvalidArgument:
@@ -331,11 +307,7 @@ class JobHandler(SupervisedHandler):
         wait_for_newer_worker(call, message, problem, self._settings.unknown_task_timeout)
 
     def _postpone_if_due(
-        self,
-        attempt: _JobAttempt,
-        message: BlockingMessage,
-        error: BaseException,
-        report: JobReport,
+        self, attempt: _JobAttempt, message: BlockingMessage, error: BaseException, report: JobReport
     ) -> None:
         """Turn the error into `Postponed` if it is an uncounted `Retry`, or the call is for a newer worker."""
         if isinstance(error, Retry) and not error.count:
@@ -358,9 +330,7 @@ class JobHandler(SupervisedHandler):
         if self._tasks.keeps_result(attempt.call):
             report.details = trace_of(error).encode(errors="backslashreplace")
 
-    def _report_success(
-        self, attempt: _JobAttempt, settlement: Settlement, report: JobReport
-    ) -> None:
+    def _report_success(self, attempt: _JobAttempt, settlement: Settlement, report: JobReport) -> None:
         if not self._tasks.keeps_result(attempt.call):
             return
         outcome = self._outcome(attempt.call, settlement.message)

@@ -58,9 +58,7 @@ class JobBackend(Protocol):
     def run(self, work: Coroutine[Any, Any, Result]) -> Result: ...
     async def run_async(self, work: Coroutine[Any, Any, Result]) -> Result: ...
     async def send(self, outgoing: OutgoingCall) -> JobTracker: ...
-    async def send_many(
-        self, calls: Sequence[OutgoingCall]
-    ) -> Sequence[JobTracker | RaftqError]: ...
+    async def send_many(self, calls: Sequence[OutgoingCall]) -> Sequence[JobTracker | RaftqError]: ...
 
     def send_blocking(self, outgoing: OutgoingCall) -> JobTracker:
         """Send a call and wait for it, like `run(send(outgoing))` but possibly cheaper."""
@@ -255,9 +253,7 @@ class Job(Generic[Result_co]):
 class PreviousStep:
     """Loads and caches the jobs of a flow's previous step, for `current().previous`."""
 
-    def __init__(
-        self, flow: InFlow, backend: Callable[[], JobBackend], tasks: TaskRegistry
-    ) -> None:
+    def __init__(self, flow: InFlow, backend: Callable[[], JobBackend], tasks: TaskRegistry) -> None:
         self._flow = flow
         self._backend = backend
         self._tasks = tasks

@@ -105,9 +105,7 @@ def _size_limit(options: Mapping[str, Any]) -> int:
     return parse_size(given, "max_message_bytes")
 
 
-def failure_call(
-    on_failure: OnFailure, call: Call, tasks: TaskRegistry, *, is_encrypted: bool
-) -> OutgoingCall:
+def failure_call(on_failure: OnFailure, call: Call, tasks: TaskRegistry, *, is_encrypted: bool) -> OutgoingCall:
     """Build the `on_failure` call for a failed call, whose queue `is_encrypted` or not.
 
     A call from another version of the application may not fit. It is passed on as it is, without a
@@ -157,10 +155,7 @@ class FailureSender:
     """Sends the calls of `on_failure` through a worker's client."""
 
     def __init__(
-        self,
-        client: BaseClient[Any],
-        queues: TaskQueues,
-        send: Callable[[OutgoingCall], Awaitable[SentCall]],
+        self, client: BaseClient[Any], queues: TaskQueues, send: Callable[[OutgoingCall], Awaitable[SentCall]]
     ) -> None:
         self._client = client
         self._queues = queues
@@ -183,9 +178,7 @@ class FailureSender:
             self._queues.require_keys(target, other.name)
         await check_may_send(self._client, target.name)
 
-    async def send_until_stored(
-        self, outgoing: OutgoingCall, failure: Failure, message: BaseMessage
-    ) -> None:
+    async def send_until_stored(self, outgoing: OutgoingCall, failure: Failure, message: BaseMessage) -> None:
         """Send the call, and retry whatever the error (rule 2). `message` is that of the failed job."""
         job_id = escape(failure.job_id)
         logged_at = -math.inf
@@ -209,9 +202,7 @@ class FailureSender:
                 log_on_failure(outgoing, job_id, is_dropped=is_dropped)
                 return
 
-    async def _send_once(
-        self, outgoing: OutgoingCall, failure: Failure, message: BaseMessage
-    ) -> SentCall:
+    async def _send_once(self, outgoing: OutgoingCall, failure: Failure, message: BaseMessage) -> SentCall:
         source = await self._queues.summary(self._queues.settings.queue_name(message.queue))
         if source.config.get("encrypted"):
             # The client sends to whichever queue has the name now, and that may not be encrypted.
@@ -238,9 +229,7 @@ def log_on_failure(outgoing: OutgoingCall, job_id: str, *, is_dropped: bool) -> 
         log.info("enqueued %s as the on_failure of the job %s", outgoing.call.task, job_id)
 
 
-def on_failure_problem(
-    task_name: str, on_failure: OnFailure, source: QueueSummary, target: QueueSummary
-) -> str | None:
+def on_failure_problem(task_name: str, on_failure: OnFailure, source: QueueSummary, target: QueueSummary) -> str | None:
     """Why a job in `source` could not have its `on_failure` in `target`, and what to do."""
     problem = _exposure(source, target) or _lack_of_capacity(source, target)
     return problem and f"{task_name} cannot have {on_failure.task.name} as on_failure: {problem}"
@@ -248,10 +237,7 @@ def on_failure_problem(
 
 def _exposure(source: QueueSummary, target: QueueSummary) -> str | None:
     if source.config.get("encrypted") and not target.config.get("encrypted"):
-        return (
-            f"the queue {source.name!r} is encrypted, and {target.name!r} is not; "
-            "give on_failure an encrypted queue"
-        )
+        return f"the queue {source.name!r} is encrypted, and {target.name!r} is not; give on_failure an encrypted queue"
     return None
 
 

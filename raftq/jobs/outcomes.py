@@ -110,9 +110,7 @@ class JobOutcome(msgspec.Struct, kw_only=True):
                     escape(self._describe(misfit, returns)),
                 )
             is_typed = shape is not None
-            return msgspec.structs.replace(
-                self, value=data, is_typed=is_typed, shape=shape
-            ).encode()
+            return msgspec.structs.replace(self, value=data, is_typed=is_typed, shape=shape).encode()
         except Exception as error:
             return self._without_value(self._describe(error, returns)).encode()
 
@@ -134,20 +132,11 @@ class JobOutcome(msgspec.Struct, kw_only=True):
 
     def failed(self, reason: str, error: str, trace: str) -> "JobOutcome":
         return msgspec.structs.replace(
-            self,
-            state="dead",
-            reason=reason,
-            error=error[:_TEXT_LENGTH_MAX],
-            traceback=trace[-_TEXT_LENGTH_MAX:],
+            self, state="dead", reason=reason, error=error[:_TEXT_LENGTH_MAX], traceback=trace[-_TEXT_LENGTH_MAX:]
         )
 
     def _without_value(self, error: str) -> "JobOutcome":
-        log.warning(
-            "the result of the job %s of %s cannot be stored: %s",
-            self.id,
-            escape(self.task),
-            escape(error),
-        )
+        log.warning("the result of the job %s of %s cannot be stored: %s", self.id, escape(self.task), escape(error))
         return msgspec.structs.replace(self, value=None, reason=_UNSTORABLE, error=error)
 
     def encode_short(self, error: RaftqError) -> bytes:
@@ -166,9 +155,7 @@ class FinishedJob(NamedTuple):
     """Whether it has failed although its message is acknowledged."""
 
 
-def finished_job(
-    status: MessageStatus, records: Iterable[bytes], job_id: str, call_id: str | None
-) -> FinishedJob:
+def finished_job(status: MessageStatus, records: Iterable[bytes], job_id: str, call_id: str | None) -> FinishedJob:
     """Return the state of a job from its message's status and its key's records. None matches any call."""
     outcomes = outcomes_of(records, call_id)
     own = [each for each in outcomes if each.id == job_id]
@@ -223,9 +210,7 @@ def latest_outcome(
 ) -> JobOutcome | None:
     """Return the latest of a key's records with this job's id. None matches any call or queue."""
     return latest_record(
-        each
-        for each in outcomes_of(records, call_id)
-        if each.id == job_id and queue_id in {None, each.queue_id}
+        each for each in outcomes_of(records, call_id) if each.id == job_id and queue_id in {None, each.queue_id}
     )
 
 

@@ -51,11 +51,7 @@ def _members_in_id(call: Call, task: TaskDefinition) -> dict[tuple[str, int], st
     if any(node.kind in _HIDING_NUMBERS for shape in shapes for node in shape.nodes):
         return members
     words = set(re.findall(r"-?\w+", json.dumps([call.args, call.kwargs])))
-    return {
-        (enum, number): name
-        for (enum, number), name in members.items()
-        if json.dumps(number) in words
-    }
+    return {(enum, number): name for (enum, number), name in members.items() if json.dumps(number) in words}
 
 
 def _shapes_in_id(call: Call, task: TaskDefinition) -> list[Shape]:
@@ -134,9 +130,7 @@ def _is_renumbered(old: dict[tuple[str, int], str], new: dict[tuple[str, int], s
     return any(old_names.get(number, names) != names for number, names in new_names.items())
 
 
-def _names_by_number(
-    members: dict[tuple[str, int], str], kept: set[str]
-) -> dict[tuple[str, int], set[str]]:
+def _names_by_number(members: dict[tuple[str, int], str], kept: set[str]) -> dict[tuple[str, int], set[str]]:
     """Group the names as if the enums outside `kept` were one."""
     names: dict[tuple[str, int], set[str]] = {}
     for (enum, number), name in members.items():
@@ -210,9 +204,7 @@ class OriginalCalls:
         return sorted(found), {}
 
 
-def _is_false_duplicate(
-    call: Call, original: Call, task: TaskDefinition, tasks: TaskRegistry
-) -> bool:
+def _is_false_duplicate(call: Call, original: Call, task: TaskDefinition, tasks: TaskRegistry) -> bool:
     """Whether the original may get another id from the code that has made the call."""
     # The parameters may have moved or been renamed, so any of the original's enums may be in its id.
     is_renumbered = _is_renumbered(numbered_members(original), _members_in_id(call, task))
@@ -236,9 +228,7 @@ def _is_false_duplicate(
     return is_renumbered
 
 
-def _differ_with_defaults(
-    earlier: Call, later: Call, task: TaskDefinition, tasks: TaskRegistry
-) -> bool:
+def _differ_with_defaults(earlier: Call, later: Call, task: TaskDefinition, tasks: TaskRegistry) -> bool:
     """Whether the ids still differ once a default has been through JSON, like the other call's argument."""
 
     def id_of(call: Call, other: Call) -> str | None:

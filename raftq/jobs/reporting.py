@@ -27,8 +27,7 @@ _SHORT_TEXT_LENGTH: Final = CURSOR_BYTES_MAX // 16
 
 _TOO_DEEP: Final = f"a cursor has at most {_CURSOR_DEPTH_MAX} levels"
 _TOO_LARGE: Final = (
-    f"a cursor has at most {CURSOR_BYTES_MAX} bytes of JSON; store the data elsewhere and "
-    "report a reference"
+    f"a cursor has at most {CURSOR_BYTES_MAX} bytes of JSON; store the data elsewhere and report a reference"
 )
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
 
@@ -38,18 +37,14 @@ class ProgressReporter:
 
     __slots__ = ("_check_blocking", "_control", "_is_known", "_previous", "_process")
 
-    def __init__(
-        self, control: JobControl | None = None, check_blocking: Callable[[], None] = lambda: None
-    ) -> None:
+    def __init__(self, control: JobControl | None = None, check_blocking: Callable[[], None] = lambda: None) -> None:
         self._control = control or JobControl()
         self._check_blocking = check_blocking
         self._previous: Progress | None = None
         self._is_known = False
         self._process = os.getpid()
 
-    def report(
-        self, done: float, of: float | None, cursor: Any, message: BaseMessage | None = None
-    ) -> None:
+    def report(self, done: float, of: float | None, cursor: Any, message: BaseMessage | None = None) -> None:
         total = None if of is None else _amount(of, "of")
         report = _amount(done, "done"), total, _checked_cursor(cursor)
         # Before the post: until its successor has reported, nothing else would keep it from being stored.

@@ -44,9 +44,7 @@ class Task(Generic[Arguments, Result]):
         name: The name by which workers find it.
     """
 
-    def __init__(
-        self, definition: TaskDefinition, tasks: TaskRegistry, backend: Callable[[], JobBackend]
-    ) -> None:
+    def __init__(self, definition: TaskDefinition, tasks: TaskRegistry, backend: Callable[[], JobBackend]) -> None:
         # Its `__dict__` is left out: the attributes of a wrapped task would replace these.
         update_wrapper(self, definition.function, updated=())
         self.name = definition.name
@@ -145,9 +143,7 @@ class Task(Generic[Arguments, Result]):
         self, args: tuple[Any, ...], kwargs: dict[str, Any], failed: TaskDefinition | None = None
     ) -> OutgoingCall:
         """Validate and encode a call. For an `on_failure` call, `failed` is the task whose arguments it gets."""
-        return hiding_values(
-            partial(self._encode, args, kwargs, failed), is_encrypted=self._may_be_encrypted
-        )
+        return hiding_values(partial(self._encode, args, kwargs, failed), is_encrypted=self._may_be_encrypted)
 
     def _may_be_encrypted(self) -> bool:
         queue_name = self._overrides.queue or self._definition.queue_name
@@ -155,9 +151,7 @@ class Task(Generic[Arguments, Result]):
             return self._backend().may_be_encrypted(queue_name)
         return self._tasks.settings.may_be_encrypted(queue_name)
 
-    def _encode(
-        self, args: tuple[Any, ...], kwargs: dict[str, Any], failed: TaskDefinition | None
-    ) -> OutgoingCall:
+    def _encode(self, args: tuple[Any, ...], kwargs: dict[str, Any], failed: TaskDefinition | None) -> OutgoingCall:
         task, overrides = self._definition, self._overrides
         given = Call(task=task.name, args=list(args), kwargs=kwargs)
         # A stored job may be beyond the limits, and its failure must still be reported.
@@ -263,8 +257,7 @@ def read_on_failure(given: object, tasks: TaskRegistry) -> OnFailure | None:
         return None
     if not isinstance(given, Task) or given._tasks is not tasks:  # noqa: SLF001
         raise InvalidArgument(
-            f"on_failure is a task of the same `Jobs`, not {shown(given)}; declare it with "
-            "@jobs.task or jobs.remote"
+            f"on_failure is a task of the same `Jobs`, not {shown(given)}; declare it with @jobs.task or jobs.remote"
         )
     task, overrides, outgoing = given._definition, given._overrides, given._outgoing  # noqa: SLF001
     return OnFailure(task=task, queue_name=overrides.queue or task.queue_name, outgoing=outgoing)

@@ -40,26 +40,13 @@ from raftq.jobs.core.attempts import refuse_generator
 from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.definitions import TaskDefinition, TaskRegistry, promises_result
-from raftq.jobs.draining import (
-    DrainLoop,
-    RecordedControl,
-    RecordedMessage,
-    RecordedSource,
-    call_on_this_loop,
-)
+from raftq.jobs.draining import DrainLoop, RecordedControl, RecordedMessage, RecordedSource, call_on_this_loop
 from raftq.jobs.failure import Failure, failure_in, with_failure
 from raftq.jobs.flows.previous import EndedJob
 from raftq.jobs.flows.recorded import RecordedFlow
 from raftq.jobs.job import Job, JobBackend, JobOf, PreviousStep
 from raftq.jobs.on_failure import call_bytes_max, failure_call, log_on_failure
-from raftq.jobs.outcomes import (
-    UNFINISHED,
-    FinishedJob,
-    JobOutcome,
-    decode_outcome,
-    describe_unfinished,
-    trace_of,
-)
+from raftq.jobs.outcomes import UNFINISHED, FinishedJob, JobOutcome, decode_outcome, describe_unfinished, trace_of
 from raftq.jobs.reporting import ProgressReporter, progress_in
 from raftq.jobs.sizes import check_call_size
 from raftq.worker.control import is_abort
@@ -143,9 +130,7 @@ class _RecordedJob:
         self._failures = 0
         self._control = RecordedControl(None)  # The attempt's abort flag and latest progress.
         self.outcome: JobOutcome | None = None
-        self._expires_at = (outgoing.call.run_after or ambient.wall_seconds()) + (
-            outgoing.expires or math.inf
-        )
+        self._expires_at = (outgoing.call.run_after or ambient.wall_seconds()) + (outgoing.expires or math.inf)
         self._expired_state: MessageState = "discarded" if discards_expired else "dead"
 
     def skip_wait(self) -> None:
@@ -168,9 +153,7 @@ class _RecordedJob:
 
     async def run_now(self) -> bool:
         if not self._can_run_early:
-            raise InvalidArgument(
-                "a queue with timestamp order or SQS semantics cannot run a job early"
-            )
+            raise InvalidArgument("a queue with timestamp order or SQS semantics cannot run a job early")
         self.expire_if_due()
         if self.now.state != "delayed" or is_given_up(self.now.state, self.now.error):
             return False
@@ -193,9 +176,7 @@ class _RecordedJob:
             problem = describe_unfinished(self.now)
             raise Timeout(f"the job {self.id} needs another `drain()`: {problem}")
         if self.now.state in UNFINISHED:
-            raise Timeout(
-                f"the job {self.id} has not run: in `jobs.testing()`, call `drain()` first"
-            )
+            raise Timeout(f"the job {self.id} has not run: in `jobs.testing()`, call `drain()` first")
         return FinishedJob(self.now, self.outcome if self.keeps_result else None)
 
     @contextmanager
@@ -213,18 +194,14 @@ class _RecordedJob:
             _reporter=ProgressReporter(control),
             _previous=self._previous,
         )
-        source = RecordedSource(
-            self._job_id.queue, self.key, delivery_count=deliveries, failures=self._failures
-        )
+        source = RecordedSource(self._job_id.queue, self.key, delivery_count=deliveries, failures=self._failures)
         message = RecordedMessage(self._body, Offset(self._job_id.offset), source)
         try:
             with running(context):
                 yield message
         except BaseException as error:
             self._fail(message.nacked or _nack_for(error), deliveries, trace_of(error))
-            is_expected = is_abort(error, control) or (
-                control.is_aborted and isinstance(error, Retry)
-            )
+            is_expected = is_abort(error, control) or (control.is_aborted and isinstance(error, Retry))
             if self.now.state not in UNFINISHED and not is_expected:
                 raise
         else:
@@ -249,9 +226,7 @@ class _RecordedJob:
 
     def _report_failure(self) -> None:
         if self._task.on_failure is not None:
-            outgoing = failure_call(
-                self._task.on_failure, decode(self._body), self._tasks, is_encrypted=False
-            )
+            outgoing = failure_call(self._task.on_failure, decode(self._body), self._tasks, is_encrypted=False)
             failure = Failure(job_id=self.id, task=self.task_name, error=self.now.error)
             self._send_on_failure(outgoing, failure)
 
@@ -329,11 +304,7 @@ class Recorded:
                 break
             for flow in flows:
                 flow.advance()
-            due = [
-                key_group
-                for key_group in self._key_groups(queue)
-                if key_group[0].now.state in states
-            ]
+            due = [key_group for key_group in self._key_groups(queue) if key_group[0].now.state in states]
             if not due:
                 return
             due.sort(key=lambda key_group: (key_group[0].now.until or 0, -key_group[0].priority))
@@ -354,11 +325,7 @@ class Recorded:
         """The unfinished jobs, grouped so that each must wait for those before it in its group."""
         by_key: dict[object, list[_RecordedJob]] = {}
         for job in list(self._jobs.values()):
-            if (
-                job.now.state in UNFINISHED
-                and queue in {None, job.queue_name}
-                and not job.is_remote
-            ):
+            if job.now.state in UNFINISHED and queue in {None, job.queue_name} and not job.is_remote:
                 by_key.setdefault((job.queue_name, job.key or job.id), []).append(job)
         return list(by_key.values())
 
@@ -376,8 +343,8 @@ class RecordingBackend:
         self.has_keys = False  # Its results are not encrypted.
         self._originals: dict[tuple[str, str], _RecordedJob] = {}
         """By queue and dedup id."""
-        self._unique_jobs: dict[object, deque[tuple[UniqueCallProperties, _RecordedJob]]] = (
-            defaultdict(lambda: deque(maxlen=JOBS_COMPARED_MAX))
+        self._unique_jobs: dict[object, deque[tuple[UniqueCallProperties, _RecordedJob]]] = defaultdict(
+            lambda: deque(maxlen=JOBS_COMPARED_MAX)
         )
         """The latest jobs of each ordered key, or else of each value, newest first."""
 
@@ -483,8 +450,7 @@ class RecordingBackend:
             backend=lambda: self,
             send_on_failure=self._send_on_failure,
             discards_expired=options.get("on_expiry") == "discard",
-            can_run_early=options.get("ordering") != "timestamp"
-            and options.get("semantics") != "sqs",
+            can_run_early=options.get("ordering") != "timestamp" and options.get("semantics") != "sqs",
         )
         self.recorded.calls.append(
             RecordedCall(
@@ -505,11 +471,7 @@ class RecordingBackend:
         """Record the calls in their order. `Batch.add` has checked them."""
         original_of: dict[int, int] = {}
         for queue_name in {call.queue_name for call in calls}:
-            own = {
-                position: call
-                for position, call in enumerate(calls)
-                if call.queue_name == queue_name
-            }
+            own = {position: call for position, call in enumerate(calls) if call.queue_name == queue_name}
             original_of |= originals_in_batch(own, self._rules(queue_name), ambient.wall_seconds())
         jobs: list[_RecordedJob] = []
         for position, call in enumerate(calls):
@@ -527,7 +489,5 @@ class RecordingBackend:
 
 def _nack_for(error: BaseException) -> NackOptions:
     if isinstance(error, Retry):
-        return NackOptions(
-            delay=error.delay, reason=describe(error), count=error.count, reject=False
-        )
+        return NackOptions(delay=error.delay, reason=describe(error), count=error.count, reject=False)
     return NackOptions(delay=0, reason=describe(error), count=True, reject=True)

@@ -71,18 +71,14 @@ class UniqueToken(NamedTuple):
     def _other_parameters(self, task: TaskDefinition) -> list[str]:
         """Return those that this version still has. The final "*" stands for a "*rest" that it has lost."""
         names = task.parameter_names
-        return [name for name in names if _digest(self.text, name) in self.parameter_digests] + [
-            "*"
-        ]
+        return [name for name in names if _digest(self.text, name) in self.parameter_digests] + ["*"]
 
 
 def _digest(token_text: str, parameter: str) -> str:
     return hashlib.sha256(f"{token_text} {parameter}".encode()).hexdigest()[:8]
 
 
-def new_token(
-    call: Call, terms: UniqueCallProperties, task: TaskDefinition, now: float
-) -> UniqueToken:
+def new_token(call: Call, terms: UniqueCallProperties, task: TaskDefinition, now: float) -> UniqueToken:
     """Return the token for a job of this call."""
     assert call.id is not None
     layout = json.dumps([len(call.args), list(call.kwargs)])
@@ -134,11 +130,7 @@ class TokenLog:
         await self._append({key: token}, None if after is None else {key: after.version})
 
     async def append_many(
-        self,
-        tokens: Mapping[bytes, UniqueToken],
-        *,
-        after: Mapping[bytes, TokenHistory],
-        partitions: int,
+        self, tokens: Mapping[bytes, UniqueToken], *, after: Mapping[bytes, TokenHistory], partitions: int
     ) -> set[bytes]:
         """Append each token whose key has none that is newer than its history, and return those keys."""
         if partitions == 1:
@@ -166,9 +158,7 @@ class TokenLog:
                 break
         return list(tokens)
 
-    async def _append(
-        self, tokens: Mapping[bytes, UniqueToken], expected: Mapping[bytes, int | None] | None
-    ) -> None:
+    async def _append(self, tokens: Mapping[bytes, UniqueToken], expected: Mapping[bytes, int | None] | None) -> None:
         await self._client.append(
             self._name,
             [f"{token.text} {token.layout}".encode() for token in tokens.values()],
@@ -190,9 +180,7 @@ def _headers_of(token: UniqueToken) -> dict[str, str]:
 def _token_in(message: BaseMessage) -> UniqueToken:
     text, _, layout = message.body.decode().partition(" ")
     header = message.headers.get(UNIQUE_TERMS_HEADER)
-    terms = (
-        msgspec.json.decode(header, type=UniqueCallProperties) if isinstance(header, str) else None
-    )
+    terms = msgspec.json.decode(header, type=UniqueCallProperties) if isinstance(header, str) else None
     types = str(message.headers.get(UNIQUE_TYPES_HEADER, ""))
     names = str(message.headers.get(UNIQUE_NAMES_HEADER, "")).split()
     others = str(message.headers.get(UNIQUE_PARAMETERS_HEADER, "")).split()

@@ -103,9 +103,7 @@ def rules_of(queue: QueueSummary) -> QueueRules:
 class UniqueSender:
     """Sends calls that have a `unique` value."""
 
-    def __init__(
-        self, client: BaseClient[Any], queues: TaskQueues, results: ResultLog, tasks: TaskRegistry
-    ) -> None:
+    def __init__(self, client: BaseClient[Any], queues: TaskQueues, results: ResultLog, tasks: TaskRegistry) -> None:
         self._tasks = tasks
         self._client = client
         self._queues = queues
@@ -195,14 +193,10 @@ class UniqueSender:
                 remaining[position] = partial(self.send, call)
             elif isinstance(result, SentCall) and call.key is not None:
                 remaining[position] = partial(self._keep_order, requests[position], result)
-        results.update(
-            zip(remaining, await together(map(_result_of, remaining.values())), strict=True)
-        )
+        results.update(zip(remaining, await together(map(_result_of, remaining.values())), strict=True))
         return [results[position] for position in range(len(calls))]
 
-    async def _distinct_requests(
-        self, queue_name: str, calls: Sequence[OutgoingCall]
-    ) -> dict[int, _UniqueCall]:
+    async def _distinct_requests(self, queue_name: str, calls: Sequence[OutgoingCall]) -> dict[int, _UniqueCall]:
         """Return the first request for each key of the log, by its call's position."""
         queue = rules_of(await self._queues.summary(queue_name))
         await self._require_send(queue_name)
@@ -246,24 +240,14 @@ class UniqueSender:
         results.update(await self._send_each_with(queue_name, requests, created))
 
     async def _add_tokens(
-        self,
-        queue_name: str,
-        requests: dict[int, _UniqueCall],
-        histories: dict[bytes, TokenHistory],
+        self, queue_name: str, requests: dict[int, _UniqueCall], histories: dict[bytes, TokenHistory]
     ) -> dict[int, UniqueToken]:
         """Return the own token of each call that no other sender has raced."""
         now = ambient.wall_seconds()
-        tokens = {
-            each.log_key: new_token(each.outgoing.call, each.terms, each.task, now)
-            for each in requests.values()
-        }
+        tokens = {each.log_key: new_token(each.outgoing.call, each.terms, each.task, now) for each in requests.values()}
         log = await self._results.provide([queue_name])
         added = await self._tokens.append_many(tokens, after=histories, partitions=log.partitions)
-        return {
-            position: tokens[request.log_key]
-            for position, request in requests.items()
-            if request.log_key in added
-        }
+        return {position: tokens[request.log_key] for position, request in requests.items() if request.log_key in added}
 
     async def _send_each_with(
         self, queue_name: str, requests: dict[int, _UniqueCall], tokens: dict[int, UniqueToken]
@@ -356,9 +340,7 @@ class UniqueSender:
         [status] = await self._statuses(sent.outgoing.queue_name, [sent])
         return await self._serves(request, token, sent, status)
 
-    async def _serves(
-        self, request: _UniqueCall, token: UniqueToken, sent: SentCall, status: MessageStatus
-    ) -> bool:
+    async def _serves(self, request: _UniqueCall, token: UniqueToken, sent: SentCall, status: MessageStatus) -> bool:
         """Whether the token's job will start, and at a time that suits the call."""
         queue = self._queues.settings.queue(sent.outgoing.queue_name)
         if not self._will_start(status, sent.outgoing.call.task):
@@ -370,9 +352,7 @@ class UniqueSender:
         if token.terms is not None and request.terms.delay != 0:
             return True
         # The token lacks the time, or a later call than its own may have made the job.
-        return is_in_time(
-            status, request.terms, sent_at=token.written_at, tolerance=_TOLERANCE_SECONDS
-        )
+        return is_in_time(status, request.terms, sent_at=token.written_at, tolerance=_TOLERANCE_SECONDS)
 
     async def _is_aborted(self, queue: str, receipt: Receipt) -> bool:
         """Return whether the job is aborted (rule 8). A stale record for its offset costs only one job more."""
@@ -381,9 +361,7 @@ class UniqueSender:
         if not self._may_read_aborts:
             return False
         try:
-            record, _ = await self._aborts.read(
-                MessageLocation(queue, receipt.partition, receipt.offset)
-            )
+            record, _ = await self._aborts.read(MessageLocation(queue, receipt.partition, receipt.offset))
         except RaftqError:
             return True
         return record is not None

@@ -193,9 +193,7 @@ class _WaitGroup:
         return True
 
     async def _look_up(self, callers: list[_WaitingCaller]) -> None:
-        lookup = StatusLookup(
-            self._router, self._seconds, self._subject.queue, DEFAULT_SUBSCRIPTION
-        )
+        lookup = StatusLookup(self._router, self._seconds, self._subject.queue, DEFAULT_SUBSCRIPTION)
         statuses = await lookup.run([caller.reference for caller in callers], None)
         for caller, status in zip(callers, statuses, strict=True):
             self._resolve(caller, status)

@@ -26,9 +26,7 @@ class WorkerPlan(NamedTuple):
     omitted_queues: Sequence[str] = ()
     """`Task.using` can send to these, but a worker does not consume them by default."""
 
-    def workload(
-        self, tasks: TaskRegistry, *, has_processes: bool, max_handling_time: float | None
-    ) -> Workload:
+    def workload(self, tasks: TaskRegistry, *, has_processes: bool, max_handling_time: float | None) -> Workload:
         return Workload(
             queue_names=self.queue_names,
             tasks=list(tasks),
@@ -54,9 +52,7 @@ class WorkerPlan(NamedTuple):
                 yield Finding("note", "queue_without_task", settings.queue(name), text)
 
 
-def shared_keys(
-    tasks: TaskRegistry, queue_name: str, queue: QueueSummary | None
-) -> Iterator[tuple[str, str]]:
+def shared_keys(tasks: TaskRegistry, queue_name: str, queue: QueueSummary | None) -> Iterator[tuple[str, str]]:
     """Yield each unique task whose calls cannot be coalesced, with the task whose keys in that queue prevent it."""
     if queue is None or not is_ordered_by_key(queue):
         return

@@ -38,9 +38,7 @@ class UnknownLevel(UnsupportedVersion):
 def check_known_level(level: int) -> None:
     """Refuse a feature level that this release does not know. Raises: UnknownLevel."""
     if level > FEATURE_LEVEL:
-        raise UnknownLevel(
-            f"feature level {level} is not supported, the highest is {FEATURE_LEVEL}; upgrade raftq"
-        )
+        raise UnknownLevel(f"feature level {level} is not supported, the highest is {FEATURE_LEVEL}; upgrade raftq")
 
 
 class Meta(NamedTuple):
@@ -65,9 +63,7 @@ Commands = Sequence[tuple[bytes, Buffer]]
 
 
 def one_by_one(
-    apply: Callable[[Meta, bytes, Buffer], Applied[object, Effect_co]],
-    meta: Meta,
-    commands: Commands,
+    apply: Callable[[Meta, bytes, Buffer], Applied[object, Effect_co]], meta: Meta, commands: Commands
 ) -> tuple[list[object], list[Effect_co]]:
     """Implement `Machine.apply_all` by calling `apply` for each command."""
     replies: list[object] = []
@@ -115,12 +111,7 @@ class Admission(Protocol):
     """
 
     def admit(
-        self,
-        header: bytes,
-        body: Buffer,
-        index: Index,
-        log_time: Micros,
-        rest: Sequence[tuple[bytes, Buffer]] = (),
+        self, header: bytes, body: Buffer, index: Index, log_time: Micros, rest: Sequence[tuple[bytes, Buffer]] = ()
     ) -> Verdict:
         """Validate a command for the entry at `index`. Call it for every proposal, in log order.
 
@@ -385,9 +376,7 @@ class Retaining(Protocol):
         """None if the partition is deleted or unknown."""
         ...
 
-    def first_needed(
-        self, queue: QueueId, partition: Partition, start: Offset, stop: Offset
-    ) -> Offset | None:
+    def first_needed(self, queue: QueueId, partition: Partition, start: Offset, stop: Offset) -> Offset | None:
         """The first offset in [start, stop) whose body a replica must have, mirrors and audits aside.
 
         Below `PartitionRetention.end`, an offset that is not needed never becomes needed under the same
@@ -406,18 +395,14 @@ class Retaining(Protocol):
         """Those of `kept` with messages and a limit on their age or size."""
         ...
 
-    def settled(
-        self, queue: QueueId, partition: Partition, start: Offset, stop: Offset
-    ) -> list[tuple[int, int]]:
+    def settled(self, queue: QueueId, partition: Partition, start: Offset, stop: Offset) -> list[tuple[int, int]]:
         """The offset ranges within [start, stop) whose bodies will never be read again.
 
         They ascend, and adjacent ones are merged. For a dropped partition, this is the whole range.
         """
         ...
 
-    def release_command(
-        self, through: Index, chain: bytes, bounds: tuple[RetentionBound, ...]
-    ) -> bytes:
+    def release_command(self, through: Index, chain: bytes, bounds: tuple[RetentionBound, ...]) -> bytes:
         """The header of the command that truncates the log up to `through`.
 
         `bounds` gives the offset after the last batch in those entries, for each partition that has one.
@@ -429,9 +414,7 @@ class Retaining(Protocol):
         """The header of the command that raises the feature level for `rule`; None if the rule is active."""
         ...
 
-    def release_past_command(
-        self, through: Index, chain: bytes, bounds: tuple[TruncationBound, ...]
-    ) -> bytes:
+    def release_past_command(self, through: Index, chain: bytes, bounds: tuple[TruncationBound, ...]) -> bytes:
         """Like `release_command`, but the entries may hold needed messages, and there may be no new ones."""
         ...
 

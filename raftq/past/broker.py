@@ -77,9 +77,7 @@ class MachineBroker:
         self.add_facts(books, books.live())
         books.sizes.add(self.sizes(key, 0, partition.next_offset))
         for account in books.accounts.values() if books.facts.keys else ():
-            for key_hash, offset in (
-                each for part in account.waiting for each in books.keyed(*part)
-            ):
+            for key_hash, offset in (each for part in account.waiting for each in books.keyed(*part)):
                 account.by_key.enqueue(key_hash, offset)
             for start, stop, hold in account.held:
                 for key_hash, offset in books.keyed(start, stop):
@@ -100,9 +98,7 @@ class MachineBroker:
             for part in offsets.covered(start, stop):
                 facts.dues.put(*part, due)
         ends = list(timers.lifetimes.overlapping(*span))
-        for arrival, start, stop in (
-            timers.arrivals.overlapping(*span) if timers.retention_us else ()
-        ):
+        for arrival, start, stop in timers.arrivals.overlapping(*span) if timers.retention_us else ():
             ends.append((arrival + timers.retention_us, start, stop))
         ends += [(EXPIRED_ALREADY, *part) for part in partition.bounds.annulled.covered(*span)]
         for expiry, start, stop in ends:
@@ -128,9 +124,7 @@ class MachineBroker:
             for part in each.finished.missing(min(max(start, each.start), stop), stop)
         )
         for low, high in waiting:
-            yield from sized_runs(
-                (partition.sizes.between(n, n + 1) for n in range(low, high)), low
-            )
+            yield from sized_runs((partition.sizes.between(n, n + 1) for n in range(low, high)), low)
 
     def retained(self, key: PartitionKey, start: int, stop: int) -> Iterable[tuple[int, int]]:
         bounds = self._partition(key).bounds

@@ -37,9 +37,7 @@ class Catalog(NamedTuple):
     @property
     def moved(self) -> frozenset[tuple[int, int]]:
         """The queue and partition of each move."""
-        return frozenset(
-            (queue, move.partition) for queue, moves in self.moves.items() for move in moves
-        )
+        return frozenset((queue, move.partition) for queue, moves in self.moves.items() for move in moves)
 
     @property
     def groups_in_moves(self) -> frozenset[int]:
@@ -79,8 +77,7 @@ class Catalog(NamedTuple):
                 return int(name)
         if not self.groups:
             raise QueueNotFound(
-                f"cannot look up queue {name!r}: that needs the file 'node' and group-0 of "
-                "exactly one cluster"
+                f"cannot look up queue {name!r}: that needs the file 'node' and group-0 of exactly one cluster"
             )
         names = sorted(set(self.names.values()))[:_NAMES_IN_ERROR]
         listed = ", ".join(names) if names else "none"

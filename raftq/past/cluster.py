@@ -75,10 +75,7 @@ class Cluster:
         return self
 
     async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self._router.close()
 
@@ -99,14 +96,7 @@ class Cluster:
         except UnsupportedVersion:  # The cluster's release is too old to move partitions.
             return ()
         return [
-            PastMove(
-                move=move,
-                partition=partition,
-                source=source,
-                target=target,
-                decided_at=decided_at,
-                note=note,
-            )
+            PastMove(move=move, partition=partition, source=source, target=target, decided_at=decided_at, note=note)
             for move, partition, source, target, decided_at, note, *_ in reply["moves"]
         ]
 
@@ -151,10 +141,7 @@ class _LeaderLog:
                 raise
             reply = await self._request(ops.LOG_EXTENT(group=self._group))
         # A replay can begin at the start of the log, or at a snapshot.
-        starts = tuple(
-            Start(index=index, log_time=log_time, chain=chain)
-            for index, log_time, chain in reply["starts"]
-        )
+        starts = tuple(Start(index=index, log_time=log_time, chain=chain) for index, log_time, chain in reply["starts"])
         return ReplayableRange(
             self._group,
             starts,
@@ -168,9 +155,7 @@ class _LeaderLog:
         body = bytearray()
         done = False
         while not done:
-            reply = await self._request(
-                ops.LOG_SNAPSHOT(group=self._group, index=start.index, position=len(body))
-            )
+            reply = await self._request(ops.LOG_SNAPSHOT(group=self._group, index=start.index, position=len(body)))
             body += reply["data"]
             done = reply["done"]
         file = MemoryFile(bytes(body), f"snapshot {start.index} of group {self._group}")
@@ -199,9 +184,7 @@ class _LeaderLog:
         return bytes(next(parse_entries(reply["entries"])).chain)
 
     async def find(self, queue: QueueId, partition: Partition, offset: Offset) -> Entry | None:
-        reply = await self._request(
-            ops.LOG_FIND(group=self._group, queue=queue, partition=partition, offset=offset)
-        )
+        reply = await self._request(ops.LOG_FIND(group=self._group, queue=queue, partition=partition, offset=offset))
         return next(parse_entries(reply["entry"]), None)
 
 

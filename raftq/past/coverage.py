@@ -95,9 +95,7 @@ class ChosenCluster(NamedTuple):
     """One sentence if some nodes belong to another cluster; otherwise empty."""
 
 
-def assess(
-    nodes: Sequence[NodeFiles], replicas: Sequence[ReplicaFiles], *, whole_cluster: bool = True
-) -> Evidence:
+def assess(nodes: Sequence[NodeFiles], replicas: Sequence[ReplicaFiles], *, whole_cluster: bool = True) -> Evidence:
     """Select the replicas that count, and list what is missing.
 
     Without `whole_cluster`, only the replicas of the given nodes are expected.
@@ -119,9 +117,7 @@ def assess(
         else:
             usable.append(files)
     if not catalog.groups:
-        missing.append(
-            "the metadata (group 0) cannot be read, so the full list of groups is unknown"
-        )
+        missing.append("the metadata (group 0) cannot be read, so the full list of groups is unknown")
     missing += _absent_replicas(members, usable, catalog, whole_cluster=whole_cluster)
     missing += lost_tails(usable)
     missing += _emptied_groups(usable, catalog)
@@ -154,17 +150,13 @@ def one_cluster(nodes: Sequence[NodeFiles]) -> ChosenCluster:
     return ChosenCluster(tuple(ids), members, conflicts=(conflict,))
 
 
-def _ignored_nodes(
-    nodes: list[NodeFiles], replicas: Sequence[ReplicaFiles], catalog: Catalog
-) -> dict[str, str]:
+def _ignored_nodes(nodes: list[NodeFiles], replicas: Sequence[ReplicaFiles], catalog: Catalog) -> dict[str, str]:
     """Former members, and all but the most advanced copy of each node: the reasons, by label."""
 
     def progress(node: NodeFiles) -> int:
         return sum(files.replica.last_index for files in replicas if files.node == node)
 
-    current_incarnations = {
-        replica.incarnation for group in catalog.groups.values() for replica in group.replicas
-    }
+    current_incarnations = {replica.incarnation for group in catalog.groups.values() for replica in group.replicas}
     counted_labels: dict[int, str] = {}  # By incarnation.
     ignored = {}
     for node in sorted(nodes, key=progress, reverse=True):
@@ -278,11 +270,6 @@ def lost_tails(replicas: Sequence[ReplicaFiles]) -> Iterator[str]:
         # A follower stores a snapshot from its leader before it resets its own log. So a snapshot
         # beyond the log shows a loss only if no replica of the group reaches it.
         snapshot_index = max((snapshot.index for snapshot in files.replica.snapshots), default=0)
-        group_end = max(
-            other.replica.last_index for other in replicas if other.group == files.group
-        )
+        group_end = max(other.replica.last_index for other in replicas if other.group == files.group)
         if group_end < snapshot_index:
-            yield (
-                f"{where}: there is a snapshot of entry {snapshot_index}, but the log ends at entry "
-                f"{last_index}"
-            )
+            yield (f"{where}: there is a snapshot of entry {snapshot_index}, but the log ends at entry {last_index}")

@@ -20,15 +20,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from raftq.base.endings import FORWARDED
 from raftq.base.ids import Index, Micros, Term
 from raftq.base.limits import SECOND
-from raftq.broker.queue.administration.queries import (
-    DEAD,
-    DELAYED,
-    DISCARDED,
-    IN_FLIGHT,
-    READY,
-    RELEASED,
-    Standing,
-)
+from raftq.broker.queue.administration.queries import DEAD, DELAYED, DISCARDED, IN_FLIGHT, READY, RELEASED, Standing
 from raftq.broker.queue.state.subscription import SETTLED
 from raftq.broker.queue.structures.spans import Attempt
 
@@ -149,9 +141,7 @@ def _new_state(before: Standing, after: Standing, now: Event) -> Iterator[Event]
     elif after.state == DISCARDED and after.reason == FORWARDED:
         yield now._replace(what=FORWARDED)
     elif after.state in {DEAD, DISCARDED, RELEASED}:
-        yield now._replace(
-            what=after.state, reason=none_if_unset(after.reason), error=none_if_unset(after.error)
-        )
+        yield now._replace(what=after.state, reason=none_if_unset(after.reason), error=none_if_unset(after.error))
     elif after.state == DELAYED and before.state == READY:
         yield now._replace(what=DELAYED, until=Micros(after.until))
     elif after.state == READY and before.state == DEAD:

@@ -72,9 +72,7 @@ def entries(directory: Location, replica: Replica, start: Start) -> Iterator[Ent
                 yield entry
 
 
-def begin(
-    directory: Location, replica: Replica, machine: AnyMachine, start: Start
-) -> Replay[AnyMachine]:
+def begin(directory: Location, replica: Replica, machine: AnyMachine, start: Start) -> Replay[AnyMachine]:
     """A replay positioned at `start`, which is one of `starts`. `machine` must be new."""
     if start.index:
         slices = snapshot(directory, replica, start)
@@ -103,9 +101,7 @@ class Chains:
     def __init__(self, directory: Location, replica: Replica) -> None:
         self.directory = directory
         self.replica = replica
-        self._by_index: dict[int, bytes | None] = {
-            live.first_index - 1: live.previous_chain for live in replica.ranges
-        }
+        self._by_index: dict[int, bytes | None] = {live.first_index - 1: live.previous_chain for live in replica.ranges}
         self._by_index[replica.base.index] = replica.base.chain
         self._by_index[replica.last_index] = replica.last_chain
         self._by_index[replica.commit_index] = replica.commit_chain

@@ -36,17 +36,7 @@ from raftq.log.storage.batch_index import stamped
 from raftq.past.moves import Guests, Transitions, state_of
 
 KINDS: Final = frozenset(
-    (
-        "published",
-        "delivered",
-        "acked",
-        "nacked",
-        "expired",
-        "requeued",
-        "dead",
-        "redriven",
-        "discarded",
-    )
+    ("published", "delivered", "acked", "nacked", "expired", "requeued", "dead", "redriven", "discarded")
 )
 """The kinds of event that users see. Audits also see `unsubscribed`, and the kinds defined below."""
 
@@ -62,12 +52,7 @@ IMPORTED: Final = "imported"
 DECLARED: Final = {"commit_publish": "published", "commit_ack": "acked"}
 """What a transaction's COMMIT declares, and the event that must follow from it."""
 
-RENAMED: Final = {
-    "rejected": "nacked",
-    GIVEN_BACK: "nacked",
-    "released": "requeued",
-    "interrupted": "requeued",
-}
+RENAMED: Final = {"rejected": "nacked", GIVEN_BACK: "nacked", "released": "requeued", "interrupted": "requeued"}
 """The kinds of change in the journal that have another name as events."""
 _FOR_WAITS: Final = frozenset((WAITING, REMOVED, DEPARTED))
 """The kinds of change in the journal that only an analysis needs (see `raftq.past.waits`)."""
@@ -102,9 +87,7 @@ class LogEvent(NamedTuple):
         return self.offset + self.count
 
 
-def events_of_steps(
-    replay: Replay[QueueMachine], steps: Iterable[AppliedCommand]
-) -> Iterator[LogEvent]:
+def events_of_steps(replay: Replay[QueueMachine], steps: Iterable[AppliedCommand]) -> Iterator[LogEvent]:
     """The events in log order, beginning with the deliveries that are open at the start.
 
     `steps` must be lazy, and apply each command to `replay` only when it is taken, because this reads the
@@ -223,10 +206,7 @@ def arrival(partition: PartitionState, step: AppliedCommand) -> Iterator[LogEven
         for standing in ranges:
             if standing.state not in {READY, DELAYED, IN_FLIGHT}:
                 yield event._replace(
-                    event=FINISHED,
-                    offset=standing.start,
-                    count=standing.stop - standing.start,
-                    subscription=name,
+                    event=FINISHED, offset=standing.start, count=standing.stop - standing.start, subscription=name
                 )
 
 
@@ -259,9 +239,7 @@ def _declared(commit: Commit) -> list[MessageChange]:
     return acks + publishes
 
 
-def _in_flight(
-    template: LogEvent, by_subscription: dict[str, list[Standing]]
-) -> Iterator[LogEvent]:
+def _in_flight(template: LogEvent, by_subscription: dict[str, list[Standing]]) -> Iterator[LogEvent]:
     """The template, filled in for each range that is in flight, with the time of its delivery."""
     for name, ranges in by_subscription.items():
         for standing in ranges:
@@ -303,9 +281,7 @@ class _PublishTimes:
     """Remembers when messages were published, which the state machine does not, for their later events."""
 
     def __init__(self) -> None:
-        self._timelines: dict[tuple[int, int], _PartitionPublishTimes] = defaultdict(
-            _PartitionPublishTimes
-        )
+        self._timelines: dict[tuple[int, int], _PartitionPublishTimes] = defaultdict(_PartitionPublishTimes)
         """By queue and partition."""
 
     def imported(self, step: AppliedCommand) -> Iterator[LogEvent]:

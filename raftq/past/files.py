@@ -57,14 +57,9 @@ class Files:
 
     def record(self, group: GroupId) -> "_Replica":
         """Internal: the log of a group. Raises InvalidArgument if it has no replica here."""
-        logs = [
-            _Replica(group, path, read_replica(*open_directory(path)))
-            for path in self._directories.get(group, ())
-        ]
+        logs = [_Replica(group, path, read_replica(*open_directory(path))) for path in self._directories.get(group, ())]
         if not logs:
-            raise InvalidArgument(
-                f"no replica of group {group} was found; give the data directory of a node"
-            )
+            raise InvalidArgument(f"no replica of group {group} was found; give the data directory of a node")
         return max(logs, key=lambda log: log.replica.commit_index)
 
     async def queue(self, name: str, moment: Micros | None) -> QueueInfo:
@@ -92,9 +87,7 @@ class Files:
         return self._moves.get(queue, ())
 
 
-def named_queue(
-    queues: Mapping[QueueId, KnownQueue], name: str, moment: Micros | None
-) -> QueueInfo:
+def named_queue(queues: Mapping[QueueId, KnownQueue], name: str, moment: Micros | None) -> QueueInfo:
     """Internal: the newest queue that had this name at that time. Raises: QueueNotFound."""
     named = [queues[queue_id] for queue_id in sorted(queues) if queues[queue_id].queue.name == name]
     if moment is not None:
@@ -109,9 +102,7 @@ def named_queue(
     return QueueInfo(queue.name, queue.queue, queue.groups[:partitions], config, partitions)
 
 
-def find_batch(
-    entries: Iterable[Entry], queue: QueueId, partition: Partition, offset: Offset
-) -> Entry | None:
+def find_batch(entries: Iterable[Entry], queue: QueueId, partition: Partition, offset: Offset) -> Entry | None:
     """Internal: the entry that published a message, or the last one into which a partition's move copied it.
 
     The original is preferred, because only its entry has the index and term of the publish.

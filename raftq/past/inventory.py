@@ -35,38 +35,14 @@ from raftq.log.storage.file_cache import FileCache
 from raftq.log.storage.kept.files import KeptFiles
 from raftq.log.storage.kept.format import file_name
 from raftq.log.storage.offline import GROUP_PREFIX
-from raftq.log.storage.reader import (
-    OPEN_FILES,
-    FileScan,
-    FileSummary,
-    Replica,
-    ScanPlan,
-    join_scan,
-    plan_scan,
-)
-from raftq.log.storage.segment import (
-    is_index,
-    is_segment,
-    is_spare,
-    read_segment_header,
-    sequence_of,
-)
+from raftq.log.storage.reader import OPEN_FILES, FileScan, FileSummary, Replica, ScanPlan, join_scan, plan_scan
+from raftq.log.storage.segment import is_index, is_segment, is_spare, read_segment_header, sequence_of
 from raftq.log.storage.snapshots import index_of
 from raftq.log.storage.walk import Condition
 from raftq.past.kept import open_kept
 from raftq.past.kept_checks import KeptBatches, KeptCheck, KeptListing, check_kept
 from raftq.past.location import CachedDirectory, Location, list_names, open_file, read_small_file
-from raftq.past.steps import (
-    Divided,
-    JobStep,
-    Load,
-    RunTasks,
-    attempt_all,
-    finish_all,
-    portions,
-    run_here,
-    then,
-)
+from raftq.past.steps import Divided, JobStep, Load, RunTasks, attempt_all, finish_all, portions, run_here, then
 
 _SEARCH_DEPTH: Final = 2
 """Levels of subdirectories searched for data directories."""
@@ -150,9 +126,7 @@ def data_directories(
 
     Raises: InvalidArgument.
     """
-    search_results = {
-        path: _search(path.resolve(), depth) if path.is_dir() else [] for path in map(Path, given)
-    }
+    search_results = {path: _search(path.resolve(), depth) if path.is_dir() else [] for path in map(Path, given)}
     has_any_data = any(search_results.values())
     paths = []
     for path, inside in search_results.items():
@@ -233,10 +207,7 @@ def scan_all(
     replicas: Iterable[tuple[NodeFiles, int]], run: RunTasks, *, keep_snapshots: bool = False
 ) -> list[ReplicaFiles]:
     """Like `scan` for each node and group, in tasks of bounded size."""
-    targets = [
-        _ScanTarget(node, group, node.directory / f"{GROUP_PREFIX}{group}")
-        for node, group in replicas
-    ]
+    targets = [_ScanTarget(node, group, node.directory / f"{GROUP_PREFIX}{group}") for node, group in replicas]
     return _scan_with_retries(targets, run, keep_snapshots=keep_snapshots)
 
 
@@ -257,10 +228,7 @@ def _scan_with_retries(
     A running node appends and removes files during a scan, which can look like damage. Real damage
     shows again, and the last attempt reports it. For a stopped node, that is the only attempt.
     """
-    pending = {
-        number: partial(_scan, target, keep_snapshots=keep_snapshots)
-        for number, target in enumerate(targets)
-    }
+    pending = {number: partial(_scan, target, keep_snapshots=keep_snapshots) for number, target in enumerate(targets)}
     scanned: dict[int, ReplicaFiles] = {}
     for _ in range(_SCAN_ATTEMPTS - 1):
         running = [number for number in pending if targets[number].node.running]
@@ -335,9 +303,7 @@ class _BegunScan(NamedTuple):
     def finish(self, replica: Replica, checked: KeptCheck) -> ReplicaFiles:
         """Add the problems of the kept files to those of the log. Raises: Busy."""
         if checked.problems and self.node.running and self._kept_files_changed():
-            raise Busy(
-                f"the kept files of {self.directory} changed while they were read; try again"
-            )
+            raise Busy(f"the kept files of {self.directory} changed while they were read; try again")
         if checked.problems and replica.condition is Condition.OK:
             replica = replace(replica, condition=Condition.DAMAGED)
         replica = replace(replica, problems=(*replica.problems, *checked.problems))

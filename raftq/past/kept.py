@@ -25,13 +25,7 @@ from raftq.base.batch import Batch, Buffer
 from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.errors import Corrupted, ProtocolError
 from raftq.log.storage.kept.files import DamagedBatches, KeptFiles
-from raftq.log.storage.kept.format import (
-    TABLE_ROW_BYTES,
-    KeptPiece,
-    PlacementKey,
-    decode_table,
-    file_name,
-)
+from raftq.log.storage.kept.format import TABLE_ROW_BYTES, KeptPiece, PlacementKey, decode_table, file_name
 from raftq.log.storage.offline import OfflineFile
 from raftq.log.storage.reading import StoredBatch
 from raftq.past.location import Location, open_file
@@ -63,11 +57,7 @@ class KeptRange(NamedTuple):
         """
         wanted = union(self.offsets)
         contents = read_piece(self.directory, self.piece)
-        batches = [
-            batch
-            for batch in contents.intact
-            if wanted.overlaps(batch.base_offset, batch.base_offset + 1)
-        ]
+        batches = [batch for batch in contents.intact if wanted.overlaps(batch.base_offset, batch.base_offset + 1)]
         # Damage outside the selection does not matter. The scan has already reported it.
         if contents.damage and sum(batch.count for batch in batches) < wanted.count():
             raise Corrupted(f"{self.directory}: {contents.damage}")
@@ -143,9 +133,7 @@ def cores_of(batches: Iterable[StoredBatch]) -> list[tuple[int, int]]:
     return cores
 
 
-def singles_at(
-    offsets: RangeSet, data: Buffer, *, base_offset: int, count: int
-) -> Iterator[tuple[int, bytes]]:
+def singles_at(offsets: RangeSet, data: Buffer, *, base_offset: int, count: int) -> Iterator[tuple[int, bytes]]:
     """Split a batch, and yield those of its singles that are at `offsets`, each after its offset.
 
     No replica splits an invalid batch. Its singles are empty here, so that they equal no stored one.

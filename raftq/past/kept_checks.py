@@ -109,8 +109,7 @@ def check_kept(directory: Location, replica: Replica, files: KeptListing) -> Job
     Raises: OSError, Busy.
     """
     tasks = [
-        partial(_read_pieces, directory, pieces, replica.base.index)
-        for pieces in portions(files.pieces, piece_load)
+        partial(_read_pieces, directory, pieces, replica.base.index) for pieces in portions(files.pieces, piece_load)
     ]
     return Divided(tasks, partial(_check_needs, directory, replica, files))
 
@@ -119,17 +118,13 @@ def piece_load(piece: KeptPiece) -> Load:
     return Load(size=piece.size, rows=piece.batches)
 
 
-def _read_pieces(
-    directory: Location, pieces: Iterable[KeptPiece], base_index: int
-) -> Iterator[_PieceOffsets]:
+def _read_pieces(directory: Location, pieces: Iterable[KeptPiece], base_index: int) -> Iterator[_PieceOffsets]:
     """Verify pieces, and yield their offsets. `base_index` is that of the last entry before the stored log."""
     for piece in pieces:
         contents = read_piece(directory, piece)
         # A batch is copied before its segment is deleted. Until then, readers would get it twice.
         below_log = [batch for batch in contents.intact if batch.index <= base_index]
-        yield _PieceOffsets(
-            intact=list(offsets_of(below_log)), cores=cores_of(below_log), damage=contents.damage
-        )
+        yield _PieceOffsets(intact=list(offsets_of(below_log)), cores=cores_of(below_log), damage=contents.damage)
 
 
 def _check_needs(
@@ -232,11 +227,7 @@ def needed_gaps(machine: QueueMachine, ranges: Iterable[KeptRange]) -> Iterator[
 
 
 def _add_missing(
-    checked: KeptCheck,
-    lowest_needed: Mapping[PlacementKey, Offset],
-    log: Iterable[LogOffsets],
-    *,
-    has_manifest: bool,
+    checked: KeptCheck, lowest_needed: Mapping[PlacementKey, Offset], log: Iterable[LogOffsets], *, has_manifest: bool
 ) -> KeptCheck:
     """Report each key's first needed offset that no kept file has, unless the log has it (rule 4).
 

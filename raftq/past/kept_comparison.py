@@ -151,9 +151,7 @@ def _begin(replicas: Replicas) -> JobStep[list[Difference]]:
     for name, member in replicas.items():
         pieces += [_piece_source(name, kept_range) for kept_range in member.kept.ranges]
         last = min(last_kept_index, member.replica.commit_index)
-        logs += [
-            _NamedPart(name, part) for part in log_parts(member.directory, member.replica, last)
-        ]
+        logs += [_NamedPart(name, part) for part in log_parts(member.directory, member.replica, last)]
     # Sources claim offsets in the order of their ends. A sparse source that came first would claim
     # the offsets of many dense ones, and its task would have to read them all.
     pieces.sort(key=lambda source: [(key, span.stop) for key, span in source.spans.items()])
@@ -174,8 +172,7 @@ def _divide(
     # The logs claim their offsets first. A log mixes partitions, so if the pieces came first, it
     # would be read again by the task of each partition.
     sources = [
-        _BatchSource(log.replica_name, log.part, offsets.spans)
-        for log, offsets in zip(logs, log_offsets, strict=True)
+        _BatchSource(log.replica_name, log.part, offsets.spans) for log, offsets in zip(logs, log_offsets, strict=True)
     ]
     sources += pieces
     claims = _claim_offsets(sources)
@@ -187,11 +184,7 @@ def _divide(
 
     to_read: dict[int, list[_BatchSource]] = defaultdict(list)
     for source in sources:
-        owners = {
-            claim.task
-            for key, span in source.spans.items()
-            for claim in _overlapping(claims[key], span)
-        }
+        owners = {claim.task for key, span in source.spans.items() for claim in _overlapping(claims[key], span)}
         for task in owners:
             to_read[task].append(source)
     tasks = [partial(_compare, to_read[task], owned[task]) for task in sorted(owned)]
@@ -230,9 +223,7 @@ def _copy_of(key: PlacementKey, batch: StoredBatch, replica_name: str) -> _Batch
     return _BatchCopy(key, batch.base_offset, batch.count == 1, fingerprint, replica_name)
 
 
-def _compare(
-    sources: Sequence[_BatchSource], owned: Mapping[PlacementKey, RangeSet]
-) -> list[_BatchMismatch]:
+def _compare(sources: Sequence[_BatchSource], owned: Mapping[PlacementKey, RangeSet]) -> list[_BatchMismatch]:
     """Compare the copies of each batch that begins at an owned offset."""
     copies = []
     larger_batches: dict[PlacementKey, list[tuple[int, int]]] = defaultdict(list)
@@ -277,17 +268,13 @@ def _split_offsets(
     return split
 
 
-def _expected_singles(
-    sources: Iterable[_BatchSource], split: Mapping[PlacementKey, RangeSet]
-) -> Iterator[_BatchCopy]:
+def _expected_singles(sources: Iterable[_BatchSource], split: Mapping[PlacementKey, RangeSet]) -> Iterator[_BatchCopy]:
     """Read the sources again, and yield the singles that their whole batches give at these offsets."""
     for source in sources:
         for key, batch in source.batches():
             if batch.count == 1 or key not in split:
                 continue
-            singles = singles_at(
-                split[key], batch.data, base_offset=batch.base_offset, count=batch.count
-            )
+            singles = singles_at(split[key], batch.data, base_offset=batch.base_offset, count=batch.count)
             for offset, data in singles:
                 yield _copy_of(key, batch.single(offset, data), source.replica_name)
 
@@ -309,9 +296,5 @@ def _describe(mismatches: Iterable[_BatchMismatch]) -> list[Difference]:
     for mismatch in _merge_by_key(mismatches):
         key = mismatch.key
         detail = f"{mismatch.batches} kept batches differ, the first between {mismatch.sides}"
-        described.append(
-            Difference(
-                queue=key.queue, partition=key.partition, offset=mismatch.offset, detail=detail
-            )
-        )
+        described.append(Difference(queue=key.queue, partition=key.partition, offset=mismatch.offset, detail=detail))
     return described

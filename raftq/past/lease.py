@@ -136,9 +136,7 @@ class _RunningCluster(Protocol):
     def lease(self, holder: str, **options: Any) -> LogLease: ...
 
 
-def holding(
-    source: object, holder: str, groups: Iterable[GroupId]
-) -> AbstractAsyncContextManager[object]:
+def holding(source: object, holder: str, groups: Iterable[GroupId]) -> AbstractAsyncContextManager[object]:
     """A log lease on all entries of these groups. It does nothing unless the source is a running cluster."""
     if isinstance(source, _RunningCluster):
         return source.lease(holder, after=dict.fromkeys(groups, Index(0)))

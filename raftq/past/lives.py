@@ -25,26 +25,12 @@ from raftq.log.raft.entry import Entry
 from raftq.past.difference import Event
 from raftq.past.lease import holding
 from raftq.past.moves import Stay, state_of, stays
-from raftq.past.record import (
-    RecordedLog,
-    ReplayableRange,
-    Source,
-    Start,
-    Told,
-    begin,
-    read_entries,
-    replay_to,
-)
+from raftq.past.record import RecordedLog, ReplayableRange, Source, Start, Told, begin, read_entries, replay_to
 from raftq.past.tracker import MessageTracker
 
 
 async def history(
-    source: Source,
-    queue: str,
-    offset: int,
-    *,
-    partition: int | None = None,
-    told: Told | None = None,
+    source: Source, queue: str, offset: int, *, partition: int | None = None, told: Told | None = None
 ) -> list[Event]:
     """Return the events of one message, in log order.
 
@@ -136,9 +122,7 @@ async def _begin_stay(
     return oldest, await begin(log, QueueMachine(), oldest)
 
 
-async def _follow(
-    tracker: MessageTracker, replay: Replay[QueueMachine], entries: AsyncGenerator[Entry, None]
-) -> None:
+async def _follow(tracker: MessageTracker, replay: Replay[QueueMachine], entries: AsyncGenerator[Entry, None]) -> None:
     async with aclosing(entries):
         async for entry in entries:
             if tracker.is_finished or tracker.has_left:
@@ -154,12 +138,8 @@ def partition_of(info: QueueInfo, partition: int | None) -> Partition:
     """
     count = len(info.groups)
     if partition is None and count > 1:
-        raise InvalidArgument(
-            f"{info.name!r} has {counted(count, 'partition')}; choose one: 0 to {count - 1}"
-        )
+        raise InvalidArgument(f"{info.name!r} has {counted(count, 'partition')}; choose one: 0 to {count - 1}")
     number = 0 if partition is None else partition
     if not 0 <= number < count:
-        raise InvalidArgument(
-            f"{info.name!r} has {counted(count, 'partition')}; there is no partition {partition}"
-        )
+        raise InvalidArgument(f"{info.name!r} has {counted(count, 'partition')}; there is no partition {partition}")
     return Partition(number)

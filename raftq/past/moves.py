@@ -177,8 +177,7 @@ class Guests:
     def standing(self, machine: QueueMachine, standing: Standing) -> Standing:
         """The same state, with `shown` applied to the sessions of its delivery and of its attempts."""
         attempts = tuple(
-            attempt._replace(session=self.shown(machine, attempt.session))
-            for attempt in standing.attempts
+            attempt._replace(session=self.shown(machine, attempt.session)) for attempt in standing.attempts
         )
         return standing._replace(session=self.shown(machine, standing.session), attempts=attempts)
 
@@ -192,9 +191,7 @@ class Stay(NamedTuple):
     left: PastMove | None = None
     """The move that took it away. None if it is still here."""
 
-    def phase(
-        self, machine: QueueMachine, queue: QueueId, number: Partition
-    ) -> Literal["before", "during", "after"]:
+    def phase(self, machine: QueueMachine, queue: QueueId, number: Partition) -> Literal["before", "during", "after"]:
         """Whether a state of this stay's group is from before, during or after the stay.
 
         A partition can return to a group, so its mere presence does not tell; the move numbers do.

@@ -83,9 +83,7 @@ class ReplayableRange(NamedTuple):
         """
         if moment < self.since:
             is_truncated = self.starts[0].index > 0
-            raise self._out_of_range(
-                utc(moment), "gone" if is_truncated else "before the log began"
-            )
+            raise self._out_of_range(utc(moment), "gone" if is_truncated else "before the log began")
         if moment > self.until:
             raise self._out_of_range(utc(moment), "in the future")
         return [start for start in self.starts if start.log_time <= moment][-1]

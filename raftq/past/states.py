@@ -18,12 +18,7 @@ from raftq.base.ids import GroupId, Index, Micros, Partition, QueueId
 from raftq.base.limits import SECOND
 from raftq.base.text.parsing import Moment, parse_timestamp_us
 from raftq.broker.metadata.history import MOVES_KEPT
-from raftq.broker.queue.administration.queries import (
-    Standing,
-    SubscriptionStats,
-    describe_partition,
-    standings,
-)
+from raftq.broker.queue.administration.queries import Standing, SubscriptionStats, describe_partition, standings
 from raftq.broker.queue.machine import QueueMachine
 from raftq.errors import InvalidArgument, MomentOutOfRange
 from raftq.log.log_replay import Replay
@@ -79,9 +74,7 @@ class PartitionThen(NamedTuple):
                 f"{', '.join(self.standings)}"
             )
         return self._replace(
-            subscriptions=tuple(
-                counts for counts in self.subscriptions if counts.name == subscription
-            ),
+            subscriptions=tuple(counts for counts in self.subscriptions if counts.name == subscription),
             standings={subscription: self.standings.get(subscription, [])},
         )
 
@@ -97,8 +90,7 @@ class PartitionThen(NamedTuple):
         if self.transit:
             fields["transit"] = self.transit
         fields["subscriptions"] = {
-            counts.name: _subscription_map(counts, self.standings[counts.name])
-            for counts in self.subscriptions
+            counts.name: _subscription_map(counts, self.standings[counts.name]) for counts in self.subscriptions
         }
         return fields
 
@@ -155,16 +147,12 @@ async def queue_at(
     routes = {Partition(number): stays(info.groups[number], moves, number) for number in numbers}
     if moment is not None:
         if group is not None:
-            raise InvalidArgument(
-                "a time selects the group by itself; give a group only with an index"
-            )
+            raise InvalidArgument("a time selects the group by itself; give a group only with an index")
         return await _states_at_time(source, info.id, routes, moment, told)
 
     assert index is not None
     log_group = _only_current_group(queue, routes) if group is None else GroupId(group)
-    hosted = [
-        number for number, route in routes.items() if any(stay.group == log_group for stay in route)
-    ]
+    hosted = [number for number, route in routes.items() if any(stay.group == log_group for stay in route)]
     if not hosted:
         which = "no partition" if partition is None else f"no partition {partition}"
         raise InvalidArgument(f"group {log_group} has had {which} of {queue!r}")
@@ -197,11 +185,7 @@ def _only_current_group(queue: str, routes: Mapping[Partition, Sequence[Stay]]) 
 
 
 async def _states_at_time(
-    source: Source,
-    queue: QueueId,
-    routes: Mapping[Partition, Sequence[Stay]],
-    moment: Micros,
-    told: Told | None,
+    source: Source, queue: QueueId, routes: Mapping[Partition, Sequence[Stay]], moment: Micros, told: Told | None
 ) -> list[PartitionThen]:
     replays = _ReplayCache(source, told)
     groups = [stay.group for route in routes.values() for stay in route]
@@ -256,11 +240,7 @@ class _ReplayCache:
 
 
 async def _state_at_time(
-    replays: _ReplayCache,
-    queue: QueueId,
-    partition: Partition,
-    route: Sequence[Stay],
-    moment: Micros,
+    replays: _ReplayCache, queue: QueueId, partition: Partition, route: Sequence[Stay], moment: Micros
 ) -> PartitionThen:
     """The state in the latest stay that had begun by then, or else in the first."""
     # A move is decided before its target activates the partition, so only the target's log can tell
@@ -277,9 +257,7 @@ async def _state_at_time(
     return _partition_state(replay, queue, stay.group, partition)
 
 
-def _departure_time(
-    machine: QueueMachine, stay: Stay, queue: QueueId, partition: Partition
-) -> int | None:
+def _departure_time(machine: QueueMachine, stay: Stay, queue: QueueId, partition: Partition) -> int | None:
     """When the stay's group dropped the partition for another group of this cluster, if it has."""
     # The group's record of a move. It has an `export`, the frozen state, only while the partition is fenced.
     transit = machine.transit(queue, partition)

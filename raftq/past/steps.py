@@ -60,9 +60,7 @@ class Load(NamedTuple):
     rows: int
 
 
-def portions(
-    items: Iterable[Item], measure: Callable[[Item], Load], limit: Load | None = None
-) -> list[list[Item]]:
+def portions(items: Iterable[Item], measure: Callable[[Item], Load], limit: Load | None = None) -> list[list[Item]]:
     """Split the items, in order, into one list for each task. An oversized item gets its own task."""
     limit = limit or Load(size=TASK_BYTES, rows=TASK_ROWS)
     tasks: list[list[Item]] = []
@@ -94,9 +92,7 @@ def run_here(tasks: Sequence[Callable[[], Result]]) -> list[Result]:
     return [task() for task in tasks]
 
 
-def attempt_all(
-    jobs: Sequence[Callable[[], JobStep[Result]]], run: RunTasks
-) -> list[Result | Interrupted]:
+def attempt_all(jobs: Sequence[Callable[[], JobStep[Result]]], run: RunTasks) -> list[Result | Interrupted]:
     """Run each job to its result or its interruption.
 
     A call of `run` is expensive on Spark, so all jobs share them: each round has one call for the tasks
@@ -123,9 +119,7 @@ def attempt_all(
             steps[job] = next_step
 
 
-def finish_all(
-    jobs: Sequence[Callable[[], JobStep[Result]]], run: RunTasks = run_here
-) -> list[Result]:
+def finish_all(jobs: Sequence[Callable[[], JobStep[Result]]], run: RunTasks = run_here) -> list[Result]:
     """Like `attempt_all`, but an interruption is an error. Raises: Busy, FileNotFoundError."""
     results: list[Result] = []
     for outcome in attempt_all(jobs, run):

@@ -21,13 +21,7 @@ from typing import Final
 from raftq.base.batch import PUBLISH, read_header, read_stamp
 from raftq.base.endings import FILTERED
 from raftq.base.ids import Index, Micros, Offset, Partition, Term
-from raftq.broker.queue.administration.queries import (
-    DISCARDED,
-    READY,
-    RELEASED,
-    Standing,
-    standings,
-)
+from raftq.broker.queue.administration.queries import DISCARDED, READY, RELEASED, Standing, standings
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.core import Ack, Extend, Nack
 from raftq.broker.queue.commands.move import FENCE
@@ -43,17 +37,7 @@ from raftq.log.log_replay import AppliedCommand
 from raftq.log.machine import Buffer, Meta
 from raftq.log.raft.entry import Entry, commands
 from raftq.log.storage.batch_index import stamped
-from raftq.past.difference import (
-    EXPORTED,
-    FOUND,
-    IMPORTED,
-    MOVED,
-    PUBLISHED,
-    Event,
-    changes,
-    none_if_unset,
-    remembered,
-)
+from raftq.past.difference import EXPORTED, FOUND, IMPORTED, MOVED, PUBLISHED, Event, changes, none_if_unset, remembered
 from raftq.past.log_batches import stores_message
 from raftq.past.moves import Guests, Stay, Transition, Transitions, state_of
 from raftq.past.record import ReplayableRange, Start, utc
@@ -83,9 +67,7 @@ _TEMPLATE: Final = ""
 class MessageTracker:
     """Collects the events of one message during a replay of each group that it has been in."""
 
-    def __init__(
-        self, info: QueueInfo, partition: Partition, offset: Offset, batch_entry: Entry | None
-    ) -> None:
+    def __init__(self, info: QueueInfo, partition: Partition, offset: Offset, batch_entry: Entry | None) -> None:
         """Track one offset. `batch_entry` has the message's batch in its last group, as the original or a copy."""
         self._info = info
         self._queue = info.id
@@ -229,9 +211,7 @@ class MessageTracker:
         if batch.producer:
             position_in_batch = self._offset - read_stamp(header).base_offset
             event = event._replace(
-                producer=batch.producer,
-                epoch=batch.epoch,
-                sequence=batch.sequence + position_in_batch,
+                producer=batch.producer, epoch=batch.epoch, sequence=batch.sequence + position_in_batch
             )
         self._events.append(event)
 
@@ -358,9 +338,7 @@ class MessageTracker:
         self._standings = self._read_standings()
         # A message that is found settled may have been settled before the move, which then was not
         # part of its life. An import is shown all the same: it says where the rest of the history is.
-        is_settled = all(
-            standing.state in _STATES_WITHOUT_HISTORY for standing in self._standings.values()
-        )
+        is_settled = all(standing.state in _STATES_WITHOUT_HISTORY for standing in self._standings.values())
         was_imported = self._stay.arrived is not None and not self._stay.arrived.source
         shows_move = predates_move and (was_imported or not is_settled)
 
@@ -393,9 +371,7 @@ class MessageTracker:
             stamp = read_stamp(header)
             if not stamp.is_imported:
                 # An entry that was rebuilt from a kept file has no term.
-                event = self._event(
-                    PUBLISHED, entry.log_time, entry.index, none_if_unset(entry.term)
-                )
+                event = self._event(PUBLISHED, entry.log_time, entry.index, none_if_unset(entry.term))
                 self._record_publish(event, header, body)
                 return False
             # A copy's entry says when it was copied. Of the publish, the stamp keeps only the time.
@@ -423,9 +399,7 @@ class MessageTracker:
 
     # --- Queries ----------------------------------------------------------------------------------
 
-    def _event(
-        self, what: str, log_time: Micros, index: Index | None = None, term: Term | None = None
-    ) -> Event:
+    def _event(self, what: str, log_time: Micros, index: Index | None = None, term: Term | None = None) -> Event:
         # Each group has its own indexes, so the events of a partition that has moved name the group.
         has_moved = self._stay.arrived is not None or self._stay.left is not None
         group = self._stay.group if has_moved else None
@@ -448,9 +422,7 @@ class MessageTracker:
                 by_subscription = standings(state, self._offset, stop)
         # One offset makes one range, or none in a subscription that began after it.
         return {
-            name: self._guests.standing(self._machine, ranges[0])
-            for name, ranges in by_subscription.items()
-            if ranges
+            name: self._guests.standing(self._machine, ranges[0]) for name, ranges in by_subscription.items() if ranges
         }
 
     def _ends_stay(self, move_number: int) -> bool:

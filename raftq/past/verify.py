@@ -23,14 +23,7 @@ from raftq.log.storage.reader import FoundEntry, Replica, entries_in
 from raftq.log.storage.walk import Condition
 from raftq.past import kept_comparison
 from raftq.past.coverage import Coverage, Verdict, assess, lost_tails, one_cluster
-from raftq.past.inventory import (
-    ReplicaFiles,
-    data_directories,
-    group_of_path,
-    local_nodes,
-    scan,
-    scan_directory,
-)
+from raftq.past.inventory import ReplicaFiles, data_directories, group_of_path, local_nodes, scan, scan_directory
 from raftq.past.kept_checks import KeptBatches
 from raftq.past.kept_comparison import ComparedReplica
 
@@ -113,9 +106,7 @@ def verify(paths: list[Path]) -> Verification:
     cluster = one_cluster([*nodes, *(files.node for files in lone_replicas)])
 
     # An emptied directory has been reported as missing. Checking it would also call it damaged.
-    nonempty = [
-        files for files in node_replicas if files.replica.incarnation or files.replica.segments
-    ]
+    nonempty = [files for files in node_replicas if files.replica.incarnation or files.replica.segments]
     checked = []
     comparable = []
     for files in nonempty + lone_replicas:
@@ -124,9 +115,7 @@ def verify(paths: list[Path]) -> Verification:
         # Another cluster's logs differ in every group, which would hide the one real finding.
         if files.node in cluster.nodes:
             comparable.append(result)
-    return Verification(
-        checked, compare(comparable), coverage._replace(conflicts=cluster.conflicts)
-    )
+    return Verification(checked, compare(comparable), coverage._replace(conflicts=cluster.conflicts))
 
 
 def verify_logs(paths: list[Path]) -> tuple[list[Checked], list[str]]:
@@ -162,11 +151,7 @@ def _check(directory: Directory) -> Checked:
     problems = list(replica.problems)
     if replica.condition is not Condition.OK:
         problems.append(f"the replica is {replica.condition.name.lower()}")
-    problems += [
-        f"snapshot {snapshot.index}: {snapshot.problem}"
-        for snapshot in replica.snapshots
-        if snapshot.problem
-    ]
+    problems += [f"snapshot {snapshot.index}: {snapshot.problem}" for snapshot in replica.snapshots if snapshot.problem]
     if not can_be_replayed(replica):
         problems.append("no valid snapshot covers the truncated entries")
     entry_count = 0
@@ -187,9 +172,7 @@ def _check(directory: Directory) -> Checked:
         total_bytes += entry.size
     if next_index != replica.last_index + 1:
         problems.append(f"the log should end at {replica.last_index}, it ends at {next_index - 1}")
-    return Checked(
-        directory, entries=entry_count, size=total_bytes, problems=problems, chains=chains
-    )
+    return Checked(directory, entries=entry_count, size=total_bytes, problems=problems, chains=chains)
 
 
 def can_be_replayed(replica: Replica) -> bool:

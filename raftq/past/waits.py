@@ -68,9 +68,7 @@ def _by_due_time(event: LogEvent, partition: PartitionState) -> Iterator[LogEven
         yield event._replace(offset=start, count=stop - start, due_at=due)
 
 
-def due_times(
-    partition: PartitionState, start: int, end: int, now: int
-) -> Iterator[tuple[int, int, int]]:
+def due_times(partition: PartitionState, start: int, end: int, now: int) -> Iterator[tuple[int, int, int]]:
     """Split a range of offsets by when they are ready: the start, stop and time of each piece."""
     for due, low, high in partition.timers.scheduled.overlapping(start, end):
         if start < low:
@@ -98,6 +96,4 @@ def backlog(partition: PartitionState, *, index: int, log_time: int) -> Iterator
 
 
 def marker(kind: str, replay: Replay[QueueMachine]) -> LogEvent:
-    return LogEvent(
-        kind, queue=0, partition=0, offset=0, count=0, index=replay.index, log_time=replay.log_time
-    )
+    return LogEvent(kind, queue=0, partition=0, offset=0, count=0, index=replay.index, log_time=replay.log_time)

@@ -70,8 +70,7 @@ _PART: Final = re.compile(r"^(base|broker|log)\.")
 def draw_small_bounds(seed: int) -> dict[str, int]:
     """Choose a small value for each bound, as the argument of `replaced`."""
     return {
-        path: generator(seed, "bounds", _PART.sub("", path)).choice(values)
-        for path, values in _SMALL_VALUES.items()
+        path: generator(seed, "bounds", _PART.sub("", path)).choice(values) for path, values in _SMALL_VALUES.items()
     }
 
 

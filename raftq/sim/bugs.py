@@ -22,11 +22,7 @@ from raftq.log.host.identity import group_directory
 from raftq.log.host.tuning import Tuning
 from raftq.log.storage.sizes import Sizes
 from raftq.sim.ageing.run import AgeingPlan, run_ageing
-from raftq.sim.append_scenario import (
-    key_changes_beside_old_leader,
-    transactions_share_commits,
-    writers_compete,
-)
+from raftq.sim.append_scenario import key_changes_beside_old_leader, transactions_share_commits, writers_compete
 from raftq.sim.backups.operations import KILL_RESTORE, MORE_BACKUPS
 from raftq.sim.backups.verification import DRILL, ROLL_BACK
 from raftq.sim.checks.coverage import APPENDS, PIPELINE, PROMOTION, RESTORE
@@ -424,9 +420,7 @@ def _hogging(kind: str, *, nodes: int = 1, seconds: int = 20, budget: int = 256 
 _REPLICA: Final = r"group \d+: \w+ as replica \d+"
 _UNSYNCED_ACK: Final = _REPLICA + r" acknowledges index \d+, which is in write"
 _NO_QUORUM: Final = _REPLICA + r" committed index \d+, but replicas acknowledged only"
-_LOST_IN_CRASH: Final = (
-    _REPLICA + r" acknowledged index \d+; after a restart|group \d+: \w+ lost synced data"
-)
+_LOST_IN_CRASH: Final = _REPLICA + r" acknowledged index \d+; after a restart|group \d+: \w+ lost synced data"
 _MISSING_BATCH: Final = r"\w+ failed with ProtocolError: messages were delivered without a batch"
 _NO_MAJORITY: Final = r"group \d+: acknowledged messages are on no majority of disks"
 _STAYS_QUIET: Final = r"\w+ stays quiet in group \d+ without a leader"
@@ -441,87 +435,59 @@ _GROWING: Final = r"still growing after \d+ rounds: .*"
 
 KNOWN_BUGS: Final[dict[str, Bug]] = {
     "ack-before-fsync": Bug(_plan(scenario=power_fails_everywhere), _UNSYNCED_ACK),
-    "vote-not-synced": Bug(
-        _plan(scenario=voter_forgets), _REPLICA + r" votes in term \d+ by write"
-    ),
+    "vote-not-synced": Bug(_plan(scenario=voter_forgets), _REPLICA + r" votes in term \d+ by write"),
     "recovered-tail-not-synced": Bug(
         _short(scenario=power_fails_after_recovery, message_bytes=4_000, terms=60), _LOST_IN_CRASH
     ),
-    "completion-by-index": Bug(
-        _plan(scenario=tail_is_replaced_while_syncing, operations=2_000), _UNSYNCED_ACK
-    ),
+    "completion-by-index": Bug(_plan(scenario=tail_is_replaced_while_syncing, operations=2_000), _UNSYNCED_ACK),
     "completion-for-other-file": Bug(
-        _plan(scenario=power_fails_while_rolling, message_bytes=10_000, tuning=SMALL_SEGMENTS),
-        _LOST_IN_CRASH,
+        _plan(scenario=power_fails_while_rolling, message_bytes=10_000, tuning=SMALL_SEGMENTS), _LOST_IN_CRASH
     ),
-    "heartbeat-commit-unchecked": Bug(
-        _plan(scenario=deposed_leader_returns), _REPLICA + " committed a different log"
-    ),
+    "heartbeat-commit-unchecked": Bug(_plan(scenario=deposed_leader_returns), _REPLICA + " committed a different log"),
     "duplicate-answered-early": Bug(
-        _plan(scenario=client_repeats_to_deposed_leader),
-        r"\S+ was \w+ at Position.*, where \S+ was before",
+        _plan(scenario=client_repeats_to_deposed_leader), r"\S+ was \w+ at Position.*, where \S+ was before"
     ),
-    "no-dedup": Bug(
-        _plan(scenario=responses_are_lost), r"\S+ was \w+ at Position.*, and before at"
-    ),
+    "no-dedup": Bug(_plan(scenario=responses_are_lost), r"\S+ was \w+ at Position.*, and before at"),
     "failed-sync-repeated": Bug(_plan(scenario=sync_fails_before_power), _LOST_IN_CRASH),
     "truncates-what-agrees": Bug(
         _plan(scenario=link_breaks_while_disk_is_slow, message_bytes=100_000, operations=1_500),
         _REPLICA + r" truncates index \d+, which .* has committed",
     ),
-    "older-replies-counted": Bug(
-        _plan(scenario=reply_outlives_its_term, nodes=5, terms=60), _NO_QUORUM
-    ),
+    "older-replies-counted": Bug(_plan(scenario=reply_outlives_its_term, nodes=5, terms=60), _NO_QUORUM),
     "change-before-no-op": Bug(
         _plan(scenario=leaders_change_while_members_do, terms=60),
         _REPLICA + " changes the membership before an entry of its own term",
     ),
-    "no-pre-vote": Bug(
-        _short(scenario=deaf_node_campaigns, operations=20), r"group \d+ went through \d+ terms"
-    ),
+    "no-pre-vote": Bug(_short(scenario=deaf_node_campaigns, operations=20), r"group \d+ went through \d+ terms"),
     "unfence-on-timeout": Bug(
-        _plan(scenario=decision_is_slow, moves=True),
-        r"move \d+ has put .* into service in two groups",
+        _plan(scenario=decision_is_slow, moves=True), r"move \d+ has put .* into service in two groups"
     ),
     "last-batches-skipped": Bug(
-        _plan(scenario=copying_is_slow, operations=2_000, moves=True),
-        "acknowledged message lost|" + _MISSING_BATCH,
+        _plan(scenario=copying_is_slow, operations=2_000, moves=True), "acknowledged message lost|" + _MISSING_BATCH
     ),
     "refill-on-election": Bug(
-        _plan(scenario=leader_changes_with_empty_bucket),
-        r"\(\d+, \d+\): default had \d+ deliveries in",
+        _plan(scenario=leader_changes_with_empty_bucket), r"\(\d+, \d+\): default had \d+ deliveries in"
     ),
     "slot-not-counted": Bug(
-        _plan(scenario=key_has_more_than_its_limit),
-        r"\(\d+, \d+\): key \d+ has \d+ messages in flight",
+        _plan(scenario=key_has_more_than_its_limit), r"\(\d+, \d+\): key \d+ has \d+ messages in flight"
     ),
     "prediction-skips-requeued": Bug(
-        _plan(scenario=requeued_message_comes_first),
-        r"\w+ as replica \d+ responded early .*, but applying it gave",
+        _plan(scenario=requeued_message_comes_first), r"\w+ as replica \d+ responded early .*, but applying it gave"
     ),
     "answered-before-commit": Bug(_plan(scenario=nothing_fails), _NO_QUORUM),
     "quiet-after-step-down": Bug(_plan(scenario=quiet_leader_fails), _STAYS_QUIET),
     "quiet-without-beats": Bug(_plan(scenario=quiet_leader_fails), _STAYS_QUIET),
     "end-not-confirmed": Bug(
-        _plan(scenario=reader_stays_with_old_leader),
-        r"a pass beside \w+ missed acknowledged offset",
+        _plan(scenario=reader_stays_with_old_leader), r"a pass beside \w+ missed acknowledged offset"
     ),
-    "pass-chases-end": Bug(
-        _plan(scenario=nothing_fails), "a pass went on to .*, which was sent after it began"
-    ),
+    "pass-chases-end": Bug(_plan(scenario=nothing_fails), "a pass went on to .*, which was sent after it began"),
     "latest-at-first-read": Bug(
         _plan(scenario=nothing_fails), r"a reader of \S+ missed what was sent after it was opened"
     ),
     "error-drops-batch": Bug(_plan(scenario=nothing_fails), "an error moved a reader"),
-    "cursor-by-name": Bug(
-        _plan(scenario=nothing_fails), "a cursor was committed into another queue"
-    ),
-    "close-leaves-waiting": Bug(
-        _plan(scenario=nothing_fails), r"a closed reader of \S+ is still waiting"
-    ),
-    "duplicates-unmarked": Bug(
-        _plan(scenario=nothing_fails), r"a message and its retry in \S+ have duplicate="
-    ),
+    "cursor-by-name": Bug(_plan(scenario=nothing_fails), "a cursor was committed into another queue"),
+    "close-leaves-waiting": Bug(_plan(scenario=nothing_fails), r"a closed reader of \S+ is still waiting"),
+    "duplicates-unmarked": Bug(_plan(scenario=nothing_fails), r"a message and its retry in \S+ have duplicate="),
     "subscribed-in-part": Bug(
         _plan(scenario=nothing_fails, moves=True),
         r"\S+ got a message before every partition had it|" + _NO_SUBSCRIPTION,
@@ -542,45 +508,28 @@ KNOWN_BUGS: Final[dict[str, Bug]] = {
     "snapshot-discards-log": Bug(OUTAGE_PLANS["different stretches"], _NO_MAJORITY),
     "unconfirmed-entries-dropped": Bug(OUTAGE_PLANS["unknown commit"], _NO_MAJORITY),
     "passing-without-majority": Bug(OUTAGE_PLANS["unknown commit, passing"], _NO_MAJORITY),
-    "own-pause-blames-peers": Bug(
-        FailoverPlan(scenario=follower_freezes_before_leader), _SLOW_FAILOVER
-    ),
-    "failures-pass-for-slowness": Bug(
-        FailoverPlan(scenario=same_leader_keeps_failing), _SLOW_FAILOVER
-    ),
+    "own-pause-blames-peers": Bug(FailoverPlan(scenario=follower_freezes_before_leader), _SLOW_FAILOVER),
+    "failures-pass-for-slowness": Bug(FailoverPlan(scenario=same_leader_keeps_failing), _SLOW_FAILOVER),
     "no-tunnels": Bug(FailoverPlan(("cut_link",) * 2), _SLOW_FAILOVER),
     "fixed-silence-limit": Bug(Conditions.parse("groups=1 client_round_trip=700ms"), _LATE_CALL),
     "small-response-waits": Bug(_hogging(SLOW, budget=1024 * KIB), "small " + _SLOW_FAILOVER),
-    "upload-not-reported": Bug(
-        Conditions.parse("groups=1 client_mbit=4 message=400KB"), _LATE_CALL
-    ),
+    "upload-not-reported": Bug(Conditions.parse("groups=1 client_mbit=4 message=400KB"), _LATE_CALL),
     "fixed-attempt-limit": Bug(Conditions.parse("groups=1 client_mbit=4 message=4MB"), _LATE_CALL),
-    "last-copy-pruned": Bug(
-        _copying(PIPELINE, RESTORE, ROLL_BACK), "prune has deleted the last complete copy"
-    ),
+    "last-copy-pruned": Bug(_copying(PIPELINE, RESTORE, ROLL_BACK), "prune has deleted the last complete copy"),
     "prune-needs-space": Bug(_copying(PIPELINE, RESTORE, MORE_BACKUPS), "prune cannot free space"),
     "churn-fails-backup": Bug(BusyBackups(), "a backup has lost a cut"),
     "churn-stalls-standby": Bug(BusyBackups(), "the mirror has lost a cut"),
-    "copy-shares-dead-letters": Bug(
-        _copying(PIPELINE, RESTORE, DRILL), r"[\w -]+ has .* in .*'dead': \d+.*: it "
-    ),
+    "copy-shares-dead-letters": Bug(_copying(PIPELINE, RESTORE, DRILL), r"[\w -]+ has .* in .*'dead': \d+.*: it "),
     "restore-takes-sends": Bug(
-        _copying(PIPELINE, RESTORE, KILL_RESTORE),
-        "during restore: QueueNotEmpty: a client has sent to queue",
+        _copying(PIPELINE, RESTORE, KILL_RESTORE), "during restore: QueueNotEmpty: a client has sent to queue"
     ),
     "skipped-batches-visible": Bug(
         _copying(APPENDS, PROMOTION),
         r"the copy by promotion: in \S+, (a reader|read_key of .*) has .*, which is not in the prefix",
     ),
-    "transfer-without-evidence": Bug(
-        Conditions.parse("groups=1 sync=500ms onset=1"), r"group \d+ had \d+ transfers"
-    ),
-    "fixed-election-timeout": Bug(
-        Conditions.parse("groups=1 cpu=0.1 cpu_period=1 onset=1"), _MANY_ELECTIONS
-    ),
-    "arrival-is-silence": Bug(
-        Conditions.parse("groups=1 mbit=4 message=1MB onset=1"), _MANY_ELECTIONS
-    ),
+    "transfer-without-evidence": Bug(Conditions.parse("groups=1 sync=500ms onset=1"), r"group \d+ had \d+ transfers"),
+    "fixed-election-timeout": Bug(Conditions.parse("groups=1 cpu=0.1 cpu_period=1 onset=1"), _MANY_ELECTIONS),
+    "arrival-is-silence": Bug(Conditions.parse("groups=1 mbit=4 message=1MB onset=1"), _MANY_ELECTIONS),
     "busy-worker-keeps-jobs": Bug(
         FleetPlan(
             {"q": {}},
@@ -633,39 +582,29 @@ KNOWN_BUGS: Final[dict[str, Bug]] = {
     ),
     "first-queue-first": Bug(
         FleetPlan(
-            {"a": {}, "b": {}},
-            [WorkerPlan(("a", "b"))],
-            [PlannedJob(0, "a", 0.1)] * 80 + [PlannedJob(1, "b", 0.1)],
+            {"a": {}, "b": {}}, [WorkerPlan(("a", "b"))], [PlannedJob(0, "a", 0.1)] * 80 + [PlannedJob(1, "b", 0.1)]
         ),
         r"rule 5 \(queue\)",
     ),
     "lost-update": Bug(_light(scenario=writers_compete), "lost update: "),
     "false-conflict": Bug(_light(scenario=writers_compete), "false conflict at offset"),
-    "conflict-not-confirmed": Bug(
-        _light(scenario=key_changes_beside_old_leader), "false conflict at offset"
-    ),
+    "conflict-not-confirmed": Bug(_light(scenario=key_changes_beside_old_leader), "false conflict at offset"),
     "key-read-not-confirmed": Bug(_light(scenario=key_changes_beside_old_leader), "wrong read: "),
     "member-fails-with-group": Bug(_light(scenario=transactions_share_commits), "false abort: "),
     "member-commits-with-group": Bug(_light(scenario=transactions_share_commits), "stored twice: "),
     "removes-live-message": Bug(_light(scenario=keys_are_removed), "a live message was removed"),
-    "deleted-key-returns": Bug(
-        _light(scenario=keys_are_removed), "a removed message has returned: a read of"
-    ),
+    "deleted-key-returns": Bug(_light(scenario=keys_are_removed), "a removed message has returned: a read of"),
     "size-limit-counts-removed": Bug(
-        _light(scenario=keys_are_removed_under_size_limit, nodes=1, groups=1, tuning=QUICK_EXPIRY),
-        "expired too early",
+        _light(scenario=keys_are_removed_under_size_limit, nodes=1, groups=1, tuning=QUICK_EXPIRY), "expired too early"
     ),
     "pass-never-ends": Bug(_light(scenario=keys_are_removed), "a pass over .* does not end"),
     "pass-misses-key": Bug(_light(scenario=keys_are_removed), "a reader of .* has missed"),
     "erasure-skips-kept-files": Bug(
-        _light(scenario=keys_are_removed, nodes=1, groups=1, tuning=QUICK_ERASURE),
-        "erased_before is false",
+        _light(scenario=keys_are_removed, nodes=1, groups=1, tuning=QUICK_ERASURE), "erased_before is false"
     ),
     "empty-words-skipped": Bug(_filtering(), "(a |an un)wanted message has Status"),
     "growth-drops-filter": Bug(_filtering(), r"matching-\w+ was created without its filter"),
-    "receive-recreates-unfiltered": Bug(
-        _filtering(), r"matching-selector\S+ was created without its filter"
-    ),
+    "receive-recreates-unfiltered": Bug(_filtering(), r"matching-selector\S+ was created without its filter"),
     "letter-returns-to-all": Bug(_filtering(), r"\S+ got another's dead letter"),
     "grant-covers-others": Bug(_filtering(has_users=True), r"\S+ was allowed to use"),
     "window-stalls-keys": Bug(_deep(), _STALLED),
@@ -677,18 +616,14 @@ KNOWN_BUGS: Final[dict[str, Bug]] = {
     "client-keeps-queues": Bug(QUEUE_CHURN, _GROWING + r"AsyncClient\._producers"),
     "node-keeps-queues": Bug(QUEUE_CHURN._replace(has_users=True), _GROWING + r"Guard\._allowed"),
     "delivery-without-reservation": Bug(_hogging(STALLED), r"\w+ holds \d+ bytes of unsent"),
-    "reservation-leaked": Bug(
-        _hogging(STALLED, nodes=3, seconds=4), r"\w+ still counts \d+ remote response bytes"
-    ),
+    "reservation-leaked": Bug(_hogging(STALLED, nodes=3, seconds=4), r"\w+ still counts \d+ remote response bytes"),
     "stalled-client-kept": Bug(_hogging(STALLED), _SLOW_FAILOVER + ".* hold up its memory"),
     "slow-client-dropped": Bug(_hogging(SLOW), r"\w+ broke its busy connection"),
     "upload-not-counted": Bug(_hogging(UPLOADING), r"\w+ holds \d+ bytes of \d+ large requests"),
 }
 """A bug's mutation has the same name with underscores, unless it is in `_OTHER_MUTATION_NAMES`."""
 
-BUGS: Final[Mapping[str, BugRun]] = MappingProxyType(
-    {name: bug.run for name, bug in KNOWN_BUGS.items()}
-)
+BUGS: Final[Mapping[str, BugRun]] = MappingProxyType({name: bug.run for name, bug in KNOWN_BUGS.items()})
 """The run that exposes each bug."""
 
 _OTHER_MUTATION_NAMES: Final = {

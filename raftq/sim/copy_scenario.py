@@ -34,10 +34,7 @@ _EPISODES_PER_RUN: Final = 4
 _EPISODE_SECONDS_MAX: Final = 600
 
 _SIZES: Final = Sizes(
-    segment_bytes_first=16 * KIB,
-    segment_bytes_max=16 * KIB,
-    reserve_bytes=1 * MIB,
-    pressed_bytes=2 * MIB,
+    segment_bytes_first=16 * KIB, segment_bytes_max=16 * KIB, reserve_bytes=1 * MIB, pressed_bytes=2 * MIB
 )
 _TUNING: Final = Tuning(
     snapshot_entries=20,
@@ -76,13 +73,7 @@ class CopyRun:
             primary=site, standby=self._start_site(site), record=record, findings=self.findings
         )
         self._new_archive = partial(
-            BackupArchive,
-            site,
-            self._start_site,
-            record,
-            self.findings,
-            choose,
-            accepts_loss=accepts_loss,
+            BackupArchive, site, self._start_site, record, self.findings, choose, accepts_loss=accepts_loss
         )
         self._archive = self._new_archive()
 
@@ -121,9 +112,7 @@ class CopyRun:
         await self._work()
         if self._happens(0.8):
             await self._application.send_to_all(self._choose.randint(4, 12))
-            finish = self._choose.choice(
-                (self._application.finish_most, self._application.finish_all)
-            )
+            finish = self._choose.choice((self._application.finish_most, self._application.finish_all))
             await finish()
         if self._happens(0.8):
             await self._application.cause_compaction()
@@ -269,11 +258,7 @@ EPISODES: Final[dict[Episode, int]] = {
 
 
 def run_copies(
-    seed: int,
-    episodes: tuple[Episode, ...] | None = None,
-    *,
-    accepts_loss: bool = True,
-    table: bool = False,
+    seed: int, episodes: tuple[Episode, ...] | None = None, *, accepts_loss: bool = True, table: bool = False
 ) -> SimResult:
     """Run one seed, by default with episodes that it draws. The result has the first violation of each rule.
 
@@ -281,16 +266,12 @@ def run_copies(
     """
     if episodes is None:
         choose = generator(seed, "episodes")
-        episodes = tuple(
-            choose.choices(list(EPISODES), list(EPISODES.values()), k=_EPISODES_PER_RUN)
-        )
+        episodes = tuple(choose.choices(list(EPISODES), list(EPISODES.values()), k=_EPISODES_PER_RUN))
     with simulation(seed, table=table) as loop:
         run = CopyRun(loop, seed, accepts_loss=accepts_loss)
         playing = watched(loop.create_task(run.play(episodes)))
         seconds = _EPISODE_SECONDS_MAX * (len(episodes) + 1)
-        fatal = violations_of(
-            loop, partial(wait_until, loop, "the episodes", seconds, playing.done)
-        )
+        fatal = violations_of(loop, partial(wait_until, loop, "the episodes", seconds, playing.done))
         violations = [*run.findings.violations.values(), *fatal]
         counters = dict(sorted(run.findings.counters.items()))
         return SimResult.of(loop, seed, len(_PRIMARY_NODES), violations, counters)

@@ -20,9 +20,7 @@ async def leader_changes_with_empty_bucket(driver: ScenarioDriver) -> None:
     """A rate limit's burst is used up. Leadership moves long before the next token is due."""
 
     async def steps(client: AsyncClient) -> None:
-        queue = await client.create_queue(
-            _QUEUE, partitions=1, delivery_rate="1/m", delivery_burst=2
-        )
+        queue = await client.create_queue(_QUEUE, partitions=1, delivery_rate="1/m", delivery_burst=2)
         await client.send_many(_QUEUE, _BODIES)
         group = GroupId((await client.describe_queue(queue.name)).partitions[0].group)
         for _ in range(4):
@@ -90,9 +88,7 @@ async def urgent_message_follows_backlog(driver: ScenarioDriver) -> None:
     await _with_client(driver, steps)
 
 
-async def _with_client(
-    driver: ScenarioDriver, steps: Callable[[AsyncClient], Coroutine[Any, Any, None]]
-) -> None:
+async def _with_client(driver: ScenarioDriver, steps: Callable[[AsyncClient], Coroutine[Any, Any, None]]) -> None:
     process, outside = driver.cluster.add_machine("stager").start()
 
     async def connected() -> None:

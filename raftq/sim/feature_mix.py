@@ -216,12 +216,7 @@ class FeatureMixRunner:
         self._loads: list[SideLoad] = [samples(cluster, generator(seed, "samples"))]
         if mix.has_filters:
             self._loads.append(
-                TopicLoad(
-                    cluster,
-                    generator(seed, "topic"),
-                    pace=mix.pace,
-                    changes_filters=mix.changes_filters,
-                )
+                TopicLoad(cluster, generator(seed, "topic"), pace=mix.pace, changes_filters=mix.changes_filters)
             )
         if mix.is_deep:
             self._loads.append(DeepLoad(cluster, generator(seed, "deep"), pace=mix.pace))
@@ -231,9 +226,7 @@ class FeatureMixRunner:
         if mix.workload == REMOVAL:
             # A copy with a limit would expire messages by itself, which `CopyCheck` would have to excuse.
             size_limits = SIZE_LIMITS if mix.action is None else ()
-            removal = RemovalLoad(
-                cluster, generator(seed, "removal"), key_logs, size_limits=size_limits
-            )
+            removal = RemovalLoad(cluster, generator(seed, "removal"), key_logs, size_limits=size_limits)
             self._loads.append(removal)
         if mix.workload == APPENDS:
             aimed = crash if CRASH_IN_BURSTS in mix.mishaps else None
@@ -245,16 +238,12 @@ class FeatureMixRunner:
         own = {queue: [load.name] for load in self._loads for queue in load.queues}
         if mix.has_wakes:
             names = [*workloads, *own]
-            self._loads.append(
-                WakeLoad(cluster, generator(seed, "wakes"), names, self.history.queues)
-            )
+            self._loads.append(WakeLoad(cluster, generator(seed, "wakes"), names, self.history.queues))
         sites = SiteFactory(cluster, seed, tuning)
         effects = ChainMap(*(load.effects for load in self._loads))
         # `LINKED` is a sample queue without consumers.
         subjects = VerifiedQueues({**workloads, **own}, LINKED, pipeline_model, effects)
-        self.verifier = CopyVerifier(
-            sites, self.history, subjects, self._choose, is_thorough=mix.is_thorough
-        )
+        self.verifier = CopyVerifier(sites, self.history, subjects, self._choose, is_thorough=mix.is_thorough)
         self._operator = BackupOperator(sites, self.verifier, self._choose)
         self._copying: list[asyncio.Task[None]] = []
 

@@ -31,10 +31,7 @@ def has_converged(cluster: SimCluster) -> bool:
     for node, server in cluster.servers.items():
         for replica in server.host.groups.values():
             if replica.quarantined is not None:
-                raise ViolationError(
-                    f"{node} quarantined its replica of group {replica.group}: "
-                    f"{replica.quarantined}"
-                )
+                raise ViolationError(f"{node} quarantined its replica of group {replica.group}: {replica.quarantined}")
     if not cluster.operator.is_done or not have_moves_ended(cluster):
         return False
     return all(_is_settled(cluster, group) for group in _groups(cluster))
@@ -97,13 +94,9 @@ def compare(cluster: SimCluster, ledger: Ledger, queues: Iterable[str]) -> None:
                 where = (queue.queue, Partition(number))
                 _compare_messages(ledger, name, where, node, replica, model)
 
-            def is_settled(
-                partition: Partition, offset: Offset, queue: QueueId = queue.queue
-            ) -> bool:
+            def is_settled(partition: Partition, offset: Offset, queue: QueueId = queue.queue) -> bool:
                 model = cluster.monitor.model_of(queue, partition)
-                return model is not None and model.is_settled(
-                    (queue, partition), SUBSCRIPTION, offset
-                )
+                return model is not None and model.is_settled((queue, partition), SUBSCRIPTION, offset)
 
             ledger.drained(SUBSCRIPTION, name, is_settled)
         for group, model in cluster.monitor.models.items():

@@ -39,9 +39,7 @@ LOSS_SECONDS: Final = (0.002, 0.02, 0.2, 1.0)
 """The longest time from the last node's return to the loss of a disk."""
 REPAIR_STALL_SECONDS: Final = 2.0
 
-_SEGMENTS: Final = Sizes(
-    segment_bytes_first=16 * KIB, segment_bytes_max=16 * KIB, reserve_bytes=RESERVE_BYTES
-)
+_SEGMENTS: Final = Sizes(segment_bytes_first=16 * KIB, segment_bytes_max=16 * KIB, reserve_bytes=RESERVE_BYTES)
 _TUNING: Final = Tuning(snapshot_entries=10, retention_micros=SECOND // 10, sizes=_SEGMENTS)
 
 _Result = TypeVar("_Result")
@@ -71,9 +69,7 @@ class OutageStage:
     @property
     def group(self) -> GroupId:
         """The group that has both queues."""
-        newest = max(
-            self.cluster.replicas(METADATA_GROUP).values(), key=attrgetter("applied_index")
-        )
+        newest = max(self.cluster.replicas(METADATA_GROUP).values(), key=attrgetter("applied_index"))
         assert isinstance(newest.machine, MetadataMachine)
         queue = newest.machine.queue_by_name(BACKLOG)
         assert queue is not None
@@ -99,9 +95,7 @@ class OutageStage:
                 while self._waiting:
                     self._waiting.difference_update(await self.call(self._settle(BACKLOG)))
         except TimeoutError:
-            raise ViolationError(
-                f"the running nodes do not serve {len(self._waiting)} acknowledged messages"
-            ) from None
+            raise ViolationError(f"the running nodes do not serve {len(self._waiting)} acknowledged messages") from None
 
     async def _settle(self, queue: str) -> list[bytes]:
         messages = await self.client.receive(queue, max_messages=100, wait=1)
@@ -169,9 +163,7 @@ def run_outages(seed: int, plan: OutagePlan, *, table: bool = False) -> SimResul
     """Run one seed of a scenario, which varies its order of nodes and its timing."""
     with simulation(seed, table=table, small_cache=True, short_pins=True) as loop:
         setup = OPEN if plan.is_passing else ClusterSetup(level=levels.KEPT_FILES.level - 1)
-        cluster = SimCluster(
-            loop, seed, nodes=3, clients=1, groups=plan.groups, tuning=_TUNING, setup=setup
-        )
+        cluster = SimCluster(loop, seed, nodes=3, clients=1, groups=plan.groups, tuning=_TUNING, setup=setup)
         cluster.monitor.redundancy.delay_micros = 0
         cluster.start()
         stage = OutageStage(cluster, ScenarioDriver(cluster, generator(seed, "stage")))
@@ -190,11 +182,7 @@ def run_outages(seed: int, plan: OutagePlan, *, table: bool = False) -> SimResul
 
         monitor = cluster.monitor
         violations = violations_of(loop, work, monitor.violations)
-        counters = {
-            "operations": stage.sent,
-            **monitor.kept.counters,
-            **monitor.redundancy.counters,
-        }
+        counters = {"operations": stage.sent, **monitor.kept.counters, **monitor.redundancy.counters}
         return SimResult.of(loop, seed, 3, violations, counters)
 
 

@@ -91,10 +91,7 @@ async def program_is_cut_off(driver: ScenarioDriver, load: ProgramLoad) -> None:
 
 
 async def _run_round_with(
-    driver: ScenarioDriver,
-    load: ProgramLoad,
-    fault: Callable[[], Awaitable[None]],
-    disruption: Disruption,
+    driver: ScenarioDriver, load: ProgramLoad, fault: Callable[[], Awaitable[None]], disruption: Disruption
 ) -> None:
     async def inject() -> None:
         burst = BURST_SECONDS * driver.choose.randrange(BURSTS)

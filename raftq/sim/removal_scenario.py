@@ -18,13 +18,7 @@ async def keys_are_removed(driver: ScenarioDriver, size_limits: Sequence[int] = 
     """Run the removal workload with bursts of calls in close succession."""
     key_logs = KeyLogs()
     driver.cluster.monitor.on_commit.append(key_logs.committed)
-    load = RemovalLoad(
-        driver.cluster,
-        driver.choose,
-        key_logs,
-        pause_seconds=_PAUSE_SECONDS,
-        size_limits=size_limits,
-    )
+    load = RemovalLoad(driver.cluster, driver.choose, key_logs, pause_seconds=_PAUSE_SECONDS, size_limits=size_limits)
     await load.start()
     await driver.pause(4.0, 5.0)
     load.stop()

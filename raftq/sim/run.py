@@ -55,12 +55,7 @@ from raftq.sim.faults.plan import (
     count_faults,
     draw_plan,
 )
-from raftq.sim.feature_mix import (
-    FeatureMix,
-    FeatureMixRunner,
-    draw_feature_mix,
-    draw_focused_feature_mix,
-)
+from raftq.sim.feature_mix import FeatureMix, FeatureMixRunner, draw_feature_mix, draw_focused_feature_mix
 from raftq.sim.final import compare, has_converged, is_scrubbed, scrub
 from raftq.sim.operators.kept_faults import KeptFaults
 from raftq.sim.operators.mistake_run import MistakeRun, is_mistake_run
@@ -150,9 +145,7 @@ class SimResult:
     """The pairs of an option or a workload and an action that the run has verified (`checks/coverage.py`)."""
 
     @classmethod
-    def of(
-        cls, loop: SimLoop, seed: int, nodes: int, violations: list[str], counters: dict[str, int]
-    ) -> Self:
+    def of(cls, loop: SimLoop, seed: int, nodes: int, violations: list[str], counters: dict[str, int]) -> Self:
         """The result of the run that has just ended on this loop."""
         counters = counters | {"callbacks": loop.callbacks, "milliseconds": loop.now // 1_000}
         return cls(seed, nodes, loop.trace.digest(), tuple(violations), counters, loop.trace.events)
@@ -224,9 +217,7 @@ def simulate(
     A run of full length has a `FeatureMix`. So has one with a `workload`, which replaces the seed's own.
     With `buffers`, the nodes have a small budget for their buffers. `with_programs` adds `ProgramLoad`.
     """
-    plan = SimPlan(
-        nodes or 0, seconds, operations, faults, tuple(kinds), moves=moves, limits=limits
-    )
+    plan = SimPlan(nodes or 0, seconds, operations, faults, tuple(kinds), moves=moves, limits=limits)
     if with_programs:
         plan = replace(plan, programs=True)
     if buffers:
@@ -250,20 +241,14 @@ def run_plan(seed: int, plan: SimPlan, *, table: bool = False) -> SimResult:
         with (
             patch("raftq.log.storage.keys.index.TAIL_ROWS", choose.choice(INDEX_ROWS)),
             patch("raftq.broker.server.keys.read.PAGE_MESSAGES", choose.choice(PAGE_MESSAGES)),
-            patch(
-                "raftq.broker.queue.producing.filtering.KEPT_RANGES", choose.choice(FILTERED_RANGES)
-            ),
-            patch(
-                "raftq.broker.queue.consuming.preview.COPY_COST_MAX", choose.choice(PREVIEW_COSTS)
-            ),
+            patch("raftq.broker.queue.producing.filtering.KEPT_RANGES", choose.choice(FILTERED_RANGES)),
+            patch("raftq.broker.queue.consuming.preview.COPY_COST_MAX", choose.choice(PREVIEW_COSTS)),
             bounds.replaced(bounds.draw_small_bounds(seed) if _is_deep(seed, plan) else {}),
             collecting_warnings() if plan.programs else contextlib.nullcontext(),
         ):
             violations = violations_of(loop, run.execute, run.cluster.monitor.violations)
         result = SimResult.of(loop, seed, run.initial_nodes, violations, run.counters())
-        return replace(
-            result, pairs=frozenset(run.mix_runner.verifier.pairs if run.mix_runner else ())
-        )
+        return replace(result, pairs=frozenset(run.mix_runner.verifier.pairs if run.mix_runner else ()))
 
 
 def has_ready_cancels(seed: int) -> bool:
@@ -310,10 +295,7 @@ def _draw_tuning(seed: int, plan: SimPlan) -> Tuning:
 
 
 def violations_of(
-    loop: SimLoop,
-    work: Callable[[], object],
-    recorded: Sequence[str] = (),
-    conditions: object = None,
+    loop: SimLoop, work: Callable[[], object], recorded: Sequence[str] = (), conditions: object = None
 ) -> list[str]:
     """Do a run's work up to its first violation, and end the trace with the verdict.
 
@@ -414,12 +396,7 @@ class _SimulationRun:
         self.mix_runner = None
         if plan.mix is not None:
             self.mix_runner = FeatureMixRunner(
-                self.cluster,
-                seed,
-                plan.mix,
-                tuning=tuning,
-                workloads=self._workloads(),
-                crash=self.nemesis.crash,
+                self.cluster, seed, plan.mix, tuning=tuning, workloads=self._workloads(), crash=self.nemesis.crash
             )
 
     def _workloads(self) -> dict[str, list[str]]:
@@ -447,9 +424,7 @@ class _SimulationRun:
         if self._has_moves:
             self.shuffler.begin((self.duration - self.quiet) / MICROS)
         if self.mix_runner:
-            self.mix_runner.begin_copy(
-                (self.duration - self.quiet) / MICROS, recovery_seconds=UNAVAILABLE_SECONDS_MAX
-            )
+            self.mix_runner.begin_copy((self.duration - self.quiet) / MICROS, recovery_seconds=UNAVAILABLE_SECONDS_MAX)
         if self.plan.scenario is not None:
             self._play(self.plan.scenario)
         else:
@@ -485,9 +460,7 @@ class _SimulationRun:
             self._finish("the copy and the last calls", COPY_SECONDS_MAX, self.mix_runner.finish())
         if cluster.monitor.kept.corrupted:
             scrub(cluster)
-            self._wait(
-                "corrupted files to be repaired", CONVERGE_SECONDS_MAX, lambda: is_scrubbed(cluster)
-            )
+            self._wait("corrupted files to be repaired", CONVERGE_SECONDS_MAX, lambda: is_scrubbed(cluster))
         self._wait("the newest feature level", CONVERGE_SECONDS_MAX, lambda: cluster.is_upgraded)
         self._wait("equal replicas", CONVERGE_SECONDS_MAX, lambda: has_converged(cluster))
         self.scaler.check()
@@ -710,9 +683,7 @@ def _logs_into(loop: SimLoop) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def simulation(
-    seed: int, *, table: bool, small_cache: bool = False, short_pins: bool = False
-) -> Iterator[SimLoop]:
+def simulation(seed: int, *, table: bool, small_cache: bool = False, short_pins: bool = False) -> Iterator[SimLoop]:
     """The loop of one run, with raftq's log in its trace. With `table`, the trace keeps events.
 
     Without `small_cache`, a short run's truncated entries stay in memory, so few followers need a snapshot.
@@ -721,11 +692,7 @@ def simulation(
     trace = Trace(keeps_events=table)
     # The type stubs declare socket and thread methods abstract; SimLoop omits them on purpose.
     loop = SimLoop(seed=seed, timer_slack=TIMER_SLACK, trace=trace)  # type: ignore[abstract]
-    cache = (
-        patch("raftq.log.raft.log.CACHED_LOG_BYTES", SMALL_CACHE_BYTES)
-        if small_cache
-        else contextlib.nullcontext()
-    )
+    cache = patch("raftq.log.raft.log.CACHED_LOG_BYTES", SMALL_CACHE_BYTES) if small_cache else contextlib.nullcontext()
     pins = (
         patch("raftq.log.host.snapshots.transfers.SNAPSHOT_KEPT_MICROS", SHORT_PIN_MICROS)
         if short_pins

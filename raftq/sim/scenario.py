@@ -58,9 +58,7 @@ class ScenarioDriver:
         await _poll(lambda: self.cluster.leader(group), LEADER_SECONDS_MAX)
         return self.cluster.leader(group) or self.nodes[0]
 
-    async def new_leader(
-        self, old: str, *, seconds: float, group: GroupId | None = None
-    ) -> str | None:
+    async def new_leader(self, old: str, *, seconds: float, group: GroupId | None = None) -> str | None:
         """Wait for a leader other than `old`; None if there is none within `seconds`."""
         is_found = await _poll(lambda: self.cluster.leader(group) not in {None, old}, seconds)
         return self.cluster.leader(group) if is_found else None
@@ -150,9 +148,7 @@ class ScenarioDriver:
         for other in self.others(node):
             self.cluster.fabric.block(node, other)
 
-    def stall(
-        self, node: str, seconds: float, *, times: int = STALLED_SYNCS, where: str = ""
-    ) -> None:
+    def stall(self, node: str, seconds: float, *, times: int = STALLED_SYNCS, where: str = "") -> None:
         """Delay the node's next `times` syncs of files whose path contains `where`."""
         self._record(f"stall {seconds:.3f} s", node)
         disk = self.cluster.machine(node).disk
@@ -221,8 +217,7 @@ class ScenarioDriver:
             for replica in self.cluster.servers[node].host.groups.values():
                 if replica.log.condition is not Condition.OK:
                     raise ViolationError(
-                        f"group {replica.group}: {node} lost synced data in a crash: "
-                        f"{replica.log.damage[0]}"
+                        f"group {replica.group}: {node} lost synced data in a crash: {replica.log.damage[0]}"
                     )
 
     def _has_recovered(self, node: str) -> bool:
@@ -258,9 +253,7 @@ class ScenarioDriver:
         self.restart(*tuple(self._down))
 
 
-async def _poll(
-    condition: Callable[[], object], seconds: float, every: float = POLL_SECONDS
-) -> bool:
+async def _poll(condition: Callable[[], object], seconds: float, every: float = POLL_SECONDS) -> bool:
     """Wait up to `seconds` for the condition; return whether it holds."""
     for _ in range(int(seconds / every)):
         if condition():

@@ -61,14 +61,11 @@ class TaskRun:
         self._loop = loop
         self._choose = choose = generator(seed, "tasks")
         configuration = Configuration(
-            has_dead_letter_queue=choose.random() < 0.5,
-            unknown_task_timeout=choose.choice(_UNKNOWN_TASK_TIMEOUTS),
+            has_dead_letter_queue=choose.random() < 0.5, unknown_task_timeout=choose.choice(_UNKNOWN_TASK_TIMEOUTS)
         )
         self.nodes = 3 if choose.random() < _REPLICATED_SHARE else 1
         self.recorder = Recorder(History(configuration), loop.time, generator(seed, "scripts"))
-        self._operations = Operations(
-            loop, seed, self.recorder, nodes=self.nodes, shops=choose.choice((1, 2, 2))
-        )
+        self._operations = Operations(loop, seed, self.recorder, nodes=self.nodes, shops=choose.choice((1, 2, 2)))
         self._tokens = itertools.count(1)
         self._stories: list[asyncio.Task[object]] = []
         self._sender_versions = [FIRST_VERSION]
@@ -76,9 +73,7 @@ class TaskRun:
 
     def _start_users(self) -> None:
         self._process = self._operations.start_process(_USERS_HOST)
-        self._users = self._process.call(
-            Users, self.recorder, self._operations.site.url, self._tokens
-        )
+        self._users = self._process.call(Users, self.recorder, self._operations.site.url, self._tokens)
 
     async def play(self, episodes: "tuple[Episode, ...]") -> None:
         await self._operations.create_queues()
@@ -101,14 +96,7 @@ class TaskRun:
 
     async def _work(self, seconds: float) -> None:
         """Let users begin something about twice a second."""
-        stories = (
-            self._single_job,
-            self._single_job,
-            self._related_jobs,
-            self._flow,
-            self._old_job,
-            self._old_job,
-        )
+        stories = (self._single_job, self._single_job, self._related_jobs, self._flow, self._old_job, self._old_job)
         end = self._loop.time() + seconds
         while self._loop.time() < end:
             self._begin(self._choose.choice(stories)())
@@ -126,9 +114,7 @@ class TaskRun:
 
     async def _related_jobs(self) -> None:
         """Enqueue calls with one key, dedup id or `unique` value in quick succession."""
-        first = self._users.draw_call(
-            self._choose.choice(("keyed", "once", "unique", "unique")), self._version()
-        )
+        first = self._users.draw_call(self._choose.choice(("keyed", "once", "unique", "unique")), self._version())
         await self._users.enqueue(first)
         for _ in range(self._choose.randint(1, 2)):
             await asyncio.sleep(self._choose.choice((0.01, 0.3, 1)))
@@ -370,9 +356,7 @@ def _activity(history: History) -> Counter[str]:
     return counters
 
 
-def run_tasks(
-    seed: int, episodes: tuple[Episode, ...] | None = None, *, table: bool = False
-) -> SimResult:
+def run_tasks(seed: int, episodes: tuple[Episode, ...] | None = None, *, table: bool = False) -> SimResult:
     """Run one seed, by default with episodes that it draws. The result has the first violation of each rule."""
     episodes = _draw_episodes(seed) if episodes is None else episodes
     # Closing the loop ends the tasks of killed workers, each of which would log an error.
@@ -381,15 +365,11 @@ def run_tasks(
         run = TaskRun(loop, seed)
         playing = watched(loop.create_task(run.play(episodes)))
         seconds = int(max(_GAPS_SECONDS) + 1_000) * (len(episodes) + 1)
-        fatal = violations_of(
-            loop, partial(wait_until, loop, "the episodes", seconds, playing.done)
-        )
+        fatal = violations_of(loop, partial(wait_until, loop, "the episodes", seconds, playing.done))
         history = run.recorder.history
         counters = _activity(history)
         if fatal:
             return SimResult.of(loop, seed, run.nodes, fatal, dict(sorted(counters.items())))
         verdict = judge(history)
         counters.update(verdict.counters)
-        return SimResult.of(
-            loop, seed, run.nodes, list(verdict.violations.values()), dict(sorted(counters.items()))
-        )
+        return SimResult.of(loop, seed, run.nodes, list(verdict.violations.values()), dict(sorted(counters.items())))

@@ -25,9 +25,7 @@ from raftq.base.limits import (
 )
 from raftq.errors import ProtocolError
 
-_HEADER: Final = np.dtype(
-    list(zip(Header._fields, ["S4", *"BBHIIIIQIIQ", *"Q" * 8, *"IBQ"], strict=True)), align=True
-)
+_HEADER: Final = np.dtype(list(zip(Header._fields, ["S4", *"BBHIIIIQIIQ", *"Q" * 8, *"IBQ"], strict=True)), align=True)
 """Times are unsigned here, so that a negative one exceeds its limit."""
 assert _HEADER.itemsize == HEADER_BYTES
 _MANY: Final = 32

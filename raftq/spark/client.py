@@ -54,14 +54,10 @@ class PipelineClient(PartitionClient):
 
         Raises: UnsupportedVersion for a `minimum` at feature level 1.
         """
-        reply = await self._open(
-            queue, partition, producer_id(name), _COUNTER_OPENER, minimum=minimum
-        )
+        reply = await self._open(queue, partition, producer_id(name), _COUNTER_OPENER, minimum=minimum)
         return int(reply["last_sequence"]) + 1
 
-    async def producer_state(
-        self, queue: QueueInfo, partition: int, name: str
-    ) -> ProducerPosition | None:
+    async def producer_state(self, queue: QueueInfo, partition: int, name: str) -> ProducerPosition | None:
         """Read a named producer's position without fencing it. Returns None if it does not exist."""
         # With its id as the opener, a producer that this request creates counts as unnamed, and can be evicted.
         producer = producer_id(name)
@@ -77,14 +73,7 @@ class PipelineClient(PartitionClient):
         return await self._open(queue, partition, producer_id(name), opener, epoch=epoch)
 
     async def _open(
-        self,
-        queue: QueueInfo,
-        partition: int,
-        producer: int,
-        opener: int,
-        *,
-        minimum: int = 0,
-        epoch: int = 0,
+        self, queue: QueueInfo, partition: int, producer: int, opener: int, *, minimum: int = 0, epoch: int = 0
     ) -> ops.ProducerState:
         group = self._router.latest(queue).groups[partition]
         request = ops.OPEN_PRODUCER(
@@ -107,15 +96,10 @@ class PipelineClient(PartitionClient):
     ) -> AsyncIterator[tuple[int, int, str]]:
         """The offset, delivery count and reason of dead letters from `start` on. Needs no key."""
         page = ops.ListLetters(
-            name=queue.name,
-            subscription=subscription,
-            partition=partition,
-            limit=_PAGE_DEAD_LETTERS,
+            name=queue.name, subscription=subscription, partition=partition, limit=_PAGE_DEAD_LETTERS
         )
         after = start - 1
-        while letters := (await self._call(ops.DEAD_LETTERS(**page | {"after_offset": after})))[
-            "letters"
-        ]:
+        while letters := (await self._call(ops.DEAD_LETTERS(**page | {"after_offset": after})))["letters"]:
             for letter in letters:
                 yield letter["offset"], letter["delivery_count"], letter["reason"]
             after = letters[-1]["offset"]

@@ -56,12 +56,8 @@ class Connection:
         """
         url = url or os.environ.get(VARIABLE)
         if not url:
-            raise InvalidArgument(
-                f'no cluster is named: set .option("servers", "raftq://HOST:7400") or {VARIABLE}'
-            )
-        servers = parse_url(url).with_login(
-            user, password, token, credentials=credentials, token_file=token_file
-        )
+            raise InvalidArgument(f'no cluster is named: set .option("servers", "raftq://HOST:7400") or {VARIABLE}')
+        servers = parse_url(url).with_login(user, password, token, credentials=credentials, token_file=token_file)
         if servers.provider is not None:  # Executors may not have the file.
             with loop_thread() as thread:
                 user, secret = thread.run(get_credentials(servers.provider, servers.user))
@@ -74,11 +70,7 @@ class Connection:
             raise InvalidArgument(f"cannot read the CA file on the driver: {error}") from error
         if encryption_keys is None:
             encryption_keys = read_keys(os.environ.get("RAFTQ_ENCRYPTION_KEYS", ""))
-        login = (
-            {}
-            if servers.secret is None
-            else {"user": servers.user or "", "password": servers.secret}
-        )
+        login = {} if servers.secret is None else {"user": servers.user or "", "password": servers.secret}
         return cls(url, parse_duration(timeout, "timeout"), authority, encryption_keys, login)
 
     @classmethod

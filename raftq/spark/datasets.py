@@ -219,15 +219,11 @@ def _batches_of(values: Keyed) -> Iterator[pa.RecordBatch]:
         yield pa.RecordBatch.from_pylist(rows, _SCHEMA)
 
 
-def _value_rows(
-    steps: Sequence[Step], batches: Iterable[pa.RecordBatch]
-) -> Iterator[pa.RecordBatch]:
+def _value_rows(steps: Sequence[Step], batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     return _batches_of(_apply(steps, _values_in(batches)))
 
 
-def _table_rows(
-    steps: Sequence[Step], batches: Iterable[pa.RecordBatch]
-) -> Iterator[pa.RecordBatch]:
+def _table_rows(steps: Sequence[Step], batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     for _, table in _apply(steps, _values_in(batches)):
         yield from table.to_batches()
 

@@ -91,9 +91,7 @@ def find_java(newest: int = NEWEST_MAJOR) -> JavaHome:
         if newest == NEWEST_MAJOR
         else "and set JAVA_HOME, or upgrade pyspark"
     )
-    raise SparkUnavailableError(
-        f"Spark needs Java {OLDEST_MAJOR} to {newest}: {looked_at}. Install one, {advice}."
-    )
+    raise SparkUnavailableError(f"Spark needs Java {OLDEST_MAJOR} to {newest}: {looked_at}. Install one, {advice}.")
 
 
 def _candidates() -> Iterator[tuple[Origin, Path]]:
@@ -142,9 +140,7 @@ def parse_settings(text: str) -> JavaRuntime | None:
         specification = settings["java.specification.version"]
         # Up to Java 8 the specification was called 1.8; since Java 9 it is called 9.
         major = int(specification.removeprefix("1."))
-        return JavaRuntime(
-            home=Path(settings["java.home"]), version=settings["java.version"], major=major
-        )
+        return JavaRuntime(home=Path(settings["java.home"]), version=settings["java.version"], major=major)
     except (KeyError, ValueError):
         return None
 
@@ -183,9 +179,7 @@ def build_wrapper_home(runtime: JavaRuntime, directory: Path) -> Path:
     if _is_intact(home, script):
         return home
     directory.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(
-        dir=directory, prefix="building-", ignore_cleanup_errors=True
-    ) as staging:
+    with tempfile.TemporaryDirectory(dir=directory, prefix="building-", ignore_cleanup_errors=True) as staging:
         built = Path(staging, "new")
         _link(runtime, built, script)
         try:

@@ -25,14 +25,7 @@ SPLIT_BYTES: Final = 16 * MIB
 SPLIT_ROWS: Final = 1 << 17
 
 _REQUIRED: Final = ("queue", "partition", "base_offset", "count", "index", "chain")
-_OPTIONAL: Final = {
-    "group": -1,
-    "digest": None,
-    "producer": 0,
-    "epoch": 0,
-    "sequence": 0,
-    "term": 0,
-}
+_OPTIONAL: Final = {"group": -1, "digest": None, "producer": 0, "epoch": 0, "sequence": 0, "term": 0}
 _NAMES: Final = (*_REQUIRED, *_OPTIONAL)
 _ROWS_AT_ONCE: Final = 8192
 
@@ -194,9 +187,7 @@ class Ledgers:
     def numbered(self, split: LedgerSplit) -> LedgerSplit:
         """The next split, for this process. Its errors count lines and rows from the file's start."""
         before = self._surveys[split.file.name]
-        return LedgerSplit(
-            self._pinned[split.file.name], split.start, split.stop, before.lines, before.rows
-        )
+        return LedgerSplit(self._pinned[split.file.name], split.start, split.stop, before.lines, before.rows)
 
     def include(self, split: LedgerSplit, survey: LedgerSummary) -> None:
         """Record that the next split has been read."""
@@ -223,8 +214,7 @@ class Ledgers:
             pass
         known = [f"{cluster:032x}" for cluster in cluster_ids]
         conflicts = [
-            f"mixed clusters: the ledger {name} is from cluster {cluster}, {source} from "
-            f"cluster {known[0]}"
+            f"mixed clusters: the ledger {name} is from cluster {cluster}, {source} from cluster {known[0]}"
             for name, survey in self._surveys.items()
             for cluster in sorted(survey.clusters)
             if known and cluster.zfill(32) not in known
@@ -273,9 +263,7 @@ def _row(fields: dict[str, Any], number: int, path: str) -> LedgerRow:
         try:
             values.append(value if is_plain else _value(name, value))
         except (TypeError, ValueError) as error:
-            raise InvalidArgument(
-                f"row {number} of the ledger {path} has no valid {name!r}: {value!r:.60}"
-            ) from error
+            raise InvalidArgument(f"row {number} of the ledger {path} has no valid {name!r}: {value!r:.60}") from error
     return LedgerRow._make(values)
 
 

@@ -6,9 +6,7 @@ from raftq.archive.repository import ArchiveRepository, find_archive
 from raftq.spark.backups.location import BackupLocation, find_backup
 
 
-def open_source(
-    paths: Sequence[str], backup: str | None = None
-) -> ArchiveRepository | BackupLocation | None:
+def open_source(paths: Sequence[str], backup: str | None = None) -> ArchiveRepository | BackupLocation | None:
     """The log archive or backup at these paths; None for other directories. `backup` is a backup's id.
 
     Raises: InvalidArgument, and what the store raises.

@@ -39,9 +39,9 @@ def is_live(options: Mapping[str, str]) -> bool:
         return False
     if "servers" in given:
         return True
-    return given.keys().isdisjoint(
-        ("path", "paths", "url", "backup")
-    ) and not given.keys().isdisjoint(("queue", *_FROM_KAFKA))
+    return given.keys().isdisjoint(("path", "paths", "url", "backup")) and not given.keys().isdisjoint(
+        ("queue", *_FROM_KAFKA)
+    )
 
 
 class TimestampOption(NamedTuple):
@@ -64,10 +64,7 @@ class DataSourceOptions:
 
     def __init__(self, given: Mapping[str, Any], *, strip: bool = True) -> None:
         self._names = list(given)
-        self._values = {
-            _normal(name): str(value).strip() if strip else str(value)
-            for name, value in given.items()
-        }
+        self._values = {_normal(name): str(value).strip() if strip else str(value) for name, value in given.items()}
 
     def warn_unknown(self, known: Iterable[str]) -> None:
         """Warn about each option that is not in `known`. Values are left out: they may be secret."""
@@ -107,9 +104,7 @@ class DataSourceOptions:
             return None
         text = text.strip()
         if not (text.isdecimal() and len(text) < 19 and int(text) >= minimum):
-            raise InvalidArgument(
-                f"option {name} must be an integer of at least {minimum}, not {text!r:.100}"
-            )
+            raise InvalidArgument(f"option {name} must be an integer of at least {minimum}, not {text!r:.100}")
         return int(text)
 
     def connection(self) -> dict[str, Any]:
@@ -141,14 +136,11 @@ class DataSourceOptions:
         try:
             found = parse_local_timestamp(text)
             if found.tzinfo is None:
-                return TimestampOption(
-                    parse_timestamp_us(found.replace(tzinfo=UTC), name), local_time=found
-                )
+                return TimestampOption(parse_timestamp_us(found.replace(tzinfo=UTC), name), local_time=found)
             return TimestampOption(parse_timestamp_us(found, name))
         except InvalidArgument as error:
             raise InvalidArgument(
-                f"option {name} must be like 2030-12-24T18:00:00Z or milliseconds since 1970, "
-                f"not {text!r:.100}"
+                f"option {name} must be like 2030-12-24T18:00:00Z or milliseconds since 1970, not {text!r:.100}"
             ) from error
 
     def span(self) -> TimeSpan:
@@ -175,7 +167,5 @@ class DataSourceOptions:
                 f'"1": -2}}}} (-2 is earliest, -1 latest), not {text!r:.100}'
             )
         if sorted(found) != self.queues():
-            raise InvalidArgument(
-                f"option {name} names the queues {sorted(found)}, but {self.queues()} are read"
-            )
+            raise InvalidArgument(f"option {name} names the queues {sorted(found)}, but {self.queues()} are read")
         return found

@@ -18,7 +18,5 @@ def local_path(text: str) -> str:
         return str(parse_path(text))
     url = urlsplit(text)
     if url.scheme != "file" or url.netloc not in {"", "localhost"}:
-        raise InvalidArgument(
-            f"cannot read this {url.scheme}:// URL as a directory; give a local path or file:///path"
-        )
+        raise InvalidArgument(f"cannot read this {url.scheme}:// URL as a directory; give a local path or file:///path")
     return unquote(url.path)

@@ -72,9 +72,7 @@ class Finding(NamedTuple):
     detail: str
 
     @classmethod
-    def about(
-        cls, audit: str, node: str | None, group: int | None, detail: str, *, is_note: bool = False
-    ) -> "Finding":
+    def about(cls, audit: str, node: str | None, group: int | None, detail: str, *, is_note: bool = False) -> "Finding":
         """A finding about a replica, without `node` about a group, or without both about the audit."""
         return cls(audit, is_note, node, group, None, None, None, detail)
 
@@ -173,9 +171,7 @@ class AuditReport:
     def verdict(self) -> Verdict:
         # An audit that found no data at all never passes.
         allow_partial = self.allow_partial and (self.groups > 0 or self.backup is not None)
-        return self.coverage.verdict(
-            has_violations=self.violations > 0, allow_partial=allow_partial
-        )
+        return self.coverage.verdict(has_violations=self.violations > 0, allow_partial=allow_partial)
 
     @property
     def violations(self) -> int:

@@ -128,9 +128,7 @@ def audit(
     """
     engine = engine_for_master(engine, master)
     if ledger is None and only and "acknowledged" in _names(only):
-        raise InvalidArgument(
-            "the audit 'acknowledged' needs a ledger; a client writes one with ledger=PATH"
-        )
+        raise InvalidArgument("the audit 'acknowledged' needs a ledger; a client writes one with ledger=PATH")
     request = _AuditRequest(
         directories=_listed(directories),
         url=url,
@@ -229,9 +227,7 @@ def _names(only: Iterable[str]) -> list[str]:
 def _chosen(only: Sequence[str] | None) -> tuple[str, ...]:
     names = _names(only or AUDITS)
     if unknown := [name for name in names if name not in AUDITS]:
-        raise InvalidArgument(
-            f"there is no audit {', '.join(unknown)}; choose from {', '.join(AUDITS)}"
-        )
+        raise InvalidArgument(f"there is no audit {', '.join(unknown)}; choose from {', '.join(AUDITS)}")
     return tuple(name for name in AUDITS if name in names)
 
 
@@ -286,9 +282,7 @@ def _backup_audit(location: BackupLocation, request: _AuditRequest) -> _SourceAu
 
     chosen = chosen_audits(_names(request.only or ()))
     claims = LedgerClaims(
-        _ledgers(request),
-        is_complete=request.ledger_is_complete,
-        is_before_cut=request.ledger_is_before_cut,
+        _ledgers(request), is_complete=request.ledger_is_complete, is_before_cut=request.ledger_is_before_cut
     )
     return BackupAudit(location, chosen, claims)
 

@@ -117,8 +117,7 @@ def session(
     _check_pyspark()
     if master.startswith("sc://"):
         raise InvalidArgument(
-            "a Spark Connect server is not a master: give one like spark://HOST:7077, "
-            "or run under spark-submit"
+            "a Spark Connect server is not a master: give one like spark://HOST:7077, or run under spark-submit"
         )
     _end_idle_jvm()
     interrupt_handler = signal.getsignal(signal.SIGINT)
@@ -170,9 +169,7 @@ def _is_submitted() -> bool:
     return submitted_master() is not None
 
 
-def _start_local(
-    given: dict[str, str], scratch: Path, *, short_job: bool, quiet: bool
-) -> "SparkSession":
+def _start_local(given: dict[str, str], scratch: Path, *, short_job: bool, quiet: bool) -> "SparkSession":
     master = given["spark.master"]
     configuration = _configuration(
         master=master, memory=_MEMORY, scratch=scratch, shuffle_partitions=None, short_job=short_job
@@ -182,9 +179,7 @@ def _start_local(
         return _create(configuration)
 
 
-def _start_at_site(
-    given: dict[str, str], scratch: Path, *, short_job: bool, quiet: bool
-) -> "SparkSession":
+def _start_at_site(given: dict[str, str], scratch: Path, *, short_job: bool, quiet: bool) -> "SparkSession":
     from pyspark import SparkConf, SparkContext  # noqa: PLC0415
 
     master, home = given["spark.master"], _site_home()
@@ -272,9 +267,7 @@ def _end_idle_jvm() -> None:
 
 def missing_package(error: ImportError) -> SparkUnavailableError:
     """The error for a missing package of the extra `spark`."""
-    return SparkUnavailableError(
-        f"Spark needs the package {error.name}: `pip install '.[spark]'` in a checkout"
-    )
+    return SparkUnavailableError(f"Spark needs the package {error.name}: `pip install '.[spark]'` in a checkout")
 
 
 def _prepare(scratch: Path) -> None:
@@ -299,21 +292,12 @@ def _cores(master: str) -> int:
     """How many tasks a local master runs at a time: local, local[N], local[*], local[N,retries]."""
     wanted = master.removeprefix("local").strip("[]").partition(",")[0].strip()
     if wanted == "*":
-        return (
-            len(os.sched_getaffinity(0))
-            if hasattr(os, "sched_getaffinity")
-            else os.cpu_count() or 1
-        )
+        return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     return int(wanted) if wanted else 1
 
 
 def _configuration(
-    *,
-    master: str,
-    memory: str,
-    scratch: Path,
-    shuffle_partitions: int | None,
-    short_job: bool,
+    *, master: str, memory: str, scratch: Path, shuffle_partitions: int | None, short_job: bool
 ) -> dict[str, str]:
     """The settings of raftq's own local Spark."""
     # A parallel collector does not pay off in a job of seconds.
@@ -350,9 +334,7 @@ def _merge(configuration: dict[str, str], settings: Mapping[str, str]) -> None:
             configuration[name] = value
 
 
-def _variables(
-    *, java_home: Path, master: str, quiet: bool, scratch: Path
-) -> dict[str, str | None]:
+def _variables(*, java_home: Path, master: str, quiet: bool, scratch: Path) -> dict[str, str | None]:
     """How the JVM's environment differs from this process's. None removes a variable."""
     pythons = dict.fromkeys(("PYSPARK_PYTHON", "PYSPARK_DRIVER_PYTHON"), sys.executable)
     variables: dict[str, str | None] = {

@@ -63,6 +63,5 @@ def _file_errors() -> Iterator[None]:
         yield
     except sqlite3.OperationalError as error:
         raise OSError(
-            f"the audit cannot use its temporary file: {error}; set TMPDIR to a directory with "
-            "free space"
+            f"the audit cannot use its temporary file: {error}; set TMPDIR to a directory with free space"
         ) from error

@@ -88,9 +88,7 @@ class RaftqDataSource(DataSource):
 
 
 _REDACTION = "spark.sql.redaction.options.regex"
-_HIDDEN_OPTIONS = (
-    r"(?is:^(?:servers|encryption_?keys|passwor[d]|toke[n])$|rqt_\w{16}\.|(?:raftqs?|s3)://.*@)"
-)
+_HIDDEN_OPTIONS = r"(?is:^(?:servers|encryption_?keys|passwor[d]|toke[n])$|rqt_\w{16}\.|(?:raftqs?|s3)://.*@)"
 """Spark hides an option whose name or value matches.
 
 Spark Connect refuses to return a setting that contains "password" or "token". The brackets keep this

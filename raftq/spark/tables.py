@@ -58,11 +58,7 @@ MESSAGES: Final = "messages"
 EVENTS: Final = "events"
 
 _NODE: Final[dict[str, DataType]] = {"node": StringType(), "group": LongType()}
-_ENTRY: Final[dict[str, DataType]] = {
-    "index": LongType(),
-    "term": LongType(),
-    "log_time": TimestampType(),
-}
+_ENTRY: Final[dict[str, DataType]] = {"index": LongType(), "term": LongType(), "log_time": TimestampType()}
 _PUBLISH: Final[dict[str, DataType]] = {
     "queue": LongType(),
     "partition": LongType(),
@@ -74,11 +70,7 @@ _PUBLISH: Final[dict[str, DataType]] = {
 }
 _LAST: Final[dict[str, DataType]] = {"marked": BooleanType(), "error": StringType()}
 
-_COPY: Final[dict[str, DataType]] = {
-    "arrival": IntegerType(),
-    "imported": BooleanType(),
-    "chosen": BooleanType(),
-}
+_COPY: Final[dict[str, DataType]] = {"arrival": IntegerType(), "imported": BooleanType(), "chosen": BooleanType()}
 _DIGESTS: Final[dict[str, DataType]] = {
     "digest": LongType(),
     "run_offset": LongType(),
@@ -208,9 +200,7 @@ def schema_of(table: str, columns: Sequence[str] | None = None) -> StructType:
         columns = [name for name in known if name not in _ON_REQUEST]
     unknown = [name for name in columns if name not in known]
     if unknown:
-        raise InvalidArgument(
-            f"table {table!r} has no column {', '.join(unknown)}; it has {', '.join(known)}"
-        )
+        raise InvalidArgument(f"table {table!r} has no column {', '.join(unknown)}; it has {', '.join(known)}")
     types = _COLUMNS[table]
     return StructType([StructField(name, types[name]) for name in columns])
 

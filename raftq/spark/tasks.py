@@ -151,9 +151,7 @@ def own_session(master: str, name: str) -> Iterator["SparkSession"]:
     # Messages never enter the JVM, so it can be small. A speculative copy would fence its original.
     settings = {"spark.speculation": "false"}
     memory = "1g" if is_local(master) else None
-    with session(
-        app_name=name, master=master, memory=memory, short_job=True, settings=settings
-    ) as own:
+    with session(app_name=name, master=master, memory=memory, short_job=True, settings=settings) as own:
         if is_local(master):
             # A failure is raised, so its logged stack traces add nothing.
             own.sparkContext.setLogLevel("OFF")

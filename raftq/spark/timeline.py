@@ -86,9 +86,7 @@ class Timeline(NamedTuple):
         length = max(last - first, 1)
         rows: dict[int, list[tuple[Span, float, float]]] = {each.group: [] for each in self.spans}
         for each in sorted(self.spans, key=lambda span: list(MARKS).index(span.state)):
-            rows[each.group].append(
-                (each, (each.since - first) / length, (each.until - first) / length)
-            )
+            rows[each.group].append((each, (each.since - first) / length, (each.until - first) / length))
         return rows
 
     def lines(self) -> list[str]:
@@ -105,11 +103,7 @@ class Timeline(NamedTuple):
         return [*lines, " " * 11 + "   ".join(f"{mark} {state}" for state, mark in MARKS.items())]
 
     def identity_lines(self) -> list[str]:
-        lines = (
-            [f"archive of cluster {self.cluster}, audited by raftq {VERSION}"]
-            if self.cluster
-            else []
-        )
+        lines = [f"archive of cluster {self.cluster}, audited by raftq {VERSION}"] if self.cluster else []
         if self.digest:
             reach = f", up to {utc(self.digest_until)}" if self.digest_until else ""
             lines.append(f"digest {self.digest}{reach}")
@@ -122,8 +116,5 @@ class Timeline(NamedTuple):
             "digest_until": utc(self.digest_until) if self.digest and self.digest_until else None,
             "prunes": [each._asdict() | {"until": utc(each.until)} for each in self.prunes],
             "proven": [{"since": utc(since), "until": utc(until)} for since, until in proven],
-            "timeline": [
-                each._asdict() | {"since": utc(each.since), "until": utc(each.until)}
-                for each in self.spans
-            ],
+            "timeline": [each._asdict() | {"since": utc(each.since), "until": utc(each.until)} for each in self.spans],
         }

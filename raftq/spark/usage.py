@@ -20,9 +20,7 @@ from raftq.spark.pipeline.recordings.sources import Source, open_recording
 
 COUNTERS: Final = ("sent", "sent_bytes", "received", "received_bytes", "throttled")
 PERIODS: Final = {"minute": 60, "hour": 3_600, "day": 86_400}
-_SCHEMA: Final = "id string, user string, queue string, minute long, " + ", ".join(
-    f"{name} long" for name in COUNTERS
-)
+_SCHEMA: Final = "id string, user string, queue string, minute long, " + ", ".join(f"{name} long" for name in COUNTERS)
 
 
 def usage(
@@ -61,8 +59,7 @@ def usage(
         recording = open_recording(source, [USAGE_QUEUE], allow_gaps=True)
     except QueueNotFound as error:
         raise QueueNotFound(
-            f"there is no {USAGE_QUEUE} queue: only a secured cluster records usage; "
-            "see `raftq user --help`"
+            f"there is no {USAGE_QUEUE} queue: only a secured cluster records usage; see `raftq user --help`"
         ) from error
     with nullcontext(spark) if spark else spark_tasks.own_session(master, "raftq usage") as session:
         lines = session.sparkContext.parallelize([recording], 1).flatMap(_lines)

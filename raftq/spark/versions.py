@@ -30,12 +30,7 @@ ARROW_IN_UTC: Final[dict[str, Any]] = {"timezone": "UTC"} if VERSION >= (4, 2) e
 
 if TYPE_CHECKING or VERSION >= (4, 2):
     from pyspark.sql.datasource import DataSourceStreamArrowWriter
-    from pyspark.sql.streaming.datasource import (
-        ReadAllAvailable,
-        ReadLimit,
-        ReadMaxRows,
-        SupportsTriggerAvailableNow,
-    )
+    from pyspark.sql.streaming.datasource import ReadAllAvailable, ReadLimit, ReadMaxRows, SupportsTriggerAvailableNow
 else:
     # The stream classes can then be defined. `check_streams` keeps them from being used.
     DataSourceStreamArrowWriter = SupportsTriggerAvailableNow = object

@@ -8,12 +8,7 @@ from contextlib import ExitStack, contextmanager
 from itertools import accumulate
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
-from prometheus_client.core import (
-    CounterMetricFamily,
-    GaugeMetricFamily,
-    HistogramMetricFamily,
-    Metric,
-)
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from raftq.base.env.descriptors import open_file_limit
@@ -68,16 +63,12 @@ class WorkerCollector(Collector):
             ("slots", "Handlers that can run at once.", health.slots),
         ):
             yield GaugeMetricFamily(f"raftq_worker_{name}", text, value)
-        running = GaugeMetricFamily(
-            "raftq_worker_jobs_running", "Handlers that are running.", labels=["queue"]
-        )
+        running = GaugeMetricFamily("raftq_worker_jobs_running", "Handlers that are running.", labels=["queue"])
         stuck = GaugeMetricFamily(
             "raftq_worker_jobs_stuck", "Overdue handlers that cannot be stopped.", labels=["queue"]
         )
         storing = GaugeMetricFamily(
-            "raftq_worker_jobs_storing",
-            "Finished jobs whose results are not stored yet.",
-            labels=["queue"],
+            "raftq_worker_jobs_storing", "Finished jobs whose results are not stored yet.", labels=["queue"]
         )
         by_queue: dict[tuple[str, ...], EndedJobs] = {}
         by_task: dict[tuple[str, ...], EndedJobs] = {}
@@ -97,13 +88,9 @@ def _ended_metrics(
     noun: str, what: str, labels: list[str], by_labels: dict[tuple[str, ...], EndedJobs]
 ) -> tuple[Metric, Metric]:
     ended = CounterMetricFamily(
-        f"raftq_worker_{noun}s",
-        f"{what.capitalize()} that have ended.",
-        labels=[*labels, "outcome"],
+        f"raftq_worker_{noun}s", f"{what.capitalize()} that have ended.", labels=[*labels, "outcome"]
     )
-    durations = HistogramMetricFamily(
-        f"raftq_worker_{noun}_seconds", f"Duration of {what}.", labels=labels
-    )
+    durations = HistogramMetricFamily(f"raftq_worker_{noun}_seconds", f"Duration of {what}.", labels=labels)
     bounds = [*(str(bound / SECOND) for bound in BOUNDS_MICROS), "+Inf"]
     for values, jobs in by_labels.items():
         for outcome, count in jobs.ended.items():

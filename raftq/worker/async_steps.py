@@ -85,9 +85,7 @@ class AsyncSteps:
 
     # --- On the event loop -------------------------------------------------------------------
 
-    async def _enter(
-        self, middleware: AbstractAsyncContextManager[object], variables: Context
-    ) -> Context:
+    async def _enter(self, middleware: AbstractAsyncContextManager[object], variables: Context) -> Context:
         async with AsyncExitStack() as stack:
             stack.enter_context(_adopting(variables))
             await self._limit(enter_async_context(stack, middleware))

@@ -106,9 +106,7 @@ class _RemoteSettler:
     async def settle_ack(self, messages: Sequence[BaseMessage]) -> None:
         await self._request("settle_ack", messages)
 
-    async def settle_nack(
-        self, messages: Sequence[BaseMessage], **how: Unpack[NackOptions]
-    ) -> None:
+    async def settle_nack(self, messages: Sequence[BaseMessage], **how: Unpack[NackOptions]) -> None:
         await self._request("settle_nack", messages, **how)
 
     async def settle_extend(self, messages: Sequence[BaseMessage], seconds: Duration) -> None:
@@ -126,9 +124,7 @@ class _RemoteSettler:
         del message
         return False
 
-    async def _request(
-        self, method: str, messages: Sequence[BaseMessage], **arguments: Any
-    ) -> None:
+    async def _request(self, method: str, messages: Sequence[BaseMessage], **arguments: Any) -> None:
         for message in messages:
             source, number = message.source, next(self._numbers)
             assert isinstance(source, _CopiedSource)
@@ -173,14 +169,10 @@ class _HandlerServer:
         self._worker = direct or self.requests
         self._runner = runner
         self._remote = _RemoteSettler(self._worker)
-        self._kinds: dict[str | None, type[BaseMessage]] = {
-            None: Message if is_async else BlockingMessage
-        }
+        self._kinds: dict[str | None, type[BaseMessage]] = {None: Message if is_async else BlockingMessage}
         """The class of messages, by their cluster."""
         self._federated_kind = FederatedMessage if is_async else BlockingFederatedMessage
-        self._settler: Settler = (
-            CrossLoopSettler(self._remote) if is_async else BridgedSettler(bridge, self._remote)
-        )
+        self._settler: Settler = CrossLoopSettler(self._remote) if is_async else BridgedSettler(bridge, self._remote)
         self._running: dict[int, BaseMessage] = {}
         self._controls: dict[int, RelayedControl] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -363,9 +355,7 @@ async def _serve(
             loop.call_soon_threadsafe(exiting.set)
 
     sender = None if submit is None else direct
-    server = bridge.call(
-        lambda: _HandlerServer(sender, runner, bridge, is_async(handler), setup, on_exit)
-    )
+    server = bridge.call(lambda: _HandlerServer(sender, runner, bridge, is_async(handler), setup, on_exit))
     bridge.run(server.requests.open(connection))
     before_expiry.append(server.report_soft_limit)  # Before a soft time limit interrupts a job.
     if setup.reports_dropped_lines:

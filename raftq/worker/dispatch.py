@@ -436,9 +436,7 @@ class JobDispatcher:
         job = DispatchedJob(message, time_limit, consumer.is_unsettled, confirm, options)
         if self._policy.supervised is not None:
             self._supervise(consumer, job)
-        if confirm and (
-            options.is_last_attempt or is_last_attempt(message, _queue_limit(consumer))
-        ):
+        if confirm and (options.is_last_attempt or is_last_attempt(message, _queue_limit(consumer))):
             self._last_chances.add(job)
         outcome: asyncio.Future[Outcome] | None = None
         if (without_run := _outcome_without_run(consumer, job)) is not None:
@@ -496,9 +494,7 @@ class JobDispatcher:
     async def _is_aborted_suspect(self, suspect: BaseMessage) -> bool:
         return self._monitoring is not None and await self._monitoring.check_suspect(suspect)
 
-    async def _counted(
-        self, consumer: PolledConsumer, job: DispatchedJob, outcome: asyncio.Future[Outcome]
-    ) -> Outcome:
+    async def _counted(self, consumer: PolledConsumer, job: DispatchedJob, outcome: asyncio.Future[Outcome]) -> Outcome:
         jobs, began, is_stuck = self._health.queues[consumer.info.name], self._now(), False
         jobs.running += 1
         try:
@@ -543,12 +539,7 @@ class JobDispatcher:
         await self._end(consumer, job, KilledOutcome.by(loss), is_stuck=True)
 
     async def _end(
-        self,
-        consumer: PolledConsumer,
-        job: DispatchedJob,
-        reason: Outcome,
-        *,
-        is_stuck: bool = False,
+        self, consumer: PolledConsumer, job: DispatchedJob, reason: Outcome, *, is_stuck: bool = False
     ) -> None:
         """Run the end-of-job hooks, and then settle the message. A crash then leaves no ack without its result."""
         loss = reason.error if isinstance(reason, KilledOutcome) else None
@@ -635,9 +626,7 @@ class JobDispatcher:
         finally:
             timer.cancel()
 
-    async def _store(
-        self, consumer: PolledConsumer, job: DispatchedJob, work: Awaitable[None]
-    ) -> str | None:
+    async def _store(self, consumer: PolledConsumer, job: DispatchedJob, work: Awaitable[None]) -> str | None:
         """Await the work of `job_ended` or `job_dying`. If that fails, return why, so that the worker goes on."""
         jobs = self._health.queues[consumer.info.name]
         jobs.storing += 1
@@ -667,21 +656,14 @@ class JobDispatcher:
         return job in self._settling
 
     async def _settle(
-        self,
-        consumer: PolledConsumer,
-        job: DispatchedJob,
-        report: JobReport,
-        reason: Outcome,
-        delay: float,
+        self, consumer: PolledConsumer, job: DispatchedJob, report: JobReport, reason: Outcome, delay: float
     ) -> None:
         message = job.message
         if not consumer.is_unsettled(message):
             return
         if reason == NOT_STARTED:
             error = _stored_error(job, NOT_STARTED)
-            await consumer.settle_nack(
-                [message], delay=delay, reason=error, count=False, reject=False
-            )
+            await consumer.settle_nack([message], delay=delay, reason=error, count=False, reject=False)
             return
         # A handler process has the application's tracer, so it reports this span itself.
         with nullcontext() if self._runner.is_isolated else settle_span(message, reason):
@@ -695,13 +677,9 @@ class JobDispatcher:
                 _log_retry(consumer, job, reason, delay)
             # A thread that has exceeded its time limit may still be working on it.
             record_losses([message], "the worker has nacked it")
-            await consumer.settle_nack(
-                [message], delay=delay, reason=error, count=True, reject=is_rejected
-            )
+            await consumer.settle_nack([message], delay=delay, reason=error, count=True, reject=is_rejected)
 
-    def _next_delay(
-        self, consumer: PolledConsumer, job: DispatchedJob, report: JobReport, reason: Outcome
-    ) -> float:
+    def _next_delay(self, consumer: PolledConsumer, job: DispatchedJob, report: JobReport, reason: Outcome) -> float:
         """Return the delay of the worker's nack, if one follows, and note whether the job expires first."""
         if reason is None or job.own_nack is not None or not consumer.is_unsettled(job.message):
             return 0.0
@@ -745,9 +723,7 @@ def _outcome_without_run(consumer: PolledConsumer, job: DispatchedJob) -> Outcom
     return None
 
 
-def _predict_expiry(
-    consumer: PolledConsumer, job: DispatchedJob, delay: float, *, has_failed: bool
-) -> float:
+def _predict_expiry(consumer: PolledConsumer, job: DispatchedJob, delay: float, *, has_failed: bool) -> float:
     """Set `is_expiring` for a job that is requeued with this delay, and return the delay to use.
 
     If a job with work in `job_dying` might expire just around its retry, the retry is put off beyond the
@@ -813,9 +789,7 @@ def _stored_error(job: DispatchedJob, error: str) -> str:
     return as_given_up(_last_error(job, error)) if job.is_given_up else error
 
 
-def _log_ending(
-    consumer: PolledConsumer, job: DispatchedJob, report: JobReport, reason: Outcome
-) -> bool:
+def _log_ending(consumer: PolledConsumer, job: DispatchedJob, report: JobReport, reason: Outcome) -> bool:
     """Log a dead-lettered job or a late failure, and return whether the job has failed for good.
 
     Error trackers are told only of a final failure without an exception, because they know of the others.

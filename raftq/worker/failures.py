@@ -96,9 +96,7 @@ def log_retry(label: JobLabel, error: str, seconds: float, *, is_exact: bool) ->
     """Log a failure and the pause until the next attempt. Unless `is_exact`, `seconds` is an upper bound."""
     error = _shown(error)
     log.warning(
-        "%s failed; next attempt in %.1f s: %s"
-        if is_exact
-        else "%s failed; next attempt within %.1f s: %s",
+        "%s failed; next attempt in %.1f s: %s" if is_exact else "%s failed; next attempt within %.1f s: %s",
         str(label),
         seconds,
         error,
@@ -109,21 +107,14 @@ def log_retry(label: JobLabel, error: str, seconds: float, *, is_exact: bool) ->
 def log_expiry(label: JobLabel, error: str) -> None:
     """Log that a failed job expires before its retry. No worker sees the expiry, so this is its last line."""
     error = _shown(error)
-    log.error(
-        "%s failed, and expires before its next attempt: %s",
-        str(label),
-        error,
-        extra=label.extra(error=error),
-    )
+    log.error("%s failed, and expires before its next attempt: %s", str(label), error, extra=label.extra(error=error))
 
 
 def log_death(label: JobLabel, error: str, *, is_rejected: bool) -> None:
     error = _shown(error)
     cause = "rejected" if is_rejected else "delivery_limit"
     log.error(
-        "%s is dead, because it was rejected: %s"
-        if is_rejected
-        else "%s is dead, because it has no attempt left: %s",
+        "%s is dead, because it was rejected: %s" if is_rejected else "%s is dead, because it has no attempt left: %s",
         str(label),
         error,
         extra=label.extra(error=error, cause=cause),

@@ -45,9 +45,7 @@ def parse_schedules(text: str) -> list[Any]:
     try:
         fields = _schedule_fields(text)
     except ValueError as error:
-        raise BadFlag(
-            f"""--schedule: {error}; write it like 'name=report queue=jobs cron="0 6 * * 1-5"'"""
-        ) from None
+        raise BadFlag(f"""--schedule: {error}; write it like 'name=report queue=jobs cron="0 6 * * 1-5"'""") from None
     return [Schedule(**fields)]
 
 

@@ -12,10 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
-_DEFAULTS: Final[dict[int, Any]] = {
-    signal.SIGTERM: signal.SIG_DFL,
-    signal.SIGINT: signal.default_int_handler,
-}
+_DEFAULTS: Final[dict[int, Any]] = {signal.SIGTERM: signal.SIG_DFL, signal.SIGINT: signal.default_int_handler}
 if hasattr(signal, "SIGHUP"):  # Programs on Windows import this package for `Schedule`.
     _DEFAULTS[signal.SIGHUP] = signal.SIG_DFL
 

@@ -48,9 +48,7 @@ async def check_may_send(client: BaseClient[Any], queue: str) -> None:
     await client.producer(queue).open()
 
 
-async def require_grants(
-    client: BaseClient[Any], action: str, needed: Iterable[NeededGrant]
-) -> None:
+async def require_grants(client: BaseClient[Any], action: str, needed: Iterable[NeededGrant]) -> None:
     """Refuse the action with one error that names all missing grants. Raises: AccessDenied, RaftqError."""
     distinct = dict.fromkeys(needed)
     if not distinct:

@@ -60,11 +60,7 @@ class HandlerRunner:
     is_isolated = False
 
     def __init__(
-        self,
-        handler: Handler,
-        concurrency: int,
-        hooks: Hooks | None = None,
-        submit: Submit | None = None,
+        self, handler: Handler, concurrency: int, hooks: Hooks | None = None, submit: Submit | None = None
     ) -> None:
         self._submit = submit
         self.free = concurrency
@@ -385,9 +381,7 @@ def _span(message: BaseMessage) -> AbstractContextManager[object]:
     return tracing.process_span(message) if tracing.is_enabled else nullcontext()
 
 
-def run_loop(
-    main: Coroutine[Any, Any, None], loop: asyncio.AbstractEventLoop | None = None
-) -> None:
+def run_loop(main: Coroutine[Any, Any, None], loop: asyncio.AbstractEventLoop | None = None) -> None:
     """Like `asyncio.run`, but it waits for no task or thread. `main` calls `clean_up_loop`."""
     loop = loop or asyncio.new_event_loop()
     try:
@@ -433,9 +427,7 @@ class CrossLoopSettler:
     async def settle_ack(self, messages: Sequence[BaseMessage]) -> None:
         await run_on(self._loop, self._settler.settle_ack(messages))
 
-    async def settle_nack(
-        self, messages: Sequence[BaseMessage], **how: Unpack[NackOptions]
-    ) -> None:
+    async def settle_nack(self, messages: Sequence[BaseMessage], **how: Unpack[NackOptions]) -> None:
         await run_on(self._loop, self._settler.settle_nack(messages, **how))
 
     async def settle_extend(self, messages: Sequence[BaseMessage], seconds: Duration) -> None:

@@ -79,10 +79,7 @@ class WorkerHealth:
             await asyncio.sleep(_CHECK_INTERVAL_SECONDS)
 
     def not_live(self) -> list[str]:
-        if (
-            self._checked_at is not None
-            and ambient.monotonic_seconds() - self._checked_at > _BLOCKED_SECONDS
-        ):
+        if self._checked_at is not None and ambient.monotonic_seconds() - self._checked_at > _BLOCKED_SECONDS:
             return ["the thread that receives messages is blocked"]
         # During an outage, the handlers may be waiting for the cluster.
         if self.is_connected and sum(each.stuck for each in self.queues.values()) >= self.slots:

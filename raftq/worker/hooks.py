@@ -5,12 +5,7 @@ import inspect
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
-from contextlib import (
-    AbstractAsyncContextManager,
-    AbstractContextManager,
-    AsyncExitStack,
-    ExitStack,
-)
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack
 from dataclasses import dataclass
 from functools import partial
 from queue import Queue, SimpleQueue
@@ -55,11 +50,7 @@ class Hooks:
             if hook is not None:
                 check_hook(hook, name)
         for each in self.middleware:
-            if (
-                inspect.isgeneratorfunction(each)
-                or inspect.isasyncgenfunction(each)
-                or is_async(each)
-            ):
+            if inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) or is_async(each):
                 raise InvalidArgument(
                     f"the middleware {each!r} must return a context manager: use `yield`, and "
                     "`@contextlib.contextmanager` or `@contextlib.asynccontextmanager`"
@@ -71,18 +62,14 @@ class Hooks:
     @property
     def may_block(self) -> bool:
         """Whether any middleware may lack an async form, and so could hold up an event loop."""
-        return not all(
-            hasattr(each, "__aenter__") or _is_only_async(each) for each in self.middleware
-        )
+        return not all(hasattr(each, "__aenter__") or _is_only_async(each) for each in self.middleware)
 
     @property
     def has_plain_form(self) -> bool:
         """Whether any middleware may be a synchronous context manager, even if it is an async one too."""
         return not all(map(_is_only_async, self.middleware))
 
-    def enter(
-        self, stack: ExitStack, message: object, enter_async: EnterAsync | None = None
-    ) -> None:
+    def enter(self, stack: ExitStack, message: object, enter_async: EnterAsync | None = None) -> None:
         """Enter the middleware from a thread. Async ones fail without `enter_async`."""
         for each in self.middleware:
             context = each(message)
@@ -106,8 +93,7 @@ def check_hook(hook: Hook, name: str) -> None:
     inner = inspect.unwrap(hook)
     if inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner):
         raise InvalidArgument(
-            f"{name} is called and not entered, so it cannot be a context manager: "
-            "split it into on_start and on_stop"
+            f"{name} is called and not entered, so it cannot be a context manager: split it into on_start and on_stop"
         )
 
 
@@ -133,9 +119,7 @@ def _enter(stack: ExitStack | AsyncExitStack, middleware: Middleware, context: o
     stack.push(leave)
 
 
-async def enter_async_context(
-    stack: AsyncExitStack, context: AbstractAsyncContextManager[object]
-) -> None:
+async def enter_async_context(stack: AsyncExitStack, context: AbstractAsyncContextManager[object]) -> None:
     async def leave(*error: Any) -> None:
         await context.__aexit__(*error)
 
@@ -155,9 +139,7 @@ class Lifespan:
         self._stopping = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         # A greenlet that waits on a `SimpleQueue` blocks all the others.
-        self._calls: Queue[_HookCall] | SimpleQueue[_HookCall] = (
-            Queue() if is_patched() else SimpleQueue()
-        )
+        self._calls: Queue[_HookCall] | SimpleQueue[_HookCall] = Queue() if is_patched() else SimpleQueue()
 
     async def start(self) -> None:
         """Call the `on_start` hooks, and warn while they are slow. Raises: InvalidArgument if one fails."""

@@ -44,9 +44,7 @@ def signature_of(function: Callable[..., object], *, follow_wrapped: bool) -> in
     if sys.version_info >= (3, 14):
         from annotationlib import Format  # noqa: PLC0415
 
-        return inspect.signature(
-            function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF
-        )
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
     return inspect.signature(function, follow_wrapped=follow_wrapped)
 
 
@@ -84,9 +82,7 @@ def import_named(name: str) -> ModuleType:
     try:
         return import_module(name)
     except Exception as error:
-        is_missing = isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(
-            f"{error.name}."
-        )
+        is_missing = isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(f"{error.name}.")
         if not is_missing:
             sys.stderr.write(escape(traceback.format_exc(), keep="\n"))
         raise InvalidArgument(f"cannot import {name!r} from {sys.path[0]}: {error}") from error

@@ -26,9 +26,7 @@ def escape(text: str, *, keep: str = "") -> str:
     """Replace unprintable characters, other than those in `keep`, with backslash escapes."""
     if text.isprintable():
         return text
-    return "".join(
-        each if each.isprintable() or each in keep else ascii(each)[1:-1] for each in text
-    )
+    return "".join(each if each.isprintable() or each in keep else ascii(each)[1:-1] for each in text)
 
 
 def describe(error: BaseException) -> str:

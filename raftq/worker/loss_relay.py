@@ -14,9 +14,7 @@ from raftq.worker.channel import DeliveryStatus
 class StatusSender:
     """In the worker: sends each change of one job's delivery, until it is closed."""
 
-    def __init__(
-        self, job: int, state: DeliveryState, offset: int, send: Callable[[DeliveryStatus], None]
-    ) -> None:
+    def __init__(self, job: int, state: DeliveryState, offset: int, send: Callable[[DeliveryStatus], None]) -> None:
         self._job = job
         self._state = state
         self._offset = offset

@@ -65,9 +65,7 @@ class JobMonitor(Protocol):
         """Return the last error of the job's earlier attempts, or "" if it is unknown."""
         ...
 
-    def progress_store(
-        self, message: BaseMessage, is_held: Callable[[], Awaitable[bool]]
-    ) -> ProgressStore: ...
+    def progress_store(self, message: BaseMessage, is_held: Callable[[], Awaitable[bool]]) -> ProgressStore: ...
 
 
 class _MonitoredAttempt(NamedTuple):

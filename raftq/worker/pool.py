@@ -168,9 +168,7 @@ class ProcessPool:
         if (new_process := self._new_process) is None:
             self._watchdog = ProcessWatchdog("groups")  # It kills the children if this worker dies.
             new_process = partial(HandlerProcess, self._watchdog)
-        self._supervisors = [
-            self._loop.create_task(self._supervise(new_process)) for _ in range(self._size)
-        ]
+        self._supervisors = [self._loop.create_task(self._supervise(new_process)) for _ in range(self._size)]
         while not self._all_ready.is_set():
             try:
                 await asyncio.wait_for(self._all_ready.wait(), _SLOW_START_SECONDS)
@@ -258,9 +256,7 @@ class ProcessPool:
                 self.deferred += 1
                 continue
             isolation_slots -= call.is_alone
-            child = min(
-                filter(self._free_slots, children), key=lambda it: len(it.calls), default=None
-            )
+            child = min(filter(self._free_slots, children), key=lambda it: len(it.calls), default=None)
             if child is None or (call.is_alone and child.calls):
                 self._waiting.append(call)
                 if child is not None:
@@ -272,16 +268,12 @@ class ProcessPool:
         while self._lost and children:
             children[0].process.send(self._lost.pop())
         for child in self._children if self._setup.concurrency > 1 else ():
-            self._time_isolation(
-                child, child in drained or (child.is_exclusive and bool(child.calls))
-            )
+            self._time_isolation(child, child in drained or (child.is_exclusive and bool(child.calls)))
 
     def _time_isolation(self, child: _ChildState, is_held: bool) -> None:
         if is_held and child.isolation_timer is None:
             reason = "a message that runs alone keeps its other slots idle"
-            child.isolation_timer = self._loop.call_later(
-                ISOLATION_SECONDS, self._replace, child, reason
-            )
+            child.isolation_timer = self._loop.call_later(ISOLATION_SECONDS, self._replace, child, reason)
         elif not is_held and child.isolation_timer is not None:
             child.isolation_timer.cancel()
             child.isolation_timer = None
@@ -295,9 +287,7 @@ class ProcessPool:
         else:
             self._send(child, number)
 
-    async def _confirm(
-        self, child: _ChildState, number: int, confirm: Callable[[], Awaitable[bool]]
-    ) -> None:
+    async def _confirm(self, child: _ChildState, number: int, confirm: Callable[[], Awaitable[bool]]) -> None:
         call, is_confirmed = child.calls[number], await confirm()
         if child not in self._children:  # It has died, and `_recover` has taken the call.
             return
@@ -390,16 +380,12 @@ class ProcessPool:
         if child.is_retiring and not child.calls:
             self._dismiss(child, _EXIT_SECONDS)
 
-    async def _settle(
-        self, child: _ChildState, call: _HandlerCall | None, request: channel.SettleCall
-    ) -> None:
+    async def _settle(self, child: _ChildState, call: _HandlerCall | None, request: channel.SettleCall) -> None:
         error = None
         try:
             if call is not None:
                 message = call.job.message
-                result = getattr(message.source.settler, request.method)(
-                    [message], **request.arguments
-                )
+                result = getattr(message.source.settler, request.method)([message], **request.arguments)
                 if result is not None:
                     await result
             elif request.method in {"settle_nack", "settle_extend"}:
@@ -443,9 +429,7 @@ class ProcessPool:
                 self._assign()
                 has_others = any(not each.job.control.is_aborted for each in child.calls.values())
                 if not has_others or waited >= _ABORT_KILL_SECONDS + self._grace_seconds:
-                    log.warning(
-                        "killing the process of %s, which ignores its abort", call.job.label
-                    )
+                    log.warning("killing the process of %s, which ignores its abort", call.job.label)
                     child.is_responsive = True  # Its other jobs are not at fault.
                     self._kill(child)
             await asyncio.wait([call.outcome], timeout=_ABORT_REPEAT_SECONDS)
@@ -502,9 +486,7 @@ class ProcessPool:
 
     def _kill_late(self, child: _ChildState) -> None:
         if child in self._children and child.ready_at is not None:
-            log.warning(
-                "killing handler process %d, which has not exited in time", child.process.pid
-            )
+            log.warning("killing handler process %d, which has not exited in time", child.process.pid)
         child.process.kill()
 
     async def _watch(self, child: _ChildState) -> None:
@@ -582,9 +564,7 @@ class ProcessPool:
                 problem = str(child.start_error)
             delay, failed_starts = longer, failed_starts + 1
             problem = f"a handler process could not start: {escape(problem)}"
-            is_hopeless = failed_starts >= _FAILED_STARTS_MAX and all(
-                each.ready_at is None for each in self._children
-            )
+            is_hopeless = failed_starts >= _FAILED_STARTS_MAX and all(each.ready_at is None for each in self._children)
             if is_hopeless or not self._all_ready.is_set():
                 self._fail(InvalidArgument(problem))
             else:
@@ -604,9 +584,7 @@ class ProcessPool:
             await self._child_ended.wait()
 
     def _is_full(self) -> bool:
-        counted = [
-            child for child in self._children if child.is_over_memory or not child.is_retiring
-        ]
+        counted = [child for child in self._children if child.is_over_memory or not child.is_retiring]
         return len(counted) >= 2 * self._size
 
     def _restart_delay(self, child: _ChildState, ready_at: float, longer: float) -> float:

@@ -30,9 +30,7 @@ from raftq.worker.logs import log
 from raftq.worker.recycling import ProcessLimits
 from raftq.worker.watchdog import ProcessWatchdog, descendants, kill, kill_session
 
-_PROGRAM: Final = (
-    "import sys; sys.path[:] = sys.argv[3:]; from raftq.worker.child import main; main()"
-)
+_PROGRAM: Final = "import sys; sys.path[:] = sys.argv[3:]; from raftq.worker.child import main; main()"
 _PROBE_SECONDS: Final = 2.0
 _DRAIN_SECONDS: Final = 0.5
 """How long a dead process's socket is read, in case a fork that escaped holds it open."""
@@ -46,18 +44,11 @@ def pickled(code: Handler | Hooks) -> bytes:
         return pickle.dumps(code)
     except Exception as error:
         role = "a hook" if isinstance(code, Hooks) else "a handler"
-        raise InvalidArgument(
-            f"with processes, {role} must be defined at the top level of a module: {error}"
-        ) from None
+        raise InvalidArgument(f"with processes, {role} must be defined at the top level of a module: {error}") from None
 
 
 def setup_for(
-    handler: Handler,
-    concurrency: int,
-    hooks: Hooks,
-    limits: ProcessLimits,
-    *,
-    is_raftq_command: bool = False,
+    handler: Handler, concurrency: int, hooks: Hooks, limits: ProcessLimits, *, is_raftq_command: bool = False
 ) -> Setup:
     """Build the first message for a handler process.
 

@@ -28,10 +28,7 @@ class ProgressWriter:
     """Writes one attempt's reports on the client's loop. It costs nothing for a job that reports none."""
 
     def __init__(
-        self,
-        control: JobControl,
-        open_store: Callable[[], ProgressStore],
-        loop: asyncio.AbstractEventLoop,
+        self, control: JobControl, open_store: Callable[[], ProgressStore], loop: asyncio.AbstractEventLoop
     ) -> None:
         self._control = control
         self._open_store = open_store

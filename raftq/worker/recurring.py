@@ -94,9 +94,7 @@ class ScheduleSender:
         )
         # The clock, network and randomness, which the simulator replaces.
         outside = options.get("outside") or default_outside()
-        self._senders = [
-            _TickSender(each, self._client, outside, filter_warning) for each in schedules
-        ]
+        self._senders = [_TickSender(each, self._client, outside, filter_warning) for each in schedules]
 
     async def open(self) -> None:
         """Wait for the cluster. Raises: RaftqError if a queue cannot take its schedule."""
@@ -234,16 +232,12 @@ class _TickSender:
         schedule, tick = self._schedule, ticks.next(self._now())
         if self._awaited is not None and self._awaited < tick:
             missed = schedule.local_time(self._awaited).isoformat()
-            log.warning(
-                "schedule %r skips its ticks from %s, which are too old", schedule.name, missed
-            )
+            log.warning("schedule %r skips its ticks from %s, which are too old", schedule.name, missed)
         if self._awaited != tick:
             self._awaited = tick
             due_at = schedule.local_time(tick).isoformat()
             if tick <= self._now():
-                log.info(
-                    "schedule %r: sending the tick of %s, unless it was sent", schedule.name, due_at
-                )
+                log.info("schedule %r: sending the tick of %s, unless it was sent", schedule.name, due_at)
             elif self._has_logged_next_run:
                 log.debug("schedule %r: next run at %s", schedule.name, due_at)
             else:
@@ -311,10 +305,7 @@ def schedule_problem(schedule: Schedule, queue: QueueSummary) -> str | None:
             "or lower catch_up"
         )
     if isinstance(queue, FederatedQueue) and queue.prefer == "availability":
-        return (
-            'has prefer="availability", so an outage may duplicate a tick; use a queue with '
-            'prefer="order"'
-        )
+        return 'has prefer="availability", so an outage may duplicate a tick; use a queue with prefer="order"'
     if queue.options.get("ordering") == "timestamp":
         return 'has ordering="timestamp", which accepts no deliver_at; use another queue'
     if schedule.priority and queue.config.get("priorities", 1) == 1:

@@ -21,13 +21,10 @@ class ProcessLimits(NamedTuple):
             raise InvalidArgument(f"max_tasks is at least 1, not {shown(tasks)}")
         size = None if memory is None else parse_size(memory, "max_memory")
         if size is not None and size < 10**6:
-            raise InvalidArgument(
-                f"max_memory is at least 1MB, not {shown(size)} bytes; give a unit, as in 500MB"
-            )
+            raise InvalidArgument(f"max_memory is at least 1MB, not {shown(size)} bytes; give a unit, as in 500MB")
         if processes is None and (tasks or size):
             raise InvalidArgument(
-                "max_tasks and max_memory replace handler processes: also set processes "
-                "(--processes 1)"
+                "max_tasks and max_memory replace handler processes: also set processes (--processes 1)"
             )
         return cls(tasks, size)
 

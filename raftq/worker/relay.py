@@ -26,9 +26,7 @@ class RelayedControl(JobControl):
     _on_main_thread: ClassVar["RelayedControl | None"] = None
     """The job for which the signal was sent last."""
 
-    def __init__(
-        self, job: int, send: Callable[[object], None], loop: asyncio.AbstractEventLoop
-    ) -> None:
+    def __init__(self, job: int, send: Callable[[object], None], loop: asyncio.AbstractEventLoop) -> None:
         self.listener = self
         self._job = job
         self._send = send

@@ -40,11 +40,7 @@ class WorkerReloader:
     """Runs a worker's command in one child process at a time."""
 
     def __init__(
-        self,
-        command: Sequence[str],
-        *,
-        say: Callable[[str], None],
-        before_start: Callable[[], None] = lambda: None,
+        self, command: Sequence[str], *, say: Callable[[str], None], before_start: Callable[[], None] = lambda: None
     ) -> None:
         self._command = command
         self._say = say

@@ -69,9 +69,7 @@ class StopSignals:
     does not leave the block in time.
     """
 
-    def __init__(
-        self, deadline: ShutdownDeadline, stop: Callable[[bool], None], blocked: Callable[[], None]
-    ) -> None:
+    def __init__(self, deadline: ShutdownDeadline, stop: Callable[[bool], None], blocked: Callable[[], None]) -> None:
         self.count = 0
         self._deadline = deadline
         self._stop = stop
@@ -112,9 +110,7 @@ class StopSignals:
     def _shared_with(self, loop: asyncio.AbstractEventLoop) -> Iterator[None]:
         """Keep the stop signals although a job adds its own handler to the loop, or removes it."""
 
-        def change(
-            method: Callable[..., object], sig: int, *args: object, **kwargs: object
-        ) -> object:
+        def change(method: Callable[..., object], sig: int, *args: object, **kwargs: object) -> object:
             result = method(sig, *args, **kwargs)
             if sig in STOP_SIGNALS:
                 # The job's callback still runs, because the loop reads its wakeup descriptor.

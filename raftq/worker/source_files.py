@@ -90,11 +90,7 @@ def _python_files(root: Path) -> Iterator[Path]:
         if is_environment and directory != str(root):
             children.clear()
             continue
-        children[:] = [
-            name
-            for name in children
-            if name not in _IGNORED_DIRECTORIES and not name.startswith(".")
-        ]
+        children[:] = [name for name in children if name not in _IGNORED_DIRECTORIES and not name.startswith(".")]
         for name in files:
             if name.endswith(".py") and not name.startswith("."):
                 yield Path(directory, name)

@@ -23,9 +23,7 @@ class TickFilterWarning:
         self._checked: dict[tuple[str, str], str] = {}
         """By queue and schedule, the last filter that was checked, so that each warning comes once."""
 
-    def check(
-        self, schedule: Schedule, headers: Mapping[str, FilterValue], filters: Mapping[str, str]
-    ) -> None:
+    def check(self, schedule: Schedule, headers: Mapping[str, FilterValue], filters: Mapping[str, str]) -> None:
         """Compare a tick's headers with the filter. `filters` are those of its queue, by subscription."""
         text = filters.get(self._subscription, self._wanted)
         identity = schedule.queue, schedule.name

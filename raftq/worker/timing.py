@@ -21,9 +21,7 @@ _MICROSECOND: Final = timedelta(microseconds=1)
 class Timing:
     """The times of one schedule. It takes the arguments of a `raftq.Schedule`, and raises `InvalidArgument`."""
 
-    def __init__(
-        self, cron: str | None, every: Duration | None, timezone: str | tzinfo | None
-    ) -> None:
+    def __init__(self, cron: str | None, every: Duration | None, timezone: str | tzinfo | None) -> None:
         self._every_us = _period_us(cron, every, timezone)
         self._zone = _zone(timezone)
         self._cron: str | None = None

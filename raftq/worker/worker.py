@@ -26,13 +26,7 @@ from raftq.federation.clusters.registry import ClusterOptions
 from raftq.federation.message import BlockingFederatedMessage, FederatedMessage
 from raftq.federation.polled import WorkerClient
 from raftq.worker.burst import BurstWaiter
-from raftq.worker.dispatch import (
-    DispatchOptions,
-    JobDispatcher,
-    JobRunner,
-    PolledConsumer,
-    WorkerStats,
-)
+from raftq.worker.dispatch import DispatchOptions, JobDispatcher, JobRunner, PolledConsumer, WorkerStats
 from raftq.worker.forks import default_signals_in_forks
 from raftq.worker.handlers import (
     CANCEL_SECONDS,
@@ -222,9 +216,7 @@ class Worker:
     ) -> None:
         """Internal: `run` for a process that ends with it. `report` prints the result."""
         self._is_raftq_command = is_raftq_command
-        with self._notifier.reporting_to(
-            service or ServiceManager(), runs_handlers_here=self._processes is None
-        ):
+        with self._notifier.reporting_to(service or ServiceManager(), runs_handlers_here=self._processes is None):
             self._run_on_best_thread(report, must_return=must_return)
 
     def _run_on_best_thread(self, report: Callable[[], None], *, must_return: bool) -> None:
@@ -250,9 +242,7 @@ class Worker:
             finally:
                 status = int(self.stats.abandoned > 0)
                 is_hurried = status or not deadline.left()
-                await clean_up_loop(
-                    CANCEL_SECONDS / 2 if is_hurried else deadline.closing_seconds()
-                )
+                await clean_up_loop(CANCEL_SECONDS / 2 if is_hurried else deadline.closing_seconds())
                 if signals.count:
                     limit_exit(deadline, status, is_exiting=report is not None)
         if report is not None:
@@ -275,9 +265,7 @@ class Worker:
         if self._has_run:
             raise InvalidArgument("a worker runs once; create another one")
         if _is_refused.get():
-            raise InvalidArgument(
-                'importing the handler runs a worker; put that under `if __name__ == "__main__":`'
-            )
+            raise InvalidArgument('importing the handler runs a worker; put that under `if __name__ == "__main__":`')
         self._has_run = True
         with default_signals_in_forks(), self.serving_admin():
             await self._serve()
@@ -302,11 +290,7 @@ class Worker:
             runner = HandlerRunner(self._handler, self._concurrency, self._hooks, self._submit)
         else:
             setup = setup_for(
-                self._handler,
-                self._concurrency,
-                self._hooks,
-                self._limits,
-                is_raftq_command=self._is_raftq_command,
+                self._handler, self._concurrency, self._hooks, self._limits, is_raftq_command=self._is_raftq_command
             )
             runner = ProcessPool(
                 setup,
@@ -317,9 +301,7 @@ class Worker:
             )
         bridge = new_bridge()  # The client's thread and its event loop.
         loop = bridge.call(asyncio.get_running_loop)
-        done = asyncio.wrap_future(
-            asyncio.run_coroutine_threadsafe(self._dispatch(bridge, runner), loop)
-        )
+        done = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._dispatch(bridge, runner), loop))
         cancelled: asyncio.CancelledError | None = None
         try:
             while not done.done():
@@ -362,11 +344,7 @@ class Worker:
             sender = None
             if self._schedules:
                 sender = ScheduleSender(
-                    self._schedules,
-                    self._url,
-                    self._client_options,
-                    self._cluster_options,
-                    self._filter_warning(),
+                    self._schedules, self._url, self._client_options, self._cluster_options, self._filter_warning()
                 )
                 stack.push_async_callback(sender.close)
             dispatcher = JobDispatcher(
@@ -413,13 +391,9 @@ class Worker:
         subscription = self._consumer_options["subscription"]
         describe = partial(client.describe_queue, subscription=subscription)
         supervised = self._policy.supervised
-        return BurstWaiter(
-            self._queues, describe, supervised.has_other_work if supervised else None
-        )
+        return BurstWaiter(self._queues, describe, supervised.has_other_work if supervised else None)
 
-    def _connect(
-        self, bridge: Bridge, stack: AsyncExitStack
-    ) -> tuple[QueueClient[Any], Sequence[PolledConsumer]]:
+    def _connect(self, bridge: Bridge, stack: AsyncExitStack) -> tuple[QueueClient[Any], Sequence[PolledConsumer]]:
         """Create the client, which `stack` closes, and a consumer for each queue."""
         is_blocking = self._processes is None and not is_async(self._handler)
         # A settler acks, nacks and extends messages. The wrapper passes a handler's calls to the client's thread.
@@ -434,9 +408,7 @@ class Worker:
             announce_outages(client)
             stack.push_async_callback(client.close)
             self._watch(partial(client.look_up, self._queues[0]), stack)
-            return client, [
-                client.consumer(queue, reconnect=True, **each) for queue in self._queues
-            ]
+            return client, [client.consumer(queue, reconnect=True, **each) for queue in self._queues]
         kind = BlockingFederatedMessage if is_blocking else FederatedMessage
         federation = WorkerClient(url, kind, wrap, cluster_options=self._cluster_options, **options)
         announce_outages(federation)
@@ -510,8 +482,7 @@ def _slots(concurrency: int, processes: int | None) -> int:
 def _check_prefetch(prefetch: int | None, slots: int) -> None:
     if isinstance(prefetch, int) and prefetch != 0 and prefetch < slots:
         raise InvalidArgument(
-            f"prefetch is 0 or at least the number of handlers that run at once, {slots}, "
-            f"not {prefetch}"
+            f"prefetch is 0 or at least the number of handlers that run at once, {slots}, not {prefetch}"
         )
 
 
@@ -520,9 +491,7 @@ def _check_filter(wanted: Filter | None, subscription: str, *, federation: bool)
     if not encode_filter(wanted):
         return
     if subscription == DEFAULT_SUBSCRIPTION:
-        raise InvalidArgument(
-            f"the subscription {subscription!r} cannot have a filter; name another subscription"
-        )
+        raise InvalidArgument(f"the subscription {subscription!r} cannot have a filter; name another subscription")
     if federation:
         raise InvalidArgument("a federated queue cannot have a filter; use a queue of one cluster")
 

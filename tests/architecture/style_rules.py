@@ -28,12 +28,8 @@ LEVEL_VALUE = re.compile(
 
 BARE_CLASS_NAMES = frozenset({"Run", "Page", "Line", "Room", "Held"})
 
-RESERVED_STARTS = tuple(
-    each.text for each in DECLARED if each.text.startswith(("raftq", "aws:", "kombu"))
-)
-RESERVED_LITERAL = re.compile(
-    rf"""["'](?:label:)?({"|".join(map(re.escape, RESERVED_STARTS))})(?:(?<=[-:])|["'])"""
-)
+RESERVED_STARTS = tuple(each.text for each in DECLARED if each.text.startswith(("raftq", "aws:", "kombu")))
+RESERVED_LITERAL = re.compile(rf"""["'](?:label:)?({"|".join(map(re.escape, RESERVED_STARTS))})(?:(?<=[-:])|["'])""")
 
 BANNED_CALLS = {
     "time": "the clock port (raftq.base.env)",
@@ -148,9 +144,7 @@ def no_bare_levels(source: str) -> Iterator[Finding]:
         if isinstance(node, ast.Compare):
             operands = [node.left, *node.comparators]
             if any(map(is_level, operands)) and any(map(is_constant, operands)):
-                yield Finding(
-                    node.lineno, f"{ast.unparse(node)}: test a rule of raftq/base/levels.py"
-                )
+                yield Finding(node.lineno, f"{ast.unparse(node)}: test a rule of raftq/base/levels.py")
 
 
 def has_docstring(source: str) -> Iterator[Finding]:
@@ -192,9 +186,7 @@ def no_machine_paths(source: str) -> Iterator[Finding]:
 
 def no_vague_failures(source: str) -> Iterator[Finding]:
     """Every checker raises the same type, so the type alone lets an unrelated failure pass a test."""
-    vague = re.compile(
-        r"\s*with pytest\.raises\((Exception|BaseException|\w*Violat\w+|SimulationError)\):"
-    )
+    vague = re.compile(r"\s*with pytest\.raises\((Exception|BaseException|\w*Violat\w+|SimulationError)\):")
     for number, line in lines_with(source, "pytest.raises"):
         if found := vague.match(line):
             yield Finding(number, f"any {found[1]} passes: name the expected one with `match`")
@@ -208,9 +200,7 @@ def no_own_waiting(source: str) -> Iterator[Finding]:
         parameters = {parameter.arg for parameter in function.args.args}
         for loop in statements_in(function):
             if isinstance(loop, ast.While) and only_polls(loop, parameters):
-                yield Finding(
-                    loop.lineno, "a condition is polled by hand: use tests/support/waiting.py"
-                )
+                yield Finding(loop.lineno, "a condition is polled by hand: use tests/support/waiting.py")
 
 
 def only_polls(loop: ast.While, conditions: set[str]) -> bool:
@@ -402,9 +392,7 @@ def no_own_backoff(source: str) -> Iterator[Finding]:
             own = re.escape(name)
             multiple = rf"\b\d \* {own}\b|\b{own} (\*|<<)=? \d\b"
             if pause.search(name) and re.search(multiple, ast.unparse(node)):
-                yield Finding(
-                    node.lineno, f"{name} grows by itself: use raftq.base.backoff.Backoff"
-                )
+                yield Finding(node.lineno, f"{name} grows by itself: use raftq.base.backoff.Backoff")
 
 
 def no_own_requests(source: str) -> Iterator[Finding]:

@@ -83,9 +83,7 @@ def test_a_change_affects_the_tests_that_use_the_file(tmp_path, changed, tests):
     assert affected(tmp_path, changed) == tests
 
 
-@pytest.mark.parametrize(
-    ("deleted", "tests"), [("tests/a/a_fakes.py", "world"), ("tests/a/test_core.py", "")]
-)
+@pytest.mark.parametrize(("deleted", "tests"), [("tests/a/a_fakes.py", "world"), ("tests/a/test_core.py", "")])
 def test_a_deleted_file_affects_its_users(tmp_path, deleted, tests):
     rest = {name: text for name, text in CHECKOUT.items() if name != deleted}
     assert affected(tmp_path, deleted, rest) == tests

@@ -14,12 +14,8 @@ import pytest
 BROKER = ("broker", "log", "base.wire")
 
 # The broker has asyncio tasks and background jobs of its own, so most names with those words are harmless.
-TASK_NAME = re.compile(
-    r"(?i)(?<![a-z])(flows?|workflows?|celery|unknown_task|worker_died)(?![a-z])"
-)
-TASK_TEXT = re.compile(
-    r"(?i)\b(jobs?|(unknown)?tasks?|workers?|flows?(?! control)|workflows?|celery)\b"
-)
+TASK_NAME = re.compile(r"(?i)(?<![a-z])(flows?|workflows?|celery|unknown_task|worker_died)(?![a-z])")
+TASK_TEXT = re.compile(r"(?i)\b(jobs?|(unknown)?tasks?|workers?|flows?(?! control)|workflows?|celery)\b")
 
 RELEASED_TEXTS = (
     "cannot run a job early",
@@ -39,9 +35,7 @@ def task_terms(source):
     found = []
     for node in nodes:
         if not isinstance(node, ast.Constant):
-            names = [
-                getattr(node, field, None) for field in ("id", "attr", "name", "arg", "module")
-            ]
+            names = [getattr(node, field, None) for field in ("id", "attr", "name", "arg", "module")]
             found += [name for name in names if name and TASK_NAME.search(name)]
         elif isinstance(node.value, str) and node not in docstrings:
             is_released = any(text in node.value for text in RELEASED_TEXTS)
@@ -54,15 +48,9 @@ def broker_files():
     root = Path(import_module("raftq").__file__).parent
     folders = [Path(import_module(f"raftq.{package}").__file__).parent for package in BROKER]
     own = {path for folder in folders for path in folder.rglob("*.py")}
-    imported = {
-        name
-        for path in own
-        for name in re.findall(r"from raftq\.([\w.]+) import", path.read_text())
-    }
+    imported = {name for path in own for name in re.findall(r"from raftq\.([\w.]+) import", path.read_text())}
     shared = {root / f"{name.replace('.', '/')}.py" for name in imported}
-    return sorted(
-        path for path in own | shared if path.exists() and path.name != "reserved_names.py"
-    )
+    return sorted(path for path in own | shared if path.exists() and path.name != "reserved_names.py")
 
 
 def test_the_broker_uses_no_term_of_the_task_layer():

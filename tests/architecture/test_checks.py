@@ -27,15 +27,7 @@ def check(*arguments):
     return done.returncode, done.stdout + done.stderr
 
 
-@pytest.mark.parametrize(
-    "verb",
-    [
-        "format",
-        "lint",
-        pytest.param("types", marks=pytest.mark.together("mypy")),
-        "docs",
-    ],
-)
+@pytest.mark.parametrize("verb", ["format", "lint", pytest.param("types", marks=pytest.mark.together("mypy")), "docs"])
 @pytest.mark.end_to_end("format", "lint")
 def test_the_tree_passes(verb):
     code, report = check(verb)
@@ -48,12 +40,8 @@ def test_an_unknown_verb_is_refused():
     assert "no verb 'spelling'" in report
 
 
-@pytest.mark.parametrize(
-    "tool", ["setup", "demo", "test", "check", "generate-reference", "release-check"]
-)
+@pytest.mark.parametrize("tool", ["setup", "demo", "test", "check", "generate-reference", "release-check"])
 def test_every_tool_explains_itself(tool):
-    done = subprocess.run(
-        [ROOT / "tools" / tool, "--help"], capture_output=True, text=True, check=True
-    )
+    done = subprocess.run([ROOT / "tools" / tool, "--help"], capture_output=True, text=True, check=True)
     assert done.stdout.startswith(f"tools/{tool}")
     assert len(done.stdout.splitlines()) == 3

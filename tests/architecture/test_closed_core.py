@@ -59,12 +59,7 @@ def test_a_message_is_sent_received_and_acked_without_the_optional_packages(tmp_
     program.write_text(PROGRAM)
 
     result = subprocess.run(
-        [sys.executable, program],
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        timeout=120,
-        check=False,
+        [sys.executable, program], cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False
     )
 
     assert result.returncode == 0, result.stderr

@@ -83,11 +83,7 @@ def test_the_page_is_what_the_code_says():
 
 def test_a_page_that_is_out_of_date_is_found(tmp_path):
     """The generator is run over a copy of the project whose page has lost a row."""
-    for name in (
-        "tools/generate_reference.py",
-        "tools/reference/errors.py",
-        "docs/reference/errors.md",
-    ):
+    for name in ("tools/generate_reference.py", "tools/reference/errors.py", "docs/reference/errors.md"):
         copy = tmp_path / name
         copy.parent.mkdir(parents=True)
         copy.write_bytes((ROOT / name).read_bytes())

@@ -50,13 +50,7 @@ FORBIDDEN = {
     "raftq.log.raft.core": ["raftq.log.machine", "asyncio", "random", "logging"],
     "raftq.base.placement.ring": ["raftq.base.batch", "os"],
     "raftq.broker.metadata.nodes": ["raftq.base.batch", "raftq.broker.queue", "threading"],
-    "raftq.base.wire.frame": [
-        "raftq.base.env",
-        "raftq.log.machine",
-        "raftq.log.raft.core",
-        "raftq.log.raft",
-        "socket",
-    ],
+    "raftq.base.wire.frame": ["raftq.base.env", "raftq.log.machine", "raftq.log.raft.core", "raftq.log.raft", "socket"],
     "raftq.base.env.disk": ["raftq.log.storage"],
     "raftq.log.host.host": [
         "raftq.broker.queue",
@@ -81,12 +75,7 @@ FORBIDDEN = {
     "raftq.past.files": ["raftq.broker.server"],
     "raftq.past.record": ["raftq.log.raft.core", "time"],
     "raftq.embedded.node": ["raftq.spark", "raftq.log.host"],
-    "raftq.spark.reader": [
-        "raftq.broker.server",
-        "raftq.broker.metadata",
-        "raftq.sim",
-        "raftq.log.raft.core",
-    ],
+    "raftq.spark.reader": ["raftq.broker.server", "raftq.broker.metadata", "raftq.sim", "raftq.log.raft.core"],
     "raftq.cli.main": ["raftq.log.host"],
     "raftq.sim.run": ["raftq.cli"],
     "raftq.sim.checks.ledger": ["raftq.sim.deployment.cluster"],
@@ -106,23 +95,10 @@ FORBIDDEN = {
     "raftq.contrib.kombu.channel": ["raftq.client.message"],
 }
 ALLOWED = {
-    "raftq.broker.queue.machine": [
-        "raftq.log.machine",
-        "raftq.base.batch",
-        "raftq.errors",
-        "raftq.base.ids",
-    ],
-    "raftq.broker.metadata.nodes": [
-        "raftq.log.machine",
-        "raftq.base.placement",
-        "raftq.base.limits",
-    ],
+    "raftq.broker.queue.machine": ["raftq.log.machine", "raftq.base.batch", "raftq.errors", "raftq.base.ids"],
+    "raftq.broker.metadata.nodes": ["raftq.log.machine", "raftq.base.placement", "raftq.base.limits"],
     "raftq.base.wire.peer": ["raftq.base.batch"],
-    "raftq.log.host.transport.raft_messages": [
-        "raftq.base.wire",
-        "raftq.log.raft.messages",
-        "raftq.log.raft.entry",
-    ],
+    "raftq.log.host.transport.raft_messages": ["raftq.base.wire", "raftq.log.raft.messages", "raftq.log.raft.entry"],
     "raftq.log.storage.log": ["raftq.base.env", "raftq.base.batch", "raftq.log.raft.ready"],
     "raftq.log.host.host": [
         "raftq.base.env",
@@ -132,12 +108,7 @@ ALLOWED = {
         "raftq.log.machine",
     ],
     "raftq.log.host.alarms": ["raftq.base.observability"],
-    "raftq.broker.presence.replica": [
-        "raftq.base.wire",
-        "raftq.base.limits",
-        "raftq.errors",
-        "pysyncobj",
-    ],
+    "raftq.broker.presence.replica": ["raftq.base.wire", "raftq.base.limits", "raftq.errors", "pysyncobj"],
     "raftq.base.batch": ["io", "raftq.base.batch.builder", "raftq.base.batch.format"],
     "raftq.base.env.disk": ["os", "threading", "time", "asyncio"],
     "raftq.broker.server.node": [
@@ -146,34 +117,12 @@ ALLOWED = {
         "raftq.broker.metadata",
         "raftq.base.placement",
     ],
-    "raftq.client.transport.routing": [
-        "raftq.base.wire",
-        "raftq.base.batch",
-        "raftq.base.placement",
-        "asyncio",
-    ],
+    "raftq.client.transport.routing": ["raftq.base.wire", "raftq.base.batch", "raftq.base.placement", "asyncio"],
     "raftq.client.blocking.bridge": ["raftq.base.env", "raftq.client.transport.routing"],
-    "raftq.past.record": [
-        "raftq.client",
-        "raftq.log.storage",
-        "raftq.broker.queue",
-        "raftq.log.raft.entry",
-    ],
+    "raftq.past.record": ["raftq.client", "raftq.log.storage", "raftq.broker.queue", "raftq.log.raft.entry"],
     "raftq.embedded.node": ["raftq.broker.server", "raftq.client"],
-    "raftq.spark.usage": [
-        "raftq.client",
-        "raftq.base.batch",
-        "raftq.log.storage",
-        "raftq.broker.queue",
-        "pyspark",
-    ],
-    "raftq.sim.run": [
-        "raftq.broker.server",
-        "raftq.client",
-        "raftq.log.raft",
-        "raftq.base.env",
-        "random",
-    ],
+    "raftq.spark.usage": ["raftq.client", "raftq.base.batch", "raftq.log.storage", "raftq.broker.queue", "pyspark"],
+    "raftq.sim.run": ["raftq.broker.server", "raftq.client", "raftq.log.raft", "raftq.base.env", "random"],
     "raftq.cli.main": ["raftq", "raftq.embedded", "raftq.sim", "raftq.spark", "raftq.past"],
     "raftq": ["raftq.client", "raftq.errors"],
     "raftq.jobs.task": ["raftq", "raftq.client.internal.requests"],
@@ -200,17 +149,13 @@ def violations():
         for options in configuration["contracts_options"]
     ]
     empty = grimp.ImportGraph()
-    for module in grimp.build_graph(
-        "raftq", include_external_packages=True, cache_dir=None
-    ).modules:
+    for module in grimp.build_graph("raftq", include_external_packages=True, cache_dir=None).modules:
         empty.add_module(module)
 
     def check(*imports):
         graph = copy.deepcopy(empty)
         for importer, imported in imports:
-            graph.add_import(
-                importer=importer, imported=imported, line_number=1, line_contents="import"
-            )
+            graph.add_import(importer=importer, imported=imported, line_number=1, line_contents="import")
         for kind, contract in contracts:
             result = contract.check(copy.deepcopy(graph), verbose=False)
             if not result.kept:
@@ -233,9 +178,7 @@ def test_a_bad_import_is_found(violations, importer, imported):
     assert any(link in details for _, details in violations((importer, imported)))
 
 
-@pytest.mark.parametrize(
-    "package", ["client.transport", "broker.queue.commands", "broker.server.admin", "sim.checks"]
-)
+@pytest.mark.parametrize("package", ["client.transport", "broker.queue.commands", "broker.server.admin", "sim.checks"])
 def test_a_cycle_is_found(violations, package):
     one, other = f"raftq.{package}.one", f"raftq.{package}.other"
     assert list(violations((one, other))) == []

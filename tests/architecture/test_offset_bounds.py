@@ -43,9 +43,7 @@ def offence(node):
             is_field(each, NUMBERS) for each in ast.iter_child_nodes(node)
         ):
             return "computes with a boundary"
-        case ast.Compare(left, _, others) if (
-            sum(is_field(each, NUMBERS) for each in (left, *others)) > 1
-        ):
+        case ast.Compare(left, _, others) if sum(is_field(each, NUMBERS) for each in (left, *others)) > 1:
             return "compares boundaries"
         case ast.BinOp() | ast.BoolOp() | ast.Tuple() | ast.List() if (
             len({each.attr for each in ast.walk(node) if is_field(each, SETS)}) > 1

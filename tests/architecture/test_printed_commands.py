@@ -5,17 +5,8 @@ import re
 from pathlib import Path
 
 SOURCE = Path(__file__).parents[2] / "raftq"
-_BEFORE_NAME = re.compile(
-    r"raftq (mirror|(queue|dead|job|user|cluster|federation) [a-z-]+( create| remove)?) $"
-)
-_OWN_NAMES_ONLY = (
-    "base/text/",
-    "bench/",
-    "spark/java.py",
-    "spark/session.py",
-    "checks/",
-    "embedded/launcher/",
-)
+_BEFORE_NAME = re.compile(r"raftq (mirror|(queue|dead|job|user|cluster|federation) [a-z-]+( create| remove)?) $")
+_OWN_NAMES_ONLY = ("base/text/", "bench/", "spark/java.py", "spark/session.py", "checks/", "embedded/launcher/")
 """These may use `shlex`, which leaves line breaks and backticks in a word. They print no tenant's names."""
 
 

@@ -46,11 +46,7 @@ def test_cases(case): pass
 
 def test_waits(): pass
 """
-TIMES = {
-    "test_cheap": {"": [0.05, 0.1]},
-    "test_costly": {"": [90, 90]},
-    "fixture server": {"": [90, 90]},
-}
+TIMES = {"test_cheap": {"": [0.05, 0.1]}, "test_costly": {"": [90, 90]}, "fixture server": {"": [90, 90]}}
 
 
 def write_project(folder, files, times):

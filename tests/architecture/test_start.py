@@ -13,9 +13,7 @@ from raftq.embedded import Node
 
 pytestmark = pytest.mark.cluster
 
-TOOLS = (
-    "raftq.cli raftq.gateway raftq.sim raftq.spark raftq.bench raftq.copies.backup raftq.federation"
-)
+TOOLS = "raftq.cli raftq.gateway raftq.sim raftq.spark raftq.bench raftq.copies.backup raftq.federation"
 LIBRARIES = "structlog prometheus_client h11 typer rich scramp pydantic opentelemetry"
 SERVER = "raftq.broker.server raftq.log.host raftq.log.storage raftq.log.raft raftq.broker.queue raftq.broker.metadata cryptography"
 WORKER = "raftq.worker.worker raftq.worker.dispatch raftq.jobs.handler raftq.jobs.checking.gather"
@@ -87,9 +85,7 @@ def imported_late(started, tmp_path, monkeypatch):
     ],
     ids=["client", "jobs", "node"],
 )
-def test_the_first_message_needs_few_modules(
-    started, name, own_modules_max, other_modules_max, unneeded
-):
+def test_the_first_message_needs_few_modules(started, name, own_modules_max, other_modules_max, unneeded):
     start = started(PROGRAMS[name])
     assert set(start.modules) & set(f"{unneeded} {TOOLS} {LIBRARIES}".split()) == set()
     assert len(start.own_modules) <= own_modules_max

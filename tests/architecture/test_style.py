@@ -33,19 +33,13 @@ OUTSIDE = (
 )
 
 EXCEPTIONS: dict[str, dict[str, str]] = {
-    "raftq/embedded/runtime.py": {
-        "asyncio.wait": "it runs on real disks and sockets, never in the simulator",
-    },
-    "raftq/base/observability/logs.py": {
-        "datetime.datetime.now": "nothing depends on the timestamp of a log line",
-    },
+    "raftq/embedded/runtime.py": {"asyncio.wait": "it runs on real disks and sockets, never in the simulator"},
+    "raftq/base/observability/logs.py": {"datetime.datetime.now": "nothing depends on the timestamp of a log line"},
     "raftq/base/journal.py": {
         "os": "nothing depends on the priority of a log line",
         "threading": "it starts no thread, and only prints their uncaught exceptions",
     },
-    "raftq/client/transport/url.py": {
-        "os": "RAFTQ_URL names the cluster where the program does not",
-    },
+    "raftq/client/transport/url.py": {"os": "RAFTQ_URL names the cluster where the program does not"},
 }
 """File -> dotted name that it may use all the same -> why."""
 
@@ -72,9 +66,7 @@ PYTHON = {name_of(path): path.read_text("utf-8") for path in files(".py")}
 TEXTS = {name_of(path): path.read_text("utf-8", "replace") for path in files(*TEXT_SUFFIXES)}
 INSIDE = [name for name in PYTHON if name.startswith("raftq/") and not name.startswith(OUTSIDE)]
 INSIDE += [name for name in PYTHON if name.startswith("raftq/jobs/calls/")]
-MACHINES = [
-    name for name in PYTHON if name.startswith(("raftq/broker/queue/", "raftq/broker/metadata/"))
-]
+MACHINES = [name for name in PYTHON if name.startswith(("raftq/broker/queue/", "raftq/broker/metadata/"))]
 SOURCE = [name for name in PYTHON if name.startswith("raftq/")]
 SERVER = [name for name in SOURCE if name.startswith("raftq/broker/server/")]
 # The listener makes the requests of clients, and a shutdown runs in a task.
@@ -91,9 +83,7 @@ TESTS = [name for name in PYTHON if name.startswith("tests/") and name not in SE
 
 # The simulator's models repeat reserved names on purpose, and S3 has an `aws:kms` of its own.
 OWN_NAMES = [
-    name
-    for name in SOURCE
-    if name.startswith(("raftq/base/reserved_names.py", "raftq/sim/", "raftq/copies/stores/"))
+    name for name in SOURCE if name.startswith(("raftq/base/reserved_names.py", "raftq/sim/", "raftq/copies/stores/"))
 ]
 
 Rule = Callable[[str], Iterator[rules.Finding]]
@@ -244,14 +234,8 @@ GOOD_SAMPLES = [
     (rules.has_docstring, '"""What it is."""\n'),
     (rules.no_left_over_marks, f"x = 'a{MARK}b'\n"),
     (rules.no_machine_paths, f'x = "docs{PLACE}x"\n'),
-    (
-        rules.no_outside_world,
-        "import asyncio\nasync def f():\n    async with asyncio.timeout(1): ...\n",
-    ),
-    (
-        rules.no_outside_world,
-        "from raftq.base.env import Clock\ndef f(time: Clock):\n    time.now()\n",
-    ),
+    (rules.no_outside_world, "import asyncio\nasync def f():\n    async with asyncio.timeout(1): ...\n"),
+    (rules.no_outside_world, "from raftq.base.env import Clock\ndef f(time: Clock):\n    time.now()\n"),
     (rules.no_outside_world, "self.disk.open('x')\nmessage.time.now\nself.random\n"),
     (rules.no_outside_world, "from datetime import timedelta\n"),
     (rules.no_set_iteration, "def f(y: set[int]):\n    return sorted(y), len(y), 3 in y\n"),

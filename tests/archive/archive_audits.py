@@ -10,13 +10,7 @@ from raftq.spark.tasks import IN_PROCESS, no_progress
 def planned(store, now=2**62, only=AUDITS, **options):
     """The simulated clocks are not the real one."""
     expected = {name: options.pop(name) for name in Expectations._fields if name in options}
-    job = ArchiveAudit(
-        ArchiveRepository(store),
-        list(only),
-        expectations=Expectations(**expected),
-        now=now,
-        **options,
-    )
+    job = ArchiveAudit(ArchiveRepository(store), list(only), expectations=Expectations(**expected), now=now, **options)
     return lambda: job.run(IN_PROCESS, no_progress)
 
 

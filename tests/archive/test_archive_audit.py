@@ -177,9 +177,7 @@ def test_a_message_in_flight_is_followed_through_a_move(monkeypatch):
     assert (report.verdict, report.messages) == ("passed", 7), report.finding_lines()
     [jobs] = (each for each in report.balance if each.queue_name == "jobs")
     assert (jobs.stored, jobs.acknowledged + jobs.waiting) == (7, 7)
-    monkeypatch.setattr(
-        "raftq.spark.audits.moves._check_state", lambda key, *_: [key.finding(1, "")]
-    )
+    monkeypatch.setattr("raftq.spark.audits.moves._check_state", lambda key, *_: [key.finding(1, "")])
     report = audit(store)
     assert (states(report).count("failed"), states(report, 2)) == (1, ["audited"])
 

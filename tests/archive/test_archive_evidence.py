@@ -13,17 +13,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from archive_audits import audit, planned
 from msgspec.structs import replace
-from support.archive_world import (
-    DyingStore,
-    archive,
-    archiver,
-    catch_up,
-    contents,
-    finish,
-    following,
-    intervals,
-    work,
-)
+from support.archive_world import DyingStore, archive, archiver, catch_up, contents, finish, following, intervals, work
 from support.recovery_world import Disaster
 from support.server_world import CLIENT_PORT, SECOND, ServerCluster
 from support.small_segments import SMALL
@@ -221,12 +211,8 @@ def test_a_forged_record_cannot_move_deleted_entries_out_of_the_span(world, stor
     digest, stored = audit(store).digest, contents(store)
     last = stored.logs[1].current
     long_ago = last.end._replace(log_time=since - 1)
-    placeholder = ArchivedInterval(
-        group=1, number=last.number + 1, start=long_ago, end=long_ago, snapshot=None
-    )
-    backdated = replace(
-        placeholder, after=LogBreak("gap", index=last.end.index, log_time=since - 1)
-    )
+    placeholder = ArchivedInterval(group=1, number=last.number + 1, start=long_ago, end=long_ago, snapshot=None)
+    backdated = replace(placeholder, after=LogBreak("gap", index=last.end.index, log_time=since - 1))
     newest = formats.decode("", store.files[formats.record_name(stored.number)], ArchiveRecord)
     del store.files[last.chunks[0].name]
     for steps in (
@@ -235,9 +221,7 @@ def test_a_forged_record_cannot_move_deleted_entries_out_of_the_span(world, stor
         (),
     ):
         forged = replace(newest, number=stored.number + 1, previous=digest, untils={1: 0})
-        store.files[formats.record_name(forged.number)] = formats.encode(
-            replace(forged, steps=steps)
-        )
+        store.files[formats.record_name(forged.number)] = formats.encode(replace(forged, steps=steps))
         assert audit(store, since=since, extends=digest).verdict == "incomplete"
 
 
@@ -360,9 +344,7 @@ def test_only_recoveries_are_followed_without_consent():
         return ownership.continued_origin(origin, identity, "DEST", accepts_relocation=accepts)
 
     def recovered(identity, cluster):
-        return dataclasses.replace(
-            identity, cluster=cluster, former=(*identity.former, identity.cluster)
-        )
+        return dataclasses.replace(identity, cluster=cluster, former=(*identity.former, identity.cluster))
 
     first = Identity("n1", 7, 0, 1, "active", (Member("n1", "a", 1, 7),))
     origin = ownership.new_origin(first, 5)
@@ -407,13 +389,7 @@ def test_a_later_record_cannot_change_an_earlier_interval(world, store):
     first = stored.logs[1].intervals[0]
     newest = formats.decode("", store.files[formats.record_name(stored.number)], ArchiveRecord)
     shorter = EntriesAdded(
-        group=1,
-        number=1,
-        start=first.start,
-        end=first.start,
-        first_time=0,
-        term=1,
-        files=first.chunks,
+        group=1, number=1, start=first.start, end=first.start, first_time=0, term=1, files=first.chunks
     )
     for step in (IntervalBegun(replace(first, chunks=())), shorter):
         forged = replace(newest, number=stored.number + 1, previous=digest, steps=(step,))
@@ -467,11 +443,7 @@ def test_a_clock_that_was_ahead_proves_no_future_and_hides_no_stop(world, store)
     assert contents(store).until > now + HOUR
     world.run(10)
     assert job.stats.lag_seconds >= 10
-    for later, verdict in (
-        (now, "passed"),
-        (now + 2 * HOUR, "failed"),
-        (now + 24 * HOUR, "failed"),
-    ):
+    for later, verdict in ((now, "passed"), (now + 2 * HOUR, "failed"), (now + 24 * HOUR, "failed")):
         report = audit(store, now=later, max_age=HOUR)
         assert report.verdict == verdict
         assert all(until <= now for _, until in report.proven)
@@ -595,9 +567,7 @@ def test_the_preview_of_a_prune_is_what_it_deletes(world, store):
 
 
 def test_a_trickle_is_uploaded_twice_and_idling_writes_once_a_minute(world, store):
-    with following(
-        world, store, sizes=IntervalSizes(), pace=JournalPace(spare_records=0, drafts_max=12)
-    ) as job:
+    with following(world, store, sizes=IntervalSizes(), pace=JournalPace(spare_records=0, drafts_max=12)) as job:
         for _ in range(30):
             work(world, 1, size=4_000)
             world.run(5)
@@ -659,9 +629,7 @@ def test_following_outlasts_a_passing_refusal_and_ends_at_a_lasting_one(world, s
         catch_up(world, job)
     assert outcome(store) == ("passed", 1)
     job = archiver(world, store, follow=True)
-    world.client_process.spawn(asyncio.sleep(10)).add_done_callback(
-        lambda _: setattr(store, "read", refuse)
-    )
+    world.client_process.spawn(asyncio.sleep(10)).add_done_callback(lambda _: setattr(store, "read", refuse))
     with pytest.raises(AccessDenied):
         finish(world, job.run())
     assert len(job.warnings) > 30
@@ -686,8 +654,6 @@ def test_bad_expectations_are_refused(given):
 
 def test_times_are_given_in_any_usual_form():
     forms = ("2030-01-01T01:00:00+01:00", "20300101T000000Z", 1893456000, datetime(2030, 1, 1))  # noqa: DTZ001
-    assert {Expectations.parse(each, None, None, None).since for each in forms} == {
-        1893456000 * SECOND
-    }
+    assert {Expectations.parse(each, None, None, None).since for each in forms} == {1893456000 * SECOND}
     ago = Expectations.parse("25h", "1 day", None, None)
     assert round((ago.until - ago.since) / HOUR, 1) == 1

@@ -5,17 +5,7 @@ from itertools import count, pairwise
 from urllib.parse import quote
 
 import pytest
-from support.archive_world import (
-    DyingStore,
-    archive,
-    catch_up,
-    connector,
-    contents,
-    finish,
-    following,
-    intervals,
-    work,
-)
+from support.archive_world import DyingStore, archive, catch_up, connector, contents, finish, following, intervals, work
 from support.recovery_world import Disaster
 from support.secured_world import PASSWORD, SecuredWorld, verifier
 from support.server_world import SECOND, ServerCluster
@@ -30,14 +20,7 @@ from raftq.archive.source import Archive
 from raftq.archive.writer import IntervalSizes
 from raftq.broker.queue.machine import QueueMachine
 from raftq.copies.backup import credentials
-from raftq.errors import (
-    AccessDenied,
-    AuthenticationFailed,
-    Busy,
-    InvalidArgument,
-    MomentOutOfRange,
-    OffsetOutOfRange,
-)
+from raftq.errors import AccessDenied, AuthenticationFailed, Busy, InvalidArgument, MomentOutOfRange, OffsetOutOfRange
 from raftq.past.lives import history
 from raftq.past.record import replay_to
 from raftq.past.states import queue_at
@@ -71,9 +54,7 @@ def check_whole(world, store, *, breaks=(), was_killed=False):
             used.update(file.name for file in each.stored_files)
         if group:
             replay = finish(world, replay_to(Archive(store).record(group), QueueMachine()))
-            assert (
-                replay.machine.digest() == world.group(world.leader(group), group).machine.digest()
-            )
+            assert replay.machine.digest() == world.group(world.leader(group), group).machine.digest()
     stored = {name for name in store.files if name.startswith("log-")}
     assert stored >= used if was_killed else stored == used
     assert found == set(breaks)
@@ -91,11 +72,7 @@ def test_history_and_states_equal_the_clusters_and_outlive_the_queue(world, stor
 
     async def ask(source):
         lives = [await history(source, "jobs", offset) for offset in range(40)]
-        return (
-            lives,
-            await queue_at(source, "jobs", time=moment),
-            await queue_at(source, "jobs", index=40),
-        )
+        return (lives, await queue_at(source, "jobs", time=moment), await queue_at(source, "jobs", index=40))
 
     async def ask_cluster():
         async with connector(world)() as cluster:
@@ -120,9 +97,7 @@ def test_it_resumes_after_a_kill_at_every_store_operation(world, store, prunes):
     for changes in count():
         dying = DyingStore(store.files, changes)
         try:
-            archive(
-                world, dying, sizes=IntervalSizes(interval_entries=30, chunk_bytes=3_000), **options
-            )
+            archive(world, dying, sizes=IntervalSizes(interval_entries=30, chunk_bytes=3_000), **options)
             break
         except OSError:
             dying.left = 10**9
@@ -150,9 +125,7 @@ def test_following_survives_failovers_new_groups_and_compaction(store):
             assert job.stats.groups == 3
 
 
-@pytest.mark.parametrize(
-    "seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 101))]
-)
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 101))])
 def test_random_faults_of_the_store_and_a_node_leave_no_gap(store, seed):
     draw = random.Random(seed)
     with ServerCluster(groups=1, seed=seed, tuning=SMALL) as world:

@@ -76,9 +76,7 @@ class Run:
 
     def start(self):
         self.store.left, self.store.is_pruning = math.inf, self.draw.random() < 0.4
-        pace = JournalPace(
-            spare_records=self.draw.choice([0, 60]), drafts_max=3, record_micros=20 * SECOND
-        )
+        pace = JournalPace(spare_records=self.draw.choice([0, 60]), drafts_max=3, record_micros=20 * SECOND)
         keep_for = KEEP_SECONDS if self.store.is_pruning else None
         self.job = archiver(self.world, self.store, follow=True, pace=pace, keep_for=keep_for)
         self.task = self.world.client_process.spawn(self.job.run())
@@ -130,11 +128,7 @@ class Run:
         self.others.append(copied)
 
     def spoil_head(self):
-        heads = [
-            each.files.get(HEAD)
-            for each in self.others
-            if not each.files.keys() - self.store.files.keys()
-        ]
+        heads = [each.files.get(HEAD) for each in self.others if not each.files.keys() - self.store.files.keys()]
         self.store.files.pop(HEAD, None)
         if head := self.draw.choice([None, b"damaged", *heads]):
             self.store.files[HEAD] = head
@@ -150,16 +144,11 @@ class Run:
         assert report.messages == self.sent or not report.is_whole
         for other in self.others:
             if other.digests and other.digests[-1] not in self.chain_digests():
-                assert (
-                    audit(DyingStore(self.store.files), extends=other.digests[-1]).verdict
-                    == "failed"
-                )
+                assert audit(DyingStore(self.store.files), extends=other.digests[-1]).verdict == "failed"
         self.volume.digests.append(report.digest)
 
     def chain_digests(self):
-        return {
-            digest_of(data) for name, data in self.store.files.items() if name.startswith("chain/")
-        }
+        return {digest_of(data) for name, data in self.store.files.items() if name.startswith("chain/")}
 
     def damage_each_file(self, files_max):
         """Also with saved results. Only the head, a notice, and files that are not evidence may go unnoticed."""
@@ -182,9 +171,7 @@ class Run:
                 assert (report.verdict, report.messages) == ("passed", whole.messages), name
 
 
-@pytest.mark.parametrize(
-    "seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 101))]
-)
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 101))])
 def test_no_evidence_is_deleted_and_no_damaged_archive_passes(seed):
     with ServerCluster("n1", groups=1, seed=seed, tuning=SMALL) as world:
         work(world, 0, partitions=1)

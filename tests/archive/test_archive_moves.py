@@ -8,14 +8,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from archive_audits import audit
 from support.archive_world import archive, intervals
-from support.move_faults import (
-    importing,
-    lose_dead_letters,
-    moved_once,
-    sending_state,
-    settle_one,
-    with_other_body,
-)
+from support.move_faults import importing, lose_dead_letters, moved_once, sending_state, settle_one, with_other_body
 from support.server_moves import groups_of, move
 from support.server_world import ServerCluster
 

@@ -32,9 +32,7 @@ def store():
     return MemoryStore()
 
 
-def test_a_first_user_who_is_created_during_a_round_stays_out_of_a_shared_store(
-    world, store, monkeypatch
-):
+def test_a_first_user_who_is_created_during_a_round_stays_out_of_a_shared_store(world, store, monkeypatch):
     copy_groups = ArchiverRounds._copy_groups
 
     async def create_user_and_copy(rounds, *arguments):
@@ -72,9 +70,7 @@ def test_the_log_lease_never_passes_what_a_slow_store_has_committed(world, store
     assert any(uncommitted_entries), "no group was copied during a commit"
 
 
-def test_a_record_that_a_rival_writes_after_the_last_check_is_not_replaced(
-    world, store, monkeypatch
-):
+def test_a_record_that_a_rival_writes_after_the_last_check_is_not_replaced(world, store, monkeypatch):
     append = journal.Journal._append
     contested = []
 

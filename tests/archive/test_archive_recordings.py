@@ -92,10 +92,7 @@ def test_bounds_choose_the_messages_and_an_export_continues_after_them(saved, tm
     whole = played(saved.directories, queues=["orders"])
     times = sorted({row["log_time"] for rows in whole.values() for row in rows})
     since, until, later = (times[len(times) * quarter // 4] for quarter in (1, 2, 3))
-    within = {
-        key: [row for row in rows if since <= row["log_time"] < until]
-        for key, rows in whole.items()
-    }
+    within = {key: [row for row in rows if since <= row["log_time"] < until] for key, rows in whole.items()}
     within = {key: rows for key, rows in within.items() if rows}
     assert played(saved.archive, queues=["orders"], span=TimeSpan.parse(since, until)) == within
     command = ["export", str(saved.archive), "--to", str(tmp_path), "--queue", "orders"]
@@ -107,9 +104,7 @@ def test_bounds_choose_the_messages_and_an_export_continues_after_them(saved, tm
     assert not export(saved.archive, tmp_path, queues=["orders"], since=since).warnings
     [warning] = export(saved.archive, tmp_path, queues=["orders"]).warnings
     assert "from before the start of this export" in warning
-    assert played(tmp_path) == {
-        key: [row for row in rows if row["log_time"] >= since] for key, rows in whole.items()
-    }
+    assert played(tmp_path) == {key: [row for row in rows if row["log_time"] >= since] for key, rows in whole.items()}
     with pytest.raises(InvalidArgument, match="only if the source is a log archive"):
         export(saved.directories, tmp_path, since=since)
 

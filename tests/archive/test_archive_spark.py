@@ -27,9 +27,6 @@ def test_an_archive_has_the_events_of_the_data_directories(spark, saved):
 
 @pytest.mark.soak
 def test_an_archive_has_the_attempts_of_the_data_directories(spark, saved):
-    with (
-        read_history(spark, saved.archive) as archived,
-        read_history(spark, saved.directories) as stored,
-    ):
+    with read_history(spark, saved.archive) as archived, read_history(spark, saved.directories) as stored:
         assert counted(archived.attempts.collect()) == counted(stored.attempts.collect()) != {}
         assert counted(archived.waiting.collect()) == counted(stored.waiting.collect())

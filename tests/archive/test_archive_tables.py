@@ -11,15 +11,7 @@ import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
-from support.archive_workload import (
-    SHORT_INTERVALS,
-    counted,
-    read,
-    record,
-    save_both,
-    tasks,
-    write_store,
-)
+from support.archive_workload import SHORT_INTERVALS, counted, read, record, save_both, tasks, write_store
 from support.archive_world import archive, catch_up, contents, following, intervals, work
 from support.recovery_world import Disaster
 from support.server_moves import groups_of, move
@@ -212,9 +204,7 @@ def test_refusals(saved, table, options, error, text):
 def test_stored_archives_of_both_formats_need_no_passphrase(tmp_path, version):
     golden = Path(__file__).parents[1] / "golden" / "archive" / f"version_{version}.json"
     store = MemoryStore()
-    store.files = {
-        name: bytes.fromhex(data) for name, data in json.loads(golden.read_text()).items()
-    }
+    store.files = {name: bytes.fromhex(data) for name, data in json.loads(golden.read_text()).items()}
     assert contents(store).origin.salt
     root = write_store(store, tmp_path)
     messages = read(root, "messages", queue="q")
@@ -329,10 +319,7 @@ def test_a_pruned_start_is_a_gap_only_for_a_bound_and_a_copy_replaces_its_origin
     imported = read(saved.archive, "messages", ["imported"])
     assert sum(row["imported"] for row in imported) == 4
     events = read(saved.archive, "events")
-    assert sorted((row["event"], row["offset"]) for row in events) == [
-        ("delivered", 0),
-        ("published", 4),
-    ]
+    assert sorted((row["event"], row["offset"]) for row in events) == [("delivered", 0), ("published", 4)]
     early = min(row["log_time"] for row in messages)
     for bound in ("since", "until"):
         with pytest.raises(Corrupted, match="the archive begins at"):

@@ -49,9 +49,7 @@ def _subscription(site, queue):
 
 @observer
 def consumer(site, queue):
-    messages = site.client.receive(
-        queue, subscription=_subscription(site, queue), max_messages=10, wait=30
-    )
+    messages = site.client.receive(queue, subscription=_subscription(site, queue), max_messages=10, wait=30)
     site.client.nack(messages, count=False)  # Other observers come later.
     return _among(each.body for each in messages)
 
@@ -111,9 +109,7 @@ def history(site, queue):
         events = asyncio.run(replay())
     except OffsetOutOfRange:
         return "raises"
-    *_, last = (
-        each for each in events if each.log_time < site.started_us and each.subscription != "spare"
-    )
+    *_, last = (each for each in events if each.log_time < site.started_us and each.subscription != "spare")
     return _with_reason(last.what, last.reason)
 
 
@@ -124,9 +120,7 @@ def _spark_rows(**options):
 
     source = RaftqDataSource({name: str(value) for name, value in options.items()})
     scan = source.reader(source.schema())
-    return [
-        row for task in scan.partitions() for rows in scan.read(task) for row in rows.to_pylist()
-    ]
+    return [row for task in scan.partitions() for rows in scan.read(task) for row in rows.to_pylist()]
 
 
 @cache
@@ -152,11 +146,7 @@ def _events(path):
 @observer
 def events(site, queue):
     def last_in(source):
-        rows = [
-            row
-            for row in _events(site.files[source])
-            if row["queue_name"] == queue and row["offset"] == SUBJECT
-        ]
+        rows = [row for row in _events(site.files[source]) if row["queue_name"] == queue and row["offset"] == SUBJECT]
         return _with_reason(rows[-1]["event"], rows[-1]["reason"]) if rows else NO
 
     stored, archived = last_in("directory"), last_in("archive")

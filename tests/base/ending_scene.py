@@ -116,11 +116,7 @@ class Site:
     @property
     def files(self):
         """The sources that need no cluster."""
-        return {
-            "directory": self.root / "stopped",
-            "backup": self.backup,
-            "archive": self.root / "archive",
-        }
+        return {"directory": self.root / "stopped", "backup": self.backup, "archive": self.root / "archive"}
 
     @cached_property
     def restored(self):
@@ -152,9 +148,7 @@ async def _end_and_archive(root, cases):
             ledger = root / CAUSES[case.ending].node / f"{case.name}.ledger"
             await Queue(case, clients, urls, ledger).fill()
         for name in OBSERVED_NODES:
-            await asyncio.to_thread(
-                run_command, "archive", root / name / "archive", "--url", urls[name]
-            )
+            await asyncio.to_thread(run_command, "archive", root / name / "archive", "--url", urls[name])
 
 
 def _erase(data):

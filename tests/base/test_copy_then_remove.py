@@ -120,10 +120,7 @@ def dead_letter_forwarding(site):
 def sqs_move_task(site):
     store_dead_letter(site)
     body = json.dumps({"SourceArn": "arn:aws:sqs:us-east-1:000000000000:source"}).encode()
-    headers = {
-        "X-Amz-Target": "AmazonSQS.StartMessageMoveTask",
-        "Content-Type": "application/x-amz-json-1.0",
-    }
+    headers = {"X-Amz-Target": "AmazonSQS.StartMessageMoveTask", "Content-Type": "application/x-amz-json-1.0"}
     return Move(partial(site.gateway(), "/", body, headers), site.depth)
 
 

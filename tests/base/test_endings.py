@@ -24,9 +24,7 @@ def rows_of(page):
     """By ending and column, the cells of all the page's tables whose first column is "ending"."""
     rows = defaultdict(dict)
     for table in re.findall(r"^\| ending .*\n(?:\|.*\n)+", page.read_text(), re.MULTILINE):
-        header, _rule, *lines = (
-            re.findall(r"\| *([^|]+?) *(?=\|)", line) for line in table.splitlines()
-        )
+        header, _rule, *lines = (re.findall(r"\| *([^|]+?) *(?=\|)", line) for line in table.splitlines())
         for ending, *cells in lines:
             rows[ending].update(zip(header[1:], cells, strict=True))
     return dict(rows)
@@ -66,11 +64,7 @@ def test_an_observer_sees_its_column(sites, column):
 
 def rows_with(reason):
     """The rows whose status gives this reason. If no status shows it, a row has its name."""
-    return [
-        ending
-        for ending, row in TABLE.items()
-        if ending == reason or row["status"].endswith(f": {reason}")
-    ]
+    return [ending for ending, row in TABLE.items() if ending == reason or row["status"].endswith(f": {reason}")]
 
 
 def test_every_ending_has_a_whole_row():
@@ -113,9 +107,7 @@ def test_the_state_machine_gives_only_listed_reasons():
     for path in (ROOT / "raftq/broker/queue").rglob("[a-z]*.py"):
         module = importlib.import_module(".".join(path.relative_to(ROOT).with_suffix("").parts))
         for expression in possible_reasons(ast.parse(path.read_text())):
-            given.update(
-                each for each in constants_in(expression, module) if isinstance(each, str) and each
-            )
+            given.update(each for each in constants_in(expression, module) if isinstance(each, str) and each)
     given.discard("moved")  # Only the journal has it: the message lives on in another cluster.
     assert given <= ENDINGS.keys(), "add the reason to raftq/base/endings.py"
     assert len(given) > len(ENDINGS) / 2, "the search no longer finds the calls that end messages"

@@ -20,8 +20,7 @@ def test_integers_stay_integers_with_any_factor():
 
 
 @pytest.mark.parametrize(
-    ("first", "limit", "expected"),
-    [(1e-9, 86_400.0, 86_400.0), (1, 10**12, 10**12), (0.0, 5.0, 0.0)],
+    ("first", "limit", "expected"), [(1e-9, 86_400.0, 86_400.0), (1, 10**12, 10**12), (0.0, 5.0, 0.0)]
 )
 def test_countless_failures_do_not_overflow(first, limit, expected):
     assert Backoff(first=first, limit=limit).pause(10**18) == expected

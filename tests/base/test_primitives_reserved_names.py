@@ -29,9 +29,7 @@ def test_internal_cursors(cursor, hidden_by, copied):
     assert is_copied("cursor", cursor) is copied
 
 
-@pytest.mark.parametrize(
-    "name", ["billing", "raftq-billing", "raftq", "checkpoint", "my-raftq-dead-"]
-)
+@pytest.mark.parametrize("name", ["billing", "raftq-billing", "raftq", "checkpoint", "my-raftq-dead-"])
 def test_a_users_name_is_shown_compared_and_copied(name):
     assert not is_internal_cursor(queue="q", cursor=name)
     assert node_only_prefix(name) is None

@@ -33,9 +33,7 @@ def missing_for_all() -> str | None:
     for program, package in (("ip", "iproute2"), ("nsenter", "util-linux")):
         if shutil.which(program) is None:
             return f"the program {program!r} is needed (package {package})"
-    probe = (
-        "import sys; sys.path.insert(0, sys.argv[1]); import chaos_capabilities as c; c.try_all()"
-    )
+    probe = "import sys; sys.path.insert(0, sys.argv[1]); import chaos_capabilities as c; c.try_all()"
     done = subprocess.run(
         [sys.executable, "-c", probe, str(Path(__file__).parent)],
         stdin=subprocess.DEVNULL,
@@ -44,9 +42,7 @@ def missing_for_all() -> str | None:
         check=False,
     )
     if done.returncode:
-        return (
-            done.stderr.strip().splitlines()[-1].removeprefix("chaos_capabilities.MissingError: ")
-        )
+        return done.stderr.strip().splitlines()[-1].removeprefix("chaos_capabilities.MissingError: ")
     return None
 
 
@@ -57,9 +53,7 @@ def try_all() -> None:
     """
     enter(processes=False)
     for kind in (["type", "bridge"], ["type", "veth", "peer", "name", "chaos-b"]):
-        done = subprocess.run(
-            ["ip", "link", "add", "chaos-a", *kind], capture_output=True, text=True, check=False
-        )
+        done = subprocess.run(["ip", "link", "add", "chaos-a", *kind], capture_output=True, text=True, check=False)
         if done.returncode:
             raise MissingError(f"ip link add {' '.join(kind)}: {done.stderr.strip()}")
         subprocess.run(["ip", "link", "del", "chaos-a"], check=True)
@@ -129,9 +123,7 @@ def check_filter() -> None:
         "add rule inet chaos_try input meta l4proto tcp numgen random mod 100 < 5 "
         "reject with tcp reset\ndelete table inet chaos_try\n"
     )
-    done = subprocess.run(
-        ["nft", "-f", "-"], input=rules, capture_output=True, text=True, check=False
-    )
+    done = subprocess.run(["nft", "-f", "-"], input=rules, capture_output=True, text=True, check=False)
     if done.returncode:
         raise MissingError(f"nft: {done.stderr.strip().splitlines()[0]}")
 

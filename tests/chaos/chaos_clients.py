@@ -30,12 +30,7 @@ from raftq.client.message import Message
 from raftq.client.producing.receipts import Receipt
 from raftq.errors import RaftqError, StaleReceipt
 from raftq.sim.workloads.consuming import Prefetcher, ReceivingWorker
-from raftq.sim.workloads.producing import (
-    BulkSender,
-    ParallelSender,
-    SynchronousSender,
-    WindowedProducer,
-)
+from raftq.sim.workloads.producing import BulkSender, ParallelSender, SynchronousSender, WindowedProducer
 from raftq.sim.workloads.queues import QueuePlan
 from raftq.sim.workloads.reading import Replayer
 from raftq.sim.workloads.worker import WorkloadWorker
@@ -55,10 +50,7 @@ DRAIN_MESSAGES = 1_000
 PAUSE_SECONDS_MAX = 1.5
 """A worker that rests cannot be told that the end has come."""
 
-QUEUES = (
-    QueuePlan(ORDERS, ORDERS_PARTITIONS, VISIBILITY_SECONDS),
-    QueuePlan(JOBS, 1, VISIBILITY_SECONDS),
-)
+QUEUES = (QueuePlan(ORDERS, ORDERS_PARTITIONS, VISIBILITY_SECONDS), QueuePlan(JOBS, 1, VISIBILITY_SECONDS))
 
 
 class RealWorkload:
@@ -88,9 +80,7 @@ class RealWorkload:
         self._runs[name] += 1
         return random.Random(f"{self._seed} {name} {self._runs[name]}")
 
-    def payloads(
-        self, name: str, choose: random.Random, *, ordered: bool = True, lasting: bool = False
-    ) -> Payloads:
+    def payloads(self, name: str, choose: random.Random, *, ordered: bool = True, lasting: bool = False) -> Payloads:
         run = f"{name}.{0 if lasting else self._runs[name]}"
         if run not in self._payloads:
             self._payloads[run] = Payloads(self, run, choose, ordered=ordered)  # type: ignore[arg-type]
@@ -110,9 +100,7 @@ class RealWorkload:
     def succeeded(self, kind: str) -> None:
         self.write("ok", kind)
 
-    def failed(
-        self, kind: str, error: RaftqError, allowed: tuple[type[RaftqError], ...] = ()
-    ) -> None:
+    def failed(self, kind: str, error: RaftqError, allowed: tuple[type[RaftqError], ...] = ()) -> None:
         name = "Expected" if allowed and isinstance(error, allowed) else type(error).__name__
         self.write("failed", kind, name, error.outcome, str(error))
 
@@ -180,9 +168,7 @@ class Drainer(ReceivingWorker):
             await super().work()
             return
         for plan in self.workload.queues:
-            messages = await self.call(
-                "receive", self.client.receive(plan.name, max_messages=DRAIN_MESSAGES, wait=0.1)
-            )
+            messages = await self.call("receive", self.client.receive(plan.name, max_messages=DRAIN_MESSAGES, wait=0.1))
             if messages:
                 self.workload.delivered(messages)
                 await self._ack(messages)
@@ -239,9 +225,7 @@ async def main(wanted: dict[str, Any]) -> None:
     history = History(Path(wanted["history"]))
     workload: Any = RealWorkload(history, wanted["seed"])
     probes = ProbeWriter(Path(wanted["probes"])) if wanted["keys"] else None
-    background = [
-        asyncio.ensure_future(each) for each in (history.keep_flushing(), listen(workload))
-    ]
+    background = [asyncio.ensure_future(each) for each in (history.keep_flushing(), listen(workload))]
     async with raftq.AsyncClient(wanted["url"], timeout=TIMEOUT_SECONDS) as client:
         workers = [kind(workload, client, role) for kind in ROLES[role]]
         for partition, key in wanted["keys"].items():
@@ -250,9 +234,7 @@ async def main(wanted: dict[str, Any]) -> None:
             def acknowledged(partition: int = int(partition)) -> None:
                 probes.acknowledged(partition)
 
-            workers.append(
-                Prober(workload, client, role, acknowledged, int(partition), key.encode())
-            )
+            workers.append(Prober(workload, client, role, acknowledged, int(partition), key.encode()))
         work: list[Awaitable[None]] = [until_it_ends(workload, worker) for worker in workers]
         history.write("ok", "begin")
         await asyncio.gather(*work)

@@ -228,16 +228,7 @@ DISK_FAULTS: dict[str, Fault] = {
     "write_stall": Fault(write_stall, ("layer",), "writes of a node take up to 1 s"),
     "disk_full": Fault(disk_full, ("disks",), "a node's disk below its reserve, or full"),
     "clock_jump": Fault(clock_jump, ("layer",), "a node's wall clock off by 0.3 s to 10 years"),
-    "power_loss": Fault(
-        power_loss, ("layer",), "one node, most or all lose what was not synced, or a part of it"
-    ),
-    "combined": Fault(
-        combined, ("layer", "filter"), "leader paused, follower loses power, partition"
-    ),
-    "bit_flip": Fault(
-        bit_flip,
-        (),
-        "a bit flips in an old file of a stopped node (once, in the end)",
-        is_last=True,
-    ),
+    "power_loss": Fault(power_loss, ("layer",), "one node, most or all lose what was not synced, or a part of it"),
+    "combined": Fault(combined, ("layer", "filter"), "leader paused, follower loses power, partition"),
+    "bit_flip": Fault(bit_flip, (), "a bit flips in an old file of a stopped node (once, in the end)", is_last=True),
 }

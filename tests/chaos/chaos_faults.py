@@ -104,9 +104,7 @@ async def _cut(stage: Stage, text: str, cuts: list[Cut], least: float, most: flo
 async def cut_leader(stage: Stage) -> None:
     victim, group = await stage.leader()
     cuts = between([victim], stage.others(victim))
-    await _cut(
-        stage, f"{victim}, leader of group {group}, cut off from its peers only", cuts, 2.5, 5.0
-    )
+    await _cut(stage, f"{victim}, leader of group {group}, cut off from its peers only", cuts, 2.5, 5.0)
 
 
 async def isolate_leader(stage: Stage) -> None:
@@ -221,16 +219,12 @@ FAULTS: dict[str, Fault] = {
     "restart": Fault(restart, (), "planned restart: SIGTERM to a leader, then start"),
     "pause_leader": Fault(pause_leader, (), "SIGSTOP of a leader for 1.5-4 s"),
     "pause_node": Fault(pause_node, (), "SIGSTOP of any node, 50 ms-1.2 s, several times"),
-    "cut_leader": Fault(
-        cut_leader, ("filter",), "a leader cut off from its peers, not from clients"
-    ),
+    "cut_leader": Fault(cut_leader, ("filter",), "a leader cut off from its peers, not from clients"),
     "isolate_leader": Fault(isolate_leader, ("filter",), "a leader cut off from everybody"),
     "split": Fault(split, ("filter",), "clean partition into majority and minority"),
     "one_way": Fault(one_way, ("filter",), "a node that hears and is not heard, or the reverse"),
     "bridge": Fault(bridge, ("filter",), "two sides, and one node that sees both"),
-    "partial": Fault(
-        partial, ("filter",), "of five: 4 sees only 2, 5 only 3; a stable leader in 2 s", 5
-    ),
+    "partial": Fault(partial, ("filter",), "of five: 4 sees only 2, 5 only 3; a stable leader in 2 s", 5),
     "flapping": Fault(flapping, ("filter",), "a connection that comes and goes every 50-500 ms"),
     "loss": Fault(loss, ("filter",), "1-40 % of all packets lost"),
     "reset_storm": Fault(reset_storm, ("filter",), "TCP resets, 1-20 % of packets"),

@@ -81,9 +81,7 @@ class Times:
         return self._names[bisect.bisect_right(self._moments, moment)]
 
 
-def judge_histories(
-    verdict: Verdict, paths: list[Path], log: Log, times: Times, *, may_be_full: bool
-) -> None:
+def judge_histories(verdict: Verdict, paths: list[Path], log: Log, times: Times, *, may_be_full: bool) -> None:
     """Everything that clients did and saw, against what the log holds in the end."""
     events = [event for path in paths for event in read_history(path)]
     # What one process is given another one sent: attempts come first.
@@ -148,11 +146,7 @@ def _judge_log(verdict: Verdict, ledger: Ledger, log: Log) -> None:
 
 
 def _count(
-    verdict: Verdict,
-    times: Times,
-    sent: dict[str, float],
-    acked: dict[str, tuple[str, int, int]],
-    log: Log,
+    verdict: Verdict, times: Times, sent: dict[str, float], acked: dict[str, tuple[str, int, int]], log: Log
 ) -> None:
     counts: dict[str, Counts] = collections.defaultdict(Counts)
     places: dict[str, list[tuple[str, int, int]]] = collections.defaultdict(list)
@@ -219,9 +213,7 @@ async def _differences(nodes: Nodes, damaged: dict[str, str]) -> list[str]:
         for group in status["groups"]:
             if group["quarantined"]:
                 if name not in damaged:
-                    found.append(
-                        f"{name} quarantined group {group['group']}: {group['quarantined']}"
-                    )
+                    found.append(f"{name} quarantined group {group['group']}: {group['quarantined']}")
                 continue
             if name in damaged and await nodes.not_ready(name):
                 continue  # It says itself that it is not to be relied on.
@@ -237,9 +229,7 @@ async def _differences(nodes: Nodes, damaged: dict[str, str]) -> list[str]:
                 else f"{name} does not say"
                 for name, value in each.items()
             )
-            found.append(
-                f"the replicas of group {group} differ, and say that all is well: {stands}"
-            )
+            found.append(f"the replicas of group {group} differ, and say that all is well: {stands}")
     return found
 
 
@@ -261,16 +251,7 @@ def verify_files(verdict: Verdict, nodes: Nodes, damaged: dict[str, str]) -> str
 
 
 def _verify(directories: list[str]) -> dict[str, Any] | None:
-    command = [
-        sys.executable,
-        "-m",
-        "raftq",
-        "log",
-        "verify",
-        "--json",
-        "--allow-partial",
-        *directories,
-    ]
+    command = [sys.executable, "-m", "raftq", "log", "verify", "--json", "--allow-partial", *directories]
     done = subprocess.run(
         command,
         capture_output=True,

@@ -82,13 +82,9 @@ def arguments_of(words: list[str]) -> argparse.Namespace:
     )
     mode = parser.add_mutually_exclusive_group(required=True)
     mode.add_argument("--seconds", type=float, help="how long to inject faults; 0 runs each once")
-    mode.add_argument(
-        "--progress", action="store_true", help="make hardware slow; calls must end in time"
-    )
+    mode.add_argument("--progress", action="store_true", help="make hardware slow; calls must end in time")
     mode.add_argument("--conditions", type=_conditions, help="--progress with these conditions")
-    mode.add_argument(
-        "--benchmark", action="store_true", help="measure throughput on slow disks and links"
-    )
+    mode.add_argument("--benchmark", action="store_true", help="measure throughput on slow disks and links")
     parser.add_argument("--seed", type=int, help="seed of the fault schedule; random by default")
     parser.add_argument("--faults", help="comma-separated fault names; see below")
     parser.add_argument("--nodes", type=int, choices=(3, 5), default=3)
@@ -251,10 +247,7 @@ async def _run(
 ) -> dict[str, Any]:
     _cancel_on_signals()
     progress = lambda text: print(text, file=sys.stderr, flush=True)  # noqa: E731 - one line.
-    progress(
-        f"tools/chaos: seed {wanted.seed}, {wanted.nodes} nodes, {wanted.seconds:g} s of "
-        f"{', '.join(faults)}"
-    )
+    progress(f"tools/chaos: seed {wanted.seed}, {wanted.nodes} nodes, {wanted.seconds:g} s of {', '.join(faults)}")
     for name, reason in missing.items():
         progress(f"tools/chaos: {name} is skipped: {reason}")
     run = Run(
@@ -271,17 +264,10 @@ async def _run(
         async with asyncio.timeout(wanted.seconds + AROUND_SECONDS):
             await run.run()
     except TimeoutError:
-        outcome.verdict.add(
-            f"the run did not end within {AROUND_SECONDS:g} s of its time of faults"
-        )
+        outcome.verdict.add(f"the run did not end within {AROUND_SECONDS:g} s of its time of faults")
     kept = str(place) if outcome.verdict.violations or wanted.keep is not None else ""
     report = as_object(
-        outcome,
-        seed=wanted.seed,
-        nodes=wanted.nodes,
-        seconds=wanted.seconds,
-        missing=missing,
-        kept=kept,
+        outcome, seed=wanted.seed, nodes=wanted.nodes, seconds=wanted.seconds, missing=missing, kept=kept
     )
     if wanted.faults:
         report["repeat"] += f" --faults {wanted.faults}"

@@ -53,9 +53,7 @@ class Network:
         if self.can_filter:
             for name in self.addresses:
                 self._filter(
-                    name,
-                    "add table inet chaos\n"
-                    "add chain inet chaos input { type filter hook input priority 0; }\n",
+                    name, "add table inet chaos\nadd chain inet chaos input { type filter hook input priority 0; }\n"
                 )
 
     can_filter = True
@@ -84,9 +82,7 @@ class Network:
 
     def reset(self, percent: int) -> None:
         """So many packets of TCP connections are answered by a reset."""
-        self._everywhere(
-            f"meta l4proto tcp numgen random mod 100 < {percent} reject with tcp reset"
-        )
+        self._everywhere(f"meta l4proto tcp numgen random mod 100 < {percent} reject with tcp reset")
 
     def heal(self) -> None:
         """Everybody reaches everybody."""
@@ -119,7 +115,6 @@ def is_served(voters: list[str], cuts: Iterable[Cut]) -> bool:
     """Whether a group of these voters has one whom its clients reach, and who reaches a majority."""
     gone = set(both(cuts))
     return any(
-        (CLIENTS, name) not in gone
-        and 2 * sum((name, other) not in gone for other in voters) > len(voters)
+        (CLIENTS, name) not in gone and 2 * sum((name, other) not in gone for other in voters) > len(voters)
         for name in voters
     )

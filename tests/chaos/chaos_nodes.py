@@ -62,28 +62,14 @@ class Layer:
 
     def heal(self) -> None:
         """No errors, no stalls, the right time."""
-        self.set(
-            sync_errors=0,
-            write_errors=0,
-            sync_stall_until=0,
-            write_stall_until=0,
-            clock_offset=0,
-            spares=0,
-        )
+        self.set(sync_errors=0, write_errors=0, sync_stall_until=0, write_stall_until=0, clock_offset=0, spares=0)
 
 
 class Nodes(Processes):
     """A cluster of node processes, each on its own machine of the network."""
 
     def __init__(
-        self,
-        count: int,
-        *,
-        data: Path,
-        network: Network,
-        layer: Path | None,
-        recording: bool = False,
-        groups: int = 0,
+        self, count: int, *, data: Path, network: Network, layer: Path | None, recording: bool = False, groups: int = 0
     ) -> None:
         super().__init__(count, data=data, groups=groups)
         self._network = network
@@ -169,9 +155,7 @@ class Nodes(Processes):
         for name, status in (await self.statuses()).items():
             for group in status["groups"]:
                 if group["role"] == "leader":
-                    newest[group["group"]] = max(
-                        newest.get(group["group"], (0, "")), (group["term"], name)
-                    )
+                    newest[group["group"]] = max(newest.get(group["group"], (0, "")), (group["term"], name))
         return {group: name for group, (_, name) in sorted(newest.items())}
 
     async def close(self) -> None:

@@ -88,11 +88,7 @@ class Image:
     def make(self, changes: list[Change]) -> str:
         synced = {each.inode: each.offset for each in changes if each.kind == "S"}
         directories = {each.inode: each.offset for each in changes if each.kind == "D"}
-        data = [
-            each
-            for each in changes
-            if each.kind in "WZ" and each.sequence > synced.get(each.inode, 0)
-        ]
+        data = [each for each in changes if each.kind in "WZ" and each.sequence > synced.get(each.inode, 0)]
         paths = {
             path.stat().st_ino: path
             for where in (self._saved, self._directory)

@@ -50,10 +50,7 @@ async def check(seed: int, fixed: Conditions | None, place: Path, layer: Path) -
     print(f'tools/chaos: seed {seed}, conditions "{conditions}"', file=sys.stderr, flush=True)
     testbed = RealTestbed(conditions, build_network(conditions.nodes), place / "data", layer)
     calls = CallHistory(on_this_machine(conditions), lambda: time.monotonic() - began)
-    phases, nodes = (
-        ProgressPhases(testbed, calls, generator(seed, "progress"), EXERCISES),
-        testbed.nodes,
-    )
+    phases, nodes = (ProgressPhases(testbed, calls, generator(seed, "progress"), EXERCISES), testbed.nodes)
     try:
         await phases.run(on_this_machine(conditions.fast()))
         await testbed.close_clients()
@@ -100,12 +97,7 @@ class Case(NamedTuple):
 CASES = (
     Case("syncs of 0.5 s", Conditions(groups=3, sync=0.5), 40),
     Case("client at 4 Mbit/s, sends", Conditions(groups=3, client_mbit=4, message=400_000), 20),
-    Case(
-        "client at 4 Mbit/s, consumes",
-        Conditions(groups=3, client_mbit=4, message=400_000),
-        40,
-        consumes=True,
-    ),
+    Case("client at 4 Mbit/s, consumes", Conditions(groups=3, client_mbit=4, message=400_000), 40, consumes=True),
     Case("client 700 ms away", Conditions(groups=3, client_round_trip=0.7), 20),
     Case("nodes at 100 Mbit/s, 12 MB", Conditions(groups=3, mbit=100, message=12_000_000), 20),
 )
@@ -190,15 +182,9 @@ async def _consume(client: AsyncClient, count: int, seconds: float) -> tuple[int
 
 def as_text(report: dict[str, Any]) -> str:
     rows = report["rows"]
-    lines = (
-        table_lines([list(rows[0]), *(list(map(str, row.values())) for row in rows)])
-        if rows
-        else []
-    )
+    lines = table_lines([list(rows[0]), *(list(map(str, row.values())) for row in rows)]) if rows else []
     if "elections" in report:
-        lines.append(
-            f"at most {report['elections']} elections and {report['transfers']} transfers in a group"
-        )
+        lines.append(f"at most {report['elections']} elections and {report['transfers']} transfers in a group")
     lines += [f"VIOLATION: {text}" for text in report["violations"]]
     if report["kept"]:
         lines.append(f"data and logs are in {report['kept']}")

@@ -24,15 +24,7 @@ from typing import Any
 from chaos_clients import JOBS, ORDERS, ORDERS_PARTITIONS, PROBES, QUEUES, VISIBILITY_SECONDS
 from chaos_faults import Fault
 from chaos_history import Probes
-from chaos_judge import (
-    Times,
-    Verdict,
-    judge_histories,
-    judge_replicas,
-    judge_sizes,
-    read_log,
-    verify_files,
-)
+from chaos_judge import Times, Verdict, judge_histories, judge_replicas, judge_sizes, read_log, verify_files
 from chaos_network import CLIENTS, Network
 from chaos_nodes import Nodes, environment
 from chaos_stage import Stage, ViolationError
@@ -221,8 +213,7 @@ class Run:
             gap = stage.gap(ended)
             self.outcome.episodes.append(Episode(name, begun, ended, gap, stage.done))
             self._say(
-                f"{name:<14} gap {gap * 1e3:5.0f} ms, well after {ended - begun:4.1f} s  "
-                f"({'; '.join(stage.done)})"
+                f"{name:<14} gap {gap * 1e3:5.0f} ms, well after {ended - begun:4.1f} s  ({'; '.join(stage.done)})"
             )
         for role, process in self._clients.items():
             if process.poll() is not None:
@@ -260,9 +251,7 @@ class Run:
         deadline = time.monotonic() + DRAIN_SECONDS
         while (depth := await self._depth(client)) and self._is_alive("consumers"):
             if time.monotonic() > deadline:
-                self.outcome.verdict.add(
-                    f"{depth} messages were not consumed within {DRAIN_SECONDS:g} s of the end"
-                )
+                self.outcome.verdict.add(f"{depth} messages were not consumed within {DRAIN_SECONDS:g} s of the end")
                 break
             await asyncio.sleep(0.1)
         self._tell("drained")
@@ -286,9 +275,7 @@ class Run:
             if time.monotonic() > deadline:
                 self._tell("explain")
                 await asyncio.sleep(1.0)
-                raise ViolationError(
-                    f"the {role} did not end within {seconds:g} s; {role}.log says where they wait"
-                )
+                raise ViolationError(f"the {role} did not end within {seconds:g} s; {role}.log says where they wait")
             await asyncio.sleep(0.02)
         if self._clients[role].returncode:
             raise ViolationError(f"the client process of {role} failed; see {role}.log")

@@ -66,9 +66,7 @@ class Stage:
 
     def cut(self, cuts: list[Cut]) -> None:
         """Let these packets vanish; a group that has no majority anywhere may stand still."""
-        self.excused |= {
-            group for group, voters in self.voters.items() if not is_served(voters, cuts)
-        }
+        self.excused |= {group for group, voters in self.voters.items() if not is_served(voters, cuts)}
         self.network.cut(cuts)
 
     def gap(self, end: float) -> float:
@@ -113,9 +111,7 @@ class Stage:
             if not self.nodes.is_running(name):
                 raise ViolationError(f"after healing, {self.nodes.last_words(name)}")
             if time.monotonic() > deadline:
-                raise ViolationError(
-                    f"{RECOVER_SECONDS:g} s after healing {name} is not ready: {'; '.join(reasons)}"
-                )
+                raise ViolationError(f"{RECOVER_SECONDS:g} s after healing {name} is not ready: {'; '.join(reasons)}")
             await asyncio.sleep(_LOOK_SECONDS)
 
     async def recover(self) -> None:
@@ -132,9 +128,7 @@ class Stage:
         deadline = self.healed_at + RECOVER_SECONDS
         while not self.probes.all_since(self.healed_at, _PROBES_WANTED):
             if time.monotonic() > deadline:
-                raise ViolationError(
-                    f"{RECOVER_SECONDS:g} s after healing a partition accepts no message"
-                )
+                raise ViolationError(f"{RECOVER_SECONDS:g} s after healing a partition accepts no message")
             await asyncio.sleep(_LOOK_SECONDS)
         for name in self.nodes.names:
             if name not in self.damaged:

@@ -54,9 +54,7 @@ class RealTestbed:
 
     def __init__(self, conditions: Conditions, network: Network, data: Path, layer: Path) -> None:
         data.mkdir()
-        self.nodes = Nodes(
-            conditions.nodes, data=data, network=network, layer=layer, groups=conditions.groups
-        )
+        self.nodes = Nodes(conditions.nodes, data=data, network=network, layer=layer, groups=conditions.groups)
         self._conditions = conditions
         self._relay = Relay(network, links_of(conditions, self.nodes.names))
         self._bursts: list[asyncio.Task[None]] = []
@@ -64,9 +62,7 @@ class RealTestbed:
         self._highest: dict[int, int] = {}
         self._loops = {host: asyncio.new_event_loop() for host in MACHINES}
         self._threads = [
-            threading.Thread(
-                target=_serve, args=(loop, network.namespace(MACHINES[host])), daemon=True
-            )
+            threading.Thread(target=_serve, args=(loop, network.namespace(MACHINES[host])), daemon=True)
             for host, loop in self._loops.items()
         ]
         for thread in self._threads:
@@ -140,15 +136,10 @@ class RealTestbed:
         """Terms come from the nodes that answer in time, and transfers from their logs."""
         for status in (await self.nodes.statuses()).values():
             for each in status["groups"]:
-                self._highest[each["group"]] = max(
-                    self._highest.get(each["group"], 0), each["term"]
-                )
+                self._highest[each["group"]] = max(self._highest.get(each["group"], 0), each["term"])
         logs = "".join(self.nodes.log_path(name).read_text() for name in self.nodes.names)
         transfers = collections.Counter(map(int, _TRANSFER.findall(logs)))
-        return {
-            group: TermCounts(term - transfers[group], transfers[group])
-            for group, term in self._highest.items()
-        }
+        return {group: TermCounts(term - transfers[group], transfers[group]) for group, term in self._highest.items()}
 
     async def close(self) -> None:
         self.speed_up()

@@ -59,10 +59,7 @@ BROKEN = {
     "refused and stored": ([*SENT, ["refused", 3.0, "a-1"]], LOG),
     "never delivered": (SENT[:5], LOG),
     "unexpected error": ([*SENT, ["failed", 3.0, "send", "Corrupted", "unknown", "?"]], LOG),
-    "full, but no disk was": (
-        [*SENT, ["failed", 3.0, "send", "StorageFull", "not_applied", "?"]],
-        LOG,
-    ),
+    "full, but no disk was": ([*SENT, ["failed", 3.0, "send", "StorageFull", "not_applied", "?"]], LOG),
     "a client broke": ([*SENT, ["broken", 3.0, "Traceback"]], LOG),
     "order": (
         [*SENT[:2], ["ack", 1.2, "orders", 0, 1, "a-1"], ["ack", 2.2, "orders", 0, 0, "a-2"]],
@@ -224,10 +221,7 @@ def test_without_root_it_says_so(monkeypatch, capsys):
 
 def test_a_missing_program_is_named(monkeypatch, tmp_path):
     monkeypatch.setattr(chaos_capabilities.shutil, "which", lambda _: None)
-    for check in (
-        chaos_capabilities.check_filter,
-        lambda: chaos_capabilities.build_layer(tmp_path),
-    ):
+    for check in (chaos_capabilities.check_filter, lambda: chaos_capabilities.build_layer(tmp_path)):
         with pytest.raises(chaos_capabilities.MissingError, match="needed"):
             check()
     faults, reasons, layer = chaos_main.usable(["split", "kill_leader", "fsync_error"], tmp_path)

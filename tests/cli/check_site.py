@@ -28,9 +28,7 @@ sudo() { raftq "$@"; }
 
 def commands_in(remedy, **variables):
     """The arguments of each command, as a shell reads them."""
-    output = subprocess.check_output(
-        ["/bin/sh", "-c", RECORDERS + remedy], env=variables, text=True
-    )
+    output = subprocess.check_output(["/bin/sh", "-c", RECORDERS + remedy], env=variables, text=True)
     return [line.split("\0")[:-1] for line in output.splitlines()]
 
 

@@ -39,11 +39,7 @@ DESCRIPTION = QueueDescription(
     Outlook(2, 35.2, 1_700_000_000.0),
 )
 REASONS = [
-    Reason(
-        "no_credit",
-        "3 messages are ready, and 1 consumer is connected without credit",
-        {"ready": 3},
-    ),
+    Reason("no_credit", "3 messages are ready, and 1 consumer is connected without credit", {"ready": 3}),
     Reason("replica_damaged", "the replica of group 1 on n2: it is being repaired", {"node": "n2"}),
 ]
 LETTER = DeadLetter(
@@ -83,18 +79,10 @@ STATUS = {
     "problem": None,
     "nodes": [
         {"name": "n1", "peer": "h:1", "client": None, "up": True, "load": LOAD},
-        {
-            "name": "n2",
-            "peer": "h:2",
-            "client": None,
-            "up": False,
-            "load": LOAD | {"age_us": 9_000_000},
-        },
+        {"name": "n2", "peer": "h:2", "client": None, "up": False, "load": LOAD | {"age_us": 9_000_000}},
         {"name": "n3", "peer": "h:3", "client": None, "up": False, "load": None},
     ],
-    "busiest": [
-        {"queue": "orders", "partition": 1, "published": 1100.0, "delivered": 0.4, "settled": 0.0}
-    ],
+    "busiest": [{"queue": "orders", "partition": 1, "published": 1100.0, "delivered": 0.4, "settled": 0.0}],
     "groups": [
         {
             "group": 0,

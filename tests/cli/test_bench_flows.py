@@ -9,10 +9,7 @@ import pytest
 from bench import publish
 from raftq.bench.brokers.driver import find_program
 
-pytestmark = [
-    pytest.mark.cluster,
-    pytest.mark.skipif(sys.platform != "linux", reason="uses /proc and prctl"),
-]
+pytestmark = [pytest.mark.cluster, pytest.mark.skipif(sys.platform != "linux", reason="uses /proc and prctl")]
 
 
 def tiny_run(*parts):

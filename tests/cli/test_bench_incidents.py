@@ -54,6 +54,4 @@ def test_every_subscription_has_workers_and_no_name_is_shared_with_a_neighbour(i
     assert len({task.name for task in tasks}) == len(tasks)
     assert len({pool.name for pool in pools}) == len(pools)
     served = {(queue.name, pool.subscription) for pool in pools for queue in pool.queues}
-    assert served == {
-        (task.queue.name, each) for task in tasks for each in task.queue.subscriptions
-    }
+    assert served == {(task.queue.name, each) for task in tasks for each in task.queue.subscriptions}

@@ -93,12 +93,8 @@ def test_only_an_overtaken_message_of_the_same_producer_and_lane_is_reordered():
     assert ledger.reordered == 1
 
 
-@pytest.mark.parametrize(
-    ("producers", "consumers"), [(1, 1), (7, 1), (1, 7), (5, 4), (0, 3), (3, 0)]
-)
-def test_each_client_runs_once_and_producers_share_no_generator_with_consumers(
-    producers, consumers
-):
+@pytest.mark.parametrize(("producers", "consumers"), [(1, 1), (7, 1), (1, 7), (5, 4), (0, 3), (3, 0)])
+def test_each_client_runs_once_and_producers_share_no_generator_with_consumers(producers, consumers):
     workload = Workload(producers=producers, consumers=consumers, backlog=1)
     for count in range(1, producers + consumers + 1):
         shares = [Share(workload, None, ("queue",), number, count) for number in range(count)]

@@ -15,17 +15,9 @@ def report(machine="Abacus", **seconds):
     return {
         "datetime": "2026-12-17T14:00:00.123+00:00",
         "commit_info": {"id": "0123456789abcdef", "dirty": True},
-        "machine_info": {
-            "python_version": "3.11.7",
-            "machine": "x86_64",
-            "cpu": {"brand_raw": machine, "count": 2},
-        },
+        "machine_info": {"python_version": "3.11.7", "machine": "x86_64", "cpu": {"brand_raw": machine, "count": 2}},
         "benchmarks": [
-            {
-                "name": f"test_{name}",
-                "stats": {"min": took},
-                "extra_info": {"units": 10, "budget_ns": 100},
-            }
+            {"name": f"test_{name}", "stats": {"min": took}, "extra_info": {"units": 10, "budget_ns": 100}}
             for name, took in seconds.items()
         ],
     }

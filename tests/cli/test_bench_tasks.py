@@ -19,9 +19,7 @@ from raftq.bench.brokers.processes import costs_of, has_ended
 from raftq.version import VERSION
 
 needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="uses /proc and prctl")
-needs_redis = pytest.mark.skipif(
-    not find_program("redis-server"), reason="needs redis-server on the PATH"
-)
+needs_redis = pytest.mark.skipif(not find_program("redis-server"), reason="needs redis-server on the PATH")
 needs_postgres = pytest.mark.skipif(not find_postgres(), reason="needs PostgreSQL's initdb")
 
 

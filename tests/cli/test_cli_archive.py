@@ -24,24 +24,17 @@ def check_prunes_are_announced(run, objects, monkeypatch, destination):
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("kind", ["directory", "s3"])
-def test_a_killed_archiver_is_resumed_and_audited(
-    tmp_path, run, objects, request, monkeypatch, kind
-):
+def test_a_killed_archiver_is_resumed_and_audited(tmp_path, run, objects, request, monkeypatch, kind):
     pytest.importorskip("pyspark", reason="pyspark is not installed")
     destination = request.getfixturevalue("s3") if kind == "s3" else str(tmp_path / "copy")
     store, ledger = open_store(destination), tmp_path / "ledger"
 
     async def main():
-        async with (
-            Processes(1, data=tmp_path / "data") as nodes,
-            AsyncClient(nodes.url, ledger=ledger) as client,
-        ):
+        async with Processes(1, data=tmp_path / "data") as nodes, AsyncClient(nodes.url, ledger=ledger) as client:
             await client.create_queue("q")
             await client.send("q", b"first")
             command = ("archive", destination, "--url", nodes.url)
-            process = await asyncio.create_subprocess_exec(
-                sys.executable, "-m", "raftq", *command, "--follow"
-            )
+            process = await asyncio.create_subprocess_exec(sys.executable, "-m", "raftq", *command, "--follow")
             try:
                 while len(store.names("chain")) < 2:
                     assert process.returncode is None
@@ -56,9 +49,7 @@ def test_a_killed_archiver_is_resumed_and_audited(
             await client.send("q", b"not archived")
 
     asyncio.run(main())
-    assert (
-        "acknowledged" in run("queue", "history", "q", "--offset", 0, "--data", destination).stdout
-    )
+    assert "acknowledged" in run("queue", "history", "q", "--offset", 0, "--data", destination).stdout
     assert "proven from" in run("audit", destination).stdout
     [report] = objects("audit", destination, "--ledger", ledger)
     [acknowledged] = [each for each in report["audits"] if each["name"] == "acknowledged"]
@@ -77,9 +68,7 @@ def test_a_killed_archiver_is_resumed_and_audited(
     assert (result.exit_code, "AuditIncomplete" in result.stderr) == (1, True)
 
 
-@pytest.mark.parametrize(
-    "arguments", [("copy", "--keep-for", "0"), ("copy", "--dry-run"), ("ftp://copy",), ("",)]
-)
+@pytest.mark.parametrize("arguments", [("copy", "--keep-for", "0"), ("copy", "--dry-run"), ("ftp://copy",), ("",)])
 def test_bad_arguments_are_refused_before_connecting(run, arguments):
     assert run("archive", *arguments).exit_code == 2
 

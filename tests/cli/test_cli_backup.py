@@ -50,9 +50,7 @@ def test_a_queue_is_backed_up_and_restored_beside_itself(tmp_path, run, objects)
 
 @pytest.mark.usefixtures("client")
 @pytest.mark.parametrize("is_chosen", [False, True])
-def test_a_restore_continues_with_its_backup_unless_one_is_chosen(
-    tmp_path, run, monkeypatch, is_chosen
-):
+def test_a_restore_continues_with_its_backup_unless_one_is_chosen(tmp_path, run, monkeypatch, is_chosen):
     repository = BackupRepository(DirectoryStore(tmp_path))
     begun, newest = (Manifest("c", time, False, {}, "0" * 64, []) for time in (5, 6))
     for each in begun, newest:
@@ -72,8 +70,7 @@ def test_a_restore_continues_with_its_backup_unless_one_is_chosen(
 
 
 @pytest.mark.parametrize(
-    ("complete", "flags", "status"),
-    [(["q"], (), 0), (["q"], ("--strict",), 1), (["__audit"], (), 1)],
+    ("complete", "flags", "status"), [(["q"], (), 0), (["q"], ("--strict",), 1), (["__audit"], (), 1)]
 )
 def test_a_backup_that_lacks_a_queue_is_not_called_intact(tmp_path, run, complete, flags, status):
     store, users = DirectoryStore(tmp_path), sha256(b"").hexdigest()

@@ -25,17 +25,8 @@ def test_bench_leaves_a_cluster_as_it_was(tmp_path):
         async with Processes(1, data=tmp_path / "data") as processes, processes.client() as client:
             await client.create_queue("bench")
             await client.send("bench", b"mine")
-            options = (
-                "--seconds",
-                0.2,
-                "--rounds",
-                2,
-                "--results",
-                tmp_path / "new" / "rows.jsonl",
-            )
-            done = await asyncio.to_thread(
-                raftq, "bench", "publishers-1", "--url", processes.url, *options
-            )
+            options = ("--seconds", 0.2, "--rounds", 2, "--results", tmp_path / "new" / "rows.jsonl")
+            done = await asyncio.to_thread(raftq, "bench", "publishers-1", "--url", processes.url, *options)
             assert done.returncode == 0, done.stderr
             assert [queue.name for queue in await client.list_queues()] == ["bench"]
             assert [message.body for message in await client.receive("bench")] == [b"mine"]
@@ -48,17 +39,7 @@ def test_bench_leaves_a_cluster_as_it_was(tmp_path):
 def test_bench_leaves_nothing_when_it_is_ended(tmp_path):
     """Also where Ctrl-C is ignored, as in what a script has put in the background."""
     bench = subprocess.Popen(
-        [
-            "/bin/sh",
-            "-c",
-            "trap '' INT; exec \"$@\"",
-            "sh",
-            sys.executable,
-            "-m",
-            "raftq",
-            "bench",
-            "--json",
-        ],
+        ["/bin/sh", "-c", "trap '' INT; exec \"$@\"", "sh", sys.executable, "-m", "raftq", "bench", "--json"],
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
         env=os.environ | {"TMPDIR": str(tmp_path)},
@@ -85,9 +66,7 @@ def test_bench_leaves_nothing_when_it_is_ended(tmp_path):
         ("raftq://127.0.0.1:1", False, False, ""),
     ],
 )
-def test_a_benchmark_says_that_its_nodes_are_local(
-    monkeypatch, capsys, variable, is_local, as_json, said
-):
+def test_a_benchmark_says_that_its_nodes_are_local(monkeypatch, capsys, variable, is_local, as_json, said):
     monkeypatch.setenv("RAFTQ_URL", variable)
     monkeypatch.setattr(reporter, "print_results", print)
     with reporter.reporting(0, as_json=as_json, is_local=is_local):

@@ -26,9 +26,7 @@ def test_every_part_is_measured_and_plotted(run, tmp_path, monkeypatch):
     monkeypatch.setattr(ageing, "_SAMPLES", 1)
     monkeypatch.setattr(ageing, "_RESTARTS", 1)
     plot, sizes = tmp_path / "ageing.png", ("--jobs", "100", "--messages", "100", "--keys", "20")
-    result = run(
-        "bench", "ageing", *sizes, "--audit-retention", "1d", "--plot", str(plot), "--json"
-    )
+    result = run("bench", "ageing", *sizes, "--audit-retention", "1d", "--plot", str(plot), "--json")
     assert result.exit_code == 0, result.stderr
     row = json.loads(result.stdout)
     assert min(row["aged_disk_factor"], row["log_restart_factor"]) > 0
@@ -36,7 +34,5 @@ def test_every_part_is_measured_and_plotted(run, tmp_path, monkeypatch):
     assert (row["splitting_compactions"], row["splitting_p99_factor"]) == (0, None)
     assert (row["compactions"], row["p99_factor"]) == (0, None)
     # The protocol lets a batch travel whole while a quarter of it is retained.
-    assert (
-        row["keys_values_megabytes"] < row["keys_load_megabytes"] < 4 * row["keys_values_megabytes"]
-    )
+    assert row["keys_values_megabytes"] < row["keys_load_megabytes"] < 4 * row["keys_values_megabytes"]
     assert plot.read_bytes().startswith(b"\x89PNG")

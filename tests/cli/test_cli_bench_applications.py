@@ -18,9 +18,7 @@ def variant(name, server_seconds, **options):
     times = iter(server_seconds)
 
     async def turn(messages):
-        return turns.TurnCosts(
-            Measurement(messages, 0, seconds=2, client_cpu_seconds=1), next(times)
-        )
+        return turns.TurnCosts(Measurement(messages, 0, seconds=2, client_cpu_seconds=1), next(times))
 
     return turns.Variant(name, turn, "1.7.1", **options)
 
@@ -35,9 +33,7 @@ async def measure_pairs(_workloads, plan):
 @pytest.fixture
 def rows():
     rows = []
-    plan = turns.ApplicationBenchPlan(
-        messages=1_000, rounds=3, has_peers=True, begin=str, add=rows.append
-    )
+    plan = turns.ApplicationBenchPlan(messages=1_000, rounds=3, has_peers=True, begin=str, add=rows.append)
     asyncio.run(measure_pairs([], plan))
     return rows
 

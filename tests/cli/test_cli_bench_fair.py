@@ -15,11 +15,7 @@ RESULTS = {
         "cpu_ratio": 5.0,
         "extra_rss_megabytes": 100.1,
     },
-    ("limited_rate", 500, 15): {
-        "achieved_rate": 470.0,
-        "rate_error_percent": -6.0,
-        "client_errors": 0,
-    },
+    ("limited_rate", 500, 15): {"achieved_rate": 470.0, "rate_error_percent": -6.0, "client_errors": 0},
 }
 
 
@@ -43,9 +39,7 @@ def test_results_are_printed_as_a_table(run, monkeypatch, only, figures):
     assert printed == ["fair", "1,000", "100", "500", *figures]
 
 
-@pytest.mark.parametrize(
-    "arguments", [("--messages", 10**15), ("--keys", 10**7), ("--rate", 0), ("--only", "all")]
-)
+@pytest.mark.parametrize("arguments", [("--messages", 10**15), ("--keys", 10**7), ("--rate", 0), ("--only", "all")])
 def test_impossible_sizes_are_usage_errors(run, arguments):
     assert run("bench", "fair", *arguments).exit_code == 2
 

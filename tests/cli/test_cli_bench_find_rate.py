@@ -75,9 +75,7 @@ def test_one_pause_does_not_lower_the_result():
         ((0.2, 0.0, 0.001), 0.1, "unknown", "no core and no disk"),
     ],
 )
-def test_find_bottleneck_names_the_resource_that_limited_the_rate(
-    second_node, generator_share, kind, said
-):
+def test_find_bottleneck_names_the_resource_that_limited_the_rate(second_node, generator_share, kind, said):
     nodes = [NodeStrain("n1", 0.1, 0.0, 0.0), NodeStrain("n2", *second_node)]
     is_limit = generator_share > 0.9
     found = find_bottleneck(nodes, generator_share=generator_share, is_generator_limit=is_limit)
@@ -104,10 +102,7 @@ def modelled(monkeypatch):
             figures = {each.name: 0 for each in fields(Report) if each.default is MISSING}
             figures |= {"sent_per_second": workload.rate, "received_per_second": workload.rate}
             figures |= {"acknowledge": Histogram(), "receive": Histogram(), "timeline": ()}
-            figures |= {
-                "workload": workload,
-                "strains": (Strain(busy_share=workload.rate / 5_000),),
-            }
+            figures |= {"workload": workload, "strains": (Strain(busy_share=workload.rate / 5_000),)}
             figures |= figures_at(workload.rate)
             figures["receive"].record(figures.pop("latency", 0.001))
             return Report(**figures)
@@ -122,9 +117,7 @@ def modelled(monkeypatch):
     return install
 
 
-@pytest.mark.parametrize(
-    "beyond", [{"latency": 0.03}, {"received_per_second": 4_000}, {"unsent": 1}, {"failed": 1}]
-)
+@pytest.mark.parametrize("beyond", [{"latency": 0.03}, {"received_per_second": 4_000}, {"unsent": 1}, {"failed": 1}])
 def test_a_rate_holds_only_if_everything_keeps_up(run, modelled, beyond):
     modelled(lambda rate: beyond if rate > 5_000 else {})
     result = run("bench", "load", "--find-rate", "--p99", "20ms", "--json")

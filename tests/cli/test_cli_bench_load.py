@@ -195,17 +195,11 @@ def test_a_generator_that_dies_gives_an_error_and_no_report(node, monkeypatch):
 
     monkeypatch.setattr(subprocess, "Popen", remember)
     with pytest.raises(ConnectionFailed, match="has ended early"):
-        measure(
-            node,
-            Workload(rate=10, seconds=600),
-            launcher=local_processes,
-            on_second=lambda _: started[0].kill(),
-        )
+        measure(node, Workload(rate=10, seconds=600), launcher=local_processes, on_second=lambda _: started[0].kill())
 
 
 @pytest.mark.parametrize(
-    "load",
-    ["--backlog 10000000000", "--rate 1000000000 --retain log", "--rate 1000000000 --delay 5"],
+    "load", ["--backlog 10000000000", "--rate 1000000000 --retain log", "--rate 1000000000 --delay 5"]
 )
 def test_a_backlog_that_no_disk_holds_is_refused(run, load):
     result = run("bench", "load", *load.split(), "--message-size", "1MiB")
@@ -227,8 +221,7 @@ def test_a_tenant_needs_permissions_only_on_the_queues_of_the_load(run, node):
 
 
 @pytest.mark.parametrize(
-    ("number", "is_local"),
-    [(signal.SIGINT, False), (signal.SIGHUP, False), (signal.SIGINT, True)],
+    ("number", "is_local"), [(signal.SIGINT, False), (signal.SIGHUP, False), (signal.SIGINT, True)]
 )
 def test_an_interrupt_removes_the_queues_and_the_temporary_nodes(number, is_local, tmp_path):
     environment = os.environ | {"TMPDIR": str(tmp_path)}
@@ -236,12 +229,7 @@ def test_an_interrupt_removes_the_queues_and_the_temporary_nodes(number, is_loca
         del environment["RAFTQ_URL"], environment["RAFTQ_TLS_CA"]
     command = [sys.executable, "-m", "raftq", "bench", "load", "--rate", "10", "--seconds", "600"]
     with subprocess.Popen(
-        command,
-        env=environment,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-        process_group=0,
+        command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, process_group=0
     ) as process:
         try:
             assert ("temporary local nodes" in process.stdout.readline()) is is_local

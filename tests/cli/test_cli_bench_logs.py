@@ -33,11 +33,7 @@ def test_singles_are_sent_once_and_each_is_a_batch_and_an_entry(tmp_path):
 
     rows = loop.run(measure())
     stored = [
-        [
-            batch.read_header(body).count
-            for _, body in commands(found.entry)
-            if bytes(100) in bytes(body)
-        ]
+        [batch.read_header(body).count for _, body in commands(found.entry) if bytes(100) in bytes(body)]
         for replica in verify_logs([tmp_path])[0]
         for found in entries_of(replica.directory)
     ]

@@ -70,8 +70,6 @@ def test_the_tables_show_the_ratios_and_the_work(capsys):
 @pytest.mark.cluster
 @pytest.mark.parametrize("kind", NEIGHBOURS)
 def test_each_neighbour_is_at_work_on_real_nodes(kind):
-    row = json.loads(
-        raftq("bench", "neighbours", kind, "--seconds", "1", "--json", timeout=500).stdout
-    )
+    row = json.loads(raftq("bench", "neighbours", kind, "--seconds", "1", "--json", timeout=500).stdout)
     assert row["seconds"] >= 1
     assert min(row["neighbour_work"].values()) > 0

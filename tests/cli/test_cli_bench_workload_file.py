@@ -25,9 +25,7 @@ def read(tmp_path):
     return read_text
 
 
-@pytest.mark.parametrize(
-    "data", [EXAMPLE, EXAMPLE.replace("\n", "\r\n").encode("utf-16"), "\ufeff---\n" + EXAMPLE]
-)
+@pytest.mark.parametrize("data", [EXAMPLE, EXAMPLE.replace("\n", "\r\n").encode("utf-16"), "\ufeff---\n" + EXAMPLE])
 def test_the_example(read, data):
     fields, seeks_rate = read(data)
     assert not seeks_rate
@@ -45,10 +43,7 @@ def test_the_example(read, data):
         ("keyDistributor: RANDOM_NANO", {"keys": 10_000, "key_choice": "random"}),
         ("subscriptionsPerTopic: 0\nconsumerPerSubscription: 4", {"consumers": 0}),
         ("warmupDurationMinutes: 2", {"warm_up": 120}),
-        (
-            "consumerBacklogSizeGB: 1\nsubscriptionsPerTopic: 2",
-            {"backlog": 2**19, "subscriptions": 2},
-        ),
+        ("consumerBacklogSizeGB: 1\nsubscriptionsPerTopic: 2", {"backlog": 2**19, "subscriptions": 2}),
         ("useRandomizedPayloads: false\nrandomBytesRatio: 0.5", {}),
         (
             "useRandomizedPayloads: true\nrandomBytesRatio: 0.5\nrandomizedPayloadPoolSize: 9",
@@ -68,10 +63,7 @@ def test_a_rate_of_zero_is_a_search_whose_trials_share_the_time(read):
 
 def test_a_payload_is_found_beside_the_folder_of_workloads(read, tmp_path):
     (tmp_path / "body.data").write_bytes(b"0123456789" * 2)
-    assert read("payloadFile: body.data").fields == {
-        "payload": b"0123456789" * 2,
-        "message_size": 20,
-    }
+    assert read("payloadFile: body.data").fields == {"payload": b"0123456789" * 2, "message_size": 20}
 
 
 def test_an_overridden_key_need_not_be_valid(read):

@@ -53,9 +53,7 @@ def test_the_verdict_is_what_killing_shows(start, hosts, racks, factor, risks):
     for kind, domain_of in {"node": nodes, "host": site.hosts, "rack": site.racks}.items():
         domains = sorted(set(domain_of.values()))
         losses = [[name for name in nodes if domain_of[name] == each] for each in domains]
-        assert report["survives"][kind] is (
-            all(map(site.serves_without, losses)) if losses else None
-        )
+        assert report["survives"][kind] is (all(map(site.serves_without, losses)) if losses else None)
 
 
 def test_five_copies_survive_a_second_loss_but_no_third(start):
@@ -80,9 +78,7 @@ def test_copies_that_are_still_being_made_do_not_count(start):
     assert (site.found(), site.check()["survives"]["node"]) == ([], True)
 
 
-@pytest.mark.parametrize(
-    ("risk", "hosts", "racks"), [("shared_host", "aab", ""), ("shared_rack", "abc", "xxy")]
-)
+@pytest.mark.parametrize(("risk", "hosts", "racks"), [("shared_host", "aab", ""), ("shared_rack", "abc", "xxy")])
 def test_a_third_host_or_rack_and_a_rebalance_spread_the_replicas(start, risk, hosts, racks):
     site = start(hosts, racks)
     site.apply([["cluster", "configure", "--no-auto-rebalance"]])
@@ -135,10 +131,7 @@ def test_nodes_that_fail_are_reported_at_once_and_leave_things_unchecked(start, 
     site = start(**{"admin_verifier": verifier()} if secured else {})
     first = site.leader(0)
     second = next(name for name in site.names if name != first)
-    for name, risk, unseen in [
-        (first, "node_down", "disk_full"),
-        (second, "no_quorum", "backup_old"),
-    ]:
+    for name, risk, unseen in [(first, "node_down", "disk_full"), (second, "no_quorum", "backup_old")]:
         getattr(site.machines[name], fault)()
         report = site.check()
         assert report["survives"]["node"] is False
@@ -226,9 +219,7 @@ def test_an_expired_or_expiring_token_is_replaced(start, seconds):
 
 def test_an_expired_token_outlasts_the_new_ones_of_others_but_blocks_none(start, monkeypatch):
     def create(digit, user):
-        request = ops.CREATE_TOKEN(
-            id="rqt_" + digit * 16, user=user, verifier=verifier(), expires_in=SECOND
-        )
+        request = ops.CREATE_TOKEN(id="rqt_" + digit * 16, user=user, verifier=verifier(), expires_in=SECOND)
         site.do(lambda client: client._call(request))
         site.run(2)
 

@@ -36,9 +36,7 @@ class Machine:
         monkeypatch.setattr(clock_wait, "RealClock", lambda: self)
         monkeypatch.setattr(clock_wait, "time", SimpleNamespace(sleep=self.sleep))
         monkeypatch.setattr(clock_wait, "boot_number", lambda _: BOOT)
-        monkeypatch.setattr(
-            clock_wait, "is_synchronized", lambda: self.waited >= self.synchronized_after
-        )
+        monkeypatch.setattr(clock_wait, "is_synchronized", lambda: self.waited >= self.synchronized_after)
 
     def wall(self):
         return int((self.now + self.waited) * SECOND)
@@ -95,9 +93,7 @@ def machine(tmp_path, monkeypatch):
         (-STORED, 30, None),
     ],
 )
-def test_after_a_reboot_only_a_plausible_clock_ends_the_wait(
-    machine, since_stored, uptime, expected
-):
+def test_after_a_reboot_only_a_plausible_clock_ends_the_wait(machine, since_stored, uptime, expected):
     machine.store()
     machine.now, machine.uptime = STORED + since_stored, uptime
     assert machine.seconds_until_start() == expected

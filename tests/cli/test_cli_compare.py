@@ -85,9 +85,7 @@ def fixed(monkeypatch):
             raise answer
         return answer
 
-    monkeypatch.setitem(
-        compare.CASES, "publish-1k", BenchCase(WorkloadParameters(1_024, 1, in_flight=1), find)
-    )
+    monkeypatch.setitem(compare.CASES, "publish-1k", BenchCase(WorkloadParameters(1_024, 1, in_flight=1), find))
     return found
 
 
@@ -126,20 +124,13 @@ def test_pictures_are_drawn_of_what_there_is(fakes, fixed, run, tmp_path):
     result = run("bench", "compare", *options, "--plots", tmp_path / "new")
     assert result.exit_code == 0, result.stderr
     drawn = sorted((tmp_path / "new").iterdir())
-    assert [path.name for path in drawn] == [
-        "cpu.png",
-        "latency.png",
-        "memory.png",
-        "throughput.png",
-    ]
+    assert [path.name for path in drawn] == ["cpu.png", "latency.png", "memory.png", "throughput.png"]
     assert all(path.read_bytes().startswith(b"\x89PNG") for path in drawn)
     assert str(drawn[0]) in "".join(result.stderr.split())
 
 
 @pytest.mark.parametrize(("module", "options"), [("hdrh", ()), ("matplotlib", ("--plots", "new"))])
-def test_what_measuring_lacks_is_said_before_it_begins(
-    fakes, run, monkeypatch, tmp_path, module, options
-):
+def test_what_measuring_lacks_is_said_before_it_begins(fakes, run, monkeypatch, tmp_path, module, options):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(sys.modules, module, None)
     monkeypatch.delitem(sys.modules, "hdrh.histogram", raising=False)
@@ -158,9 +149,7 @@ def test_latencies_of_rounds_are_added_up():
     assert percentile_ms(both, 99) == pytest.approx(100, rel=0.001)
 
 
-def test_data_that_is_not_sound_is_kept_and_ends_the_comparison(
-    fakes, fixed, run, monkeypatch, tmp_path
-):
+def test_data_that_is_not_sound_is_kept_and_ends_the_comparison(fakes, fixed, run, monkeypatch, tmp_path):
     fixed["raftq"] = CaseResult(Measurement(1_000, 0, 1.0, 0.1))
     fixed["fake"] = fixed["raftq"]
     monkeypatch.setattr(FakeOurs, "is_corrupted", True)
@@ -178,9 +167,7 @@ def test_data_that_is_not_sound_is_kept_and_ends_the_comparison(
 def test_a_stalled_workload_is_abandoned(fakes, run, monkeypatch):
     monkeypatch.setattr("raftq.bench.rounds._STALL_SECONDS", 0.01)
     monkeypatch.setattr("raftq.bench.rounds._STALL_FACTOR", 0)
-    stalled = BenchCase(
-        WorkloadParameters(1_024, 1, in_flight=1), lambda *_: asyncio.Event().wait()
-    )
+    stalled = BenchCase(WorkloadParameters(1_024, 1, in_flight=1), lambda *_: asyncio.Event().wait())
     monkeypatch.setitem(compare.CASES, "publish-1k", stalled)
     rows = compared(run, "--workloads", "publish-1k", "--rounds", 2)
     reasons = [row["not_measured"] for row in rows if row["broker"] == "fake"]
@@ -262,9 +249,7 @@ def test_a_release_is_fetched_once_and_kept_in_the_cache(monkeypatch, run, tmp_p
 
 def test_what_cannot_be_fetched_is_said(monkeypatch, run):
     monkeypatch.setattr(compare.PEERS["nats-new"], "server", lambda: "/no/such/server")
-    monkeypatch.setattr(
-        compare.PEERS["nats-new"], "install_command", lambda: ("no-such-tool", "get")
-    )
+    monkeypatch.setattr(compare.PEERS["nats-new"], "install_command", lambda: ("no-such-tool", "get"))
     result = run("bench", "compare", "--peers", "nats-new", "--install")
     assert result.exit_code == 1
     assert "no-such-tool is not installed" in result.stderr
@@ -273,9 +258,7 @@ def test_what_cannot_be_fetched_is_said(monkeypatch, run):
 def test_confirms_count_every_message_once():
     confirms = Confirms()
     seen = [(2, False), (4, False), (3, True), (5, False), (9, True), (10, False), (12, True)]
-    assert [confirms.confirm(number, all_before=many) for number, many in seen] == [
-        *(1, 1, 2, 1, 4, 1, 2)
-    ]
+    assert [confirms.confirm(number, all_before=many) for number, many in seen] == [*(1, 1, 2, 1, 4, 1, 2)]
 
 
 def test_children_are_counted_and_killed_with_what_they_started(tmp_path):

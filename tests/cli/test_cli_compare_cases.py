@@ -123,9 +123,7 @@ def test_latency_counts_from_when_a_message_was_due():
     answer = found("latency", Stalling(), 0.4)
     late = [each for each in answer.measured.latencies if each > 0.02]
     assert len(late) > 0.02 * answer.fields["load_per_second"] / 2
-    assert answer.measured.messages == pytest.approx(
-        0.4 * answer.fields["load_per_second"] / 2, rel=0.1
-    )
+    assert answer.measured.messages == pytest.approx(0.4 * answer.fields["load_per_second"] / 2, rel=0.1)
 
 
 def test_each_queue_has_a_publisher():

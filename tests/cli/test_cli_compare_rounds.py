@@ -26,9 +26,7 @@ class Ours(FakeBroker):
 
 def rows_of(cases, *brokers):
     rows = []
-    asyncio.run(
-        ComparisonRounds(cases, 0.01, lambda _: None, rows.append, is_audited=True).run([*brokers])
-    )
+    asyncio.run(ComparisonRounds(cases, 0.01, lambda _: None, rows.append, is_audited=True).run([*brokers]))
     return rows
 
 
@@ -42,9 +40,7 @@ def script(monkeypatch):
                 raise outcome
             return CaseResult(Measurement(outcome, 0, 1.0, 0.1))
 
-        monkeypatch.setitem(
-            CASES, "scripted", BenchCase(WorkloadParameters(100, 1, in_flight=1), run, nodes=nodes)
-        )
+        monkeypatch.setitem(CASES, "scripted", BenchCase(WorkloadParameters(100, 1, in_flight=1), run, nodes=nodes))
         return {"scripted": len(outcomes["fake"])}
 
     return define
@@ -58,9 +54,7 @@ def test_ratios_are_taken_within_rounds_and_a_failed_round_has_none(script):
     assert [row["not_measured"] for row in rows if "not_measured" in row] == ["KeyError('leader')"]
 
 
-@pytest.mark.parametrize(
-    ("nodes", "starts"), [("shared", [1, 1]), ("own", [3, 1]), ("last", [3, 3])]
-)
+@pytest.mark.parametrize(("nodes", "starts"), [("shared", [1, 1]), ("own", [3, 1]), ("last", [3, 3])])
 def test_the_nodes_option_decides_which_brokers_restart_each_round(script, nodes, starts):
     brokers = Ours(), FakeBroker()
     rows = rows_of(script(nodes, raftq=[1] * 3, fake=[1] * 3), *brokers)
@@ -69,9 +63,7 @@ def test_the_nodes_option_decides_which_brokers_restart_each_round(script, nodes
     assert [row["storage"] for row in rows if row["broker"] == "raftq"] == ["sound"] * 3
 
 
-@pytest.mark.parametrize(
-    ("error", "starts"), [(ConnectionFailed("gone"), 2), (NotMeasured("no"), 1)]
-)
+@pytest.mark.parametrize(("error", "starts"), [(ConnectionFailed("gone"), 2), (NotMeasured("no"), 1)])
 def test_two_failures_in_a_row_replace_the_nodes(script, error, starts):
     rows_of(script(fake=[error, 1, error, 1, error, error, 1]), peer := FakeBroker())
     assert peer.calls.count("start") == starts

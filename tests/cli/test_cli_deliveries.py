@@ -68,8 +68,6 @@ def test_the_status_of_messages(client, objects, run):
     first, second = objects("queue", "status", "orders", "0/17", "2/5")
     assert first == {"partition": 0, "offset": 17, **asdict(found[0])}
     assert (second["offset"], second["state"]) == (5, "unknown")
-    client.message_status.assert_awaited_once_with(
-        "orders", [(0, 17), (2, 5)], subscription="default"
-    )
+    client.message_status.assert_awaited_once_with("orders", [(0, 17), (2, 5)], subscription="default")
     assert "[red]no" in run("queue", "status", "orders", "0/17", "2/5").stdout
     assert run("queue", "status", "orders", "17").exit_code == 2

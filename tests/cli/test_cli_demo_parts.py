@@ -54,13 +54,7 @@ def test_chunks_hold_every_line_and_a_manifest_for_each_file(tree, size):
     headers = [header for chunk in chunks for header in chunk.headers]
     keys = [key for chunk in chunks for key in chunk.keys]
     assert bodies[:3] == [b"one\n", b"two\r\n", b"three"]
-    assert headers == [
-        {"line": 1},
-        {"line": 2},
-        {"line": 3},
-        {"manifest": True},
-        {"manifest": True},
-    ]
+    assert headers == [{"line": 1}, {"line": 2}, {"line": 3}, {"manifest": True}, {"manifest": True}]
     assert keys == [b"a"] * 4 + [b"sub/b"]
     manifests = [manifest for chunk in chunks for manifest in chunk.manifests]
     assert [inputs.decode_manifest(bodies[3]), inputs.decode_manifest(bodies[4])] == manifests

@@ -62,9 +62,7 @@ def test_a_consumed_log_shows_its_size_and_lag(tmp_path, run, objects):
 
 
 def row(name, ready, unavailable=0):
-    names = (
-        "in_flight delayed dead settled discarded oldest_age_us deliver_rate settle_rate consumers"
-    )
+    names = "in_flight delayed dead settled discarded oldest_age_us deliver_rate settle_rate consumers"
     counts = dict.fromkeys(names.split(), 0) | {"ready": ready}
     return dict.fromkeys(("partitions", "backlog_bytes", "published", "publish_rate"), 2) | {
         "name": name,

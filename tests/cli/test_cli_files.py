@@ -46,10 +46,7 @@ def test_a_file_means_the_text_in_it(tmp_path, form):
     token = f"rqt_{'1' * 16}.{'2' * 64}"
     assert read_password(saved(WORDS)) == new_passphrase(saved(WORDS)) == WORDS
     assert TokenFile.at(saved(token))() == token
-    assert read_key_file(saved(f"a={'01' * 32}\nb={'02' * 32}")) == {
-        "a": [b"\1" * 32],
-        "b": [b"\2" * 32],
-    }
+    assert read_key_file(saved(f"a={'01' * 32}\nb={'02' * 32}")) == {"a": [b"\1" * 32], "b": [b"\2" * 32]}
 
 
 @pytest.mark.parametrize("form", FORMS.values(), ids=FORMS)
@@ -101,17 +98,13 @@ def test_an_unusual_space_is_part_of_the_text_and_gets_a_warning(tmp_path, form,
 
 
 @pytest.mark.parametrize(
-    "content",
-    [FORMS["PowerShell"](WORDS), b"horse \n", bytes(range(256))],
-    ids=["UTF-16", "space", "binary"],
+    "content", [FORMS["PowerShell"](WORDS), b"horse \n", bytes(range(256))], ids=["UTF-16", "space", "binary"]
 )
 def test_a_backup_that_was_encrypted_under_raw_bytes_opens(tmp_path, content, monkeypatch):
     pytest.importorskip("cryptography", reason="needs the extra security")
     monkeypatch.setitem(credentials._SCRYPT, "n", 2)
     repository = BackupRepository(DirectoryStore(tmp_path))
-    protector = CredentialProtector(
-        repository.store, os.fsdecode(content).rstrip("\r\n"), with_users=True
-    )
+    protector = CredentialProtector(repository.store, os.fsdecode(content).rstrip("\r\n"), with_users=True)
     data, _ = protector.protect(b'{"users": {"ada": 1}, "queue_quotas": {}}', "c")
     repository.store.write(f"objects/{sha256(data).hexdigest()}", data)
     manifest = Manifest("c", 1, False, {}, sha256(data).hexdigest(), [])

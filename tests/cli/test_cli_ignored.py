@@ -78,9 +78,7 @@ def test_unread_standard_input_is_named(client, run, line, is_ignored):
 
 def test_a_warning_is_json_with_json(client, run):
     result = run("queue", "purge", "q", "--json", input="piped\n")
-    assert json.loads(result.stderr) == {
-        "warning": "standard input is ignored: `raftq queue purge` does not read it"
-    }
+    assert json.loads(result.stderr) == {"warning": "standard input is ignored: `raftq queue purge` does not read it"}
 
 
 def test_a_pipe_is_inspected_without_waiting_or_consuming(client, monkeypatch, capsys):

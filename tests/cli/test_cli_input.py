@@ -41,18 +41,7 @@ def test_sizes():
 
 @pytest.mark.parametrize("parse", [parse_duration, parse_size])
 def test_other_quantities_are_refused(parse):
-    for value in (
-        "",
-        "s",
-        "-5s",
-        "-1MB",
-        "1h30",
-        "5 parsecs",
-        "1.2.3kB",
-        "1.2.3s",
-        "9" * 999,
-        None,
-    ):
+    for value in ("", "s", "-5s", "-1MB", "1h30", "5 parsecs", "1.2.3kB", "1.2.3s", "9" * 999, None):
         with pytest.raises(InvalidArgument, match="x is a number of"):
             parse(value, "x")
     for value in ("6M", "1,500"):
@@ -116,18 +105,14 @@ def test_send_reads_what_receive_writes(client, run):
     assert [(each["body"], each["key"], each["headers"]) for each in sent] == messages
 
 
-@pytest.mark.parametrize(
-    "line", ["text", "[]", "{}", '{"body": 1}', '{"body_base64": "!"}', '{"body": "\\ud800"}']
-)
+@pytest.mark.parametrize("line", ["text", "[]", "{}", '{"body": 1}', '{"body_base64": "!"}', '{"body": "\\ud800"}'])
 def test_a_bad_json_line_is_named(client, run, line):
     result = run("send", "orders", "--from-json", input=f"\n{line}\n")
     assert result.exit_code == 1
     assert "line 2 is not a message" in result.stderr
 
 
-@pytest.mark.parametrize(
-    ("is_terminal", "expected"), [(True, b"\\x1b[2J\t\\x9b\n"), (False, b"\x1b[2J\t\x9b\n")]
-)
+@pytest.mark.parametrize(("is_terminal", "expected"), [(True, b"\\x1b[2J\t\\x9b\n"), (False, b"\x1b[2J\t\x9b\n")])
 def test_control_codes_are_escaped_only_on_a_terminal(monkeypatch, is_terminal, expected):
     output = io.TextIOWrapper(io.BytesIO())
     output.isatty = lambda: is_terminal

@@ -62,9 +62,7 @@ def test_a_violation_fails_the_command_and_says_how_to_see_it(simulated, run):
     ("violation", "is_found"),
     [("lost update: Append()", True), ("at 1.000000 s: a callback raised: KeyError(1)", False)],
 )
-def test_a_bug_is_found_only_by_its_expected_violation(
-    simulated, run, monkeypatch, violation, is_found
-):
+def test_a_bug_is_found_only_by_its_expected_violation(simulated, run, monkeypatch, violation, is_found):
     result = sim_run.SimResult(1, 3, "ab", (violation,), {})
     monkeypatch.setattr("raftq.sim.bugs.run_bug", lambda _name, _seed: result)
     command = ("simulate", "--seed", 1, "--bug", "lost-update")
@@ -117,8 +115,7 @@ def test_a_campaign_prints_its_table_and_may_lack_only_refused_pairs(judged, run
 
 
 @pytest.mark.parametrize(
-    ("flags", "status"),
-    [("-n 200", 1), ("-n 199", 0), ("-n 200 --kind kill", 0), ("-n 200 --appends", 0)],
+    ("flags", "status"), [("-n 200", 1), ("-n 199", 0), ("-n 200 --kind kill", 0), ("-n 200 --appends", 0)]
 )
 def test_an_unjudged_pair_fails_only_a_whole_campaign(judged, run, flags, status):
     judged.remove(CoveragePair("compression", "restore"))
@@ -134,17 +131,13 @@ def test_faults_that_need_several_nodes_are_refused_for_one(judged, run, flags):
     assert "more than one node" in result.stderr
 
 
-@pytest.mark.parametrize(
-    "flags", ["--faults 0", "--kind jump_all", "--kind join", "--kind mistakes"]
-)
+@pytest.mark.parametrize("flags", ["--faults 0", "--kind jump_all", "--kind join", "--kind mistakes"])
 def test_one_node_takes_the_other_faults(judged, run, flags):
     assert run("simulate", "--seed", 1, "--nodes", 1, *flags.split()).exit_code == 0
 
 
 @pytest.mark.parametrize("violations", [(), ("two leaders",)])
-def test_a_pair_that_chance_has_missed_is_tried_with_later_seeds(
-    judged, run, monkeypatch, violations
-):
+def test_a_pair_that_chance_has_missed_is_tried_with_later_seeds(judged, run, monkeypatch, violations):
     """Seeds 220, 255 and 290 are the next to have both delivery limits and scaling."""
     rare = CoveragePair("limits", "scaling")
 
@@ -170,9 +163,7 @@ def test_an_unknown_fault_is_a_usage_error(simulated, run):
 
 def report(violations):
     finding = Finding("replicas", not violations, "n2", 1, None, None, None, "differs")
-    summary = AuditSummary(
-        "replicas", "the same log?", 10, "entries", violations, 1, 0.5, {}, (finding,)
-    )
+    summary = AuditSummary("replicas", "the same log?", 10, "entries", violations, 1, 0.5, {}, (finding,))
     skipped = AuditSummary("machine", "same state?", 0, "entries", 0, 0, 0.0, {}, (), "left out")
     return AuditReport(("d",), ("n1", "n2"), 1, 5, 10, 1.0, (summary, skipped))
 

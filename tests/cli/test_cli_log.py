@@ -81,13 +81,7 @@ def test_a_turned_byte_is_found(data, run):
 
 def test_logs_of_other_clusters_differ(tmp_path):
     def checked(name, chains):
-        return Checked(
-            Directory(tmp_path / name, "1", None, None),
-            entries=2,
-            size=9,
-            problems=[],
-            chains=chains,
-        )
+        return Checked(Directory(tmp_path / name, "1", None, None), entries=2, size=9, problems=[], chains=chains)
 
     first = checked("a", {1: b"x", 2: b"y"})
     assert compare([first, checked("b", {2: b"y", 3: b"z"})]) == []

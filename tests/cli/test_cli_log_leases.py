@@ -42,9 +42,7 @@ def test_the_list_has_a_row_for_each_node_and_shows_the_holder_as_text(script, r
     ]
 
 
-@pytest.mark.parametrize(
-    ("command", "key"), [(["log-leases"], "leases"), (["end-log-lease", "2-7"], "ended")]
-)
+@pytest.mark.parametrize(("command", "key"), [(["log-leases"], "leases"), (["end-log-lease", "2-7"], "ended")])
 def test_a_node_that_was_not_asked_fails_the_command(script, run, command, key):
     reply = {key: [LEASE], "problems": DOWN}
     script(**reply)
@@ -60,7 +58,4 @@ def test_an_unknown_id_fails_but_an_owner_may_have_no_leases(script, run):
     requests = script(ended=[], problems={})
     assert run("cluster", "end-log-lease", "2-7").exit_code == 1
     assert run("cluster", "end-log-lease", "--owner", "tool").exit_code == 0
-    assert requests == [
-        {"do": "end_log_leases", "id": "2-7"},
-        {"do": "end_log_leases", "owner": "tool"},
-    ]
+    assert requests == [{"do": "end_log_leases", "id": "2-7"}, {"do": "end_log_leases", "owner": "tool"}]

@@ -96,12 +96,7 @@ def test_received_messages_are_printed_and_acknowledged(client, run):
     assert result.stdout_bytes == b"one\n\xff\n"
     assert [message.offset for message in client.acked] == [10, 11]
     assert [name for name, *_ in client.calls[:2]] == ["describe_queue", "receive"]
-    assert client.calls[1][2] == {
-        "max_messages": 2,
-        "wait": 0.5,
-        "subscription": "default",
-        "visibility_timeout": None,
-    }
+    assert client.calls[1][2] == {"max_messages": 2, "wait": 0.5, "subscription": "default", "visibility_timeout": None}
 
 
 def test_received_messages_as_json(client, objects):
@@ -125,12 +120,7 @@ def test_a_header_of_bytes_is_never_taken_for_text(client, objects):
     headers = {"bytes": b"\xff", "text": "ff", "readable": b"ff", "none": None}
     client.messages = make_messages([b""], headers=[headers])
     (shown,) = objects("receive", "orders")
-    assert shown["headers"] == {
-        "bytes": {"base64": "/w=="},
-        "text": "ff",
-        "readable": {"base64": "ZmY="},
-        "none": None,
-    }
+    assert shown["headers"] == {"bytes": {"base64": "/w=="}, "text": "ff", "readable": {"base64": "ZmY="}, "none": None}
 
 
 def test_an_empty_queue_says_so_to_people_only(client, run):
@@ -185,8 +175,7 @@ def test_tail_goes_on_where_its_cursor_is(client, run):
 
 def test_a_message_is_sent_with_all_that_was_asked_for(client, run):
     result = run(
-        *("send", "orders", "x", "--at", "2030-12-24T17:00Z", "--ttl", "60", "--priority", "3"),
-        *("--dedup-id", "one"),
+        *("send", "orders", "x", "--at", "2030-12-24T17:00Z", "--ttl", "60", "--priority", "3"), *("--dedup-id", "one")
     )
     assert client.calls[0][2] == {
         "bodies": [b"x"],

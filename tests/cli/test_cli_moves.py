@@ -58,9 +58,7 @@ def test_a_cancelled_move_fails_with_the_reason(script, run):
 
 def test_without_waiting_in_place_and_cancelling(script, run, objects):
     script({"move": STARTED}, {"move": None}, {"moves": [STARTED]}, {"move": CANCELLED})
-    assert objects(*MOVE, "--no-wait") == [
-        {"queue": "orders", "partition": 3, "group": 2, "move": STARTED}
-    ]
+    assert objects(*MOVE, "--no-wait") == [{"queue": "orders", "partition": 3, "group": 2, "move": STARTED}]
     assert run(*MOVE).stdout == "partition 3 of orders is already in group 2\n"
     assert "is cancelled" in run(*MOVE[:5], "--cancel").stdout
     assert run(*MOVE[:5]).exit_code == 2
@@ -86,10 +84,7 @@ def test_a_rebalance_shows_its_moves_and_what_it_keeps_together(script, run):
     script(plan, IDLE, plan)
     lines = run("cluster", "rebalance", "--wait").stdout.splitlines()
     assert lines[1].split() == ["orders", "3", "1", "2", "3.0", "MiB"]
-    assert lines[2:] == [
-        "note: a and b stay together",
-        "the cluster is balanced, except as noted above",
-    ]
+    assert lines[2:] == ["note: a and b stay together", "the cluster is balanced, except as noted above"]
     assert json.loads(run("cluster", "rebalance", "--dry-run", "--json").stdout)["steps"] == [STEP]
 
 

@@ -29,16 +29,8 @@ def processes(tmp_path):
     [
         ({"cluster": CLUSTER}, "a:7502", "a:7502"),
         ({"cluster": CLUSTER, "peer_listen": "0.0.0.0:7500"}, "0.0.0.0:7502", "a:7502"),
-        (
-            {"cluster": CLUSTER, "peer_listen": "[::]:900", "peer_advertise": "a:7500"},
-            "[::]:902",
-            "a:7502",
-        ),
-        (
-            {"seeds": "n1.example,n2.example", "listen": "0.0.0.0:7400"},
-            "0.0.0.0:7502",
-            "n1.example:7502",
-        ),
+        ({"cluster": CLUSTER, "peer_listen": "[::]:900", "peer_advertise": "a:7500"}, "[::]:902", "a:7502"),
+        ({"seeds": "n1.example,n2.example", "listen": "0.0.0.0:7400"}, "0.0.0.0:7502", "n1.example:7502"),
         ({"join": "raftq://b", "peer_listen": "[::1]:7500"}, "[::1]:7502", "[::1]:7502"),
     ],
 )
@@ -85,9 +77,7 @@ def test_a_similar_name_on_another_host_is_no_process():
 
 
 @pytest.mark.parametrize("has_quorum", [False, True])
-def test_an_empty_process_gives_up_its_old_directory_only_if_no_group_needs_it(
-    monkeypatch, has_quorum
-):
+def test_an_empty_process_gives_up_its_old_directory_only_if_no_group_needs_it(monkeypatch, has_quorum):
     groups = [{"voters": ["n1.2", "n2", "n3"], "quorum": each} for each in (True, has_quorum)]
     client = AsyncMock()
     client.__aenter__.return_value = client

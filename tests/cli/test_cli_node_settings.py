@@ -50,8 +50,7 @@ def test_what_is_given_wins_over_the_file(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("line", "named"),
-    [("unknown = 1", "unknown"), ('groups = "many"', "groups"), ("= 1", "n1.toml")],
+    ("line", "named"), [("unknown = 1", "unknown"), ('groups = "many"', "groups"), ("= 1", "n1.toml")]
 )
 def test_a_wrong_file_is_refused(tmp_path, line, named):
     path = tmp_path / "n1.toml"

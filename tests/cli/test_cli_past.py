@@ -120,21 +120,14 @@ def test_a_moment_is_shown(cluster, objects, run):
 def test_history_shows_the_session_and_deadline_of_a_delivery(cluster, objects, run):
     of_cluster, *_ = cluster
     events = objects("queue", "history", "orders", "--offset", 0, *of_cluster)
-    assert [event["what"] for event in events] == [
-        "published",
-        "delivered",
-        "extended",
-        "acknowledged",
-    ]
+    assert [event["what"] for event in events] == ["published", "delivered", "extended", "acknowledged"]
     extended = events[2]
     moment = ("--index", extended["index"], *of_cluster)
     (then,) = objects("queue", "at", "orders", *moment)
     held = then["subscriptions"]["default"]["ranges"][0]
     assert (held["state"], held["start"], held["stop"]) == ("in_flight", 0, 2)
     assert (held["session"], held["until"]) == (extended["session"], extended["until"])
-    assert (
-        f"with session {held['session']} until 20" in run("queue", "at", "orders", *moment).stdout
-    )
+    assert f"with session {held['session']} until 20" in run("queue", "at", "orders", *moment).stdout
 
 
 def test_a_query_outside_the_history_names_the_available_range(cluster, run):
@@ -149,9 +142,7 @@ def test_a_query_outside_the_history_names_the_available_range(cluster, run):
         assert "OffsetOutOfRange: offset 3 of 'orders'/0 does not exist yet" in result.stderr
         result = run("queue", "at", "orders", "--index", 9, "-s", "billing", *where)
         assert "no subscription 'billing' then; it had default" in result.stderr
-        assert run("queue", "at", "nothing", "--index", 1, *where).stderr.startswith(
-            "QueueNotFound"
-        )
+        assert run("queue", "at", "nothing", "--index", 1, *where).stderr.startswith("QueueNotFound")
     assert run("queue", "at", "orders", *of_files).exit_code == 2
     assert run("queue", "at", "orders", "--index", 1, "--time", 1, *of_files).exit_code == 2
 
@@ -174,9 +165,7 @@ def test_names_need_the_metadata(cluster, run):
 def test_before_a_queue_was_made_it_was_not_there(cluster, run):
     of_cluster, *_ = cluster
     shown = run("queue", "at", "orders", "--index", 1, *of_cluster)
-    assert shown.stdout.startswith(
-        "partition 0 did not exist\nas of entry 1 of group 1, written at"
-    )
+    assert shown.stdout.startswith("partition 0 did not exist\nas of entry 1 of group 1, written at")
 
 
 def test_times_are_read_as_people_and_programs_write_them():

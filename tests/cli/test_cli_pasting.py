@@ -8,14 +8,7 @@ from raftq.base.text.commands import queue_command, quoted, raftq_command, with_
 from raftq.cli.framework.output import escape_controls
 
 WORDS = [
-    *(
-        "default:0:1:$(touch x)",
-        "`touch x`",
-        "a'; touch x; '",
-        "a\ntouch x",
-        "a\\",
-        "a\\' ; touch x",
-    ),
+    *("default:0:1:$(touch x)", "`touch x`", "a'; touch x; '", "a\ntouch x", "a\\", "a\\' ; touch x"),
     *("", "a  b", "a -- b", "*", "~", "!!", "é\x1b[2J\r", "\u202e", "a\tb'\ntouch x #"),
 ]
 

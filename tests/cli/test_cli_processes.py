@@ -97,17 +97,7 @@ def test_no_stopped_node_outlives_its_parent(tmp_path):
 
 
 def test_dev_serves_the_commands_and_stops_on_ctrl_c(tmp_path, run, objects):
-    command = [
-        sys.executable,
-        "-m",
-        "raftq",
-        "dev",
-        "--data",
-        str(tmp_path),
-        "--port",
-        "0",
-        "--json",
-    ]
+    command = [sys.executable, "-m", "raftq", "dev", "--data", str(tmp_path), "--port", "0", "--json"]
     dev = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     try:
         started = json.loads(dev.stdout.readline())
@@ -115,9 +105,7 @@ def test_dev_serves_the_commands_and_stops_on_ctrl_c(tmp_path, run, objects):
         ask = partial(objects, env=environment)
 
         assert ask("queue", "create", "orders", "--partitions", "2")[0]["partitions"] == 2
-        sent = raftq(
-            "send", "orders", "--json", input=b"one\ntwo\nthree", env=os.environ | environment
-        )
+        sent = raftq("send", "orders", "--json", input=b"one\ntwo\nthree", env=os.environ | environment)
         assert sent.returncode == 0, sent.stderr
         assert len([json.loads(line) for line in sent.stdout.splitlines()]) == 3
         taken = ask("receive", "orders", "--max", "10", "--wait", "1", "--no-ack")
@@ -125,9 +113,7 @@ def test_dev_serves_the_commands_and_stops_on_ctrl_c(tmp_path, run, objects):
         again = ask("receive", "orders", "--max", "10", "--wait", "1")
         assert {message["delivery_count"] for message in again} == {2}
         assert ask("queue", "describe", "orders")[0]["settled"] == 3
-        read = ask(
-            "tail", "orders", "-p", again[0]["partition"], "--start", "earliest", "--no-follow"
-        )
+        read = ask("tail", "orders", "-p", again[0]["partition"], "--start", "earliest", "--no-follow")
         assert again[0]["body"] in [message["body"] for message in read]
         assert ask("dead", "list", "orders") == []
         assert all(node["up"] for node in ask("cluster", "status")[0]["nodes"])
@@ -290,16 +276,7 @@ def test_dev_goes_on_with_a_majority_when_a_directory_is_gone(tmp_path, run):
 def test_a_node_stops_in_order_on_sigterm(tmp_path):
     config = tmp_path / "n1.toml"
     config.write_text(f'name = "n1"\ndata = "{tmp_path}/n1"\nlisten = "127.0.0.1:0"\n')
-    command = [
-        sys.executable,
-        "-m",
-        "raftq",
-        "node",
-        "--config",
-        str(config),
-        "--json",
-        "--log-json",
-    ]
+    command = [sys.executable, "-m", "raftq", "node", "--config", str(config), "--json", "--log-json"]
     node = subprocess.Popen(
         command,
         stdout=subprocess.PIPE,

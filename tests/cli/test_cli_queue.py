@@ -16,16 +16,8 @@ from raftq.errors import Timeout
 
 def test_create_passes_only_what_was_given(client, objects):
     (made,) = objects("queue", "create", "orders", "-p", 2, "--label", "a=b", "--label", "c=")
-    assert client.calls == [
-        ("create_queue", ("orders",), {"partitions": 2, "labels": {"a": "b", "c": ""}})
-    ]
-    assert made == {
-        "name": "orders",
-        "id": 3,
-        "partitions": 2,
-        "state": "active",
-        "config": {"partitions": 2},
-    }
+    assert client.calls == [("create_queue", ("orders",), {"partitions": 2, "labels": {"a": "b", "c": ""}})]
+    assert made == {"name": "orders", "id": 3, "partitions": 2, "state": "active", "config": {"partitions": 2}}
 
 
 def test_create_knows_every_option(client, run):
@@ -91,14 +83,11 @@ def test_describe(client, objects, run):
     assert (found["depth"], found["ready"], found["settled"]) == (3, 3, 1)
     assert found["partitions"][0]["leader"] == "n2"
     assert (found["waiting_consumers"], found["oldest_ready_age"]) == (2, 35.2)
-    assert found["partitions"][0]["not_forwarded"] == {
-        "default": "not forwarded to graveyard: no room"
-    }
+    assert found["partitions"][0]["not_forwarded"] == {"default": "not forwarded to graveyard: no room"}
     shown = run("queue", "describe", "orders").stdout.splitlines()
     assert "3 unacknowledged for 'default'" in shown[0]
     assert shown[1] == (
-        "2 consumers wait; the oldest ready message arrived 35 s ago; "
-        "the next deadline is 2023-11-14T22:13:20.000Z"
+        "2 consumers wait; the oldest ready message arrived 35 s ago; the next deadline is 2023-11-14T22:13:20.000Z"
     )
     waits = "dead letters of default, partition 0: not forwarded to graveyard: no room"
     assert waits in " ".join(shown)
@@ -346,10 +335,7 @@ class Failing:
 
 @pytest.mark.parametrize(
     ("error", "said"),
-    [
-        (Timeout("no answer within 10 s"), True),
-        (Timeout("no answer within 10 s", outcome="not_applied"), False),
-    ],
+    [(Timeout("no answer within 10 s"), True), (Timeout("no answer within 10 s", outcome="not_applied"), False)],
 )
 def test_an_error_says_whether_it_may_have_been_done(monkeypatch, run, error, said):
     monkeypatch.setattr(connect, "open_client", lambda servers: Failing(error))
@@ -369,22 +355,7 @@ def test_an_error_says_whether_it_may_have_been_done(monkeypatch, run, error, sa
 
 def test_status_shows_the_load_of_every_node(client, run):
     lines = [line.split() for line in run("cluster", "status").stdout.splitlines()]
-    assert [
-        "n1",
-        "2",
-        "s",
-        "ago",
-        "5",
-        "2",
-        "3",
-        "1200/s",
-        "0.4/s",
-        "0/s",
-        "3",
-        "GiB",
-        "12",
-        "ms",
-    ] in lines
+    assert ["n1", "2", "s", "ago", "5", "2", "3", "1200/s", "0.4/s", "0/s", "3", "GiB", "12", "ms"] in lines
     assert ["n2", "9", "s", "ago", *"-" * 8] in lines, "it is down: what it said is not so any more"
     assert ["n3", "never", *"-" * 8] in lines
     assert ["orders", "1", "1100/s", "0.4/s", "0/s"] in lines

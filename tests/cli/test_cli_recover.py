@@ -35,11 +35,7 @@ def survivor(written, tmp_path):
 
 
 def contents(directory):
-    return {
-        path: path.read_bytes()
-        for path in directory.rglob("*")
-        if path.name != "lock" and path.is_file()
-    }
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.name != "lock" and path.is_file()}
 
 
 def test_it_tells_what_is_held_and_changes_nothing(survivor, run, objects):
@@ -185,9 +181,7 @@ def test_what_was_moved_aside_is_not_looked_at(survivor, objects):
 
 
 def reports(run, path, *directories):
-    path.write_text(
-        "".join(run("cluster", "recover", "--data", each, "--json").stdout for each in directories)
-    )
+    path.write_text("".join(run("cluster", "recover", "--data", each, "--json").stdout for each in directories))
     return path
 
 

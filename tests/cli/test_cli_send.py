@@ -42,9 +42,7 @@ def queue(node, library, run):
         library.create_queue(name, **options)
 
         def send(data, *arguments, timeout=60):
-            return run(
-                "send", name, *arguments, "--url", node.url, "--timeout", timeout, input=data
-            )
+            return run("send", name, *arguments, "--url", node.url, "--timeout", timeout, input=data)
 
         return name, send
 
@@ -101,9 +99,7 @@ def test_the_documented_lines_are_sent(queue):
 
 def test_unknown_fields_are_named_once(queue):
     name, send = queue()
-    lines = json_lines(
-        {"body": "a"}, *[{"body": "a", "dealy": 5, "partition": 1, "\x1b[2J": 1}] * 2
-    )
+    lines = json_lines({"body": "a"}, *[{"body": "a", "dealy": 5, "partition": 1, "\x1b[2J": 1}] * 2)
     assert send(lines, "--from-json").stderr.splitlines() == [
         "warning: the unknown field 'dealy' is ignored, first on line 2; did you mean 'delay'?",
         "warning: the unknown field 'partition' is ignored, first on line 2; put it in body or headers",
@@ -112,9 +108,7 @@ def test_unknown_fields_are_named_once(queue):
     ]
     many = json_lines(*({"body": "a", f"f{n}": 1} for n in range(99)))
     warnings = send(many, "--from-json", "--json").stderr.splitlines()
-    assert json.loads(warnings[-1]) == {
-        "warning": "more unknown fields are ignored, from line 21 on"
-    }
+    assert json.loads(warnings[-1]) == {"warning": "more unknown fields are ignored, from line 21 on"}
 
 
 def test_the_command_line_overrides_fields_and_says_so(queue, library):
@@ -127,9 +121,7 @@ def test_the_command_line_overrides_fields_and_says_so(queue, library):
 
 
 @pytest.mark.parametrize(
-    "command",
-    [("receive",), ("tail", "--start", "earliest", "--no-follow"), ("dead", "peek")],
-    ids=" ".join,
+    "command", [("receive",), ("tail", "--start", "earliest", "--no-follow"), ("dead", "peek")], ids=" ".join
 )
 def test_printed_messages_are_sent_again_without_warnings(queue, library, node, run, command):
     source, _ = queue(delivery_limit=1)

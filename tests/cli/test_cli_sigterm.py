@@ -88,10 +88,7 @@ def test_the_gateway_ends_with_a_request_in_progress(node, workers):
         address = urlsplit(json.loads(process.stdout.readline())["endpoint"])
         connection = HTTPConnection(address.hostname, address.port, timeout=90)
         stack.callback(connection.close)
-        headers = {
-            "X-Amz-Target": "AmazonSQS.ListQueues",
-            "Content-Type": "application/x-amz-json-1.0",
-        }
+        headers = {"X-Amz-Target": "AmazonSQS.ListQueues", "Content-Type": "application/x-amz-json-1.0"}
         connection.request("POST", "/", "{}", headers)
         connection.getresponse().read()
         with paused(node.pid):

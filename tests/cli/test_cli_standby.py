@@ -170,9 +170,7 @@ def test_the_runbook(tmp_path, run, objects):
 
 
 def pretend_promotion(monkeypatch, rows, *, missing=(), is_forced=False):
-    promotion = Promotion(
-        rows, list(missing), recreated=[], split=[], is_forced=is_forced, is_secured=False
-    )
+    promotion = Promotion(rows, list(missing), recreated=[], split=[], is_forced=is_forced, is_secured=False)
     monkeypatch.setattr("raftq.cli.queues.standby.with_client", lambda *_: promotion)
 
 
@@ -186,9 +184,7 @@ def test_promote_names_the_queues_without_a_standby(run, monkeypatch, is_forced)
     assert "there is no copy of mails" in result.stderr
 
 
-@pytest.mark.parametrize(
-    ("source", "cut_at", "warns"), [("east", 1, True), ("east", 2, False), ("north", 1, False)]
-)
+@pytest.mark.parametrize(("source", "cut_at", "warns"), [("east", 1, True), ("east", 2, False), ("north", 1, False)])
 def test_promote_warns_of_copies_of_different_moments(run, monkeypatch, source, cut_at, warns):
     rows = [
         {"name": "a", "source": "east", "generation": 9, "cut_at": 2, "ends": [0]},
@@ -199,10 +195,7 @@ def test_promote_warns_of_copies_of_different_moments(run, monkeypatch, source, 
     pretend_promotion(monkeypatch, rows)
     result = run("queue", "promote", "--all", "--url", "raftq://127.0.0.1:1")
     assert result.exit_code == 0
-    assert ("the copies of b are older" in result.stderr, "older" in result.stderr) == (
-        warns,
-        warns,
-    )
+    assert ("the copies of b are older" in result.stderr, "older" in result.stderr) == (warns, warns)
 
 
 def test_promote_prints_the_others_if_a_queue_has_no_copy(run, monkeypatch):

@@ -26,6 +26,4 @@ def test_the_exit_status_follows_the_majority(monkeypatch):
         text, data = status(), status("--json")
         assert (text.exit_code, data.exit_code) == (1, 1)
         assert "no majority" in text.stderr
-        assert (
-            "group 1 has no majority (n2, n3 unreachable)" in json.loads(data.stdout)["unavailable"]
-        )
+        assert "group 1 has no majority (n2, n3 unreachable)" in json.loads(data.stdout)["unavailable"]

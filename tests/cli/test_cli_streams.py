@@ -26,16 +26,10 @@ def broken_pipe():
 
 
 def shell(node, arguments, *, unbuffered="", encoding="ascii", **streams):
-    variables = {
-        "RAFTQ_URL": node.url,
-        "PYTHONIOENCODING": encoding,
-        "PYTHONUNBUFFERED": unbuffered,
-    }
+    variables = {"RAFTQ_URL": node.url, "PYTHONIOENCODING": encoding, "PYTHONUNBUFFERED": unbuffered}
     command = ["sh", "-c", f'"$0" {arguments}', sys.executable]
     streams = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE} | streams
-    return subprocess.run(
-        command, env=os.environ | variables, text=True, check=False, timeout=60, **streams
-    )
+    return subprocess.run(command, env=os.environ | variables, text=True, check=False, timeout=60, **streams)
 
 
 def test_closed_streams_stop_no_send_and_lose_no_message(node):

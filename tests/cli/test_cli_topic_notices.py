@@ -51,8 +51,7 @@ def findings(admin, name, subscription):
 
 
 @pytest.mark.parametrize(
-    ("option", "limit", "culprit"),
-    [("max_messages", 12, "billing"), ("max_bytes", 2_200, "analytics")],
+    ("option", "limit", "culprit"), [("max_messages", 12, "billing"), ("max_bytes", 2_200, "analytics")]
 )
 def test_the_subscription_that_fills_a_queue_is_named(node, admin, option, limit, culprit):
     create_topic(admin, option, **{option: limit})
@@ -65,10 +64,7 @@ def test_the_subscription_that_fills_a_queue_is_named(node, admin, option, limit
         admin.why(option)
 
     def refusal():
-        with (
-            pytest.raises(raftq.RaftqError) as refused,
-            raftq.Client(node.url, timeout=0.5) as sender,
-        ):
+        with pytest.raises(raftq.RaftqError) as refused, raftq.Client(node.url, timeout=0.5) as sender:
             sender.send(option, bytes(500), headers={"type": "paid"})
         return isinstance(refused.value, raftq.QueueFull) and str(refused.value)
 

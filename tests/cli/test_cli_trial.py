@@ -69,9 +69,7 @@ class Ward(Growing):
     """An idle cluster with TLS between its nodes. Every node has a replica of every group."""
 
     def __init__(self, contexts, size=3, *, seed=1, older=(), advertised=None, **config):
-        super().__init__(
-            *NAMES[:size], seed=seed, groups=1, start=False, replication_factor=size, **config
-        )
+        super().__init__(*NAMES[:size], seed=seed, groups=1, start=False, replication_factor=size, **config)
         self.contexts = contexts
         self.certificates = dict.fromkeys(self.names, "valid")
         self.older = older
@@ -175,9 +173,7 @@ def failures(report):
 def test_a_node_that_fails_is_named_is_not_counted_on_and_may_stop(contexts, fault):
     with Ward(contexts) as ward:
         assert ward.check().survives.node is True
-        sick, healthy = sorted(
-            ward.names, key=lambda name: name in {ward.leader(0), ward.leader(1)}
-        )[:2]
+        sick, healthy = sorted(ward.names, key=lambda name: name in {ward.leader(0), ward.leader(1)})[:2]
         ward.inflict(fault, sick)
         ward.run(FRESH_SECONDS)
         report = ward.check()
@@ -250,9 +246,7 @@ def test_beside_two_failed_nodes_of_three_none_may_stop(contexts, fault):
 
 def test_a_failed_node_through_which_the_cluster_still_serves_may_not_stop(contexts):
     with Ward(contexts) as ward:
-        hung, limping, _ = sorted(
-            ward.names, key=lambda name: name in {ward.leader(0), ward.leader(1)}
-        )
+        hung, limping, _ = sorted(ward.names, key=lambda name: name in {ward.leader(0), ward.leader(1)})
         ward.inflict("hung", hung)
         ward.inflict("no_inodes", limping)
         ward.do(lambda client: client.send("q", b"x"))
@@ -409,18 +403,14 @@ def test_a_dead_client_port_is_a_risk_because_clients_cannot_fail_over_to_it(con
     with Ward(contexts, advertised={name: Address(name, 71) for name in ("n2", "n3")}) as ward:
         report = ward.check()
         assert [risk.name for risk in report.risks] == ["dead_address"] * 2
-        assert report.risks[0].text.startswith(
-            "Node n2 advertises n2:71 to clients, but listens on port 70: "
-        )
+        assert report.risks[0].text.startswith("Node n2 advertises n2:71 to clients, but listens on port 70: ")
         assert report.risks[0].remedy.startswith("raftq cluster wait-to-stop n2 && ")
         assert report.survives.node is True
         with pytest.raises(RaftqError, match="no node could be reached"):
             ward.do(fail_over, ["n1"])
 
 
-@pytest.mark.parametrize(
-    ("advertised", "url"), [(Address("outside", 17_400), None), (Address("n3", 17_400), ["n1"])]
-)
+@pytest.mark.parametrize(("advertised", "url"), [(Address("outside", 17_400), None), (Address("n3", 17_400), ["n1"])])
 def test_an_address_that_may_be_translated_is_only_a_note(contexts, advertised, url):
     with Ward(contexts, advertised={"n3": advertised}) as ward:
         report = ward.check(url)

@@ -51,12 +51,7 @@ class Controls:
                 for group in self.cluster.groups.values()
             ],
             "nodes": [
-                {
-                    "name": name,
-                    "host": host,
-                    "port": port,
-                    "incarnation": self.cluster.nodes[name].incarnation,
-                }
+                {"name": name, "host": host, "port": port, "incarnation": self.cluster.nodes[name].incarnation}
                 for name in self.cluster.nodes
                 for host, port in [self.cluster.addresses.get(name, (name, PORT))]
             ],
@@ -75,9 +70,7 @@ class Controls:
         return {"session": reply.session, "attachment": 0}
 
     def do_attach(self, wanted):
-        header = commands.encode_attach(
-            wanted["session"], wanted["attachment"], wanted["last_seen"]
-        )
+        header = commands.encode_attach(wanted["session"], wanted["attachment"], wanted["last_seen"])
         reply = self.apply(self.group(wanted["group"]), header)
         self.sessions[wanted["group"], reply.session] = reply.attachment
         held = [
@@ -96,11 +89,7 @@ class Controls:
     def do_open_producer(self, wanted):
         number = self.cluster.group_of[wanted["queue"], wanted["partition"]]
         header = commands.encode_open_producer(
-            wanted["queue"],
-            wanted["partition"],
-            wanted["producer"],
-            epoch=wanted["epoch"],
-            opener=wanted["opener"],
+            wanted["queue"], wanted["partition"], wanted["producer"], epoch=wanted["epoch"], opener=wanted["opener"]
         )
         reply = self.apply(self.group(number), header)
         return {
@@ -142,14 +131,7 @@ class Controls:
                     "subscriptions": {
                         each.name: {
                             name: getattr(each, name)
-                            for name in (
-                                "ready",
-                                "in_flight",
-                                "delayed",
-                                "settled",
-                                "dead",
-                                "discarded",
-                            )
+                            for name in ("ready", "in_flight", "delayed", "settled", "dead", "discarded")
                         }
                         for each in stats.subscriptions
                     },

@@ -46,9 +46,7 @@ class FakeGroup:
         self.index += 1
         replies = []
         bodies = [body, *(body for _, body in rest)]
-        for position, command in enumerate(
-            zip([verdict.header, *verdict.rest], bodies, strict=True)
-        ):
+        for position, command in enumerate(zip([verdict.header, *verdict.rest], bodies, strict=True)):
             meta = Meta(self.index, 1, now, position)
             replies.append(self.machine.apply(meta, *command).reply)
             self.keep(*command, now)
@@ -96,7 +94,5 @@ class FakeQueue:
             "id": self.id,
             "config": self.config.to_map(),
             "state": "active",
-            "partitions": [
-                {"partition": number, "group": group} for number, group in enumerate(self.groups)
-            ],
+            "partitions": [{"partition": number, "group": group} for number, group in enumerate(self.groups)],
         }

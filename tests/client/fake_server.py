@@ -133,9 +133,7 @@ class FakeConnection(Controls, asyncio.BufferedProtocol):
         hello = handshake.decode_hello(frame.body)
         handshake.choose_version(hello.versions)
         self.wire.welcomed()
-        welcome = handshake.Welcome(
-            1, (handshake.PREFETCH,), 7, self.node.name, dict(handshake.LIMITS)
-        )
+        welcome = handshake.Welcome(1, (handshake.PREFETCH,), 7, self.node.name, dict(handshake.LIMITS))
         self.write(self.wire.reply(K.WELCOME, frame.stream, handshake.encode_welcome(welcome)))
 
     def write(self, vectors):
@@ -253,12 +251,7 @@ class FakeConnection(Controls, asyncio.BufferedProtocol):
             header = commands.encode_start(by, items)
         elif settle.action == requests.NACK:
             header = commands.encode_nack(
-                by,
-                items,
-                delay_us=settle.time_us,
-                reason=settle.reason,
-                count=settle.count,
-                reject=settle.reject,
+                by, items, delay_us=settle.time_us, reason=settle.reason, count=settle.count, reject=settle.reject
             )
         else:
             header = commands.encode_extend(by, items, visibility_us=settle.time_us)
@@ -273,18 +266,10 @@ class FakeConnection(Controls, asyncio.BufferedProtocol):
         if number is None:
             raise QueueNotFound("no such queue")
         group = self.group(number)
-        log = [
-            each
-            for each in group.log[wanted.queue, wanted.partition]
-            if each.base_offset not in self.cluster.holes
-        ]
+        log = [each for each in group.log[wanted.queue, wanted.partition] if each.base_offset not in self.cluster.holes]
         end = group.machine.next_offset(wanted.queue, wanted.partition)
         first = log[0].base_offset if log else end
-        found = [
-            each
-            for each in log
-            if each.base_offset + batch.read_header(each.data).count > wanted.offset
-        ]
+        found = [each for each in log if each.base_offset + batch.read_header(each.data).count > wanted.offset]
         reply = reading.BatchesReply(first, end, tuple(found[:2]))
 
         def give():
@@ -329,10 +314,7 @@ class FakeCluster:
         self.addresses = {}
         self.nodes = {f"n{number}": FakeNode(self, f"n{number}") for number in range(1, nodes + 1)}
         names = list(self.nodes)
-        self.groups = {
-            number: FakeGroup(self, number, names[(number - 1) % nodes])
-            for number in range(1, groups + 1)
-        }
+        self.groups = {number: FakeGroup(self, number, names[(number - 1) % nodes]) for number in range(1, groups + 1)}
         self.queues = {}
         self.group_of = {}
         self.settles = []
@@ -385,11 +367,7 @@ class FakeCluster:
                         batches[each.partition, stored.base_offset] = stored
         deliveries = tuple(
             requests.Delivery(
-                d.partition,
-                d.delivery,
-                d.deadline,
-                tuple(requests.DeliveredRange(*r) for r in d.ranges),
-                d.suspicions,
+                d.partition, d.delivery, d.deadline, tuple(requests.DeliveredRange(*r) for r in d.ranges), d.suspicions
             )
             for d in result.deliveries
         )

@@ -45,10 +45,7 @@ def test_a_client_skips_another_cluster_at_the_address_of_its_leader(tmp_path):
             leader = (await client.describe_queue("orders")).partitions[0].leader
             ours.kill_node(leader)
             port = port_of(ours.nodes[leader].client_address)
-            async with (
-                Cluster(1, data=tmp_path / "b", port=port) as other,
-                other.client() as theirs,
-            ):
+            async with Cluster(1, data=tmp_path / "b", port=port) as other, other.client() as theirs:
                 await theirs.create_queue("payroll")
                 await client.send("orders", b"x")
                 assert (await client.describe_queue("orders")).depth == 2
@@ -67,11 +64,7 @@ def test_a_client_that_connected_before_the_cluster_formed_is_pinned_too(tmp_pat
         members = {f"n{n}": f"127.0.0.1:{port}" for n, port in enumerate(peers)}
         nodes = [
             Node(
-                name,
-                data=tmp_path / name,
-                listen=f"127.0.0.1:{port}",
-                members=members,
-                advertise=f"127.0.0.1:{first}",
+                name, data=tmp_path / name, listen=f"127.0.0.1:{port}", members=members, advertise=f"127.0.0.1:{first}"
             )
             for name, port in zip(members, (first, second), strict=True)
         ]
@@ -80,10 +73,7 @@ def test_a_client_that_connected_before_the_cluster_formed_is_pinned_too(tmp_pat
             await client.send("orders", b"x")
             for node in nodes:
                 node.kill()
-            async with (
-                Cluster(1, data=tmp_path / "b", port=first) as other,
-                other.client() as theirs,
-            ):
+            async with Cluster(1, data=tmp_path / "b", port=first) as other, other.client() as theirs:
                 await theirs.create_queue("payroll")
                 for call in (client.send("orders", b"x"), client.receive("orders")):
                     with pytest.raises(raftq.ClusterMismatch, match="make a new client"):
@@ -116,11 +106,7 @@ def test_whatever_is_opened_after_a_queue_was_recreated_uses_the_new_queue(tmp_p
 
 def test_a_size_limit_does_not_outlive_its_queue(tmp_path):
     async def main():
-        async with (
-            Cluster(1, data=tmp_path) as cluster,
-            cluster.client() as operator,
-            cluster.client() as client,
-        ):
+        async with Cluster(1, data=tmp_path) as cluster, cluster.client() as operator, cluster.client() as client:
             await operator.create_queue("jobs", max_message_bytes=2_000)
             await client.send("jobs", b"x")
             await operator.delete_queue("jobs", force=True)
@@ -149,14 +135,9 @@ def test_a_wildcard_is_never_advertised(tmp_path, advertise):
             "peer_listen": f"0.0.0.0:{peer}",
             "peer_advertise": "127.0.0.3:17500",
         }
-        expected = {None: f"127.0.0.3:{port}", "127.0.0.2": f"127.0.0.2:{port}"}.get(
-            advertise, advertise
-        )
+        expected = {None: f"127.0.0.3:{port}", "127.0.0.2": f"127.0.0.2:{port}"}.get(advertise, advertise)
         for _start in range(2):
-            async with (
-                make_node(load_settings(None, given)) as node,
-                raftq.AsyncClient(f"127.0.0.1:{port}") as client,
-            ):
+            async with make_node(load_settings(None, given)) as node, raftq.AsyncClient(f"127.0.0.1:{port}") as client:
                 await client.create_queue("q")
                 [row] = (await client.status())["nodes"]
                 assert (row["client"], row["peer"]) == (expected, "127.0.0.3:17500")
@@ -184,13 +165,7 @@ def test_peers_link_when_dns_is_slower_than_a_dial_and_failures_are_logged(tmp_p
         resolve_to(lambda port: [("127.0.0.1", port)], delay=1.3)
         members = {name: f"{name}.test:{port}" for name, port in ports.items()}
         first, second = (
-            Node(
-                name,
-                data=tmp_path / name,
-                listen="127.0.0.1:0",
-                members=members,
-                peer_listen=f"127.0.0.1:{port}",
-            )
+            Node(name, data=tmp_path / name, listen="127.0.0.1:0", members=members, peer_listen=f"127.0.0.1:{port}")
             for name, port in ports.items()
         )
         async with first, second, raftq.AsyncClient(first.client_address) as client:
@@ -204,9 +179,7 @@ def test_a_dead_address_of_a_name_does_not_use_up_the_timeout(tmp_path):
     async def main(dead):
         async with Cluster(1, data=tmp_path) as cluster:
             resolve_to(lambda port: [dead, ("127.0.0.1", port)])
-            async with raftq.AsyncClient(
-                f"nodes.test:{port_of(cluster.url)}", timeout=4.5
-            ) as client:
+            async with raftq.AsyncClient(f"nodes.test:{port_of(cluster.url)}", timeout=4.5) as client:
                 assert await client.list_queues() == []
 
     with ExitStack() as stack:
@@ -237,9 +210,7 @@ def test_a_node_that_restarts_while_dns_is_down_is_found_by_its_peer_and_its_cli
         resolve_to(lambda port: [("127.0.0.1", port)])
         async with node("n2"), AsyncExitStack() as stack:
             async with node("n1"):
-                client = await stack.enter_async_context(
-                    raftq.AsyncClient(f"n1.test:{client_port}")
-                )
+                client = await stack.enter_async_context(raftq.AsyncClient(f"n1.test:{client_port}"))
                 await client.create_queue("q")
                 resolve_to(fail)
             async with node("n1"):

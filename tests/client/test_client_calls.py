@@ -31,9 +31,7 @@ def simulated(test):
             world.call(scenario)
 
     del run.__wrapped__
-    run.__signature__ = signature(test).replace(
-        parameters=[*signature(test).parameters.values()][2:]
-    )
+    run.__signature__ = signature(test).replace(parameters=[*signature(test).parameters.values()][2:])
     return run
 
 
@@ -45,9 +43,7 @@ async def outcomes(calls):
     return await asyncio.gather(*calls, return_exceptions=True)
 
 
-@pytest.mark.parametrize(
-    "kind", ["send", "send_many", "append", "submit", "waiting submit", "tx.send", "tx.append"]
-)
+@pytest.mark.parametrize("kind", ["send", "send_many", "append", "submit", "waiting submit", "tx.send", "tx.append"])
 @simulated
 async def test_a_call_takes_its_arguments_before_it_suspends(client, admin, kind, monkeypatch):
     await admin.create_queue("q", partitions=1, retain="log", index_keys=True)
@@ -197,9 +193,7 @@ def test_any_unknown_part_makes_the_whole_unknown():
 
 @pytest.mark.parametrize("seed", range(3))
 @simulated
-async def test_one_of_several_openers_of_a_name_gets_every_partition(
-    client, admin, seed, monkeypatch
-):
+async def test_one_of_several_openers_of_a_name_gets_every_partition(client, admin, seed, monkeypatch):
     rng, request = random.Random(seed), ProducerIdentity._open
 
     async def delayed(*arguments):
@@ -230,9 +224,7 @@ async def test_concurrent_sends_share_one_opening_and_wait_in_order(client, admi
 
 
 @simulated
-async def test_a_stored_batch_gets_its_receipts_after_the_limit_is_lowered(
-    client, admin, monkeypatch
-):
+async def test_a_stored_batch_gets_its_receipts_after_the_limit_is_lowered(client, admin, monkeypatch):
     await admin.create_queue("q", partitions=1)
     held = []
     with monkeypatch.context() as patch:
@@ -309,16 +301,12 @@ async def test_a_full_key_index_fails_only_the_sends_of_new_keys(client, admin, 
     monkeypatch.setattr("raftq.broker.queue.producing.admit.MAX_INDEXED_KEYS", 1)
     await admin.create_queue("q", partitions=1, retain="log", index_keys=True)
     await client.send("q", b"", key=b"old")
-    first, new, last = await outcomes(
-        client.send("q", b"", key=k) for k in (b"old", b"new", b"old")
-    )
+    first, new, last = await outcomes(client.send("q", b"", key=k) for k in (b"old", b"new", b"old"))
     assert (first.offset, type(new), last.offset) == (1, errors.InvalidArgument, 2)
 
 
 @simulated
-async def test_a_refused_batch_is_split_although_its_new_epoch_is_refused_once(
-    client, admin, monkeypatch
-):
+async def test_a_refused_batch_is_split_although_its_new_epoch_is_refused_once(client, admin, monkeypatch):
     async def throttled(*_):
         monkeypatch.undo()
         raise errors.Throttled
@@ -358,9 +346,7 @@ async def test_no_send_that_follows_the_deletion_of_its_queue_is_in_doubt(client
     await admin.delete_queue("q", force=True)
     await asyncio.sleep(1)
     results = await outcomes(client.send("q", bytes(100)) for _ in range(12))
-    assert {(type(each), each.outcome) for each in results} == {
-        (errors.QueueNotFound, "not_applied")
-    }
+    assert {(type(each), each.outcome) for each in results} == {(errors.QueueNotFound, "not_applied")}
     assert not list(client._resources.producers)
 
 
@@ -389,12 +375,8 @@ async def test_a_full_key_index_fails_only_the_submits_of_new_keys(client, admin
     results = await outcomes([await producer.submit(b"", key=key) for key in keys])
     refused = {at: each for at, each in enumerate(results) if isinstance(each, errors.RaftqError)}
     assert list(refused) == [2, 5]
-    assert {(type(each), each.failed) for each in refused.values()} == {
-        (errors.InvalidArgument, ())
-    }
-    assert [each.key for each in await stored(admin)][1:] == [
-        key for key in keys if key not in {b"new", b"newer"}
-    ]
+    assert {(type(each), each.failed) for each in refused.values()} == {(errors.InvalidArgument, ())}
+    assert [each.key for each in await stored(admin)][1:] == [key for key in keys if key not in {b"new", b"newer"}]
 
 
 @simulated

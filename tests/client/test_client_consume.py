@@ -111,9 +111,7 @@ def test_what_makes_a_handler_fail_ends_as_a_dead_letter():
             async with asyncio.timeout(5):
                 await work()
         assert seen == [b"fine", b"fine too"]
-        (letter,) = cluster.groups[1].machine.dead_letters(
-            cluster.queues["orders"].id, 0, "default"
-        )
+        (letter,) = cluster.groups[1].machine.dead_letters(cluster.queues["orders"].id, 0, "default")
         assert (letter.reason, letter.error) == ("delivery_limit", "no use for it")
 
     run(scenario)

@@ -126,10 +126,7 @@ def test_nacks_by_key_do_not_each_read_the_whole_buffer(monkeypatch):
     monkeypatch.setattr(prefetch, "_delivery_key", lambda each: reads.append(1) or key_of(each))
 
     async def scenario(cluster):
-        async with (
-            filled(cluster, 100, ordering="key") as client,
-            client.consumer("q", prefetch=100) as consumer,
-        ):
+        async with filled(cluster, 100, ordering="key") as client, client.consumer("q", prefetch=100) as consumer:
             messages = [await anext(consumer) for _ in range(50)]
             await asyncio.gather(*(message.nack(delay=60) for message in messages))
 

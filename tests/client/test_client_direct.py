@@ -23,9 +23,7 @@ from raftq.base.env.tls import certificates
 from raftq.client.blocking import lone_sends
 from raftq.client.options import read_options
 from raftq.client.producing import producer
-from raftq.client.producing.encoding import (
-    Envelope,
-)
+from raftq.client.producing.encoding import Envelope
 from raftq.client.producing.outgoing import OutgoingBatch
 from raftq.client.transport import borrowed_connection, connection
 from raftq.embedded import Cluster, Node
@@ -63,11 +61,7 @@ def secure_node(tmp_path_factory):
     root = tmp_path_factory.mktemp("secure")
     certs = root / "certs"
     certificates.create(certs, ["127.0.0.1"], 30)
-    files = {
-        "tls_cert": certs / "node.pem",
-        "tls_key": certs / "node.key",
-        "tls_ca": certs / "ca.pem",
-    }
+    files = {"tls_cert": certs / "node.pem", "tls_key": certs / "node.key", "tls_ca": certs / "ca.pem"}
     with Node(data=root / "data", admin_password="a long password", **files) as node:
         yield node
 
@@ -205,12 +199,7 @@ def test_a_signal_handlers_exception_reaches_the_caller(node, monkeypatch, error
         with sender(node) as (client, queue):
             with pytest.raises(error):
                 send_with_pause(
-                    client,
-                    queue,
-                    b"1",
-                    lambda: signal.raise_signal(signal.SIGUSR1),
-                    monkeypatch,
-                    step=step,
+                    client, queue, b"1", lambda: signal.raise_signal(signal.SIGUSR1), monkeypatch, step=step
                 )
             client.send(queue, b"2")
     finally:
@@ -222,9 +211,7 @@ def test_a_signal_handlers_exception_reaches_the_caller(node, monkeypatch, error
 def test_a_signal_handler_can_send(node, monkeypatch, step):
     monkeypatch.setattr(borrowed_connection, "_LOCK_SECONDS", 0.05)
     with sender(node) as (client, queue):
-        first = send_with_pause(
-            client, queue, b"1", lambda: client.send(queue, b"2"), monkeypatch, step=step
-        )
+        first = send_with_pause(client, queue, b"1", lambda: client.send(queue, b"2"), monkeypatch, step=step)
     log = stored(node, queue)
     assert [each.body for each in log] == [b"1", b"2"]
     assert (first.offset, first.duplicate) == (log[0].offset, False)
@@ -232,9 +219,7 @@ def test_a_signal_handler_can_send(node, monkeypatch, step):
 
 def test_close_on_another_thread_waits_for_the_send(node, monkeypatch):
     with sender(node) as (client, queue), ThreadPoolExecutor(1) as pool:
-        receipt = send_with_pause(
-            client, queue, b"1", lambda: pool.submit(client.close).result(), monkeypatch
-        )
+        receipt = send_with_pause(client, queue, b"1", lambda: pool.submit(client.close).result(), monkeypatch)
         with pytest.raises(raftq.InvalidArgument, match="closed"):
             client.send(queue, b"2")
     assert [(each.body, each.offset) for each in stored(node, queue)] == [(b"1", receipt.offset)]
@@ -243,9 +228,7 @@ def test_close_on_another_thread_waits_for_the_send(node, monkeypatch):
 def test_a_recall_wakes_the_waiting_caller():
     near, far = socket.socketpair()
     with near, far, ThreadPoolExecutor(1) as pool:
-        lent = borrowed_connection.BorrowedConnection(
-            LentSocket(near.fileno(), None), 1, 2, stream=7
-        )
+        lent = borrowed_connection.BorrowedConnection(LentSocket(near.fileno(), None), 1, 2, stream=7)
         waiting = pool.submit(lent.exchange, 0, "request", [b"body"], bytes)
         assert far.recv(100).endswith(b"body")
         returned = lent.end()
@@ -272,9 +255,7 @@ def test_a_slow_response_goes_to_the_loop_and_is_not_sent_again(plain_node, monk
     with sender(plain_node) as (client, queue):
         [used] = client._inner._router._connections.values()
         original = LentSocket.wait
-        monkeypatch.setattr(
-            LentSocket, "wait", lambda self, seconds: not seconds and original(self, 0)
-        )
+        monkeypatch.setattr(LentSocket, "wait", lambda self, seconds: not seconds and original(self, 0))
         receipts = [client.send(queue, b"%02d" % number) for number in range(30)]
         assert used.is_open
     assert [each.offset for each in stored(plain_node, queue)] == [each.offset for each in receipts]

@@ -21,11 +21,7 @@ class Entropy:
     ("key", "aad", "expected"),
     [
         (b"\1", b"", "ce546ef63c9cc60765923609b33a9a1974e96e52daf2fcf7075e2271"),
-        (
-            b"\3",
-            b"c2sp.org/XAES-256-GCM",
-            "986ec1832593df5443a179437fd083bf3fdb41abd740a21f71eb769d",
-        ),
+        (b"\3", b"c2sp.org/XAES-256-GCM", "986ec1832593df5443a179437fd083bf3fdb41abd740a21f71eb769d"),
     ],
 )
 def test_the_cipher_is_the_published_one(key, aad, expected):
@@ -136,9 +132,7 @@ def test_a_client_with_a_key_never_sends_plaintext():
     async def scenario(cluster):
         cluster.create_queue("orders")
         cluster.create_queue("stray")
-        async with cluster.client(
-            encryption_keys=KEYS | {"gone": KEY}, dead_letter_queue="stray"
-        ) as client:
+        async with cluster.client(encryption_keys=KEYS | {"gone": KEY}, dead_letter_queue="stray") as client:
             with pytest.raises(AccessDenied, match="refuses to send plaintext"):
                 await client.send("orders", b"secret")
             with pytest.raises(QueueNotFound):

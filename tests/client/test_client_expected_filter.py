@@ -14,9 +14,7 @@ from raftq.errors import InvalidArgument
 @pytest.mark.parametrize("other", [{"n": True}, {"n": "1"}, {"n": 2}, {"m": 1}, {}], ids=str)
 def test_a_similar_message_is_refused_after_a_match(other):
     source = SimpleNamespace(target=SimpleNamespace(queue="q", subscription="s"))
-    wanted, unwanted = (
-        SimpleNamespace(source=source, partition=0, headers=each) for each in ({"n": 1}, other)
-    )
+    wanted, unwanted = (SimpleNamespace(source=source, partition=0, headers=each) for each in ({"n": 1}, other))
     expected = ExpectedFilter(encode_filter({"n": 1}), AsyncMock(return_value=None))
     asyncio.run(expected.check([wanted, wanted], 1))
     with pytest.raises(InvalidArgument, match="without this consumer's filter"):

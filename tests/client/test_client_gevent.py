@@ -13,9 +13,7 @@ PROGRAM = Path(__file__).with_name("gevent_program.py")
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize(
-    "when", ["first", pytest.param("imported", marks=pytest.mark.soak), "running"]
-)
+@pytest.mark.parametrize("when", ["first", pytest.param("imported", marks=pytest.mark.soak), "running"])
 def test_everything_works_whenever_the_patch_is_applied(when, tmp_path):
     command = [sys.executable, PROGRAM, when, tmp_path]
     done = subprocess.run(command, capture_output=True, text=True, timeout=110, check=False)

@@ -31,10 +31,7 @@ def run(tmp_path):
     """Run `scenario(cluster)`, and return the bodies that it left in the queue."""
 
     async def main(scenario):
-        async with (
-            Cluster(1, data=tmp_path) as cluster,
-            raftq.AsyncClient(cluster.url, encryption_keys=KEYS) as client,
-        ):
+        async with Cluster(1, data=tmp_path) as cluster, raftq.AsyncClient(cluster.url, encryption_keys=KEYS) as client:
             await client.create_queue("q", encrypted=True)
             await scenario(cluster)
             return sorted([each.body async for each in client.reader("q", follow=False)])
@@ -46,12 +43,7 @@ def program(source):
     async def scenario(cluster):
         code = PRELUDE + textwrap.dedent(source)
         process = await asyncio.create_subprocess_exec(
-            sys.executable,
-            "-Wignore::DeprecationWarning",
-            "-c",
-            code,
-            cluster.url,
-            stderr=asyncio.subprocess.PIPE,
+            sys.executable, "-Wignore::DeprecationWarning", "-c", code, cluster.url, stderr=asyncio.subprocess.PIPE
         )
         _, errors = await process.communicate()
         assert (process.returncode, errors.decode()) == (0, "")

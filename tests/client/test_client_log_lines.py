@@ -11,10 +11,7 @@ from raftq.client.ports import real_outside
 
 @pytest.mark.parametrize(
     ("text", "shown"),
-    [
-        ("node 'né' is down", "node 'né' is down"),
-        ("down\nERROR forged\x1b[2J", r"'down\nERROR forged\x1b[2J'"),
-    ],
+    [("node 'né' is down", "node 'né' is down"), ("down\nERROR forged\x1b[2J", r"'down\nERROR forged\x1b[2J'")],
 )
 def test_an_outage_is_logged_as_printable_text(text, shown, caplog):
     errors = [raftq.ConnectionFailed(text)]

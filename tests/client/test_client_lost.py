@@ -80,10 +80,7 @@ def test_an_extension_counts_from_its_request():
 @pytest.mark.parametrize("way", ["ack", "twice", "nack", "client", "transaction", "auto_ack"])
 def test_a_settled_message_is_never_lost(way, caplog):
     async def scenario(cluster):
-        async with (
-            filled(cluster) as client,
-            client.consumer("q", auto_ack=way == "auto_ack") as consumer,
-        ):
+        async with filled(cluster) as client, client.consumer("q", auto_ack=way == "auto_ack") as consumer:
             message = await anext(consumer)
             async with message.cancel_if_lost():
                 # The next extension is applied while the response is in flight.
@@ -130,9 +127,7 @@ def test_another_clients_refused_ack_loses_nothing():
 
 
 @pytest.mark.parametrize("is_watched", [True, False])
-def test_a_delivery_that_outlasts_its_deadline_is_requeued_only_if_it_was_given_up(
-    is_watched, caplog
-):
+def test_a_delivery_that_outlasts_its_deadline_is_requeued_only_if_it_was_given_up(is_watched, caplog):
     async def scenario(cluster):
         async with filled(cluster) as client, client.consumer("q", prefetch=1) as consumer:
             message = await anext(consumer)
@@ -193,10 +188,7 @@ def test_a_blocked_loop_loses_the_message(is_acked, caplog):
 
 def test_an_overdue_message_is_lost(caplog):
     async def scenario(cluster):
-        async with (
-            filled(cluster) as client,
-            client.consumer("q", max_handling_time=0.4) as consumer,
-        ):
+        async with filled(cluster) as client, client.consumer("q", max_handling_time=0.4) as consumer:
             assert await seconds_until_lost(await anext(consumer)) == 0.45
 
     run(scenario)
@@ -247,9 +239,7 @@ def test_a_transaction_loses_what_it_does_not_commit():
 def test_nested_blocks_raise_for_the_lost_message(timeouts):
     async def scenario(cluster):
         async with filled(cluster, 2) as client:
-            messages = [
-                (await client.receive("q", visibility_timeout=each))[0] for each in timeouts
-            ]
+            messages = [(await client.receive("q", visibility_timeout=each))[0] for each in timeouts]
             with pytest.raises(StaleReceipt) as raised:
                 async with asyncio.timeout(30), messages[0].cancel_if_lost():
                     await work(messages[-1])
@@ -322,9 +312,7 @@ def test_a_waiting_receive_follows_a_changed_timeout(timeout):
         await client.create_queue("q", visibility_timeout=TIMEOUT)
         receiving = asyncio.create_task(client.receive("q", wait=10))
         await asyncio.sleep(3)
-        async with AsyncClient(
-            f"raftq://n1:{CLIENT_PORT}", outside=world.client_environment
-        ) as other:
+        async with AsyncClient(f"raftq://n1:{CLIENT_PORT}", outside=world.client_environment) as other:
             await other.update_queue("q", visibility_timeout=timeout)
             await asyncio.sleep(1)
             await other.send("q", b"x")

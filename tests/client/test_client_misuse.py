@@ -16,11 +16,7 @@ from raftq.errors import InvalidArgument, InvalidQueueName
         (lambda client: client.create_queue(5), InvalidQueueName, "5 is not a queue name"),
         (lambda client: client.send(5, b""), InvalidQueueName, "5 is not a queue name"),
         (lambda client: client.send("q", b"", headers=[1]), InvalidArgument, "headers must map"),
-        (
-            lambda client: client.send("q", b"", dedup_id=5),
-            InvalidArgument,
-            "dedup_id must be non-empty text",
-        ),
+        (lambda client: client.send("q", b"", dedup_id=5), InvalidArgument, "dedup_id must be non-empty text"),
         (
             lambda client: client.send("q", b"", dedup_id="\udcff"),
             InvalidArgument,
@@ -31,11 +27,7 @@ from raftq.errors import InvalidArgument, InvalidQueueName
             InvalidArgument,
             r"name must be Unicode text, not '\\udcff'",
         ),
-        (
-            lambda client: client.producer("q", name=5),
-            InvalidArgument,
-            "name must be Unicode text, not 5",
-        ),
+        (lambda client: client.producer("q", name=5), InvalidArgument, "name must be Unicode text, not 5"),
         (lambda client: client.ack([None]), InvalidArgument, "None is not a received message"),
         (lambda client: client.ack(5), InvalidArgument, "received messages, not 5"),
         (lambda client: client.redrive("q", offsets=5), InvalidArgument, "list of receipts"),
@@ -88,17 +80,13 @@ def test_a_misspelt_subscription_is_no_queue_without_work():
 
     async def scenario(cluster):
         queue = cluster.create_queue("orders", partitions=2)
-        subscribe = encode_subscribe(
-            SESSIONLESS, queue=queue.id, partition=1, subscription="billing", start="earliest"
-        )
+        subscribe = encode_subscribe(SESSIONLESS, queue=queue.id, partition=1, subscription="billing", start="earliest")
         cluster.groups[2].apply(subscribe)
         async with cluster.client() as client:
             await client.send_many("orders", [b"x"] * 9, keys=[b"%d" % n for n in range(9)])
             billing = await client.describe_queue("orders", subscription="billing")
             assert billing.depth == billing.partitions[1].next_offset > 0
-            with pytest.raises(
-                InvalidArgument, match="no subscription 'biling', only billing, def"
-            ):
+            with pytest.raises(InvalidArgument, match="no subscription 'biling', only billing, def"):
                 await client.describe_queue("orders", subscription="biling")
             await client.subscribe("orders", "billing")
             await client.unsubscribe("orders", "default")
@@ -140,9 +128,7 @@ def test_a_producer_says_whether_it_was_never_entered_or_is_closed():
         async with cluster.client() as client:
             producer = client.producer("orders")
             for call in (producer.submit(b"x"), producer.send(b"x"), producer.send_many([b"x"])):
-                with pytest.raises(
-                    InvalidArgument, match="the producer is not open; use `async with"
-                ):
+                with pytest.raises(InvalidArgument, match="the producer is not open; use `async with"):
                     await call
             async with producer:
                 await client.send("orders", b"x")

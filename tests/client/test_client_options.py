@@ -46,9 +46,7 @@ def test_what_a_message_is_sent_with_is_in_its_batch():
         cluster.create_queue("orders", **ABLE)
         moment = datetime.fromtimestamp(cluster.clock.wall() / SECOND, UTC) + timedelta(hours=1)
         async with cluster.client() as client:
-            await client.send(
-                "orders", b"a", deliver_at=moment, ttl=9.5, priority=4, dedup_id="id", timestamp=7
-            )
+            await client.send("orders", b"a", deliver_at=moment, ttl=9.5, priority=4, dedup_id="id", timestamp=7)
         batch = sent(cluster, 1)
         assert list(batch.due) == [round(moment.timestamp() * SECOND)]
         assert (batch.header.ttl, batch.header.delay) == (9_500_000, 0)
@@ -63,9 +61,7 @@ def test_what_all_messages_share_takes_no_column():
     async def scenario(cluster):
         cluster.create_queue("orders", **ABLE)
         async with cluster.client() as client:
-            await client.send_many(
-                "orders", [b"x"] * 1_000, delay=2.5, ttl=60, priority=3, timestamp=5.0
-            )
+            await client.send_many("orders", [b"x"] * 1_000, delay=2.5, ttl=60, priority=3, timestamp=5.0)
         header = sent(cluster, 1_000).header
         assert (header.delay, header.ttl, header.priority) == (2_500_000, 60_000_000, 3)
         assert (header.flags, header.base_time) == (0, 5 * SECOND)

@@ -76,8 +76,7 @@ def test_one_pause_that_an_idle_connection_outlasts_does_not_delay_the_next_fail
 
 
 @pytest.mark.parametrize(
-    ("alert_after", "waits"),
-    [(None, [0.5, 0.5, 1.25, 3.5]), (0.25, [0.5] * 4), (0.75, [0.5] * 4)],
+    ("alert_after", "waits"), [(None, [0.5, 0.5, 1.25, 3.5]), (0.25, [0.5] * 4), (0.75, [0.5] * 4)]
 )
 def test_silences_stretch_the_wait_unless_other_nodes_report_them(alert_after, waits):
     patience = AdaptiveTimeouts()
@@ -102,9 +101,7 @@ def test_late_timers_show_a_starved_process(late, is_starved):
     assert patience.explain(20) == ""
 
 
-@pytest.mark.parametrize(
-    "fields", [{}, {"received": "1", "slow": []}, {"received": 1, "slow": [1]}]
-)
+@pytest.mark.parametrize("fields", [{}, {"received": "1", "slow": []}, {"received": 1, "slow": [1]}])
 def test_a_malformed_progress_report_is_refused(fields):
     with pytest.raises(ProtocolError, match="progress report"):
         decode_progress(cbor.encode(fields))
@@ -123,8 +120,7 @@ def test_a_replaced_leader_is_waited_for_only_if_it_keeps_returning():
 
 
 @pytest.mark.parametrize(
-    ("steps", "allowed"),
-    [([0.1, 0.9, 1.0, 1.0], 3.0), ([0.1, 0.1, 0.1, 3.0], 0.0), ([1.0, 1.0], 0.0)],
+    ("steps", "allowed"), [([0.1, 0.9, 1.0, 1.0], 3.0), ([0.1, 0.1, 0.1, 3.0], 0.0), ([1.0, 1.0], 0.0)]
 )
 def test_only_a_login_that_stays_slow_earns_its_node_patience(steps, allowed):
     patience = AdaptiveTimeouts()

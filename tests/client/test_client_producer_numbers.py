@@ -91,9 +91,7 @@ def test_a_producer_refused_for_a_sequence_gap_publishes_no_duplicates():
         async with cluster.client() as client, client.producer("orders") as producer:
             await producer.send(b"0")
             cluster.n1.swallow[K.PUBLISH] = 1
-            sending = asyncio.gather(
-                producer.send_many([b"x" * 40_000] * 2), producer.send_many([b"y" * 40_000] * 2)
-            )
+            sending = asyncio.gather(producer.send_many([b"x" * 40_000] * 2), producer.send_many([b"y" * 40_000] * 2))
             await cluster.n1.broke.wait()
             cluster.n1.refuse[K.PUBLISH] = [SequenceGap("a gap"), SequenceGap("a gap")]
             first, second = await sending

@@ -6,12 +6,7 @@ import re
 import pytest
 from fake_server import K, run
 
-from raftq.errors import (
-    InvalidArgument,
-    MessageTooLarge,
-    QueueNotFound,
-    Timeout,
-)
+from raftq.errors import InvalidArgument, MessageTooLarge, QueueNotFound, Timeout
 
 
 def test_send_gives_a_receipt():
@@ -34,9 +29,7 @@ def test_concurrent_sends_share_batches():
         async with cluster.client() as client:
             await client.send("orders", b"first")
             cluster.n1.heard.clear()
-            receipts = await asyncio.gather(
-                *(client.send("orders", b"%d" % number) for number in range(500))
-            )
+            receipts = await asyncio.gather(*(client.send("orders", b"%d" % number) for number in range(500)))
         assert [receipt.offset for receipt in receipts] == list(range(1, 501))
         assert cluster.n1.heard.count(K.PUBLISH) == 1
 
@@ -66,9 +59,7 @@ def test_send_many_keeps_order(keyed):
                 found = await all_messages(client, 5_000)
                 for key in set(keys):
                     mine = [message.body for message in found if message.key == key]
-                    assert mine == [
-                        body for body, other in zip(bodies, keys, strict=True) if other == key
-                    ]
+                    assert mine == [body for body, other in zip(bodies, keys, strict=True) if other == key]
         assert sorted(cluster.bodies("orders")) == bodies
 
     run(scenario, groups=2)
@@ -292,9 +283,7 @@ def test_options_per_message_take_the_slow_way():
     async def scenario(cluster):
         cluster.create_queue("orders")
         async with cluster.client() as client:
-            receipts = await client.send_many(
-                "orders", [b"a", b"b"], timestamp=[5.0, 6.5], headers={"h": "v"}
-            )
+            receipts = await client.send_many("orders", [b"a", b"b"], timestamp=[5.0, 6.5], headers={"h": "v"})
             assert [receipt.offset for receipt in receipts] == [0, 1]
             messages = await client.receive("orders", max_messages=2)
             assert [message.timestamp for message in messages] == [5.0, 6.5]
@@ -381,9 +370,7 @@ def test_messages_that_wait_for_different_things_share_no_batch():
             sends = [client.send("orders", b"x", acks=acks) for acks in wishes]
             sends.append(client.send("orders", b"x"))
             receipts = await asyncio.gather(*sends)
-            assert [receipt.acks for receipt in receipts] == [
-                each or "quorum" for each in [*wishes, None]
-            ]
+            assert [receipt.acks for receipt in receipts] == [each or "quorum" for each in [*wishes, None]]
             assert len({receipt.index for receipt in receipts}) == 5
             many = await client.send_many("orders", [b"x"] * 3, acks="leader")
             assert {receipt.acks for receipt in many} == {"leader"}

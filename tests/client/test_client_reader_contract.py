@@ -280,9 +280,7 @@ def test_the_first_send_after_growth_goes_to_the_partition_of_its_key(world):
 
 def test_a_commit_writes_only_the_positions_that_the_cursor_lacks(world, monkeypatch):
     written, commit = [], QueueReads.commit
-    monkeypatch.setattr(
-        QueueReads, "commit", lambda *args, **more: written.append(args) or commit(*args, **more)
-    )
+    monkeypatch.setattr(QueueReads, "commit", lambda *args, **more: written.append(args) or commit(*args, **more))
 
     async def scenario(client):
         await client.create_queue("log", partitions=4)
@@ -397,10 +395,7 @@ def test_readers_find_what_a_stalled_leader_has_committed_and_not_yet_written(wr
         while not log.pending:  # Entries wait in memory once enough syncs are outstanding.
             await client.send("other", b"x")
         await client.send("log", b"new")
-        found = [
-            await bodies(client.reader("log", start=start, follow=False))
-            for start in ("earliest", since)
-        ]
+        found = [await bodies(client.reader("log", start=start, follow=False)) for start in ("earliest", since)]
         assert log.pending
         assert found == [[b"old"] * written_before + [b"new"], [b"new"]]
 

@@ -12,10 +12,7 @@ def test_refusals_that_pass_are_waited_out():
     async def scenario(cluster):
         cluster.create_queue("orders")
         async with cluster.client() as client:
-            cluster.n1.refuse[K.PUBLISH] = [
-                *[NoQuorum("alone", outcome="not_applied")] * 2,
-                QueueFull("full"),
-            ]
+            cluster.n1.refuse[K.PUBLISH] = [*[NoQuorum("alone", outcome="not_applied")] * 2, QueueFull("full")]
             assert (await client.send("orders", b"1")).offset == 0
             assert not cluster.n1.refuse[K.PUBLISH]
 

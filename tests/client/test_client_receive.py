@@ -7,21 +7,14 @@ from fake_server import SECOND, K, run
 
 from raftq.base.wire import requests
 from raftq.broker.queue import commands
-from raftq.errors import (
-    InvalidArgument,
-    QueueNotFound,
-    SessionExpired,
-    StaleReceipt,
-)
+from raftq.errors import InvalidArgument, QueueNotFound, SessionExpired, StaleReceipt
 
 
 def test_receive_and_ack():
     async def scenario(cluster):
         cluster.create_queue("orders")
         async with cluster.client() as client:
-            await client.send_many(
-                "orders", [b"a", b"b", b"c"], keys=[b"k", None, b"l"], headers={"kind": "new"}
-            )
+            await client.send_many("orders", [b"a", b"b", b"c"], keys=[b"k", None, b"l"], headers={"kind": "new"})
             assert await client.receive("orders", max_messages=0 + 1)
             messages = await client.receive("orders", max_messages=10)
             assert [message.body for message in messages] == [b"b", b"c"]
@@ -74,8 +67,7 @@ def test_an_empty_queue_waits_and_wakes():
 
 
 @pytest.mark.parametrize(
-    "options",
-    [{"max_messages": "x"}, {"max_messages": 1.5}, {"max_messages": None}, {"wait": "long"}],
+    "options", [{"max_messages": "x"}, {"max_messages": 1.5}, {"max_messages": None}, {"wait": "long"}]
 )
 def test_what_is_no_number_is_refused_by_name(options):
     async def scenario(cluster):
@@ -93,13 +85,9 @@ def test_never_more_than_max_messages():
     async def scenario(cluster):
         cluster.create_queue("orders", partitions=6)
         async with cluster.client() as client:
-            waiting = asyncio.get_running_loop().create_task(
-                client.receive("orders", max_messages=3, wait=5.0)
-            )
+            waiting = asyncio.get_running_loop().create_task(client.receive("orders", max_messages=3, wait=5.0))
             await asyncio.sleep(0.1)
-            await client.send_many(
-                "orders", [b"x"] * 600, keys=[b"%d" % each for each in range(600)]
-            )
+            await client.send_many("orders", [b"x"] * 600, keys=[b"%d" % each for each in range(600)])
             assert len(await waiting) == 3
             await asyncio.sleep(0.1)
             assert cluster.describe("orders")["in_flight"] == 3
@@ -410,9 +398,7 @@ def test_many_receives_at_once_stay_within_the_numbers():
         async with cluster.client() as client:
             await client.send_many("orders", [b"x"] * 500)
             cluster.n1.delay[K.RECEIVE] = 0.01
-            found = await asyncio.gather(
-                *(client.receive("orders", max_messages=2) for _ in range(250))
-            )
+            found = await asyncio.gather(*(client.receive("orders", max_messages=2) for _ in range(250)))
             offsets = sorted(message.offset for messages in found for message in messages)
             assert offsets == list(range(500))
 

@@ -83,12 +83,8 @@ def test_a_reserved_slot_is_kept_until_the_receive_ends_or_takes_too_long():
         assert (limited.wanted(), plain.wanted()) == (0, 1)
 
 
-@pytest.mark.parametrize(
-    ("has_supply", "handler_us", "last_size"), [(True, 0, 32), (True, 10**6, 1), (False, 0, 1)]
-)
-def test_only_waiting_for_a_backlog_is_not_taken_for_a_slow_handler(
-    has_supply, handler_us, last_size
-):
+@pytest.mark.parametrize(("has_supply", "handler_us", "last_size"), [(True, 0, 32), (True, 10**6, 1), (False, 0, 1)])
+def test_only_waiting_for_a_backlog_is_not_taken_for_a_slow_handler(has_supply, handler_us, last_size):
     worker = Worker(1)
     feed = worker.feed()
     for _ in range(7):
@@ -114,9 +110,7 @@ def test_a_feed_that_has_no_room_does_not_forget_its_backlog():
     ("slots", "config", "deliveries", "goes_back"),
     [(1, {}, 1, True), (1, {}, 3, False), (2, {}, 1, False), (1, {"ordering": "key"}, 1, False)],
 )
-def test_messages_behind_their_key_are_offered_only_by_a_busy_worker(
-    slots, config, deliveries, goes_back
-):
+def test_messages_behind_their_key_are_offered_only_by_a_busy_worker(slots, config, deliveries, goes_back):
     worker = Worker(slots)
     behind = Item(b"a", deliveries=deliveries), Item(b"a")
     worker.deliver(worker.feed(**config), Item(b"a"), *behind)

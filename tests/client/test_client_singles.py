@@ -188,9 +188,7 @@ def test_a_run_accepts_exactly_the_valid_singles():
 def test_a_held_message_keeps_little_of_its_response(headers):
     data = batch.encode([bytes(1_000)], queue=7, partition=0, headers=[headers])
     rows = tuple(reading.StoredBatch(0, offset, NOW, data) for offset in range(600))
-    reply = requests.Delivered(
-        (requests.Delivery(0, 9, 0, (requests.DeliveredRange(0, 600, 1),)),), rows
-    )
+    reply = requests.Delivered((requests.Delivery(0, 9, 0, (requests.DeliveredRange(0, 600, 1),)),), rows)
     tracemalloc.start()
     try:
         found = receive(reply, new_clock(), {})

@@ -62,12 +62,7 @@ def test_bad_urls(url):
 
 @pytest.mark.parametrize(
     "url",
-    [
-        "raftq://u:swordfish",
-        "u:swordfish/a:1",
-        "raftq://u:swordfish@a,raftq://u:x@b",
-        "raftq://a?password=swordfish",
-    ],
+    ["raftq://u:swordfish", "u:swordfish/a:1", "raftq://u:swordfish@a,raftq://u:x@b", "raftq://a?password=swordfish"],
 )
 def test_url_errors_hide_the_secret(url):
     with pytest.raises(InvalidArgument) as refused:
@@ -241,12 +236,7 @@ def test_servers_that_are_none(says, error):
         loop = asyncio.get_running_loop()
         begun = loop.time()
         with pytest.raises(error):
-            await open_connection(
-                cluster.outside().network,
-                Address("client1", 80),
-                Hello((1,), (), "t"),
-                lambda: None,
-            )
+            await open_connection(cluster.outside().network, Address("client1", 80), Hello((1,), (), "t"), lambda: None)
         assert loop.time() - begun < 5.1
 
     run(scenario)

@@ -98,9 +98,7 @@ def test_an_exception_whose_text_is_not_unicode_is_kept_all_the_same():
                 with pytest.raises(ValueError, match="cannot parse") as raised:
                     await transact(client, fail)
                 assert type(raised.value) is ValueError
-            (letter,) = cluster.groups[1].machine.dead_letters(
-                cluster.queues["in"].id, 0, "default"
-            )
+            (letter,) = cluster.groups[1].machine.dead_letters(cluster.queues["in"].id, 0, "default")
             assert letter.error == r"cannot parse \udcff.txt"
 
     run(scenario)
@@ -201,9 +199,7 @@ def test_a_full_queue_is_named_although_messages_expired_while_room_was_waited_f
                 await message.ack()
 
             cluster.n1.lose[K.COMMIT] = 1  # Whoever asks again learns that it was not applied.
-            with pytest.raises(
-                QueueFull, match=r"holds 1 of 1 messages.* deliveries expired"
-            ) as full:
+            with pytest.raises(QueueFull, match=r"holds 1 of 1 messages.* deliveries expired") as full:
                 await transact(client, forward_soon)
             assert full.value.outcome == "not_applied"
             assert cluster.describe("in")["ready"] == 1

@@ -10,14 +10,7 @@ class Source(SimpleNamespace):
 
 
 def source(start, stop):
-    return Source(
-        start=start,
-        stop=stop,
-        partition=0,
-        delivery=7,
-        target="orders",
-        batch=Source(data=bytes(100)),
-    )
+    return Source(start=start, stop=stop, partition=0, delivery=7, target="orders", batch=Source(data=bytes(100)))
 
 
 def messages(source, *offsets):

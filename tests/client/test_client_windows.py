@@ -88,9 +88,7 @@ def run(tmp_path):
         """`before` imports libraries that have code of their own for Windows."""
         command = sys.executable, "-c", f"{before}\nimport without_posix\n{program}"
         env = os.environ | {"PYTHONPATH": str(Path(__file__).parent), "RAFTQ_EVENT_LOOP": ""}
-        return subprocess.run(
-            command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=100, check=False
-        )
+        return subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=100, check=False)
 
     return run
 
@@ -100,10 +98,7 @@ def client(tmp_path, monkeypatch):
     local_certificates(certs := tmp_path / "certs")
     files = {"tls_cert": certs / "node.pem", "tls_key": certs / "node.key"}
     monkeypatch.setenv("RAFTQ_TLS_CA", str(certs / "ca.pem"))
-    with (
-        Node(data=tmp_path / "data", tls_ca=certs / "ca.pem", **files) as node,
-        node.client() as client,
-    ):
+    with Node(data=tmp_path / "data", tls_ca=certs / "ca.pem", **files) as node, node.client() as client:
         monkeypatch.setenv("RAFTQ_URL", node.url)
         yield client
 

@@ -29,14 +29,7 @@ from raftq.embedded import Node
 CLIENTS = [raftq.AsyncClient, raftq.Client, raftq.AsyncFederatedClient, raftq.FederatedClient]
 
 INTERNAL = {
-    *(
-        "put_back",
-        "isolate_after",
-        "current_info",
-        "confirm_held",
-        "start_suspect",
-        "finish_suspect",
-    ),
+    *("put_back", "isolate_after", "current_info", "confirm_held", "start_suspect", "finish_suspect"),
     *("settle_ack", "settle_nack", "settle_extend", "settled", "ack_nowait", "take_ready", "join"),
     *("batch_done", "other_send_queue", "ended", "is_done", "stop", "is_open"),
     *("when_done", "review", "is_unsettled"),
@@ -77,9 +70,7 @@ def parameters(member, without=()):
     """Names, kinds, defaults and types; for a property, whether it can be set."""
     if isinstance(member, property):
         return member.fset is not None
-    return [
-        each for each in inspect.signature(member).parameters.values() if each.name not in without
-    ]
+    return [each for each in inspect.signature(member).parameters.values() if each.name not in without]
 
 
 @pytest.mark.parametrize(
@@ -193,9 +184,7 @@ class Driver:
             self(getattr(subject, f"__{prefix}exit__")(None, None, None))
 
     def next(self, consumer):
-        return (
-            self(anext(consumer, None)) if hasattr(consumer, "__anext__") else next(consumer, None)
-        )
+        return self(anext(consumer, None)) if hasattr(consumer, "__anext__") else next(consumer, None)
 
     def submit(self, producer, body):
         """The pending receipt, which `__call__` would wait for."""
@@ -408,15 +397,8 @@ async def enter(block):
 
 
 def run_program(source, kind, node, queue):
-    command = [
-        sys.executable,
-        "-Wignore::DeprecationWarning",
-        "-c",
-        PRELUDE + textwrap.dedent(source),
-    ]
-    done = subprocess.run(
-        [*command, kind.__name__, node.url, queue], capture_output=True, text=True, check=False
-    )
+    command = [sys.executable, "-Wignore::DeprecationWarning", "-c", PRELUDE + textwrap.dedent(source)]
+    done = subprocess.run([*command, kind.__name__, node.url, queue], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
 
 

@@ -49,9 +49,7 @@ def spans(monkeypatch):
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     monkeypatch.setattr(trace, "_TRACER_PROVIDER", provider)
     raftq.enable_tracing()
-    yield lambda name: [
-        span for span in exporter.get_finished_spans() if span.name.split()[0] == name
-    ]
+    yield lambda name: [span for span in exporter.get_finished_spans() if span.name.split()[0] == name]
     raftq.enable_tracing(enabled=False)
 
 
@@ -156,9 +154,7 @@ def test_batches_and_producers_use_each_callers_context(client, run, queue, span
     contexts = [span.context.span_id for span in sent]
     assert list(map(carried, messages)) == [contexts[0], 2, *contexts[1:]]
     assert linked(sent[0]) == [2]
-    assert [each for span in spans("receive") for each in linked(span)] == list(
-        map(carried, messages)
-    )
+    assert [each for span in spans("receive") for each in linked(span)] == list(map(carried, messages))
     run(client.ack(iter(messages[:4])))
     run(client.nack(messages[4]))
     run(messages[5].nack())
@@ -248,9 +244,7 @@ def test_a_worker_continues_the_trace(node, plain, queue, spans, is_async):
     assert spans("receive") == []
 
 
-@pytest.mark.parametrize(
-    ("limit", "error"), [(0.1, "TimeoutError"), (None, "asyncio.exceptions.CancelledError")]
-)
+@pytest.mark.parametrize(("limit", "error"), [(0.1, "TimeoutError"), (None, "asyncio.exceptions.CancelledError")])
 def test_a_function_that_does_not_return_has_a_span(node, plain, queue, spans, limit, error):
     plain.send(queue, b"x")
     gate = threading.Event()

@@ -34,9 +34,7 @@ class Load:
         for client in self.clients:
             await client.connect()
         self.client = self.clients[0]
-        await self.client.create_queue(
-            QUEUE, partitions=PARTITIONS, visibility_timeout=3.0, delivery_limit=None
-        )
+        await self.client.create_queue(QUEUE, partitions=PARTITIONS, visibility_timeout=3.0, delivery_limit=None)
         self.senders = [asyncio.create_task(self._send()) for _ in range(SENDERS)]
         self.senders.append(asyncio.create_task(self._send_many()))
         self.consumers = [asyncio.create_task(self._consume(each)) for each in self.clients[1:]]
@@ -137,9 +135,7 @@ class Load:
 async def assert_replicas_equal(processes, *, seconds=100):
     """Chains and machine digests of all groups are the same on every node."""
     outside = real_outside()
-    routers = {
-        name: Router(outside, parse_url(processes.url_of(name)), "test") for name in processes.names
-    }
+    routers = {name: Router(outside, parse_url(processes.url_of(name)), "test") for name in processes.names}
     try:
         async with asyncio.timeout(seconds):
             status = await next(iter(routers.values())).call({"do": "status"}, seconds)
@@ -148,8 +144,7 @@ async def assert_replicas_equal(processes, *, seconds=100):
             for group in groups:
                 while True:
                     found = [
-                        await router.call({"do": "digest", "group": group}, seconds)
-                        for router in routers.values()
+                        await router.call({"do": "digest", "group": group}, seconds) for router in routers.values()
                     ]
                     if all(each == found[0] for each in found):
                         break

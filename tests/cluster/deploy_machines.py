@@ -31,9 +31,7 @@ def start_machines(directory, stack: ExitStack, one_way_ms):
         cable = f"{name} netns {switch.shell.pid} type veth peer eth0 netns {machine.shell.pid}"
         subprocess.run(["ip", "link", "add", *cable.split()], check=True)
         is_delayed = one_way_ms and name != "workstation"
-        switch.run(
-            _delayed(name, one_way_ms / 2) if is_delayed else f"ip link set {name} master lan up"
-        )
+        switch.run(_delayed(name, one_way_ms / 2) if is_delayed else f"ip link set {name} master lan up")
         machine.run(f"""
             ip address add {address}/24 dev eth0; ip link set eth0 up
             for path in /etc /opt /mnt /var/lib; do

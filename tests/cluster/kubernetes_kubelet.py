@@ -66,9 +66,7 @@ class Kubelet:
 
     def _sync(self, name, pod, pods):
         is_deleted = "deletionTimestamp" in pod["metadata"]
-        if name in self.running and (
-            name in self.down or self._engine.processes[name].poll() is not None
-        ):
+        if name in self.running and (name in self.down or self._engine.processes[name].poll() is not None):
             self._end(name)
         elif name in self.running:
             if is_deleted:
@@ -120,9 +118,7 @@ class Kubelet:
             running.hook = self._engine.execute(name, hook["exec"]["command"])
         if running.is_signalled or (hook and running.hook.poll() is None):
             return
-        serving = {
-            key for key, each in self.running.items() if each.is_ready and not each.is_signalled
-        }
+        serving = {key for key, each in self.running.items() if each.is_ready and not each.is_signalled}
         self.stops.append((name, set(pods) - serving - {name}))
         running.is_signalled = True
         os.killpg(self._engine.processes[name].pid, signal.SIGTERM)

@@ -48,9 +48,7 @@ def control_plane(directory, ports):
     """Yields a function that makes a `Namespace`. RAFTQ_TEST_GATES sets feature gates."""
     etcd, peer, api = (f"127.0.0.1:{port}" for port in ports)
     key = ec.generate_private_key(ec.SECP256R1()).private_bytes(
-        serialization.Encoding.PEM,
-        serialization.PrivateFormat.TraditionalOpenSSL,
-        serialization.NoEncryption(),
+        serialization.Encoding.PEM, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
     )
     (directory / "accounts.key").write_bytes(key)
     (directory / "tokens").write_text(f"{TOKEN},admin,1,system:masters\n")

@@ -34,9 +34,7 @@ class Scene:
         def is_done():
             pods = self.shop.all("pods").values()
             return len(pods) == count and all(
-                image_of(pod) == f"raftq:v{tag}"
-                and is_ready(pod)
-                and "deletionTimestamp" not in pod["metadata"]
+                image_of(pod) == f"raftq:v{tag}" and is_ready(pod) and "deletionTimestamp" not in pod["metadata"]
                 for pod in pods
             )
 
@@ -111,11 +109,7 @@ def upgrade_with_each_pod_down(scene):
             else:
                 assert f"Not ready: {name}." in scene.shop.refusal(f"image.tag=v{tag},{SECURED}")
             scene.kubelet.down.clear()
-            until(
-                lambda: (
-                    len(pods := scene.shop.all("pods")) == 3 and all(map(is_ready, pods.values()))
-                )
-            )
+            until(lambda: len(pods := scene.shop.all("pods")) == 3 and all(map(is_ready, pods.values())))
             scene.deploy("upgrade", tag, SECURED)
 
 
@@ -146,9 +140,7 @@ def scale_up_and_down(scene):
                 until(lambda name=name: not is_ready(scene.shop.all("pods")[name]))
         scene.shop.helm("upgrade", "image.tag=v3")
         scene.rolled_out(3)
-        scene.kubelet.stops[:] = [
-            (name, out & set(NODES)) for name, out in scene.kubelet.stops if name in NODES
-        ]
+        scene.kubelet.stops[:] = [(name, out & set(NODES)) for name, out in scene.kubelet.stops if name in NODES]
         for name in NODES:
             scene.lose_volume(name)
             scene.rolled_out(3)

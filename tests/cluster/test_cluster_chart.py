@@ -241,9 +241,7 @@ def test_dependencies_leave_the_name_of_the_release_to_their_parent(shop, tmp_pa
     pods = roll(shop, f"raftq:{VERSION}", 6)
     for name, service in shop.all("services").items():
         selector = service["spec"]["selector"].items()
-        selected = [
-            key for key, pod in pods.items() if selector <= pod["metadata"]["labels"].items()
-        ]
+        selected = [key for key, pod in pods.items() if selector <= pod["metadata"]["labels"].items()]
         assert selected == [f"{clusters[name]}-{n}" for n in range(3)]
     longest = shop.run("helm", "template", "r" * 53, chart).stdout
     names = {each["metadata"]["name"] for each in yaml.safe_load_all(longest)}

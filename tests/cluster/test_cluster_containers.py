@@ -96,9 +96,7 @@ def test_the_compose_nodes_differ_only_in_name_and_volume():
         assert service["command"] == nodes["n1"]["command"]
         assert f"--seeds={','.join(nodes)}" in service["command"]
         assert service["environment"] == {"RAFTQ_NAME": name}
-        assert [(v["source"], v["target"]) for v in service["volumes"]] == [
-            (name, "/var/lib/raftq")
-        ]
+        assert [(v["source"], v["target"]) for v in service["volumes"]] == [(name, "/var/lib/raftq")]
         assert "depends_on" not in service
 
 
@@ -179,11 +177,7 @@ def test_the_budget_for_buffers_follows_the_request_unless_there_is_a_limit(valu
 
 @pytest.mark.parametrize(
     ("values", "host"),
-    [
-        ("image.tag=latest", "[::]"),
-        ("image.tag=0.3.0", "0.0.0.0"),
-        ("listenHost=0.0.0.0", "0.0.0.0"),
-    ],
+    [("image.tag=latest", "[::]"), ("image.tag=0.3.0", "0.0.0.0"), ("listenHost=0.0.0.0", "0.0.0.0")],
 )
 def test_the_pods_listen_on_both_families_if_their_image_can(values, host):
     specs = chart_specs(f"{values},gateway.enabled=true")
@@ -228,21 +222,13 @@ def test_the_chart_survives_new_addresses_and_a_lost_volume(tmp_path):
 
 @pytest.mark.soak
 @pytest.mark.parametrize(
-    "scenario",
-    [
-        "every_volume_in_turn",
-        "two_lost_volumes",
-        "recovery_from_one_volume",
-        "a_wrong_password",
-    ],
+    "scenario", ["every_volume_in_turn", "two_lost_volumes", "recovery_from_one_volume", "a_wrong_password"]
 )
 def test_the_chart_at_length(tmp_path, scenario):
     play(scenario, tmp_path, chart_specs())
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(
-    "scenario", ["new_addresses_and_a_lost_volume", "every_volume_in_turn", "two_lost_volumes"]
-)
+@pytest.mark.parametrize("scenario", ["new_addresses_and_a_lost_volume", "every_volume_in_turn", "two_lost_volumes"])
 def test_the_compose_file_at_length(tmp_path, scenario):
     play(scenario, tmp_path, compose_specs())

@@ -48,9 +48,7 @@ def test_the_boot_waits_for_no_unit_that_lacks_its_drop_in(tmp_path):
         (wanted / name).symlink_to(tmp_path / name)
     variables = {"SYSTEMD_UNIT_PATH": f"{tmp_path}:", "SYSTEMD_LOG_LEVEL": "debug"}
     command = ["systemd-analyze", "verify", "--man=no", "multi-user.target"]
-    done = subprocess.run(
-        command, env=os.environ | variables, capture_output=True, text=True, check=False
-    )
+    done = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, check=False)
     assert done.stdout.count("Wants: raftq") == 3
     assert "After: raftq" not in done.stdout
 
@@ -80,9 +78,7 @@ def test_the_unit_has_an_exposure_below_3(unit):
 
 
 @pytest.mark.soak
-@pytest.mark.skipif(
-    os.geteuid() != 0 or not all(map(shutil.which, BALANCER)), reason=f"needs root and {BALANCER}"
-)
+@pytest.mark.skipif(os.geteuid() != 0 or not all(map(shutil.which, BALANCER)), reason=f"needs root and {BALANCER}")
 def test_the_address_follows_haproxy_while_no_gateway_is_up(tmp_path):
     start = f"SQS_BIND=:9320 haproxy -f {ROOT}/deploy/haproxy/haproxy.cfg >>log 2>&1 & haproxy=$!"
 
@@ -117,9 +113,7 @@ def test_the_address_follows_haproxy_while_no_gateway_is_up(tmp_path):
 
 
 @pytest.mark.soak
-@pytest.mark.skipif(
-    os.geteuid() != 0 or not all(map(shutil.which, PROGRAMS)), reason=f"needs root and {PROGRAMS}"
-)
+@pytest.mark.skipif(os.geteuid() != 0 or not all(map(shutil.which, PROGRAMS)), reason=f"needs root and {PROGRAMS}")
 @pytest.mark.parametrize("one_way_ms", [0, 50])
 def test_the_guide_works_as_written(tmp_path, one_way_ms):
     if one_way_ms and not all(map(shutil.which, DELAY)):

@@ -36,9 +36,7 @@ async def check_erasure(processes, client, name, end, **options):
 
     marker = f"MARKER {name}".encode()
     await client.create_queue(name, **{"audit_retention": 0, "partitions": 1} | options)
-    await client.send_many(
-        name, [marker, b"neighbour"], keys=[marker, b"other"], headers=[{"name": marker}, {}]
-    )
+    await client.send_many(name, [marker, b"neighbour"], keys=[marker, b"other"], headers=[{"name": marker}, {}])
     assert holders(processes.data, marker)
     await end(name, marker)
     ended_at = time.time()
@@ -67,10 +65,7 @@ def test_dead_messages_leave_every_file(tmp_path, nodes):
                     {"message_ttl": 8, "on_expiry": "discard"},
                 ),
                 "key-deleted": (client.delete_key, {"retain": "log", "index_keys": True}),
-                "deleted": (
-                    lambda name, _: client.delete_queue(name, force=True),
-                    {"audit_retention": "1d"},
-                ),
+                "deleted": (lambda name, _: client.delete_queue(name, force=True), {"audit_retention": "1d"}),
             }
 
             async def is_empty(name):
@@ -119,9 +114,7 @@ def test_the_guides_steps_erase_a_customer_from_the_node_and_its_backups(tmp_pat
         ):
             url = processes.url
             await client.create_queue("customers", retain="log", index_keys=True)
-            await client.send_many(
-                "customers", [b"PRIVATE", b"neighbour"] * 2, keys=[b"customer-17", b"other"] * 2
-            )
+            await client.send_many("customers", [b"PRIVATE", b"neighbour"] * 2, keys=[b"customer-17", b"other"] * 2)
             await client.nack(await client.receive("customers", max_messages=2), reject=True)
             await run(url, back_up.splitlines()[0])
             assert holders(tmp_path / "backups", b"PRIVATE")

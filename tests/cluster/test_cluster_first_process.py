@@ -76,11 +76,7 @@ def test_a_node_that_has_started_stops_gracefully(tmp_path):
 @pytest.mark.soak
 @pytest.mark.parametrize("command", COMMANDS)
 def test_one_sigterm_at_any_moment_of_the_start_is_enough(tmp_path, command):
-    with (
-        Node(data=tmp_path / "a") as node,
-        Node(data=tmp_path / "b") as other,
-        node.client() as client,
-    ):
+    with Node(data=tmp_path / "a") as node, Node(data=tmp_path / "b") as other, node.client() as client:
         command = command.format(url=node.url, other=other.url)
         client.create_queue("jobs")
         for seconds in (0, *(0.02 * 1.5**step for step in range(13))):

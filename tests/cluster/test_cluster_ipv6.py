@@ -51,10 +51,7 @@ async def check_gateway(host, dialled):
         for each in dialled:
             base = f"http://{each}:9324"
             await fetch(f"{base}/health/ready")
-            headers = {
-                "Content-Type": "application/x-amz-json-1.0",
-                "X-Amz-Target": "AmazonSQS.GetQueueUrl",
-            }
+            headers = {"Content-Type": "application/x-amz-json-1.0", "X-Amz-Target": "AmazonSQS.GetQueueUrl"}
             if each != "mq.test":  # A public name needs --allow-host.
                 reply = json.loads(await fetch(base, b'{"QueueName": "jobs"}', **headers))
                 assert reply["QueueUrl"].startswith(f"{base}/")

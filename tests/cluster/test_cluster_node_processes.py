@@ -20,10 +20,7 @@ from bench.machines import CLIENT_PORT, PEER_PORT, Machines
 from raftq import AuthenticationFailed, Client, RaftqError
 from raftq.jobs import Jobs
 
-pytestmark = [
-    pytest.mark.cluster,
-    pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.0/8 and /proc"),
-]
+pytestmark = [pytest.mark.cluster, pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.0/8 and /proc")]
 
 until = partial(until_within, seconds=180, every=0.2)
 
@@ -31,11 +28,7 @@ until = partial(until_within, seconds=180, every=0.2)
 def raftq(*arguments, status=0):
     """The output of a command, or its errors if it is to fail."""
     done = subprocess.run(
-        [sys.executable, "-m", "raftq", *map(str, arguments)],
-        capture_output=True,
-        text=True,
-        timeout=300,
-        check=False,
+        [sys.executable, "-m", "raftq", *map(str, arguments)], capture_output=True, text=True, timeout=300, check=False
     )
     assert done.returncode == status, done.stdout + done.stderr
     return done.stderr if status else done.stdout
@@ -75,9 +68,7 @@ def send_to_all_partitions(client, queue, prefix):
 
 
 def page(address, path, context=None):
-    opener = urllib.request.build_opener(
-        urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
-    )
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
     with suppress(OSError), opener.open(f"http{'s' * bool(context)}://{address}{path}") as response:
         return response.read().decode()
     return ""
@@ -177,17 +168,14 @@ def test_a_node_gains_processes_and_loses_them_only_by_removal(tmp_path):
         for name, address in machines.admin_addresses("n1", 3).items():
             metrics = until(partial(page, address, "/metrics"))
             assert f'raftq_member_is_self{{member="{name}"}} 1.0' in metrics
-            limits = [
-                line for line in metrics.splitlines() if line.startswith("raftq_buffer_limit")
-            ]
+            limits = [line for line in metrics.splitlines() if line.startswith("raftq_buffer_limit")]
             assert sum(float(line.split()[-1]) for line in limits) == 10 * 2**20
 
         before = machines.process_ids("n1")
         machines.supervisors["n1"].send_signal(signal.SIGHUP)
         os.kill(before["n1.2"], signal.SIGKILL)
         after = until(
-            lambda: machines.process_ids("n1"),
-            holds=lambda found: found.get("n1.2", before["n1.2"]) != before["n1.2"],
+            lambda: machines.process_ids("n1"), holds=lambda found: found.get("n1.2", before["n1.2"]) != before["n1.2"]
         )
         assert (after["n1"], after["n1.3"]) == (before["n1"], before["n1.3"])
         until(lambda: len(running(client)) == 3)
@@ -205,9 +193,7 @@ def test_a_node_gains_processes_and_loses_them_only_by_removal(tmp_path):
         machines.start("n1", 3, *options)
         until(lambda: len(running(client)) == 3)
         raftq("cluster", "remove", "n1.3", "--wait", "--url", f"raftq://{machines.addresses}")
-        until(
-            lambda: events(machines, "n1", "process was removed from the cluster, and stays down")
-        )
+        until(lambda: events(machines, "n1", "process was removed from the cluster, and stays down"))
         assert set(machines.process_ids("n1")) == {"n1", "n1.2"}
         assert machines.stop("n1") == 0
 
@@ -258,13 +244,9 @@ def test_a_process_that_cannot_start_is_retried_ever_more_slowly_while_the_other
         blocker.write_text("a file, where its directory belongs")
         machines.start("n1", 2, "--log-json")
         restarts = until(
-            lambda: events(machines, "n1", "process exited; restarting it"),
-            holds=lambda found: len(found) >= 2,
+            lambda: events(machines, "n1", "process exited; restarting it"), holds=lambda found: len(found) >= 2
         )
-        assert [(each["process"], each["seconds"]) for each in restarts[:2]] == [
-            ("n1.2", 0.5),
-            ("n1.2", 1.0),
-        ]
+        assert [(each["process"], each["seconds"]) for each in restarts[:2]] == [("n1.2", 0.5), ("n1.2", 1.0)]
         client.create_queue("orders")
         blocker.unlink()
         until(lambda: running(client) == {"n1", "n1.2"})

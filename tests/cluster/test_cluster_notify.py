@@ -251,10 +251,7 @@ assert os.environ["NOTIFY_SOCKET"]
     [
         ((*SINGLE, "--config", "typo.toml"), 2),
         ((*SINGLE, "--data", "typo.toml/data"), 1),
-        (
-            (*NODE, "--data", "typo.toml/data", "--peer-listen=127.0.133.1:17533", "--processes=2"),
-            1,
-        ),
+        ((*NODE, "--data", "typo.toml/data", "--peer-listen=127.0.133.1:17533", "--processes=2"), 1),
         (("gateway", "--tls-cert", "typo.toml", "--tls-key", "typo.toml", "--url", "URL"), 1),
         (("worker", "handlers:block", "-q", "jobs", "--on-start=handlers:fail", "--url", "URL"), 1),
     ],
@@ -302,9 +299,7 @@ def test_a_long_job_is_no_freeze(start, url, tmp_path, handler, options, body, s
 
 def test_a_worker_reports_under_gevent(start, url, tmp_path):
     pytest.importorskip("gevent")
-    (tmp_path / "patched.py").write_text(
-        "from gevent import monkey\nmonkey.patch_all()\nrun = print"
-    )
+    (tmp_path / "patched.py").write_text("from gevent import monkey\nmonkey.patch_all()\nrun = print")
     service = start("worker", "patched:run", "-q", "jobs", "--url", url)
     service.wait_for("WATCHDOG=1", 3)
     service.stop()

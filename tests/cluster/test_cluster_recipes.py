@@ -8,17 +8,7 @@ from contextlib import ExitStack
 
 import pytest
 import yaml
-from support.recipes import (
-    NODES,
-    ROOT,
-    Site,
-    blocks_of,
-    follow,
-    in_shop,
-    needs_programs,
-    place_order,
-    text_of,
-)
+from support.recipes import NODES, ROOT, Site, blocks_of, follow, in_shop, needs_programs, place_order, text_of
 
 UNITS = ROOT / "deploy/systemd"
 CURL = "curl -fs --retry 90 --retry-delay 1 --retry-all-errors"
@@ -61,11 +51,7 @@ def assert_monitored(monitor):
     """Scrape each target as the configuration says."""
     directory = monitor.home / "etc/prometheus"
     config = yaml.safe_load((directory / "prometheus.yml").read_text())
-    prefixes = {
-        "raftq": "raftq_node_",
-        "raftq-gateway": "raftq_gateway_",
-        "raftq-worker": "raftq_worker_",
-    }
+    prefixes = {"raftq": "raftq_node_", "raftq-gateway": "raftq_gateway_", "raftq-worker": "raftq_worker_"}
     assert [job["job_name"] for job in config["scrape_configs"]] == list(prefixes)
     assert all((directory / name).is_file() for name in config["rule_files"])
     for job in config["scrape_configs"]:
@@ -129,9 +115,7 @@ def test_a_single_server_serves_the_shop_before_and_after_its_loss(site):
 @needs_programs
 def test_prometheus_accepts_the_configuration(site):
     follow(site, "deploy.md#create-the-secrets", "deploy.md#monitor")
-    assert "rules found" in site["monitor"].run(
-        "promtool check config /etc/prometheus/prometheus.yml"
-    )
+    assert "rules found" in site["monitor"].run("promtool check config /etc/prometheus/prometheus.yml")
 
 
 def test_each_secret_is_readable_only_by_the_program_that_uses_it():

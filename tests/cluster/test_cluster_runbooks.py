@@ -46,9 +46,7 @@ class Site(Processes):
         try:
             with raftq.Client(self.url, timeout=60) as client:
                 client.create_queue("q", partitions=len(self.names))
-                self.partition = {
-                    body: client.send("q", body, key=body).partition for body in BODIES
-                }
+                self.partition = {body: client.send("q", body, key=body).partition for body in BODIES}
                 self.groups = [each.group for each in client.describe_queue("q").partitions]
                 self.hosts = {row["group"]: row["nodes"] for row in client.status()["placement"]}
             until(self.is_replicated)
@@ -75,9 +73,7 @@ class Site(Processes):
     def follow(self, commands, renamed=None):
         """Type the commands, leaving out those about nodes that this cluster does not have."""
         for words in commands:
-            line = re.sub(
-                r"\b(n\d|\d)\b", lambda m: (renamed or {}).get(m[0], m[0]), " ".join(words)
-            )
+            line = re.sub(r"\b(n\d|\d)\b", lambda m: (renamed or {}).get(m[0], m[0]), " ".join(words))
             if set(re.findall(r"\bn\d\b", line)) <= set(self.names):
                 line = line.replace("survivors.json", str(self.data / "survivors.json"))
                 self.type(line.replace("/var/lib/raftq", str(self.data)).split()[1:])
@@ -111,11 +107,7 @@ class Site(Processes):
 
     def check_works(self, survivors):
         """Every node is ready, and every message that the survivors had is delivered."""
-        lost = {
-            partition
-            for partition, group in enumerate(self.groups)
-            if not set(self.hosts[group]) & set(survivors)
-        }
+        lost = {partition for partition, group in enumerate(self.groups) if not set(self.hosts[group]) & set(survivors)}
         asyncio.run(self.ready(seconds=90))
         with raftq.Client(self.url, timeout=60) as client:
             expected = [body for body in BODIES if self.partition[body] not in lost]
@@ -132,9 +124,7 @@ class Site(Processes):
         return lost
 
 
-@pytest.mark.parametrize(
-    ("nodes", "replicas"), [(3, 1), pytest.param(5, 3, marks=pytest.mark.soak)]
-)
+@pytest.mark.parametrize(("nodes", "replicas"), [(3, 1), pytest.param(5, 3, marks=pytest.mark.soak)])
 def test_the_whole_cluster(tmp_path, nodes, replicas):
     with Site(nodes, tmp_path, replicas) as site:
         site.kill_all()
@@ -145,9 +135,7 @@ def test_the_whole_cluster(tmp_path, nodes, replicas):
         is_swapped = (site.directory("n1") / "node.former").exists()
         site.follow(commands[4:], {"n1": "n2", "n2": "n1"} if is_swapped else None)
         for partition in site.check_works(["n1", "n2"]):
-            assert re.search(
-                rf"{site.groups[partition]}\s+q\s+{partition}\s", site.output["abandon"]
-            )
+            assert re.search(rf"{site.groups[partition]}\s+q\s+{partition}\s", site.output["abandon"])
 
 
 @pytest.mark.soak

@@ -43,22 +43,15 @@ def test_embedded_nodes_join_a_secured_cluster_and_the_first_one_is_removed(tmp_
         client.create_queue("q")
         client.send("q", b"kept")
         client.create_user("app", password=PASSWORD)
-        for url, error in (
-            (first.url, AuthenticationFailed),
-            (as_user(first, "app"), AccessDenied),
-        ):
+        for url, error in ((first.url, AuthenticationFailed), (as_user(first, "app"), AccessDenied)):
             with pytest.raises(error, match="cannot join"):
                 stack.enter_context(Node("n2", data=data / "n2", join=url, **files))
         for name in ("n2", "n3", "n4"):
-            node = stack.enter_context(
-                Node(name, data=data / name, join=as_user(first, "admin"), **files)
-            )
+            node = stack.enter_context(Node(name, data=data / name, join=as_user(first, "admin"), **files))
             node.ready()
         env["RAFTQ_URL"] = as_user(node, "admin")
         with pytest.raises(ClusterMismatch, match="already has a node named 'n2'"):
-            stack.enter_context(
-                Node("n2", data=tmp_path / "twin", join=as_user(first, "admin"), **files)
-            )
+            stack.enter_context(Node("n2", data=tmp_path / "twin", join=as_user(first, "admin"), **files))
         assert "nothing was changed" in run("cluster", "drain", "n1", "--dry-run")
         assert "is balanced" in run("cluster", "rebalance", "--wait")
         assert "moving to" in run("cluster", "status")

@@ -126,10 +126,7 @@ def _mounted(spark, root):
 
     A checkpoint's location is part of its stream's identity, so a copy at another path would repeat a micro-batch.
     """
-    settings = {
-        "fs.viewfs.mounttable.archive.link./root": root.as_uri(),
-        "fs.viewfs.impl.disable.cache": "true",
-    }
+    settings = {"fs.viewfs.mounttable.archive.link./root": root.as_uri(), "fs.viewfs.impl.disable.cache": "true"}
     for name, value in settings.items():
         spark.conf.set(name, value)
     try:

@@ -28,8 +28,7 @@ BACKEND = "raftq.contrib.django.RaftqBackend"
 settings.configure(
     INSTALLED_APPS=["raftq.contrib.django"],
     TASKS={
-        each: {"BACKEND": BACKEND, "OPTIONS": {"url": URL, "timeout": 60, "queue_prefix": each}}
-        for each in PREFIXES
+        each: {"BACKEND": BACKEND, "OPTIONS": {"url": URL, "timeout": 60, "queue_prefix": each}} for each in PREFIXES
     },
 )
 django.setup()

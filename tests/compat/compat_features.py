@@ -71,9 +71,7 @@ async def take(client, queue, count=1, **options):
 async def fill(client, prefix):
     for name, options in QUEUES.items():
         links = {"dead_letter_queue", "colocate_with"} & options.keys()
-        await client.create_queue(
-            prefix + name, **options | {k: prefix + options[k] for k in links}
-        )
+        await client.create_queue(prefix + name, **options | {k: prefix + options[k] for k in links})
     await client.subscribe(prefix + "plain", "second")
     await client.update_queue(prefix + "plain", visibility_timeout=45)
     async with client.producer(prefix + "plain", name="named") as producer:
@@ -153,9 +151,7 @@ async def write(archive, root):
             group.snapshotter.take_soon()
         await fill(client, "log-")
         await asyncio.sleep(0.2)
-        digests = {
-            n: [each.applied_index, each.machine.digest().hex()] for n, each in groups.items()
-        }
+        digests = {n: [each.applied_index, each.machine.digest().hex()] for n, each in groups.items()}
         node.kill()
         await client.close(goodbye=False)
     (root / "digests.json").write_text(json.dumps(digests))

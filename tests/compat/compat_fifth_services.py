@@ -59,7 +59,4 @@ def check_failures(site, name, _):
     assert list(site.east.describe_queue(name).subscriptions) == ["default"]
 
 
-FIFTH_SERVICES = {
-    "indexed": (fill_indexed, check_indexed),
-    "failures": (fill_failures, check_failures),
-}
+FIFTH_SERVICES = {"indexed": (fill_indexed, check_indexed), "failures": (fill_failures, check_failures)}

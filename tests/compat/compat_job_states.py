@@ -91,11 +91,7 @@ def _sequences(records, length_max):
 def job_cases():
     """Return each status with each sequence of up to three records."""
     records = [Outcome("job", state, count) for state in ("acked", "dead") for count in (1, 2)]
-    records += [
-        Outcome("copy", "acked", 1),
-        Outcome("copy", "dead", 1),
-        Outcome("other", "dead", 3),
-    ]
+    records += [Outcome("copy", "acked", 1), Outcome("copy", "dead", 1), Outcome("other", "dead", 3)]
     return list(product(STATUSES, _sequences(records, 3)))
 
 
@@ -105,8 +101,7 @@ def django_cases():
     sequences = [
         each
         for each in _sequences([Report(*kind) for kind in kinds], 2)
-        if each
-        and len({(one.delivery_count, one.status == "RUNNING") for one in each}) == len(each)
+        if each and len({(one.delivery_count, one.status == "RUNNING") for one in each}) == len(each)
     ]
     return list(product(STATUSES, sequences))
 
@@ -210,10 +205,7 @@ class Readers:
         return details.state, record and (record.result if record.has_result else record.trace)
 
     async def django(self, status, records):
-        results, stored = (
-            self._module("contrib.django.results"),
-            self._module("contrib.django.records"),
-        )
+        results, stored = (self._module("contrib.django.results"), self._module("contrib.django.records"))
         latest = None
         for each in records:
             latest = stored.merged(latest, stored.decode_record(each.encode()))

@@ -32,12 +32,7 @@ def fill(root):
         node.kill()
     [report] = command("", "audit", root / "archive")  # It saves its results in the archive.
     [proven] = report["archive"]["proven"]
-    return {
-        "settled": settled,
-        "versions": versions,
-        "proven": proven,
-        "digest": report.get("digest"),
-    }
+    return {"settled": settled, "versions": versions, "proven": proven, "digest": report.get("digest")}
 
 
 def check(client, kept):

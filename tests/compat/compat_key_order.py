@@ -56,9 +56,7 @@ def applications(url):
         worker = raftq.Worker(handle, "worked", url=url, concurrency=1, timeout=WAIT_SECONDS)
         worker.run()
         assert handled == [b"urgent", *ORDINARY[1:]], handled
-        [message] = sqs(endpoint, "ReceiveMessage", QueueUrl="served", WaitTimeSeconds=20)[
-            "Messages"
-        ]
+        [message] = sqs(endpoint, "ReceiveMessage", QueueUrl="served", WaitTimeSeconds=20)["Messages"]
         assert message["Body"] == "urgent"
         sqs(endpoint, "DeleteMessage", QueueUrl="served", ReceiptHandle=message["ReceiptHandle"])
         assert client.describe_queue("served").settled == 2

@@ -73,9 +73,7 @@ def with_backlog(url):
         assert {letter.error for letter in client.dead_letters("backlog")} == {"broken"}
         client.redrive("backlog")
         bodies = drain(client, "backlog", 200 - len(leases))
-        assert sorted(bodies + [each.message.body for each in leases]) == sorted(
-            numbered(range(200))
-        )
+        assert sorted(bodies + [each.message.body for each in leases]) == sorted(numbered(range(200)))
         assert client.cancel("backlog", list(later)) == 10
         with suppress(raftq.StaleReceipt):  # A lost connection may have requeued it.
             client.ack(held)

@@ -443,10 +443,7 @@ def observe(root):
                 east.ready()
                 _third_release(recorder, east, west, root / "backup")
         if FEATURE_LEVEL >= 4:
-            with (
-                Node(data=root / "home") as home,
-                Node(data=root / "shard", admin_listen="127.0.0.1:0") as shard,
-            ):
+            with Node(data=root / "home") as home, Node(data=root / "shard", admin_listen="127.0.0.1:0") as shard:
                 _fourth_release(recorder, home, shard)
             recorder.commands(cluster.url, "cluster wait-to-stop n3")
         if FEATURE_LEVEL >= 5:

@@ -70,10 +70,7 @@ def clock_set_to(wall_ns):
         return real() + shift
 
     # Release 0.2.0 reads `time.time_ns`. Later code reads past mocks of it.
-    with (
-        mock.patch("time.time_ns", shifted),
-        mock.patch("raftq.env.clock._wall_nanos", shifted, create=True),
-    ):
+    with mock.patch("time.time_ns", shifted), mock.patch("raftq.env.clock._wall_nanos", shifted, create=True):
         yield
 
 

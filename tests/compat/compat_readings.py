@@ -36,10 +36,7 @@ def _typed_values():
     fields = [[("x", int), ("y", int)], [("y", int), ("x", int)], [("x", str), ("z", int)]]
     records = [make_dataclass("Point", each) for each in fields]
     records += [NamedTuple("Point", each) for each in fields]
-    records += [
-        pydantic.create_model("Point", **{name: (kind, ...) for name, kind in each})
-        for each in fields
-    ]
+    records += [pydantic.create_model("Point", **{name: (kind, ...) for name, kind in each}) for each in fields]
     points = [
         (record, record(**{name: kind(ord(name)) for name, kind in each}))
         for record, each in zip(records, fields * 3, strict=True)

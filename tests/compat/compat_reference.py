@@ -63,10 +63,7 @@ def _reference(*, spark):
 
 def _gateway():
     routes = create_app(Settings(url="raftq://unused.invalid:1")).routes
-    yield (
-        "gateway routes",
-        [f"{verb} {each.path}" for each in routes for verb in getattr(each, "methods", ["GET"])],
-    )
+    yield ("gateway routes", [f"{verb} {each.path}" for each in routes for verb in getattr(each, "methods", ["GET"])])
     for name, handler in OPERATIONS.items():
         request = typing.get_type_hints(handler)["request"]
         yield f"SQS {name}", request.__struct_encode_fields__
@@ -78,10 +75,7 @@ def _django():
 
     parser = ArgumentParser()
     Command().add_arguments(parser)
-    yield (
-        "manage.py raftq_worker",
-        [flag for each in parser._actions for flag in each.option_strings],
-    )
+    yield ("manage.py raftq_worker", [flag for each in parser._actions for flag in each.option_strings])
     yield "Django task message", Call.__struct_encode_fields__
 
 
@@ -102,9 +96,7 @@ def declared(*, spark):
     earlier = surface(spark=False).items()
     # Of `raftq.__all__`, the reference leaves out the errors and the blocking client's details.
     kinds = ("raftq ", "operation ", "raftq:Client", "raftq:FederatedClient")
-    found = {
-        name: facts for name, facts in earlier if name.startswith(kinds) or "is Exception" in facts
-    }
+    found = {name: facts for name, facts in earlier if name.startswith(kinds) or "is Exception" in facts}
     if FEATURE_LEVEL >= 4:
         found.update(_django())
     return {**found, **dict(_reference(spark=False)), **dict(_gateway())}

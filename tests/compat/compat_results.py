@@ -39,10 +39,7 @@ OPTIONS = {
     "timeout": 60,
     "queue_prefix": "results-",
     "results": "default",
-    "tasks": {
-        "__main__.add": {"dedup_id": "{first}"},
-        "__main__.fail": {"delivery_limit": 2, "backoff": 0.01},
-    },
+    "tasks": {"__main__.add": {"dedup_id": "{first}"}, "__main__.fail": {"delivery_limit": 2, "backoff": 0.01}},
 }
 settings.configure(
     INSTALLED_APPS=["raftq.contrib.django"],

@@ -56,11 +56,7 @@ async def consume(client, queue, arrived):
 
 async def send_round(producers, arrivals, first):
     numbers = list(range(first, first + ROUND_MESSAGES))
-    sends = [
-        producer.send(b"%d" % number, key=b"%d" % (number % KEYS))
-        for number in numbers
-        for producer in producers
-    ]
+    sends = [producer.send(b"%d" % number, key=b"%d" % (number % KEYS)) for number in numbers for producer in producers]
     await asyncio.gather(*sends)
     for arrived in arrivals:
         found = [await arrived.get() for _ in numbers]

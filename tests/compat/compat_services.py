@@ -61,9 +61,7 @@ def check_users(site, name, kept):
 
     assert refuses(raftq.AuthenticationFailed, log_in_with_the_revoked_token)
     quotas = west.list_quotas()
-    assert [(q.messages_per_second, q.connections) for q in quotas if q.user == name] == [
-        (1000, 20)
-    ]
+    assert [(q.messages_per_second, q.connections) for q in quotas if q.user == name] == [(1000, 20)]
     assert [q.bytes_per_second for q in quotas if q.queue == name] == [1_000_000]
     key_id, secret = kept["key"]
     assert [key.id for key in west.list_access_keys(name)] == [key_id]
@@ -128,9 +126,7 @@ def check_sqs(site, name, kept):
     ids = [*kept["ids"][1:], _send_fifo(site, url, "d")]
     sqs(site.gateway, "DeleteMessage", QueueUrl=url, ReceiptHandle=kept["handle"])
     messages = _receive_sqs(site, url)
-    assert [(each["Body"], each["MessageId"]) for each in messages] == [
-        *zip("bcd", ids, strict=True)
-    ]
+    assert [(each["Body"], each["MessageId"]) for each in messages] == [*zip("bcd", ids, strict=True)]
     assert messages[0]["MessageAttributes"]["n"] == {"DataType": "Number", "StringValue": "7"}
 
 

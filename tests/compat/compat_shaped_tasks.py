@@ -46,12 +46,7 @@ CASES = [
     (dict[Action, set[Rights]], {Action.DELETE: {Rights.READ | Rights.WRITE}}),
     (list[Path | UUID | str], [UUID(int=7), "text"]),
     (datetime, datetime(2030, 1, 2, tzinfo=ZoneInfo("Europe/Berlin"))),
-    (
-        Order,
-        Order(
-            url="https://example.com", path="a", parts=[Order(at=datetime(2030, 1, 2, tzinfo=UTC))]
-        ),
-    ),
+    (Order, Order(url="https://example.com", path="a", parts=[Order(at=datetime(2030, 1, 2, tzinfo=UTC))])),
 ]
 
 

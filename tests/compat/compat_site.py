@@ -91,10 +91,7 @@ def gateway(url):
 
 
 def sqs(endpoint, operation, **fields):
-    headers = {
-        "X-Amz-Target": f"AmazonSQS.{operation}",
-        "Content-Type": "application/x-amz-json-1.0",
-    }
+    headers = {"X-Amz-Target": f"AmazonSQS.{operation}", "Content-Type": "application/x-amz-json-1.0"}
     return json.loads(fetch(endpoint, "/", json.dumps(fields), headers))
 
 
@@ -112,10 +109,7 @@ class Site(ExitStack):
 
     def federation(self):
         """A client of the federation at `east`, told where both clusters listen now."""
-        options = {
-            "timeout": 60,
-            "cluster_options": {"west": {"user": "admin", "password": PASSWORD}},
-        }
+        options = {"timeout": 60, "cluster_options": {"west": {"user": "admin", "password": PASSWORD}}}
         with raftq.FederatedClient(self.east_url, **options) as client:
             client.add_cluster("east", self.east_url)
             client.add_cluster("west", self.west_url)

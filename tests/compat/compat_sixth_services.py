@@ -95,9 +95,7 @@ def check_jobs(site, name, ids):
     with closing(app.jobs):
         found = {label: app.jobs.get(job_id) for label, job_id in ids.items()}
         states = [job.status().state for job in found.values()]
-        assert states == ["acked", "dead", "ready", "ready", "delayed", "discarded", "ready"], (
-            states
-        )
+        assert states == ["acked", "dead", "ready", "ready", "delayed", "discarded", "ready"], states
         assert found["succeeded"].result(timeout=WAIT_SECONDS) == {"quotient": 0.5}
         assert "ZeroDivisionError" in _failure(found["failed"]).traceback
         assert _failure(found["cancelled"]).reason == "cancelled"

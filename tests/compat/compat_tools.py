@@ -112,10 +112,7 @@ def mirror(site):
     site.mirror("used-plain", "--target-queue", "mirrored-jobs", "--once", "--allow-gaps")
     ready = site.west.describe_queue("mirrored-jobs").ready
     copied = drain(site.west, "mirrored-jobs", ready)
-    assert [body for body in copied if body not in compat_aged.JOBS] == [
-        *compat_aged.DEAD,
-        *compat_aged.READY,
-    ], copied
+    assert [body for body in copied if body not in compat_aged.JOBS] == [*compat_aged.DEAD, *compat_aged.READY], copied
 
 
 def work(site):

@@ -13,16 +13,7 @@ import compat_registry
 import compat_saved_tables
 import compat_singles
 import pytest
-from compat_archive import (
-    PHASES,
-    clusters,
-    queue_features,
-    replayed,
-    run_outbox,
-    run_results,
-    stream,
-    unpack,
-)
+from compat_archive import PHASES, clusters, queue_features, replayed, run_outbox, run_results, stream, unpack
 from compat_eighth_services import check_flows, check_progress, check_refiltered, check_woken
 from compat_patches import EVENTS, PINNED, is_only_in_a_patch
 from compat_processes import (
@@ -251,9 +242,7 @@ def partitions_by_name(node):
 def check_folded(node):
     partitions = partitions_by_name(node)
     for kind in compat_aged.KINDS:
-        assert len(partitions[f"aged-{kind}"].bounds.folded) == 2, (
-            "one range follows each dead letter"
-        )
+        assert len(partitions[f"aged-{kind}"].bounds.folded) == 2, "one range follows each dead letter"
 
 
 @pytest.mark.parametrize("commit", since(FIFTH))
@@ -382,10 +371,7 @@ def test_a_stream_continues(spark, notes, tmp_path, phase):
     from raftq.spark.source import register
 
     register(spark)
-    with (
-        with_five_more_messages(notes, tmp_path, f"spark-in-{phase}") as east,
-        east.client(timeout=60) as client,
-    ):
+    with with_five_more_messages(notes, tmp_path, f"spark-in-{phase}") as east, east.client(timeout=60) as client:
         stream(spark, east.url, tmp_path, phase)
         copied = [
             int(message.body)

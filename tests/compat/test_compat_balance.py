@@ -10,9 +10,7 @@ from raftq.spark.run import audit
 @pytest.mark.parametrize("packed", sorted(HERE.glob("data-*.tar.xz")), ids=lambda path: path.name)
 def test_released_data_is_accounted_for(packed, tmp_path):
     unpack(packed, tmp_path)
-    nodes = sorted(
-        {group.parent for group in tmp_path.rglob("group-*") if any(group.glob("*.log"))}
-    )
+    nodes = sorted({group.parent for group in tmp_path.rglob("group-*") if any(group.glob("*.log"))})
     assert nodes
     for node in nodes:
         report = audit(node, only=["balance", "rules"], engine="in-process", allow_partial=True)

@@ -20,10 +20,7 @@ def test_the_release_saves_between_current_saves(tree_of, tmp_path):
     def page(**selection):
         return [each.originator_version for each in recorder.select_events("order", **selection)]
 
-    with (
-        Node(data=tmp_path) as node,
-        closing(Factory(Environment("Shop", {"RAFTQ_URL": node.url}))) as factory,
-    ):
+    with Node(data=tmp_path) as node, closing(Factory(Environment("Shop", {"RAFTQ_URL": node.url}))) as factory:
         recorder = factory.application_recorder()
         save(*range(2, 100, 2))
         assert page(gt=50, limit=2) == [52, 54]

@@ -41,9 +41,7 @@ def test_replicas_leave_a_shared_host_only_after_the_last_upgrade(tree_of, tmp_p
 
     with Nodes(tmp_path, 4) as nodes:
         for number in (3, 4):
-            nodes.members = nodes.members.replace(
-                f"n{number}=127.0.0.1", f"n{number}=127.0.0.{number}"
-            )
+            nodes.members = nodes.members.replace(f"n{number}=127.0.0.1", f"n{number}=127.0.0.{number}")
         for name in nodes.names:
             nodes.start(name, tree_of(SEVENTH), "--groups", 4)
         wait_for("the cluster", lambda: all(map(is_serving, nodes.names)))

@@ -45,9 +45,7 @@ def modules_of(root):
 
 
 def test_a_moved_module_is_one_object_under_both_paths():
-    nested = {
-        released_path(name): name for name in modules_of(CURRENT) if released_path(name) != name
-    }
+    nested = {released_path(name): name for name in modules_of(CURRENT) if released_path(name) != name}
     assert set(NESTED) <= set(nested)
     del nested["raftq.storage"], nested["raftq.storage.reader"]
     for old, new in (nested | RENAMED).items():
@@ -75,11 +73,7 @@ def test_no_offered_path_is_an_alias():
 
 def test_the_offered_reader_has_every_public_name():
     offered, real = map(import_module, ("raftq.storage.reader", "raftq.log.storage.reader"))
-    own = {
-        name
-        for name, value in vars(real).items()
-        if getattr(value, "__module__", None) == real.__name__
-    }
+    own = {name for name, value in vars(real).items() if getattr(value, "__module__", None) == real.__name__}
     assert {name for name in own if not name.startswith("_")} <= set(offered.__all__)
 
 
@@ -87,9 +81,7 @@ def test_a_released_client_module_keeps_its_public_classes(tree):
     found = 0
     for path in (tree / "raftq" / "client").rglob("*.py"):
         name = ".".join(path.relative_to(tree).with_suffix("").parts).removesuffix(".__init__")
-        for public in set(re.findall(r"^class (\w+)", path.read_text(), re.MULTILINE)) & set(
-            raftq.__all__
-        ):
+        for public in set(re.findall(r"^class (\w+)", path.read_text(), re.MULTILINE)) & set(raftq.__all__):
             if (name, public) == ("raftq.client.transport.connection", "Attempt"):
                 continue  # An internal class with the name of a public one.
             assert getattr(import_module(name), public) is getattr(raftq, public)
@@ -102,10 +94,7 @@ def test_the_type_of_a_federations_status_keeps_its_import_path():
     returned = get_type_hints(raftq.AsyncFederatedClient.status)["return"]
     assert released.FederationStatus is returned
     rows = get_type_hints(returned)
-    assert (rows["clusters"], rows["queues"]) == (
-        list[released.ClusterRow],
-        list[released.QueueRow],
-    )
+    assert (rows["clusters"], rows["queues"]) == (list[released.ClusterRow], list[released.QueueRow])
 
 
 def test_the_types_of_a_replay_keep_their_released_names():
@@ -127,9 +116,7 @@ def classes(value):
 
 
 @pytest.mark.parametrize(
-    "tree",
-    [pytest.param(each, marks=() if each in LAST_TWO else pytest.mark.soak) for each in RELEASES],
-    indirect=True,
+    "tree", [pytest.param(each, marks=() if each in LAST_TWO else pytest.mark.soak) for each in RELEASES], indirect=True
 )
 def test_released_pickles_load_with_all_their_fields(tree, tmp_path):
     run_script(tree, "compat_pickles.py", tmp_path / "pickles")

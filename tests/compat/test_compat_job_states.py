@@ -117,9 +117,7 @@ CORRECTIONS = [
         _copy_succeeded,
     ),
     Correction(
-        "The tools show no traceback of an earlier attempt than the last.",
-        {"tool", "tool on Django"},
-        _stale_error,
+        "The tools show no traceback of an earlier attempt than the last.", {"tool", "tool on Django"}, _stale_error
     ),
     Correction(
         "The tools follow the record of a Django task that is acknowledged early.",
@@ -137,9 +135,7 @@ CORRECTIONS = [
         _django_waits,
     ),
     Correction(
-        "A Django task whose early ack has not reached the queue has the queue's state.",
-        {"django"},
-        _django_lost_ack,
+        "A Django task whose early ack has not reached the queue has the queue's state.", {"django"}, _django_lost_ack
     ),
     Correction(
         "A Django task that is acknowledged early is not READY for another attempt, but FAILED.",
@@ -175,9 +171,7 @@ def test_each_difference_from_the_release_is_a_listed_correction(released, reade
     method = reader.split()[0]
     old, new = (answers(getattr(each, method), cases) for each in (released, NOW))
     differences = [
-        Difference(*case, before, after)
-        for case, before, after in zip(cases, old, new, strict=True)
-        if before != after
+        Difference(*case, before, after) for case, before, after in zip(cases, old, new, strict=True) if before != after
     ]
     listed = [each for each in CORRECTIONS if reader in each.readers]
     assert [case for case in differences if not any(c.explains(case) for c in listed)][:3] == []

@@ -123,9 +123,7 @@ def test_a_rolling_upgrade_frees_queues_and_a_held_level_keeps_the_way_back(seve
         assert drain(client, "shallow", 1) == [b"alone"]
         assert log_levels(nodes.url, groups[2:]) == [LOG_LEVEL]
 
-        are_prolonged = [
-            each["left_us"] > LEASE_SECONDS * SECOND for each in archivers_leases(client)
-        ]
+        are_prolonged = [each["left_us"] > LEASE_SECONDS * SECOND for each in archivers_leases(client)]
         assert are_prolonged == [True] * len(nodes.names)
         [report] = command(nodes.url, "archive", archive)
         assert report["entries"] > report["gaps"] == 0

@@ -225,9 +225,7 @@ def with_sqs_backlog(url):
             client.update_queue(name, semantics="sqs")
             sqs(endpoint, "DeleteMessage", QueueUrl=name, ReceiptHandle=message["ReceiptHandle"])
         assert [each["Body"] for each in receive("groups.fifo", 10, 60)] == list("14253")
-        assert client.describe_queue("standard").counts == raftq.SubscriptionCounts(
-            ready=1, settled=1
-        )
+        assert client.describe_queue("standard").counts == raftq.SubscriptionCounts(ready=1, settled=1)
         client.update_queue("standard", message_ttl=1)
         wait_for("the backlog to expire", lambda: client.describe_queue("standard").discarded)
 
@@ -504,10 +502,7 @@ def test_a_rolling_upgrade_from_level_7_loses_nothing(tree_of, tmp_path):
         for name in nodes.names:
             nodes.start(name, released)
         wait_for_level(nodes, 7)
-        with (
-            raftq.Client(nodes.url, timeout=WAIT_SECONDS) as client,
-            gateway(nodes.url) as endpoint,
-        ):
+        with raftq.Client(nodes.url, timeout=WAIT_SECONDS) as client, gateway(nodes.url) as endpoint:
             site = SimpleNamespace(east=client, east_url=nodes.url, gateway=endpoint)
             kept = {name: fill(site, name) for name, (fill, _) in services.items()}
             with with_backlog(nodes.url), under_load(nodes.url) as progress:
@@ -560,9 +555,7 @@ def is_only_in_kept_files(data, body):
     return holders == {".kept"}
 
 
-def test_the_release_serves_a_backlog_from_a_replica_that_has_installed_a_snapshot(
-    tree_of, tmp_path
-):
+def test_the_release_serves_a_backlog_from_a_replica_that_has_installed_a_snapshot(tree_of, tmp_path):
     """A node misses half of a backlog while the others compact. It catches up, and all are rolled back."""
 
     def have_others_compacted():

@@ -11,17 +11,11 @@ from support.waiting import until
 from bench.machines import Machines
 from raftq import Client
 
-pytestmark = [
-    pytest.mark.cluster,
-    pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.0/8 and /proc"),
-]
+pytestmark = [pytest.mark.cluster, pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.0/8 and /proc")]
 
 
 def test_a_released_node_is_restarted_with_two_processes(tree_of, tmp_path):
-    with (
-        Machines(tmp_path, 1) as machines,
-        closing(Client(f"raftq://{machines.addresses}", timeout=180)) as client,
-    ):
+    with Machines(tmp_path, 1) as machines, closing(Client(f"raftq://{machines.addresses}", timeout=180)) as client:
         options = ("--cluster", machines.cluster, *machines.options("n1", 1))
         with spawn(tree_of(SEVENTH), "-m", "raftq", "node", *options) as old:
             try:
@@ -41,10 +35,7 @@ def test_the_processes_of_a_released_node_keep_their_backlog(tree_of, tmp_path):
         return [node["up"] for node in client.status()["nodes"]] == [True] * 2
 
     bodies = numbered(range(100))
-    with (
-        Machines(tmp_path, 1) as machines,
-        closing(Client(f"raftq://{machines.addresses}", timeout=180)) as client,
-    ):
+    with Machines(tmp_path, 1) as machines, closing(Client(f"raftq://{machines.addresses}", timeout=180)) as client:
         options = ("--cluster", machines.cluster, *machines.options("n1", 2))
         with spawn(tree_of(EIGHTH), "-m", "raftq", "node", *options) as old:
             try:

@@ -20,11 +20,7 @@ pytestmark = pytest.mark.cluster
 
 def test_also_after_its_subscriptions_were_replaced(tree_of, tmp_path):
     async def promote(url):
-        async with (
-            Node(data=tmp_path / "east") as primary,
-            AsyncClient(primary.url) as east,
-            AsyncClient(url) as west,
-        ):
+        async with Node(data=tmp_path / "east") as primary, AsyncClient(primary.url) as east, AsyncClient(url) as west:
             committed = await promote_beyond_cut(east, west, **INDEXED)
             await replace_subscriptions(west)
             # The released node reports no skipped offsets, and the reader does without them.

@@ -11,16 +11,11 @@ from raftq.worker.loading import signature_of
 
 
 def without_list(stored):
-    return [
-        [number, re.sub(r',"other_parameters":\[[^]]*]', "", body), *rest]
-        for number, body, *rest in stored
-    ]
+    return [[number, re.sub(r',"other_parameters":\[[^]]*]', "", body), *rest] for number, body, *rest in stored]
 
 
 @pytest.mark.parametrize("group", ["plain", "typed"])
-def test_only_an_argument_in_the_wrong_parameter_is_read_differently(
-    tree_of, raftq_cluster, tmp_path, group
-):
+def test_only_an_argument_in_the_wrong_parameter_is_read_differently(tree_of, raftq_cluster, tmp_path, group):
     def run_released(*words):
         return json.loads(run_script(tree_of(EIGHTH), "compat_readings.py", *words, seconds=240))
 

@@ -31,11 +31,7 @@ def test_the_current_client_works_against_a_released_node(release, tmp_path):
 
 def test_a_running_released_consumer_gets_the_messages_of_new_partitions(release, tmp_path):
     keys = [b"%d" % number for number in range(59)]
-    with (
-        ThreadPoolExecutor() as pool,
-        Cluster(1, data=tmp_path, groups=3) as cluster,
-        cluster.client() as client,
-    ):
+    with ThreadPoolExecutor() as pool, Cluster(1, data=tmp_path, groups=3) as cluster, cluster.client() as client:
         client.create_queue("jobs")
         client.send("jobs", b"first")
         consumer = pool.submit(run_script, release, "compat_consumer.py", cluster.url)

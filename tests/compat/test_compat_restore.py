@@ -40,9 +40,7 @@ def test_each_release_restores_the_backups_of_the_other(tree_of, tmp_path, monke
                 await new.delete_queue("q", force=True)
                 result = await restore(new, ours, ours.manifest(backup.name), keep_due_times=True)
                 assert await new.message_status("q", [(0, 0)]) == waiting
-                assert [each.creator for each in await new.list_queues() if each.name == "q"] == [
-                    creator
-                ]
+                assert [each.creator for each in await new.list_queues() if each.name == "q"] == [creator]
                 assert ("records no creators" in str(result.warnings)) == (backup is older)
             await old_restore(old, theirs, theirs.manifest(newer.name), names={"q": "copy"})
             assert (await new.describe_queue("copy")).delayed == 1

@@ -13,10 +13,7 @@ from raftq.base.env.network import RealNetwork
 from raftq.embedded import Node
 from raftq.embedded.address import free_addresses
 
-pytestmark = [
-    pytest.mark.cluster,
-    pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.2"),
-]
+pytestmark = [pytest.mark.cluster, pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.2")]
 
 HOSTS = {"n1": "127.0.0.1", "n2": "127.0.0.2", "n3": "127.0.0.3"}
 FIRST_EXAMPLE = """

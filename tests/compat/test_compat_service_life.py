@@ -35,10 +35,7 @@ NO_QUEUES = {"queues": []}
 
 def request(address, method, path, body=None):
     """The JSON of a successful response, or None."""
-    with (
-        suppress(OSError, HTTPException),
-        closing(HTTPConnection(*address, timeout=WAIT_SECONDS)) as connection,
-    ):
+    with suppress(OSError, HTTPException), closing(HTTPConnection(*address, timeout=WAIT_SECONDS)) as connection:
         connection.request(method, path, body)
         response = connection.getresponse()
         if response.status == 200:
@@ -55,9 +52,7 @@ class Deployment:
         """The HTTP addresses of the replicas that get traffic, by name."""
         self._stack = stack
         self._processes = {}
-        client, peer = asyncio.run(
-            free_addresses(RealNetwork(), RealEntropy(), 2, reservations=stack)
-        )
+        client, peer = asyncio.run(free_addresses(RealNetwork(), RealEntropy(), 2, reservations=stack))
         self._port, self._peer_port = client.port, peer.port
 
     def start(self, tree, *names, seeds=SEEDS):
@@ -75,10 +70,7 @@ class Deployment:
             "LISTEN": f"{host_of(name)}:{self._port}",
             "SEEDS": ",".join(f"{each}={host_of(each)}:{self._peer_port}" for each in seeds),
         }
-        with (
-            socket.create_server(("127.0.0.1", 0)) as listener,
-            (self.root / f"{name}.log").open("a") as log,
-        ):
+        with socket.create_server(("127.0.0.1", 0)) as listener, (self.root / f"{name}.log").open("a") as log:
             service = running(
                 *("uvicorn", "--app-dir", SERVICE.parent, f"{SERVICE.stem}:app"),
                 *("--fd", listener.fileno(), "--no-access-log"),

@@ -47,9 +47,7 @@ async def transfer_leaders(admin, names, draw):
         pytest.param(THIRD, 2, marks=pytest.mark.soak),
     ],
 )
-def test_every_message_arrives_once_and_no_receipt_is_stale(
-    tree_of, commit, seed, tmp_path, monkeypatch
-):
+def test_every_message_arrives_once_and_no_receipt_is_stale(tree_of, commit, seed, tmp_path, monkeypatch):
     released = load_client(tree_of(commit), f"raftq_{commit}", tmp_path, monkeypatch)
     draw, finish = random.Random(seed), PartitionCopy.finish
 
@@ -88,8 +86,5 @@ def test_every_message_arrives_once_and_no_receipt_is_stale(
                 worker.cancel()
         assert first > 0
 
-    with (
-        ServerCluster(seed=seed, groups=2) as world,
-        patch.object(PartitionCopy, "finish", finish_slowly),
-    ):
+    with ServerCluster(seed=seed, groups=2) as world, patch.object(PartitionCopy, "finish", finish_slowly):
         world.carry_out(scenario)

@@ -37,9 +37,7 @@ def failed_backlog(level, **options):
         apply(encode_stamp(1, 0, base, BATCH), body)
         taker = commands.DeliverRequest(session, 0, len(log), len(log), 1, "default", BATCH)
         (delivery,) = apply(commands.encode_deliver([taker])).results[0].deliveries
-        items = [
-            (1, 0, "default", delivery.delivery, at, at + 1) for at in range(base, base + BATCH)
-        ]
+        items = [(1, 0, "default", delivery.delivery, at, at + 1) for at in range(base, base + BATCH)]
         apply(commands.encode_ack((session, 0, len(log), len(log)), items[::3]))
         for third, how in (1, {"delay_us": HOUR}), (2, {"reject": True}):
             by = (session, 0, len(log), len(log))

@@ -84,12 +84,7 @@ async def move(released, source, target, *, is_fenced=False):
         queue = await client.get_queue("jobs")
         reply = await client._call({"do": operation, "name": "jobs", "id": queue.id, "note": ""})
         [part] = reply["move"]["parts"]
-        return {
-            "group": part[end],
-            "move": reply["move"]["move"],
-            "queue": queue.id,
-            "partition": 0,
-        }
+        return {"group": part[end], "move": reply["move"]["move"], "queue": queue.id, "partition": 0}
 
     await target.create_queue("jobs", audit_retention=0, compression="none")
     exported = await begin(source, "begin_export", "source")
@@ -136,9 +131,7 @@ def test_the_copy_ends_if_its_last_batch_has_died_meanwhile(world, monkeypatch):
         await client.ack([last])
 
     async def scenario(source, target):
-        interrupt(
-            world, monkeypatch, source, at=AFTER_ALL_SINGLES, meanwhile=settle_the_last_letter
-        )
+        interrupt(world, monkeypatch, source, at=AFTER_ALL_SINGLES, meanwhile=settle_the_last_letter)
         await follow(world.released, source, target)
         assert [letter.body for letter in await target.dead_letters("jobs")] == split.LETTERS[:-1]
 

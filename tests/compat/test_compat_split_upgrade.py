@@ -71,9 +71,7 @@ def test_kept_batches_shrink_at_level_6_and_the_released_commands_go_on(tree_of,
 
     def copy_with_released_tools():
         released("backup", "create", tmp_path / "backup", "--strict", "--url", nodes.url)
-        released(
-            "mirror", "jobs,events", "--standby", "--once", "--to", old.url, "--url", nodes.url
-        )
+        released("mirror", "jobs,events", "--standby", "--once", "--to", old.url, "--url", nodes.url)
 
     for name in "upgraded", "old":
         (tmp_path / name).mkdir()

@@ -26,9 +26,7 @@ def tools(released):
     return SimpleNamespace(
         sync=sync,
         back_up=lambda client: released("backup.create").create(client, repository),
-        restore=lambda client: released("backup.restore").restore(
-            client, repository, repository.manifest()
-        ),
+        restore=lambda client: released("backup.restore").restore(client, repository, repository.manifest()),
     )
 
 
@@ -136,9 +134,7 @@ def test_its_audits_and_tables_read_replicas_that_differ(released, tmp_path):
 
     async def back_up(client):
         store = released("env.stores").open_store(str(tmp_path / "backup"))
-        await released("backup.create").create(
-            client, released("backup.repository").Repository(store)
-        )
+        await released("backup.create").create(client, released("backup.repository").Repository(store))
 
     def audit(path):
         report = released("spark.run").audit_with(None, path, ledger=ledger, machine_entries_max=0)
@@ -181,9 +177,7 @@ def test_its_audits_and_tables_read_replicas_that_differ(released, tmp_path):
 
 
 @pytest.mark.soak
-def test_the_release_before_it_backs_up_singles_with_an_unfolded_state(
-    tree_of, tmp_path, monkeypatch
-):
+def test_the_release_before_it_backs_up_singles_with_an_unfolded_state(tree_of, tmp_path, monkeypatch):
     def fourth(name):
         return import_module(f"raftq_unfolded.{name}")
 
@@ -202,9 +196,7 @@ def test_the_release_before_it_backs_up_singles_with_an_unfolded_state(
     with Cluster(fourth, "n1", groups=1) as world:
         world.use(fill)
         world.age("filler", {("n1", "jobs"): SPLIT_JOBS})
-        assert any(
-            each.bounds.folded for each in world.group("n1", 1).machine._state.partitions.values()
-        )
+        assert any(each.bounds.folded for each in world.group("n1", 1).machine._state.partitions.values())
         world.use(copy, world.site("restored"))
 
 

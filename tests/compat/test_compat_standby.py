@@ -9,11 +9,7 @@ pytestmark = pytest.mark.simulation
 
 
 @pytest.mark.parametrize(
-    "commit",
-    [
-        pytest.param(each, marks=() if each in (FIRST, *LAST_TWO) else pytest.mark.soak)
-        for each in RELEASES
-    ],
+    "commit", [pytest.param(each, marks=() if each in (FIRST, *LAST_TWO) else pytest.mark.soak) for each in RELEASES]
 )
 def test_a_released_client_is_told_to_promote(tree_of, commit, tmp_path, monkeypatch):
     released = load_client(tree_of(commit), f"standby_{commit}", tmp_path, monkeypatch)
@@ -22,9 +18,7 @@ def test_a_released_client_is_told_to_promote(tree_of, commit, tmp_path, monkeyp
         await east.create_queue("q", partitions=2)
         await east.send("q", b"old", key=b"k")
         await sync(east, west)
-        async with released(
-            f"raftq://w1:{CLIENT_PORT}", outside=sites.east.client_environment
-        ) as client:
+        async with released(f"raftq://w1:{CLIENT_PORT}", outside=sites.east.client_environment) as client:
             for refused in client.send("q", b"m"), client.receive("q", wait=20):
                 with pytest.raises(Exception, match="raftq queue promote") as raised:
                     await refused

@@ -10,9 +10,7 @@ from compat_unique_tasks import Application
 
 
 def test_two_releases_share_the_jobs_that_suit_their_calls(tree_of, raftq_cluster):
-    run_released = partial(
-        run_script, tree_of(SEVENTH), "compat_unique_tasks.py", raftq_cluster.url
-    )
+    run_released = partial(run_script, tree_of(SEVENTH), "compat_unique_tasks.py", raftq_cluster.url)
     app = Application(raftq_cluster.url)
     with closing(app.jobs):
         new_ids = app.enqueue_all("ada")

@@ -83,12 +83,7 @@ class Installation:
         with (
             (self.directory / "log").open("w") as log,
             spawn(
-                self.directory,
-                *arguments,
-                stdin=subprocess.PIPE,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
+                self.directory, *arguments, stdin=subprocess.PIPE, stdout=log, stderr=log, start_new_session=True
             ) as process,
         ):
             try:
@@ -160,9 +155,7 @@ def test_a_superseded_attempt_stops_under_a_worker_of_the_release(installed):
 def workers_of(supervisor):
     """The ids of the gateway's worker processes."""
     children = Path(f"/proc/{supervisor.pid}/task/{supervisor.pid}/children").read_text().split()
-    return [
-        int(pid) for pid in children if b"spawn_main" in Path(f"/proc/{pid}/cmdline").read_bytes()
-    ]
+    return [int(pid) for pid in children if b"spawn_main" in Path(f"/proc/{pid}/cmdline").read_bytes()]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="finds the worker processes in /proc")

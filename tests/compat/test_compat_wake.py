@@ -34,9 +34,7 @@ def test_a_backlog_of_the_release_is_woken_after_a_rolling_upgrade(tree_of, tmp_
             raftq.Client(nodes.url, timeout=WAIT_SECONDS) as client,
             closing(Jobs(nodes.url, timeout=WAIT_SECONDS)) as jobs,
         ):
-            client.create_queue(
-                "default", ordering="key"
-            )  # Mixed priorities would raise the level.
+            client.create_queue("default", ordering="key")  # Mixed priorities would raise the level.
             task = jobs.task(name="charge", key="{number}")(lambda number: number)
             scheduled = task.using(delay=3_600).enqueue(-1)
             bodies = [b'{"task": "charge", "args": [%d]}' % number for number in range(RETRIES)]

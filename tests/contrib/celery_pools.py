@@ -19,17 +19,13 @@ PROCESSES = ("prefork", "spawn")
 CONCURRENT = (*PROCESSES, "threads", "gevent")
 
 _HERE = Path(__file__).parent
-PYTHONPATH = os.pathsep.join(
-    filter(None, [str(_HERE), str(_HERE.parents[1]), os.environ.get("PYTHONPATH")])
-)
+PYTHONPATH = os.pathsep.join(filter(None, [str(_HERE), str(_HERE.parents[1]), os.environ.get("PYTHONPATH")]))
 """Gives a worker the applications, this checkout, and the release of Celery that the test has."""
 
 
 def on_pools(names=tuple(POOLS), *, default=()):
     """Run a test on these pools. Those that are not in `default` are soak tests."""
-    cases = [
-        pytest.param(each, marks=() if each in default else pytest.mark.soak) for each in names
-    ]
+    cases = [pytest.param(each, marks=() if each in default else pytest.mark.soak) for each in names]
     return pytest.mark.parametrize("pool", cases)
 
 

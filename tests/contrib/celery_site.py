@@ -52,9 +52,7 @@ class Site(ExitStack):
 
     def worker(self, *arguments, mingle=False):
         quick = () if mingle else ("--without-mingle",)
-        process = self.start(
-            "worker", "-c", 1, *POOLS[self._pool], *quick, *arguments, ready=" ready."
-        )
+        process = self.start("worker", "-c", 1, *POOLS[self._pool], *quick, *arguments, ready=" ready.")
         assert f" v{celery.__version__} " in process.log()
         return process
 

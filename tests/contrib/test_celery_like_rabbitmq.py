@@ -117,9 +117,7 @@ def test_countdowns_retries_and_expiry_in_a_queue_with_a_ttl(site):
 
 @on_pools()
 def test_a_countdown_survives_a_restart(site):
-    site.configure(
-        {"x-message-ttl": 4000} if site.broker.is_raftq else {}, {"visibility_timeout": 2}
-    )
+    site.configure({"x-message-ttl": 4000} if site.broker.is_raftq else {}, {"visibility_timeout": 2})
     worker = site.worker()
     due = time.time() + 10
     site.send("record", "later", countdown=10)
@@ -148,9 +146,7 @@ def test_pools(site, pool):
 
 
 @on_pools(PROCESSES)
-@pytest.mark.parametrize(
-    ("size", "options"), [(1, "--max-tasks-per-child=1"), (3, "--autoscale=3,1")]
-)
+@pytest.mark.parametrize(("size", "options"), [(1, "--max-tasks-per-child=1"), (3, "--autoscale=3,1")])
 def test_pools_whose_processes_change(site, size, options):
     use_the_pool(site, size, options)
 
@@ -194,17 +190,13 @@ def test_a_chord_header_that_is_published_twice_runs_twice(site):
         """Like Celery's own test of this, it passes on a keyword that is no AMQP property."""
         if headers["task"] == "record":
             with app.producer_pool.acquire(block=True) as producer:
-                producer.publish(
-                    body, routing_key, exchange=exchange, headers=headers, signal=signal
-                )
+                producer.publish(body, routing_key, exchange=exchange, headers=headers, signal=signal)
 
     signals.before_task_publish.connect(publish_a_copy)
     site.callback(signals.before_task_publish.disconnect, publish_a_copy)
     header = [app.tasks["record"].si(1), app.tasks["record"].si(2)]
     assert chord(header)(app.tasks["total"].s(), interval=0.1).get(timeout=60, interval=0.1) == 3
-    until(
-        lambda: sorted(site.events("done")) == ["done-1", "done-1", "done-2", "done-2"], seconds=20
-    )
+    until(lambda: sorted(site.events("done")) == ["done-1", "done-1", "done-2", "done-2"], seconds=20)
 
 
 @on_pools()
@@ -256,9 +248,7 @@ def test_beat(site):
     stop(beat)
 
 
-@pytest.mark.skipif(
-    not hasattr(Consumer, "call_soon_ack"), reason="this Celery defers acks to its main loop"
-)
+@pytest.mark.skipif(not hasattr(Consumer, "call_soon_ack"), reason="this Celery defers acks to its main loop")
 def test_a_gevent_worker_acks_before_a_task_starts(site):
     site.configure(task_acks_late=False)
     site.send("poison")

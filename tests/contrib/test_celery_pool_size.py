@@ -88,7 +88,5 @@ def test_idle_greenlets_count_although_celery_5_6_reports_only_the_busy_ones(wor
     assert worker_with(pool).size() == 20
 
 
-def test_running_tasks_keep_their_slots_although_celery_5_5_forgets_them_on_reconnecting(
-    worker_with,
-):
+def test_running_tasks_keep_their_slots_although_celery_5_5_forgets_them_on_reconnecting(worker_with):
     assert worker_with(None, reserved=[], active=["a", "b"]).counts() == (2, 2)

@@ -62,9 +62,7 @@ def test_no_task_is_lost_when_a_worker_and_the_leader_are_killed(
 
 
 @on_pools(CONCURRENT, default=["prefork"])
-def test_long_tasks_and_countdowns_run_once_even_through_a_warm_shutdown(
-    app, worker, events, raftq_client, tmp_path
-):
+def test_long_tasks_and_countdowns_run_once_even_through_a_warm_shutdown(app, worker, events, raftq_client, tmp_path):
     record = app.tasks["record"]
     # A shorter timeout would run out while a loaded machine stalls.
     with worker("only", TEST_VISIBILITY="10") as process:

@@ -89,9 +89,7 @@ def stored(directory):
         pytest.param("shared", "uvicorn --workers 2", signal.SIGTERM, marks=SOAK),
     ],
 )
-def test_a_request_in_progress_can_send_after_every_process_is_signalled(
-    tmp_path, mode, server, number
-):
+def test_a_request_in_progress_can_send_after_every_process_is_signalled(tmp_path, mode, server, number):
     with ThreadPoolExecutor() as pool, service(tmp_path, mode, server) as (master, get):
         slow = pool.submit(get, "/slow")
         until((tmp_path / "begun").exists)
@@ -106,14 +104,9 @@ def test_a_request_in_progress_can_send_after_every_process_is_signalled(
         master.wait(60)
 
 
-@pytest.mark.parametrize(
-    "mode", ["thread", *(pytest.param(each, marks=SOAK) for each in ("process", "shared"))]
-)
+@pytest.mark.parametrize("mode", ["thread", *(pytest.param(each, marks=SOAK) for each in ("process", "shared"))])
 def test_a_reload_keeps_the_service_and_its_messages(tmp_path, mode):
-    with (
-        ThreadPoolExecutor() as pool,
-        service(tmp_path, mode, "gunicorn -k gevent") as (master, get),
-    ):
+    with ThreadPoolExecutor() as pool, service(tmp_path, mode, "gunicorn -k gevent") as (master, get):
         slow = pool.submit(get, "/slow")
         until((tmp_path / "begun").exists)
         master.send_signal(signal.SIGHUP)

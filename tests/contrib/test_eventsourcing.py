@@ -246,9 +246,7 @@ def test_saves_share_commits_and_fail_separately(factory, other, clock, monkeypa
 @pytest.mark.parametrize("tracking", [None, Tracking("upstream", 9)])
 def test_nothing_remembered_counts_in_a_log_that_was_created_again(factory, other, clock, tracking):
     recorder = factory.process_recorder()
-    recorder.insert_events(
-        [event(1), event(2), event(7, name="order-2")], tracking=Tracking("upstream", 1)
-    )
+    recorder.insert_events([event(1), event(2), event(7, name="order-2")], tracking=Tracking("upstream", 1))
     assert len(recorder.select_notifications(1, 1)) == 1
     for name in recorder.tracking_log, recorder.log:
         other.client.delete_queue(name, force=True)
@@ -292,9 +290,7 @@ def test_the_remembered_heads_are_bounded(factory, clock):
     assert recent.recall(b"%d" % (2 * heads.GENERATION_KEYS - 1)) is not None
 
 
-def test_a_page_of_a_long_history_reads_little_more_than_the_page(
-    factory, other, clock, monkeypatch
-):
+def test_a_page_of_a_long_history_reads_little_more_than_the_page(factory, other, clock, monkeypatch):
     writer = other.aggregate_recorder()
     for start in range(1, 2_000, 200):
         writer.insert_events([event(start + each) for each in range(200)])
@@ -445,9 +441,7 @@ class RandomUse:
         self.compare("select_notifications", 1, 1_000_000)
 
 
-@pytest.mark.parametrize(
-    ("seed", "steps"), [(1, 300), pytest.param(2, 2_000, marks=pytest.mark.soak)]
-)
+@pytest.mark.parametrize(("seed", "steps"), [(1, 300), pytest.param(2, 2_000, marks=pytest.mark.soak)])
 def test_two_applications_agree_with_sqlite(factory, other, monkeypatch, seed, steps):
     monkeypatch.setattr(histories, "_SLACK", 4)  # Short histories then need seeks too.
     settings = {"SQLITE_DBNAME": ":memory:", "ORIGINATOR_ID_TYPE": "text"}
@@ -467,9 +461,7 @@ def test_two_applications_agree_with_sqlite(factory, other, monkeypatch, seed, s
         ("APPLICATION_RAFTQ_ENCRYPTION_KEYS", "application.events", True),
     ],
 )
-def test_the_logs_are_encrypted_with_the_keys_in_the_settings(
-    factory, monkeypatch, setting, name, is_variable
-):
+def test_the_logs_are_encrypted_with_the_keys_in_the_settings(factory, monkeypatch, setting, name, is_variable):
     env = {"IS_SNAPSHOTTING_ENABLED": "yes"}
     with monkeypatch.context() as patch:
         patch.setitem(os.environ if is_variable else env, setting, f"{name}={'ab' * 32}")
@@ -526,10 +518,7 @@ def test_an_application_logs_in_with_its_own_settings(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(
     ("url", "expected"),
-    [
-        ("raftqs://host", {"tls_ca": "ca.pem", "token_file": "token"}),
-        ("raftq://ada:secret@host", {}),
-    ],
+    [("raftqs://host", {"tls_ca": "ca.pem", "token_file": "token"}), ("raftq://ada:secret@host", {})],
 )
 def test_a_url_decides_which_settings_apply(url, expected):
     own = {"SHOP_RAFTQ_TLS_CA": "ca.pem", "RAFTQ_TOKEN_FILE": "token", "RAFTQ_PASSWORD": "other"}
@@ -637,9 +626,7 @@ def test_selections_hold_after_the_oldest_events_are_deleted(factory):
     recorder.insert_events(list(map(event, range(200))))
     assert versions_in(recorder, gt=40, limit=10) == list(range(41, 51))
     assert factory.client.delete_key(recorder.log, events.key_of("order-1"), before=90) == 90
-    for gt, lte, desc, limit in product(
-        (None, 50, 120), (None, 60, 150), (False, True), (None, 10)
-    ):
+    for gt, lte, desc, limit in product((None, 50, 120), (None, 60, 150), (False, True), (None, 10)):
         selection = histories.EventSelection(gt, lte, desc, limit)
         wanted = sorted(filter(selection.includes, range(90, 200)), reverse=desc)[:limit]
         assert versions_in(recorder, **selection._asdict()) == wanted
@@ -667,9 +654,7 @@ def test_notifications_skip_deleted_events(factory):
 
 def test_a_program_that_never_closes_its_application_exits():
     program = "from eventsourcing.application import Application; app = Application()"
-    done = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, timeout=60, check=True
-    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=60, check=True)
     assert not done.stderr
 
 
@@ -696,13 +681,7 @@ def test_a_promoted_application_has_one_history(factory, node, tmp_path):
     recorder = factory.application_recorder()
     assert recorder.max_notification_id() == 2
     assert recorder.insert_events(events(3, 4, 5)) == [5, 6, 7]
-    assert [each.originator_version for each in recorder.select_events(aggregate)] == [
-        1,
-        2,
-        3,
-        4,
-        5,
-    ]
+    assert [each.originator_version for each in recorder.select_events(aggregate)] == [1, 2, 3, 4, 5]
     for stop, ids in (None, [1, 2, 5, 6, 7]), (3, [1, 2]), (5, [1, 2, 5]):
         assert [each.id for each in recorder.select_notifications(1, 10, stop)] == ids
 

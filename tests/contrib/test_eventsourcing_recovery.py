@@ -64,9 +64,7 @@ def test_a_page_has_no_lost_event_however_short_the_outage(monkeypatch):
     with Disaster(3) as world:
         client = SimulatedClient(world)
         inner = client._inner
-        log = pages.LogPager(
-            LOG, UnpackSettings(Message, inner, inner._times, skips_duplicates=False)
-        )
+        log = pages.LogPager(LOG, UnpackSettings(Message, inner, inner._times, skips_duplicates=False))
 
         def body_at(offset):
             page = pages.LogPageRequest(start=offset, stop=None, limit=1, is_wanted=lambda _: True)

@@ -46,9 +46,7 @@ def test_the_real_clock_goes_on(freeze, moment):
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize(
-    ("moment", "tick", "is_frozen_first"), [(PAST, False, True), (FUTURE, True, False)]
-)
+@pytest.mark.parametrize(("moment", "tick", "is_frozen_first"), [(PAST, False, True), (FUTURE, True, False)])
 def test_only_advance_moves_the_cluster(freeze, moment, tick, is_frozen_first, tmp_path):
     with ExitStack() as frozen, ExitStack() as running:
         if is_frozen_first:

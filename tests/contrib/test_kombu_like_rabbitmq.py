@@ -33,9 +33,7 @@ class Session:
         if arguments.get("dead_letter_exchange"):
             arguments["dead_letter_exchange"] = self.prefix + arguments["dead_letter_exchange"]
         elif "dead_letter_routing_key" in arguments:
-            arguments["dead_letter_routing_key"] = (
-                self.prefix + arguments["dead_letter_routing_key"]
-            )
+            arguments["dead_letter_routing_key"] = self.prefix + arguments["dead_letter_routing_key"]
         named = {f"x-{name.replace('_', '-')}": value for name, value in arguments.items()}
         Queue(self.prefix + queue, queue_arguments=named)(self.channel).declare()
 
@@ -70,12 +68,7 @@ class Session:
         deaths = [dict(death) for death in message.headers.get("x-death", [])]
         assert all(isinstance(death.pop("time"), datetime) for death in deaths)
         route = [message.delivery_info[name] for name in ("exchange", "routing_key", "redelivered")]
-        shown = [
-            message.payload,
-            route,
-            sorted(headers.items()),
-            message.properties.get("expiration"),
-        ]
+        shown = [message.payload, route, sorted(headers.items()), message.properties.get("expiration")]
         return repr([*shown, *(sorted(death.items()) for death in deaths)]).replace(self.prefix, "")
 
 
@@ -167,8 +160,7 @@ def test_the_length_limit_counts_only_ready_messages(session):
 
 
 @pytest.mark.parametrize(
-    ("overflow", "kept"),
-    [("drop-head", ["c" * 8, "d" * 28, "e"]), ("reject-publish", ["b", "c" * 8, "d" * 28])],
+    ("overflow", "kept"), [("drop-head", ["c" * 8, "d" * 28, "e"]), ("reject-publish", ["b", "c" * 8, "d" * 28])]
 )
 def test_the_byte_limit_counts_only_ready_payloads(session, overflow, kept):
     session.declare("q", max_length_bytes=37, overflow=overflow)
@@ -219,8 +211,7 @@ def test_an_alternate_exchange_takes_unroutable_messages(session):
 
 
 @pytest.mark.parametrize(
-    "arguments",
-    [{"message_ttl": 2}, {"max_length": 1}, {"message_ttl": -1}, {"overflow": "sometimes"}],
+    "arguments", [{"message_ttl": 2}, {"max_length": 1}, {"message_ttl": -1}, {"overflow": "sometimes"}]
 )
 def test_conflicting_or_invalid_arguments_are_refused(session, arguments):
     session.declare("q", message_ttl=1)
@@ -362,8 +353,5 @@ class RandomRun:
 @pytest.mark.parametrize("seed", [pytest.param(seed, marks=NEEDS_RABBITMQ) for seed in range(8)])
 def test_random_operations(seed, raftq_url, rabbitmq_url):
     prefix = new_prefix()
-    with (
-        Session(Broker(raftq_url, prefix)) as ours,
-        Session(Broker(rabbitmq_url, prefix)) as theirs,
-    ):
+    with Session(Broker(raftq_url, prefix)) as ours, Session(Broker(rabbitmq_url, prefix)) as theirs:
         RandomRun(seed, ours, theirs).run(250)

@@ -106,9 +106,7 @@ def celery_state(monkeypatch):
     monkeypatch.setitem(sys.modules, "celery.worker.state", state)
     tasks = {"early": SimpleNamespace(acks_late=False), "late": SimpleNamespace(acks_late=True)}
     app = SimpleNamespace(tasks=tasks, conf=SimpleNamespace(event_exchange="events"))
-    state.worker = worker.CeleryWorker(
-        SimpleNamespace(app=app, pool=SimpleNamespace(num_processes=2))
-    )
+    state.worker = worker.CeleryWorker(SimpleNamespace(app=app, pool=SimpleNamespace(num_processes=2)))
     return state
 
 
@@ -133,8 +131,7 @@ def test_limited_queues_do_not_ask_for_the_same_slot(celery_state):
     async def scenario():
         slots = PrefetchSlots(lambda: None, lambda _: True)
         feeds = {
-            BasicConsumer(print, no_ack=False, pool=celery_state.worker): feed_of(delivery_rate=5)
-            for _ in range(3)
+            BasicConsumer(print, no_ack=False, pool=celery_state.worker): feed_of(delivery_rate=5) for _ in range(3)
         }
         first, second, _ = feeds.values()
         assert list(slots.share(feeds, 0).values()) == [0, 0, 0]
@@ -198,9 +195,7 @@ def test_one_task_may_wait_behind_those_of_an_unlimited_queue(celery_state):
     asyncio.run(scenario())
 
 
-def test_a_limit_in_flight_warns_once_of_a_task_that_acks_early(
-    client, name, celery_state, monkeypatch, caplog
-):
+def test_a_limit_in_flight_warns_once_of_a_task_that_acks_early(client, name, celery_state, monkeypatch, caplog):
     with Connection(client.url) as connection:
         queue, got = Queue(name, queue_arguments={"x-max-in-flight": 5}), []
         with connection.Consumer(queue, on_message=got.append):

@@ -132,10 +132,7 @@ def test_priorities(connect, highest, sent):
 
 def test_ttl_and_length_limits(connect, node, prefix):
     connection = connect()
-    short, bounded = (
-        declare(connection, "a", message_ttl=0.05),
-        declare(connection, "b", max_length=2),
-    )
+    short, bounded = (declare(connection, "a", message_ttl=0.05), declare(connection, "b", max_length=2))
     publish = connection.Producer().publish
     publish(0, routing_key="a")
     publish(0, routing_key="b")
@@ -158,11 +155,7 @@ def test_ttl_and_length_limits(connect, node, prefix):
     ],
 )
 def test_no_ttl_ends_during_a_countdown(config, expires, expected):
-    headers = {
-        "task": "t",
-        "eta": datetime.fromtimestamp(1060, UTC).isoformat(),
-        "expires": expires,
-    }
+    headers = {"task": "t", "eta": datetime.fromtimestamp(1060, UTC).isoformat(), "expires": expires}
     message = {"headers": headers, "properties": {"expiration": expires and expires * 1000}}
     options = mapping.send_options(message, QueueSettings.of("q", config), now=1000)
     assert ("deliver_at" in options, options.get("ttl")) == expected
@@ -186,9 +179,7 @@ def test_limits_spare_countdowns_while_workers_are_busy(connect, node, prefix, l
     assert drain(queue)[:3] == [0, 1, 2]
 
 
-@pytest.mark.parametrize(
-    ("sizes", "count"), [([], None), ([0, 0], None), ([101], 0), ([60, 40, 1], 2), ([5, 15], 10)]
-)
+@pytest.mark.parametrize(("sizes", "count"), [([], None), ([0, 0], None), ([101], 0), ([60, 40, 1], 2), ([5, 15], 10)])
 def test_how_many_payloads_fit(sizes, count):
     assert lengths.fitting(sizes, 100) == count
 
@@ -207,10 +198,7 @@ def test_a_queue_of_release_0_2_0_gets_the_arguments_it_ignored(connect, node, p
     with node.client() as client:
         old = {"message_ttl": 600, "max_messages": 1, "overflow": "drop_oldest"}
         client.create_queue(f"{prefix}q", delivery_limit=None, on_expiry="discard", **old)
-        connection, arguments = (
-            connect(),
-            {"x-dead-letter-exchange": "dlx", "x-queue-type": "quorum"},
-        )
+        connection, arguments = (connect(), {"x-dead-letter-exchange": "dlx", "x-queue-type": "quorum"})
         queue = declare(connection, "q", message_ttl=600, max_length=1, queue_arguments=arguments)
         options = client.describe_queue(f"{prefix}q").options
         assert (options.get("message_ttl"), options["delivery_limit"]) == (None, 21)
@@ -330,10 +318,7 @@ def test_a_user_needs_permissions_only_on_its_prefix(tmp_path):
             admin.create_user("shop", password="pass@word;1")
             admin.grant("shop", ["send", "receive", "manage"], queues="shop.*")
         url = node.url.replace("://", "://shop:pass%40word%3B1@")
-        with (
-            Connection(url, transport_options=options) as connection,
-            connection.SimpleQueue("a@b") as queue,
-        ):
+        with Connection(url, transport_options=options) as connection, connection.SimpleQueue("a@b") as queue:
             queue.put(1)
             assert queue.get(timeout=30).payload == 1
         with Connection(url) as connection, pytest.raises(ChannelError, match="AccessDenied"):

@@ -53,18 +53,11 @@ def test_loading_the_entry_point_imports_neither_broker_nor_client():
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
     code = f"import sys, {project['entry-points']['pytest11']['raftq']}; print(*sys.modules)"
     loaded = set(subprocess.check_output([sys.executable, "-c", code], text=True).split())
-    assert not loaded & {
-        "raftq.client",
-        "raftq.broker.server",
-        "raftq.embedded",
-        "uvloop",
-        "structlog",
-    }
+    assert not loaded & {"raftq.client", "raftq.broker.server", "raftq.embedded", "uvloop", "structlog"}
 
 
 @pytest.mark.parametrize(
-    ("library", "module", "extra"),
-    [("kombu", "kombu", "celery"), ("pytest", "pytest_plugin", "pytest")],
+    ("library", "module", "extra"), [("kombu", "kombu", "celery"), ("pytest", "pytest_plugin", "pytest")]
 )
 def test_a_missing_extra_names_its_install_command(library, module, extra):
     code = f"import sys; sys.modules['{library}'] = None; import raftq.contrib.{module}"

@@ -30,11 +30,7 @@ def undocumented(subject):
     names = inspect.signature(function).parameters if function else ()
     if is_typeddict(subject):
         names = subject.__annotations__
-    return [
-        name
-        for name in names
-        if name != "self" and not re.search(rf"(?m)^ +\**{name}: \S|`{name}`", text)
-    ]
+    return [name for name in names if name != "self" and not re.search(rf"(?m)^ +\**{name}: \S|`{name}`", text)]
 
 
 def gaps(entries):
@@ -50,9 +46,7 @@ def test_every_public_parameter_is_documented(section):
     assert gaps(entry for path in api.sections()[section] for entry in api.entries(path)) == {}
 
 
-@pytest.mark.parametrize(
-    "owner", [BlockingClusterAdmin, *(getattr(blocking, name) for name in blocking.__all__)]
-)
+@pytest.mark.parametrize("owner", [BlockingClusterAdmin, *(getattr(blocking, name) for name in blocking.__all__)])
 def test_blocking_methods_are_documented(owner):
     assert gaps(api.members(owner)) == {}
 

@@ -128,9 +128,7 @@ def test_export_and_replay(shop, staging):
 
 
 @pytest.mark.usefixtures("shared_spark")
-@pytest.mark.parametrize(
-    "line", [0, *(pytest.param(line, marks=pytest.mark.soak) for line in (1, 2, 3))]
-)
+@pytest.mark.parametrize("line", [0, *(pytest.param(line, marks=pytest.mark.soak) for line in (1, 2, 3))])
 def test_replay_consumers(shop, staging, line):
     output = shop.follow("replay-consumers", line, staging=staging.url, flags="--json")
     [subscription] = json.loads(output)["subscriptions"]

@@ -15,10 +15,7 @@ def test_a_table_has_medians_totals_and_ratios():
     about = {"case": "failed-retry", "version": "4.2.5", "durability": "synced"}
     rows = [
         about | {"broker": broker, "round": number, "longest_wait_ms": wait, "elections": elections}
-        for broker, elections, waits in (
-            ("raftq", 1, (10, 20, 90)),
-            ("rabbitmq-new", 0, (80, 20, 180)),
-        )
+        for broker, elections, waits in (("raftq", 1, (10, 20, 90)), ("rabbitmq-new", 0, (80, 20, 180)))
         for number, wait in enumerate(waits)
     ]
     page = "a\n<!-- results: stress -->\nold\n<!-- end of results -->\nb"

@@ -27,9 +27,7 @@ def documented_pairs():
 def test_the_table_of_job_states_agrees_with_the_code():
     cases = product(get_args(MessageState), (0, 1), ("", "ValueError"), ("", CANCELLED))
     details = [
-        MessageStateRange(
-            start=0, stop=1, state=state, failures=failures, error=error, reason=reason
-        )
+        MessageStateRange(start=0, stop=1, state=state, failures=failures, error=error, reason=reason)
         for state, failures, error, reason in cases
     ]
     assert documented_pairs() == {(state_of(detail), detail.state) for detail in details}

@@ -21,9 +21,7 @@ from raftq.base.env.network import RealNetwork
 from raftq.embedded.address import format_address, free_addresses
 
 ROOT = Path(__file__).resolve().parents[2]
-FENCE = re.compile(
-    r"^(?P<indent> *)```python\b[^\n]*\n(?P<code>.*?)^(?P=indent)```", re.MULTILINE | re.DOTALL
-)
+FENCE = re.compile(r"^(?P<indent> *)```python\b[^\n]*\n(?P<code>.*?)^(?P=indent)```", re.MULTILINE | re.DOTALL)
 RUNS = "# runs"
 DEV_URL = "raftq://127.0.0.1:7400"
 SEED_ADDRESSES = ("127.0.0.1:7400", "127.0.0.1:7500")

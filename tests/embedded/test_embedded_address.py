@@ -12,13 +12,7 @@ from raftq.base.env.entropy import RealEntropy
 from raftq.base.env.network import RealNetwork, reserved_port
 from raftq.embedded import Cluster, Node
 from raftq.embedded import address as addresses
-from raftq.embedded.address import (
-    Address,
-    format_address,
-    free_addresses,
-    parse_address,
-    repeatable_address,
-)
+from raftq.embedded.address import Address, format_address, free_addresses, parse_address, repeatable_address
 from raftq.errors import InvalidArgument
 
 
@@ -35,9 +29,7 @@ def test_addresses_are_read_and_written(text, address):
     assert format_address(address) == text
 
 
-@pytest.mark.parametrize(
-    "text", ["", "7400", "host", "host:", ":7400", "::1:7400", "h:65536", "h:-1"]
-)
+@pytest.mark.parametrize("text", ["", "7400", "host", "host:", ":7400", "::1:7400", "h:65536", "h:-1"])
 def test_others_are_refused(text):
     with pytest.raises(InvalidArgument, match="7400"):
         parse_address(text)
@@ -76,9 +68,7 @@ def test_another_process_does_not_pick_ports_that_are_not_bound_yet():
 
 def test_a_repeatable_address_avoids_a_reserved_port_until_it_is_released(tmp_path):
     def pick(reservations):
-        return asyncio.run(
-            repeatable_address(RealNetwork(), "127.0.0.1", str(tmp_path), reservations)
-        )
+        return asyncio.run(repeatable_address(RealNetwork(), "127.0.0.1", str(tmp_path), reservations))
 
     with ExitStack() as reservations:
         first = pick(reservations)
@@ -89,9 +79,7 @@ def test_a_repeatable_address_avoids_a_reserved_port_until_it_is_released(tmp_pa
 
 def test_a_node_does_not_pick_its_own_client_port_for_its_peers(tmp_path, monkeypatch):
     with ExitStack() as reservations:
-        [own] = asyncio.run(
-            free_addresses(RealNetwork(), RealEntropy(), 1, reservations=reservations)
-        )
+        [own] = asyncio.run(free_addresses(RealNetwork(), RealEntropy(), 1, reservations=reservations))
     monkeypatch.setattr(addresses, "xxh3_64_intdigest", lambda key, seed: own.port - 20_000 + seed)
     with Node(data=tmp_path, listen=str(own)) as node, node.client() as client:
         [member] = client.status()["nodes"]

@@ -18,10 +18,7 @@ def test_clients_share_a_ledger_and_survive_its_faults(tmp_path):
             client.send("orders", b"blocking")
 
     async def main():
-        async with (
-            Cluster(1, data=tmp_path / "data") as cluster,
-            raftq.AsyncClient(cluster.url, ledger=path) as client,
-        ):
+        async with Cluster(1, data=tmp_path / "data") as cluster, raftq.AsyncClient(cluster.url, ledger=path) as client:
             await client.create_queue("orders")
             assert list(read_ledger(path)) == []
             await client.send_many("orders", [b"a", b"b"])

@@ -65,9 +65,7 @@ def test_a_directory_serves_one_node_at_a_time_and_one_name(tmp_path):
             with pytest.raises(InvalidArgument, match="in use"):
                 await one_node(tmp_path).start()
             assert node.is_running
-        other = Node(
-            "n2", data=tmp_path / "n1", listen="127.0.0.1:0", members={"n2": "127.0.0.1:0"}
-        )
+        other = Node("n2", data=tmp_path / "n1", listen="127.0.0.1:0", members={"n2": "127.0.0.1:0"})
         with pytest.raises(ClusterMismatch, match="n1"):
             await other.start()
 
@@ -94,9 +92,7 @@ def test_a_directory_that_cannot_be_made_is_named(tmp_path):
     (tmp_path / "file").touch()
 
     async def main():
-        with pytest.raises(
-            InvalidArgument, match=r"n1 cannot start: .*file.*; choose another data dir"
-        ):
+        with pytest.raises(InvalidArgument, match=r"n1 cannot start: .*file.*; choose another data dir"):
             await Cluster(1, data=tmp_path / "file").start()
 
     asyncio.run(main())

@@ -31,9 +31,7 @@ async def grown(tmp_path, joining, *, password=None, **options):
         client = await stack.enter_async_context(cluster.client(timeout=60))
         added = []
         for name in joining:
-            node = Node(
-                name, data=tmp_path / name, join=cluster.url, admin_password=password, **options
-            )
+            node = Node(name, data=tmp_path / name, join=cluster.url, admin_password=password, **options)
             added.append(await stack.enter_async_context(node))
         await client.cluster.rebalance()
         await client.cluster.wait()
@@ -183,9 +181,7 @@ with Node(data=sys.argv[1], shared=True) as node:
 """
 
 
-@pytest.mark.skipif(
-    sys.platform != "linux" or os.geteuid() != 0, reason="needs root, to act as another user"
-)
+@pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="needs root, to act as another user")
 def test_another_user_cannot_make_the_shared_node_of_root_leave(tmp_path):
     command = [sys.executable, "-c", DROPS_PRIVILEGES, tmp_path]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
@@ -229,9 +225,7 @@ def test_one_of_two_nodes_that_stop_together_says_so(tmp_path, caplog):
 
 
 @pytest.mark.parametrize("options", [{"run_in": "process"}, {"shared": True}])
-def test_the_warning_of_a_node_in_its_own_process_reaches_the_application(
-    tmp_path, caplog, options
-):
+def test_the_warning_of_a_node_in_its_own_process_reaches_the_application(tmp_path, caplog, options):
     async def main():
         one, two = await free_addresses(RealNetwork(), RealEntropy(), 2)
         peers = {"n1": format_address(one), "n2": format_address(two)}
@@ -267,9 +261,7 @@ def test_a_ready_node_names_exactly_the_queues_that_refuse_sends(tmp_path):
                 sends = [client.send(queue, b"x") for queue in QUEUES]
                 results = await asyncio.gather(*sends, return_exceptions=True)
             refusing = [
-                queue
-                for queue, result in zip(QUEUES, results, strict=True)
-                if isinstance(result, raftq.RaftqError)
+                queue for queue, result in zip(QUEUES, results, strict=True) if isinstance(result, raftq.RaftqError)
             ]
             assert 0 < len(refusing) < len(QUEUES)
             await node.ready()

@@ -103,9 +103,7 @@ def test_start_errors_reach_the_caller(tmp_path, run_in):
             Node(data=tmp_path / "b", listen=node.client_address, run_in=run_in).open()
 
 
-@pytest.mark.parametrize(
-    "options", [{"run_in": "fiber"}, {"run_in": "loop"}, {"run_in": "thread", "shared": True}]
-)
+@pytest.mark.parametrize("options", [{"run_in": "fiber"}, {"run_in": "loop"}, {"run_in": "thread", "shared": True}])
 def test_impossible_modes_are_refused(tmp_path, options):
     with pytest.raises(raftq.InvalidArgument, match="run_in"):
         Node(data=tmp_path, **options).open()

@@ -59,9 +59,7 @@ def test_the_ballast_is_deleted_to_start_on_an_exhausted_disk(tmp_path, monkeypa
 
     async def main():
         async with one_node(tmp_path):
-            await until_async(
-                lambda: ballast.exists() and "node ready" in caplog.text, seconds=30, every=0.02
-            )
+            await until_async(lambda: ballast.exists() and "node ready" in caplog.text, seconds=30, every=0.02)
         monkeypatch.setattr(RealDisk, "free_bytes", lambda _: 0)
         monkeypatch.setattr(AioSync, "probe", no_space)
         async with one_node(tmp_path) as node:

@@ -33,10 +33,7 @@ def begin_alone(data):
 def start_all(stack, root, hosts, ports):
     client_port, peer_port = ports
     seeds = [f"{name}={host}:{peer_port}" for name, host in hosts.items()]
-    nodes = [
-        Node(name, data=root / name, listen=f"{host}:{client_port}", seeds=seeds)
-        for name, host in hosts.items()
-    ]
+    nodes = [Node(name, data=root / name, listen=f"{host}:{client_port}", seeds=seeds) for name, host in hosts.items()]
     for node in reversed(nodes):
         stack.enter_context(node)
     for node in nodes:

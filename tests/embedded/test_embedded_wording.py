@@ -33,16 +33,8 @@ NODE_CODE = (
     *("base/security", "broker/server", "log/storage", "base/wire", "base/levels.py", "errors.py"),
 )
 ANSWERS_TO_COMMANDS = {
-    *(
-        "embedded/recovery.py",
-        "broker/server/replicas/recover.py",
-        "broker/server/replicas/survivors.py",
-    ),
-    *(
-        "broker/server/admin/abandon.py",
-        "broker/server/admin/move_checks.py",
-        "broker/server/admin/queues.py",
-    ),
+    *("embedded/recovery.py", "broker/server/replicas/recover.py", "broker/server/replicas/survivors.py"),
+    *("broker/server/admin/abandon.py", "broker/server/admin/move_checks.py", "broker/server/admin/queues.py"),
     "broker/server/metadata_view.py",
     "base/wire/operations/backups.py",
 }
@@ -96,14 +88,8 @@ def test_every_flag_with_an_argument_is_translated_to_it():
     [
         ("with --groups 3, or", "with `groups=3`, or"),
         ("with: --peer-advertise a:7500", 'with: `peer_advertise="a:7500"`'),
-        (
-            "run: raftq cluster configure --groups 2",
-            "call `client.cluster.configure(groups=2)`",
-        ),
-        (
-            "`raftq cluster recover --data DIR`, not --data",
-            "`raftq cluster recover --data DIR`, not `data`",
-        ),
+        ("run: raftq cluster configure --groups 2", "call `client.cluster.configure(groups=2)`"),
+        ("`raftq cluster recover --data DIR`, not --data", "`raftq cluster recover --data DIR`, not `data`"),
         ("node '--data' has /srv/--data and a--join", "node '--data' has /srv/--data and a--join"),
     ],
 )
@@ -151,10 +137,7 @@ def test_errors_of_a_start_keep_their_types(tmp_path, run_in):
 @pytest.mark.parametrize("run_in", ["thread", "process"])
 def test_paths_and_names_that_look_like_flags_stay_intact(tmp_path, run_in):
     data, name = tmp_path / "my --data dir", "a --join b"
-    with (
-        Node(name, data=data),
-        pytest.raises(InvalidArgument, match=re.escape(f"{data} is in use")),
-    ):
+    with Node(name, data=data), pytest.raises(InvalidArgument, match=re.escape(f"{data} is in use")):
         Node(name, data=data, run_in=run_in).open()
     with pytest.raises(ClusterMismatch, match=f"set `name` to '{name}', and write '{name}=HOST'"):
         Node(data=data, run_in=run_in).open()

@@ -79,9 +79,7 @@ class Scenario:
 
         connecting = psycopg.AsyncConnection.connect(self.postgres.url, autocommit=True)
         async with await connecting as database:
-            return await outbox.relay_batch(
-                database, Interrupted() if after_send else client, QUEUE
-            )
+            return await outbox.relay_batch(database, Interrupted() if after_send else client, QUEUE)
 
     async def handle_all(self):
         """Handle every queued message, and return their amounts."""
@@ -200,9 +198,7 @@ def test_a_refused_row_blocks_only_its_key(scenario, postgres, database):
     asyncio.run(main())
 
 
-def test_rows_wait_for_a_missing_queue_and_a_stopped_cluster(
-    postgres, database, tmp_path, monkeypatch
-):
+def test_rows_wait_for_a_missing_queue_and_a_stopped_cluster(postgres, database, tmp_path, monkeypatch):
     monkeypatch.setattr(outbox, "SEND_SECONDS", 2)
 
     async def fails_then_is_sent(repair):
@@ -238,10 +234,7 @@ def pay_until(stopping, postgres, writer):
     """Pay increasing amounts into this writer's accounts, and roll back every fifth payment."""
     amounts = itertools.count()
     while not stopping.wait(0.05):
-        with (
-            suppress(psycopg.OperationalError, psycopg.InterfaceError),
-            postgres.connect() as database,
-        ):
+        with suppress(psycopg.OperationalError, psycopg.InterfaceError), postgres.connect() as database:
             while not stopping.wait(0.02):
                 cents = next(amounts)
                 with database.transaction(force_rollback=cents % 5 == 0):
@@ -314,9 +307,7 @@ async def inject_faults(postgres, nodes, client, programs):
             waiting = "SELECT FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query LIKE "
             waiting += f"'{statement}%{table}%'"
             with suppress(TimeoutError):  # The outbox was empty when it was locked.
-                await asyncio.wait_for(
-                    until_in_thread(lambda query=waiting: postgres.query(query)), 2
-                )
+                await asyncio.wait_for(until_in_thread(lambda query=waiting: postgres.query(query)), 2)
             for name in names:
                 programs.restart(name)
     await progress()
@@ -335,10 +326,7 @@ async def inject_faults(postgres, nodes, client, programs):
 @pytest.mark.parametrize("rounds", [1, 10])
 def test_each_row_has_its_effect_once_under_sigkill(postgres, tmp_path, rounds):
     async def main():
-        async with (
-            Processes(3, data=tmp_path) as nodes,
-            raftq.AsyncClient(nodes.url, timeout=100) as client,
-        ):
+        async with Processes(3, data=tmp_path) as nodes, raftq.AsyncClient(nodes.url, timeout=100) as client:
             with closing(Programs(nodes.url)) as programs:
                 programs.run("setup")
                 programs.run("pay", "ada", "1250")
@@ -346,9 +334,7 @@ def test_each_row_has_its_effect_once_under_sigkill(postgres, tmp_path, rounds):
                 programs.start("second relay", *Programs.RELAY)
                 programs.start("worker", *Programs.WORKER)
                 stopping = threading.Event()
-                writers = asyncio.gather(
-                    *(asyncio.to_thread(pay_until, stopping, postgres, each) for each in "ab")
-                )
+                writers = asyncio.gather(*(asyncio.to_thread(pay_until, stopping, postgres, each) for each in "ab"))
                 try:
                     for _ in range(rounds):
                         await nodes.ready(seconds=100)

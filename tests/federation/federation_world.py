@@ -26,9 +26,7 @@ from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.network import Fabric
 
 FORGETFUL = Tuning(
-    snapshot_entries=10,
-    retention_micros=SECOND // 2,
-    sizes=Sizes(segment_bytes_first=8_192, segment_bytes_max=8_192),
+    snapshot_entries=10, retention_micros=SECOND // 2, sizes=Sizes(segment_bytes_first=8_192, segment_bytes_max=8_192)
 )
 """Removes settled messages from disk within seconds, if `audit_retention` is 0."""
 
@@ -58,9 +56,7 @@ class SimulatedFederation:
         async def serve(environment):
             prepare(environment)
             config = NodeConfig(host, Address(host, 7400), members, groups=1, **self.config)
-            self.nodes[host] = Node(
-                environment, config, on_failure=fail, dial=partial(dial, outside=environment)
-            )
+            self.nodes[host] = Node(environment, config, on_failure=fail, dial=partial(dial, outside=environment))
             await self.nodes[host].start()
 
         def boot():
@@ -101,10 +97,7 @@ def simulate(scenario, *, seed=1, homes=1, members="abc", outsiders="", skew=Non
     """
     config.setdefault("tuning", SHORT_LOGS)
     with SimLoop(seed=seed) as loop:
-        world, results = (
-            SimulatedFederation(loop, seed, homes, members + outsiders, config, skew or {}),
-            [],
-        )
+        world, results = (SimulatedFederation(loop, seed, homes, members + outsiders, config, skew or {}), [])
 
         async def main():
             try:
@@ -153,9 +146,7 @@ async def audit(source, target, queue="q"):
     found = Counter()
     for partition, offsets in enumerate(await target.bounds(copy)):
         sides = (source, original), (target, copy)
-        found += (
-            await MirrorComparison(*sides, partition=partition, producer=producer).run(offsets)
-        )[0]
+        found += (await MirrorComparison(*sides, partition=partition, producer=producer).run(offsets))[0]
     return found
 
 

@@ -51,11 +51,7 @@ async def test_old_and_new_queues_are_adopted_wherever_they_are(world, client):
             for name, clusters in places.items():
                 await fill(site, name, clusters)
         places["old"] = "b"
-        assert await add_again(world) == {
-            "adopted": sorted(places),
-            "conflicts": [],
-            "incomplete": [],
-        }
+        assert await add_again(world) == {"adopted": sorted(places), "conflicts": [], "incomplete": []}
         await client.add_shard("b")
         assert {each.name: "".join(each.clusters) for each in await site.list_queues()} == places
         for name in places:

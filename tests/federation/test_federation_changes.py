@@ -103,11 +103,7 @@ async def test_a_changed_url_arrives_without_a_changed_queue(world, client):
 
 
 @pytest.mark.parametrize(
-    "limit",
-    [
-        "raftq.broker.metadata.registry_index.RECENT_CHANGES",
-        "raftq.broker.server.admin.federation._PAGE_PARTS",
-    ],
+    "limit", ["raftq.broker.metadata.registry_index.RECENT_CHANGES", "raftq.broker.server.admin.federation._PAGE_PARTS"]
 )
 def test_after_too_many_changes_a_client_reads_only_the_queues_that_it_uses(limit, monkeypatch):
     monkeypatch.setattr(limit, 8)

@@ -35,11 +35,7 @@ async def test_a_split_is_even_and_keys_stay_with_their_cluster(world, client):
 @simulated
 async def test_a_queue_goes_to_the_least_utilized_cluster(world, client):
     await client.create_queue("busy", clusters=["a"], partitions=8)
-    assert [(await client.create_queue(name)).clusters for name in "xyx"] == [
-        ("b",),
-        ("c",),
-        ("b",),
-    ]
+    assert [(await client.create_queue(name)).clusters for name in "xyx"] == [("b",), ("c",), ("b",)]
     world.power_loss("b")
     assert (await client.create_queue("z")).clusters == ("c",)
     states = [each["state"] for each in (await client.status())["clusters"]]
@@ -61,9 +57,7 @@ def test_exist_ok_accepts_any_queue_and_keeps_its_parts_equal(shards, caplog):
         for name in shards:
             await client.add_shard(name)
         declare = partial(client.create_queue, exist_ok=True)
-        made = await asyncio.gather(
-            *(declare("q", clusters=["a", "b"], partitions=count) for count in (1, 2, 3))
-        )
+        made = await asyncio.gather(*(declare("q", clusters=["a", "b"], partitions=count) for count in (1, 2, 3)))
         assert made[0] == made[1] == made[2]
         a, b = map(client._registry.member, "ab")
         assert (await a.get_queue("q")).config == (await b.get_queue("q")).config
@@ -88,11 +82,7 @@ async def test_mistakes_get_clear_errors(world, operator):
         await client.create_queue("q", clusters=["a", "b"])
         await client.send_many("q", numbered(4))
         for call, kind, text in [
-            (
-                lambda: client.create_queue("x", clusters=["z"]),
-                raftq.InvalidArgument,
-                "unknown.*'z'",
-            ),
+            (lambda: client.create_queue("x", clusters=["z"]), raftq.InvalidArgument, "unknown.*'z'"),
             (lambda: client.create_queue("x", clusters="ab"), raftq.InvalidArgument, "list"),
             (lambda: client.create_queue("q", clusters=["c"]), raftq.QueueExists, "a, b"),
             (lambda: client.move_queue("q", "z"), raftq.InvalidArgument, "unknown"),
@@ -101,11 +91,7 @@ async def test_mistakes_get_clear_errors(world, operator):
             (lambda: client.add_cluster("a", world.url("home")), raftq.ClusterMismatch, "id"),
             (lambda: client.add_cluster("d", world.url("a")), raftq.InvalidArgument, "as 'a'"),
             (lambda: client.add_cluster("d", "raftq://a:1"), raftq.ConnectionFailed, "'d'"),
-            (
-                lambda: client.send_many("q", [b"1", b"2"], keys=[b"k"]),
-                raftq.InvalidArgument,
-                "keys",
-            ),
+            (lambda: client.send_many("q", [b"1", b"2"], keys=[b"k"]), raftq.InvalidArgument, "keys"),
             (lambda: client.send("q", "text"), raftq.InvalidArgument, "bytes"),
         ]:
             with pytest.raises(kind, match=text):
@@ -114,9 +100,7 @@ async def test_mistakes_get_clear_errors(world, operator):
         with pytest.raises(raftq.ConnectionFailed, match=r"'b'.*--force"):
             await client.remove_cluster("b")
         await client.remove_cluster("b", force=True)
-        assert {r.cluster for r in await client.send_many("q", numbered(9), keys=numbered(9))} == {
-            "a"
-        }
+        assert {r.cluster for r in await client.send_many("q", numbered(9), keys=numbered(9))} == {"a"}
 
 
 @simulated
@@ -135,9 +119,7 @@ async def test_another_cluster_at_a_registered_url_gets_nothing(world, client):
 @pytest.mark.parametrize("keyed", [False, True])
 def test_sends_resume_within_three_seconds_of_a_loss(keyed):
     async def scenario(world, client):
-        await client.create_queue(
-            "q", clusters=["a", "b"], prefer="availability" if keyed else "order"
-        )
+        await client.create_queue("q", clusters=["a", "b"], prefer="availability" if keyed else "order")
         async with under_load(client, client, keyed=keyed) as load:
             world.power_loss("b")
             await load.more()
@@ -286,9 +268,7 @@ def test_the_registry_survives_power_loss_and_snapshots():
             assert restored.digest() == world.nodes["h0"].metadata.machine.digest()
             assert restored.federation == node.metadata.machine.federation
         async with world.direct("home") as home:
-            assert await home.call(ops.PUT_FEDERATION_QUEUE(name="h0", revision=1)) == {
-                "revision": None
-            }
+            assert await home.call(ops.PUT_FEDERATION_QUEUE(name="h0", revision=1)) == {"revision": None}
             with pytest.raises(raftq.QueueNotEmpty):
                 await home.call(ops.REMOVE_FEDERATION_CLUSTER(name="a"))
 

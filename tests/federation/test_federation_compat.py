@@ -30,10 +30,7 @@ def test_only_what_a_hold_keeps_is_known_to_be_discarded(holds, drops, expected)
 
 def test_a_new_leaders_records_decide_after_an_old_leaders_first_page():
     """Offset 2 reused the id after a short window had passed, so a guess by today's window would drop it."""
-    pages = {
-        0: {"end": 3, "discarded": [(1, 2)]},
-        2: {"end": 3, "discarded": [], "repeated": [], "recorded_from": 0},
-    }
+    pages = {0: {"end": 3, "discarded": [(1, 2)]}, 2: {"end": 3, "discarded": [], "repeated": [], "recorded_from": 0}}
 
     async def call(request):
         return pages[request["start"]]

@@ -5,16 +5,7 @@ import random
 from contextlib import suppress
 
 import pytest
-from federation_world import (
-    at_level_2,
-    bodies,
-    numbered,
-    simulate,
-    simulated,
-    take_all,
-    under_load,
-    until,
-)
+from federation_world import at_level_2, bodies, numbered, simulate, simulated, take_all, under_load, until
 
 import raftq
 from raftq.base.wire import operations as ops

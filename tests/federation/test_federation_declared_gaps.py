@@ -12,14 +12,7 @@ from raftq.base.wire import requests
 from raftq.broker.queue.producing.gaps import with_gap
 from raftq.client.partitions import Columns
 from raftq.client.producing.send_queue import SendQueue
-from raftq.errors import (
-    Busy,
-    ConnectionFailed,
-    InvalidArgument,
-    MessageTooLarge,
-    ProtocolError,
-    UnsupportedVersion,
-)
+from raftq.errors import Busy, ConnectionFailed, InvalidArgument, MessageTooLarge, ProtocolError, UnsupportedVersion
 from raftq.federation.copying.partition import RepublishingCopy
 from raftq.federation.mirrors.comparison import MirrorComparison
 from raftq.federation.mirrors.mirror import producer_name

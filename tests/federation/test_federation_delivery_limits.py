@@ -41,9 +41,7 @@ def test_a_pause_moves_and_a_resume_wakes_a_receive():
     simulate(scenario, members="ab")
 
 
-@pytest.mark.parametrize(
-    ("option", "allowed"), [("max_in_flight", 2), ("max_in_flight_per_key", 4)]
-)
+@pytest.mark.parametrize(("option", "allowed"), [("max_in_flight", 2), ("max_in_flight_per_key", 4)])
 def test_used_slots_move_and_an_ack_wakes_a_receive(option, allowed):
     async def scenario(_world, client):
         held, waiting = await moved(client, allowed, **{option: 2})

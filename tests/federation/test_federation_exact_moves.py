@@ -7,16 +7,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from unittest.mock import patch
 
 import pytest
-from federation_world import (
-    audit,
-    bodies,
-    numbered,
-    simulate,
-    simulated,
-    take_all,
-    under_load,
-    until,
-)
+from federation_world import audit, bodies, numbered, simulate, simulated, take_all, under_load, until
 
 import raftq
 from raftq.base.wire import operations as ops
@@ -70,9 +61,7 @@ def killed_after(mover, requests):
 
     async def counted(router, request, *arguments, **options):
         registry = mover._registry
-        is_own = any(
-            each._router is router for each in (registry.home, *registry._members.values())
-        )
+        is_own = any(each._router is router for each in (registry.home, *registry._members.values()))
         is_own &= request["do"] != "metadata" or "queue" in request  # Probes do not count.
         if is_own and left[0] < 0:
             raise Killed
@@ -163,10 +152,7 @@ async def test_a_producer_with_a_sequence_gap_is_told_of_the_move(world, client)
         await producer.send(b"fills the queue")
         with patch.object(SendQueue, "_take_numbers_back"), pytest.raises(raftq.QueueFull):
             await producer.send(b"leaves a gap")
-        with (
-            before(ProducerIdentity, "renew", move),
-            pytest.raises(raftq.QueueNotFound, match="has moved"),
-        ):
+        with before(ProducerIdentity, "renew", move), pytest.raises(raftq.QueueNotFound, match="has moved"):
             await producer.send(b"late")
 
 
@@ -223,9 +209,7 @@ def test_a_send_that_is_lost_at_the_fence_is_stored_once(lost):
             world.fabric.reset_connections("a", "far")
             world.fabric.heal()
             one, many = await asyncio.gather(*sends)
-        assert [(each.cluster, each.offset) for each in (one, *many)] == [
-            ("b", n) for n in (1, 2, 3)
-        ]
+        assert [(each.cluster, each.offset) for each in (one, *many)] == [("b", n) for n in (1, 2, 3)]
         assert bodies(await take_all(client)) == numbered(4)
 
     simulate(scenario, members="ab")
@@ -315,9 +299,7 @@ async def test_changes_during_the_copy_arrive(world, client):
     async with world.direct("a") as a, world.direct("a", timeout=1) as impatient:
 
         async def change():
-            await a.update_queue(
-                "q", max_messages=None, dead_letter_queue="dead", labels={"a": "b"}
-            )
+            await a.update_queue("q", max_messages=None, dead_letter_queue="dead", labels={"a": "b"})
             await a.subscribe("q", "late")
             with pytest.raises(raftq.Busy, match="being moved"):
                 await impatient.update_queue("q", partitions=2)
@@ -326,10 +308,7 @@ async def test_changes_during_the_copy_arrive(world, client):
             with suppress(raftq.RaftqError):
                 await impatient.update_queue("q", delivery_limit=1)
 
-        with (
-            before(PartitionCopy, "fence", change),
-            before(ExactMove, "_decide", change_while_fenced),
-        ):
+        with before(PartitionCopy, "fence", change), before(ExactMove, "_decide", change_while_fenced):
             await client.move_queue("q", "b")
     config = {"dead_letter_queue": "dead", "delivery_limit": 1, "label:a": "b"}
     assert (await client.get_queue("q")).config == config
@@ -340,9 +319,7 @@ async def test_changes_during_the_copy_arrive(world, client):
 
 @pytest.mark.parametrize("sequel", ["repeat", "cancel"])
 @pytest.mark.parametrize(
-    "steps",
-    [range(15, 48, 4), pytest.param(range(50), marks=pytest.mark.soak)],
-    ids=["some", "all"],
+    "steps", [range(15, 48, 4), pytest.param(range(50), marks=pytest.mark.soak)], ids=["some", "all"]
 )
 def test_a_mover_can_be_killed_after_any_request(sequel, steps):
     async def scenario(world, client):
@@ -423,10 +400,7 @@ def test_a_failed_move_cancels_itself(failure):
                 moving.cancel()
 
         moving = asyncio.create_task(client.move_queue("q", "b"))
-        with (
-            before(PartitionCopy, "fence", fail),
-            before(PartitionCopy, "finish", fail_while_fenced),
-        ):
+        with before(PartitionCopy, "fence", fail), before(PartitionCopy, "finish", fail_while_fenced):
             expected = {"full": raftq.StorageFull, "lost": raftq.ConnectionFailed}
             with pytest.raises(expected.get(failure, asyncio.CancelledError)):
                 await moving

@@ -56,9 +56,7 @@ class Twin:
 
     async def receive(self, subscription):
         found = []
-        while some := await self.client.receive(
-            self.name, max_messages=100, subscription=subscription
-        ):
+        while some := await self.client.receive(self.name, max_messages=100, subscription=subscription):
             found += some
         self.held |= {(subscription, each.body): each for each in found}
         return sorted((m.partition, m.offset, m.body, m.key, m.delivery_count) for m in found)
@@ -123,18 +121,14 @@ def arguments_of(action, choose, twin, options, number):
             "priority": range(options["priorities"]),
             "dedup_id": "xy" if options["dedup_window"] else (None,),
         }
-        sent |= {
-            name: choose.choice(each) for name, each in choices.items() if choose.random() < 0.25
-        }
+        sent |= {name: choose.choice(each) for name, each in choices.items() if choose.random() < 0.25}
         return b"%d" % number, sent
     if action == "receive":
         return (choose.choice(("default", "default", "second")),)
     if action == "settle":
         nacks = {"reason": "no"}, {"delay": SHORT}, {"delay": MEDIUM}, {"reject": True}
         unsettled = sorted([*twin.held, *twin.leases])
-        return (
-            (choose.choice(unsettled), choose.choice((None, None, *nacks))) if unsettled else None
-        )
+        return (choose.choice(unsettled), choose.choice((None, None, *nacks))) if unsettled else None
     if action in ("cancel", "commit", "hold"):
         return (choose.choice(list(twin.receipts)[-4:]),) if twin.receipts else None
     return ()
@@ -163,9 +157,7 @@ def test_a_queue_that_keeps_moving_stays_equal_to_its_twin(seed):
             begun = loop.time()
             for turn in range(1, 6):
                 move_at = choose.randrange(16)
-                for step, action in enumerate(
-                    choose.choices([*ACTIONS], [*ACTIONS.values()], k=16)
-                ):
+                for step, action in enumerate(choose.choices([*ACTIONS], [*ACTIONS.values()], k=16)):
                     if step == move_at:
                         to = choose.choice([each for each in "abc" if each != twins[0].cluster])
                         assert (await operator.move_queue("q", to)).is_exact
@@ -175,10 +167,7 @@ def test_a_queue_that_keeps_moving_stays_equal_to_its_twin(seed):
                         await on_both(twins, action, *arguments)
                 await asyncio.sleep(begun + turn * STEP - loop.time())
                 await on_both(twins, "state")
-            letters = [
-                Counter(each.body for each in await take_all(client, f"{twin.name}-dead"))
-                for twin in twins
-            ]
+            letters = [Counter(each.body for each in await take_all(client, f"{twin.name}-dead")) for twin in twins]
             assert letters[0] == letters[1]
             config = [(await client.get_queue(twin.name)).config for twin in twins]
             assert config[0] | {"dead_letter_queue": ""} == config[1] | {"dead_letter_queue": ""}

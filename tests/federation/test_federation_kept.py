@@ -140,9 +140,7 @@ def test_a_mirror_of_a_split_log_fits_in_the_same_retain_bytes():
 
     async def scenario(world, _):
         async with world.direct("a") as a, world.direct("b") as b:
-            await a.create_queue(
-                "q", index_keys=True, compression="zstd", retain_bytes=10_000, audit_retention=0
-            )
+            await a.create_queue("q", index_keys=True, compression="zstd", retain_bytes=10_000, audit_retention=0)
             await a.send_many(
                 "q",
                 [b"event %d " % number * 20 for number in range(100)],
@@ -169,9 +167,7 @@ def test_a_mirror_of_a_compacted_log_fits_in_the_same_retain_bytes(compression, 
 
     async def scenario(world, _):
         async with world.direct("a") as a, world.direct("b") as b:
-            await a.create_queue(
-                "q", index_keys=True, keep_last=1, compression=compression, retain_bytes=limit
-            )
+            await a.create_queue("q", index_keys=True, keep_last=1, compression=compression, retain_bytes=limit)
             keys = [b"busy" if number % 5 in (1, 4) else b"%d" % number for number in range(200)]
             await a.send_many("q", [b"value" * 10] * 200, keys=keys)
             retained = await keys_of(a)

@@ -15,12 +15,7 @@ from raftq.client.options import QueueOptions
 from raftq.client.partitions import Columns
 from raftq.federation.mirrors.holds import hold_name, list_holds, remove_hold
 from raftq.federation.mirrors.mirror import Mirror, producer_name
-from raftq.federation.mirrors.target_config import (
-    _FIXED,
-    _NEEDING_INDEX,
-    _NOT_MIRRORED,
-    _PARTITIONING,
-)
+from raftq.federation.mirrors.target_config import _FIXED, _NEEDING_INDEX, _NOT_MIRRORED, _PARTITIONING
 from raftq.log.storage.group_log import GroupLog
 
 
@@ -107,9 +102,7 @@ def test_subscriptions_are_converted_to_a_hold(turns):
             await take_all(a)
         await Mirror(a, b, "q").run(once=True)
         assert (await a.describe_queue("q")).subscriptions.keys() == {"default"}
-        assert [(each.name, each.is_subscription) for each in await list_holds(a, "q")] == [
-            (name, False)
-        ]
+        assert [(each.name, each.is_subscription) for each in await list_holds(a, "q")] == [(name, False)]
         assert bodies(await take_all(b)) == numbered(6)
 
     run(scenario)
@@ -129,10 +122,7 @@ async def test_a_mirror_that_is_the_only_subscriber_keeps_its_subscription(world
 def test_below_level_3_a_mirror_runs_only_where_its_subscription_is_harmless():
     async def scenario(world, a, b):
         await a.create_queue("dead")
-        for name, options in {
-            "bounded": {"max_bytes": 99},
-            "letters": {"dead_letter_queue": "dead"},
-        }.items():
+        for name, options in {"bounded": {"max_bytes": 99}, "letters": {"dead_letter_queue": "dead"}}.items():
             await a.create_queue(name, **options)
             with pytest.raises(raftq.UnsupportedVersion, match="feature level 3"):
                 await Mirror(a, b, name).run(once=True)
@@ -240,12 +230,7 @@ async def test_a_log_that_lost_its_first_messages_reports_the_gap(world, a, b):
 
 
 @pytest.mark.soak_cases(
-    "a/q b/q-0-2",
-    "a/q b/q-1-3",
-    "a/q b/r c/s-0-3",
-    "a/q b/r c/s-1-2",
-    "a/q a/r b/q b/r-0-2",
-    "a/q a/r b/q b/r-1-3",
+    "a/q b/q-0-2", "a/q b/q-1-3", "a/q b/r c/s-0-3", "a/q b/r c/s-1-2", "a/q a/r b/q b/r-0-2", "a/q a/r b/q b/r-1-3"
 )
 @pytest.mark.parametrize("level", [2, 3])
 @pytest.mark.parametrize("pause", [0, 1])
@@ -400,11 +385,7 @@ async def test_the_audit_accepts_what_consumers_and_the_source_have_ended(world,
     [
         ({"dedup_window": 60}, {"dedup_hashes": [ALWAYS_REPEATED, None]}, "undeliverable"),
         ({"max_messages": 1, "overflow": "drop_oldest"}, {}, "undeliverable"),
-        (
-            {"max_messages": 1, "overflow": "dead_letter", "dead_letter_queue": "dead"},
-            {},
-            "undeliverable",
-        ),
+        ({"max_messages": 1, "overflow": "dead_letter", "dead_letter_queue": "dead"}, {}, "undeliverable"),
         ({}, {"expire": [1, 0]}, "undeliverable"),
         ({}, {"expire": [DELAY_MICROS_MAX, 0]}, "different"),
         ({}, {"due": [DELAY_MICROS_MAX, 0]}, "different"),

@@ -89,9 +89,7 @@ async def test_a_logs_expired_history_makes_no_dead_letters(world, client):
     await assert_refused(world, client, "expired history")
 
 
-@pytest.mark.parametrize(
-    ("options", "reason"), [({"retain": "log"}, "merging"), ({"max_messages": 6}, "max_messages")]
-)
+@pytest.mark.parametrize(("options", "reason"), [({"retain": "log"}, "merging"), ({"max_messages": 6}, "max_messages")])
 def test_no_part_moves_if_a_later_one_cannot(options, reason):
     async def scenario(world, client):
         await client.create_queue("q", clusters=["a", "b"], **options)

@@ -115,8 +115,7 @@ async def test_other_clients_cause_no_pause(world, client):
 
 @pytest.mark.parametrize("ending", ["repeat", "cancel"])
 @pytest.mark.parametrize(
-    ("step", "phase"),
-    [("_copy", "copying"), ("_check_receivers", "copying"), ("_decide", "fenced")],
+    ("step", "phase"), [("_copy", "copying"), ("_check_receivers", "copying"), ("_decide", "fenced")]
 )
 def test_a_killed_mover(step, phase, ending):
     async def scenario(world, client):
@@ -159,9 +158,7 @@ def test_every_node_counts_the_old_receivers_of_all_nodes():
         with patch.object(pool, "PLACEMENT", "other"):
             old = world.direct("home")
         async with old:
-            await until(
-                lambda: all(world.nodes[h].host.identity.level >= 3 for h in ("h0", "h1", "h2"))
-            )
+            await until(lambda: all(world.nodes[h].host.identity.level >= 3 for h in ("h0", "h1", "h2")))
             queue = (await old.create_queue("q")).id
             assert await counts(world, queue) == [0, 0, 0]
             await old.receive("q")

@@ -53,11 +53,7 @@ def test_below_level_3_every_option_is_refused():
                 {"delivery_rate": 1, "delivery_burst": 2},
                 {"delivery_rate_per_key": "1/m", "delivery_burst_per_key": 2},
             ):
-                for name, call in (
-                    ("new", a.create_queue),
-                    ("q", a.create_queue),
-                    ("q", a.update_queue),
-                ):
+                for name, call in (("new", a.create_queue), ("q", a.create_queue), ("q", a.update_queue)):
                     with pytest.raises(raftq.UnsupportedVersion):
                         await call(name, **options)
             with pytest.raises(raftq.UnsupportedVersion):

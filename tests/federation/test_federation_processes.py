@@ -79,9 +79,7 @@ def use_blocking_client(home):
 def test_losing_the_home_cluster_under_load_then_moving_away(tmp_path):
     async def main():
         async with federation(tmp_path) as (a, _):
-            await command(
-                a.url, "federation create q --cluster a --cluster b --visibility-timeout 5"
-            )
+            await command(a.url, "federation create q --cluster a --cluster b --visibility-timeout 5")
             async with raftq.AsyncFederatedClient(a.url) as client:
                 await client.send_many("q", numbered(2))
                 assert "holds messages" in await command(a.url, "federation remove a", 1)
@@ -120,9 +118,7 @@ def test_a_killed_mirror_continues_where_it_stopped(tmp_path):
             await source.create_queue("q")
             await source.send_many("q", numbered(100))
             line = f"-m raftq mirror q --to b --metrics 127.0.0.1:0 --url {a.url}".split()
-            mirror = await asyncio.create_subprocess_exec(
-                sys.executable, *line, stderr=subprocess.PIPE
-            )
+            mirror = await asyncio.create_subprocess_exec(sys.executable, *line, stderr=subprocess.PIPE)
             try:
                 port = int((await mirror.stderr.readline()).split(b":")[2].split(b"/")[0])
                 while b'raftq_mirror_lag_messages{queue="q"} 0.0' not in await scrape(port):  # noqa: ASYNC110

@@ -11,9 +11,7 @@ from raftq.broker.server.admin import group_operations
 @pytest.mark.parametrize("lists_markers", [False, True], ids=["current", "older leader"])
 def test_cursors_keep_their_place_across_skipped_offsets(lists_markers, monkeypatch):
     if lists_markers:
-        monkeypatch.setattr(
-            group_operations, "node_only_prefix", lambda cursor: cursor.startswith("raftq-pending-")
-        )
+        monkeypatch.setattr(group_operations, "node_only_prefix", lambda cursor: cursor.startswith("raftq-pending-"))
 
     async def scenario(world, client):
         async with world.direct("a") as a, world.direct("b") as b, world.direct("c") as c:

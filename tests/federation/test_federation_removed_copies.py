@@ -5,18 +5,7 @@ from itertools import pairwise
 from unittest.mock import patch
 
 import pytest
-from support.sparse_world import (
-    END,
-    GONE,
-    LEFT,
-    LOG,
-    SIZES,
-    WHOLE,
-    SparseWorld,
-    fill,
-    mirrored,
-    overwrite,
-)
+from support.sparse_world import END, GONE, LEFT, LOG, SIZES, WHOLE, SparseWorld, fill, mirrored, overwrite
 
 from raftq.base import levels
 from raftq.client.reading import requests
@@ -133,9 +122,7 @@ def test_a_single_run_ends_although_its_target_is_slower_than_the_writers(world,
 
 
 @pytest.mark.parametrize("declares_gaps", [True, False])
-def test_a_mirror_that_was_replaced_does_not_take_over_again_at_removed_offsets(
-    world, declares_gaps
-):
+def test_a_mirror_that_was_replaced_does_not_take_over_again_at_removed_offsets(world, declares_gaps):
     async def scenario(client):
         async def replace(copy, _stop):
             await copy._writer.flush()
@@ -145,10 +132,7 @@ def test_a_mirror_that_was_replaced_does_not_take_over_again_at_removed_offsets(
         await client.create_queue("log", **LOG)
         await fill(client, 3)
         await world.remove([1])
-        with (
-            patch.object(RepublishingCopy, "_may_declare_gap", replace),
-            pytest.raises(ProducerFenced),
-        ):
+        with patch.object(RepublishingCopy, "_may_declare_gap", replace), pytest.raises(ProducerFenced):
             await mirrored(client)
         assert await mirrored(client) == [0, 2]
 

@@ -13,9 +13,7 @@ from raftq.jobs.calls.returns import DeadLetterReturner
 def test_a_return_makes_no_part_drop_a_message():
     async def scenario(world, client):
         source = await client.create_queue("dead", clusters=["a"])
-        target = await client.create_queue(
-            "q", clusters=["a", "b"], max_messages=4, overflow="drop_oldest"
-        )
+        target = await client.create_queue("q", clusters=["a", "b"], max_messages=4, overflow="drop_oldest")
         async with world.direct("b") as b:
             await b.send_many("q", numbered(3))
         await client.send_many("dead", numbered(12, 3))

@@ -106,9 +106,7 @@ def test_a_start_sends_only_the_latest_tick_and_only_if_it_is_young(catch_up, co
         for each in messages:
             assert each.headers["raftq-schedule"] == "tick"
             assert datetime.fromisoformat(each.headers["raftq-scheduled-at"]).timestamp() == tick
-        assert (
-            f"next run at {every(20).local_time((tick + 20) * SECOND).isoformat()}" in caplog.text
-        )
+        assert f"next run at {every(20).local_time((tick + 20) * SECOND).isoformat()}" in caplog.text
         past = every(20).local_time(tick * SECOND).isoformat()
         assert f"next run at {past}" not in caplog.text
         assert (f"sending the tick of {past}" in caplog.text) == bool(count)
@@ -266,9 +264,7 @@ def test_ticks_wait_while_the_queue_cannot_take_them(trouble, caplog):
     assert "schedule 'tick' cannot send" in caplog.text
 
 
-@pytest.mark.parametrize(
-    "options", [{"ordering": "key"}, {"fair": True}, {"max_partitions": 4}, {"encrypted": True}]
-)
+@pytest.mark.parametrize("options", [{"ordering": "key"}, {"fair": True}, {"max_partitions": 4}, {"encrypted": True}])
 def test_other_kinds_of_queues_get_each_tick_once(options):
     keys = {"encryption_keys": {"q": bytes(32)}} if "encrypted" in options else {}
 

@@ -163,9 +163,7 @@ def test_sends_behind_a_full_buffer_end_within_their_timeout(monkeypatch, linger
             await producer.send(b"")
             world.power_loss("a")
             async with asyncio.timeout(4.5):
-                results = await asyncio.gather(
-                    *map(producer.send, numbered(6)), return_exceptions=True
-                )
+                results = await asyncio.gather(*map(producer.send, numbered(6)), return_exceptions=True)
         assert [each.outcome for each in results[1:]] == ["not_applied"] * 5
 
     simulate(scenario, members="ab")

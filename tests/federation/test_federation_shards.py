@@ -35,10 +35,7 @@ def layout(part, cluster="a"):
 
 async def register(client):
     """Records without queues."""
-    return {
-        name: QueueRecord(name, await client._registry.write(name, 0, layout(1)), layout(1))
-        for name in NAMES
-    }
+    return {name: QueueRecord(name, await client._registry.write(name, 0, layout(1)), layout(1)) for name in NAMES}
 
 
 async def add_shards(client, names):
@@ -261,11 +258,7 @@ async def with_load(world, client, seed, work):
     ):
         running = [
             tasks.create_task(each)
-            for each in (
-                model.write(one, NAMES[10:20]),
-                model.write(two, NAMES[20:]),
-                model.read(two),
-            )
+            for each in (model.write(one, NAMES[10:20]), model.write(two, NAMES[20:]), model.read(two))
         ]
         await work(model.rng)
         model.is_running = False

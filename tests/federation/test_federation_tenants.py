@@ -26,11 +26,7 @@ async def secured(world, *, shop_on=("home", "a", "b")):
     async with world.client(**SHOP) as shop:
         await shop.create_queue("q-dead", clusters=["a"])
         await shop.create_queue("q", clusters=["a"], dead_letter_queue="q-dead")
-    async with (
-        world.client(**ADMIN) as admin,
-        world.direct("a", **ADMIN) as a,
-        world.direct("b", **ADMIN) as b,
-    ):
+    async with world.client(**ADMIN) as admin, world.direct("a", **ADMIN) as a, world.direct("b", **ADMIN) as b:
         yield admin, a, b
 
 

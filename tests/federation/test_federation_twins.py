@@ -88,9 +88,7 @@ class Twin:
                 self.name, max_messages=3 if rejected else 100, wait=0, subscription=subscription
             )
             for message in some:
-                await (
-                    message.nack(reject=True) if message is some[0] and rejected else message.ack()
-                )
+                await (message.nack(reject=True) if message is some[0] and rejected else message.ack())
             found += [message.body for message in some]
         return sorted(found)
 
@@ -151,8 +149,7 @@ class Script:
         choose = self.choose
         for _ in range(choose.randint(3, 9)):
             action = choose.choices(
-                ("send", "update", "cancel", "consume", "purge", "redrive", "subscribe"),
-                (24, 6, 3, 6, 1, 2, 1),
+                ("send", "update", "cancel", "consume", "purge", "redrive", "subscribe"), (24, 6, 3, 6, 1, 2, 1)
             )[0]
             if action == "send":
                 await self.shared("send", *self.message())
@@ -192,9 +189,7 @@ async def seen(client, queue, subscription="default"):
     """What a consumer gets now: by key and priority, in the order of delivery."""
     found = {}
     for each in await take_all(client, queue, subscription=subscription):
-        found.setdefault((each.key, each.headers["priority"]), []).append(
-            (each.body, dict(each.headers))
-        )
+        found.setdefault((each.key, each.headers["priority"]), []).append((each.body, dict(each.headers)))
     return found
 
 
@@ -279,14 +274,9 @@ def test_a_republished_queue_delivers_what_its_twin_does(seed):
         for name in queue.subscriptions:
             moved, twin = await asyncio.gather(seen(client, "q", name), seen(client, "twin", name))
             if may_repeat:
-                moved = {
-                    key: [each for each in moved.get(key, ()) if each in twin[key]] for key in twin
-                }
+                moved = {key: [each for each in moved.get(key, ()) if each in twin[key]] for key in twin}
             assert comparable(moved, script.options) == comparable(twin, script.options)
-        letters = [
-            Counter(each.body for each in await take_all(client, f"{name}-dead"))
-            for name in ("q", "twin")
-        ]
+        letters = [Counter(each.body for each in await take_all(client, f"{name}-dead")) for name in ("q", "twin")]
         assert letters[0] >= letters[1] if may_repeat else letters[0] == letters[1]
 
     simulate(scenario, seed=seed, members="ab", tuning=FORGETFUL)

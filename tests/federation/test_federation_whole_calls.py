@@ -58,11 +58,7 @@ def test_a_change_is_not_applied_only_if_no_part_of_it_is():
             ("unsubscribe", lambda: client.unsubscribe("q", "other")),
         ]
         a, b = map(client._registry.member, "ab")
-        others = [
-            (raftq.Busy(), "not_applied"),
-            (raftq.Timeout(outcome="unknown"), "unknown"),
-            (None, "unknown"),
-        ]
+        others = [(raftq.Busy(), "not_applied"), (raftq.Timeout(outcome="unknown"), "unknown"), (None, "unknown")]
         for method, call in calls:
             for other, outcome in others:
                 with (
@@ -84,11 +80,7 @@ def test_a_change_is_not_applied_only_if_no_part_of_it_is():
 @pytest.mark.parametrize("slow_partition", [0, 2])
 def test_of_two_mirrors_that_start_together_exactly_one_goes_on(slow_partition):
     async def scenario(world, client):
-        async with (
-            world.direct("a") as source,
-            world.direct("b") as slow,
-            world.direct("b") as fast,
-        ):
+        async with world.direct("a") as source, world.direct("b") as slow, world.direct("b") as fast:
             await source.create_queue("q", partitions=4)
             writer = slow.writer
 

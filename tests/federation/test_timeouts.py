@@ -113,12 +113,8 @@ def cases(client, producer, consumer, message):
     yield from (("busy_client", name) for name in ("close", "__exit__"))
     yield from (("producer", name) for name in methods(producer))
     yield from (("consumer", name) for name in methods(consumer) if name != "__enter__")
-    yield from (
-        (each, name) for each in ("received", "consumed") for name in ("ack", "nack", "extend")
-    )
-    assert {"ack", "nack", "extend", "is_lost"} >= {
-        each for each in vars(message) if each[0] != "_"
-    }
+    yield from ((each, name) for each in ("received", "consumed") for name in ("ack", "nack", "extend"))
+    assert {"ack", "nack", "extend", "is_lost"} >= {each for each in vars(message) if each[0] != "_"}
 
 
 PLAIN = [
@@ -200,9 +196,7 @@ def test_every_call_of_a_client_ends_in_time(fault):
     async def scenario(world, _):
         connect = partial(raftq.AsyncClient, world.url("home"), outside=world.outside["app"][1])
         async with connect() as admin:
-            assert (
-                await late_calls(world, admin, PLAIN, connect, *FAULTS[fault], partitions=2) == {}
-            )
+            assert await late_calls(world, admin, PLAIN, connect, *FAULTS[fault], partitions=2) == {}
 
     simulate(scenario, homes=3, members="", outsiders="ab")
 
@@ -213,11 +207,6 @@ def test_every_call_of_a_federated_client_ends_in_time(fault):
     async def scenario(world, admin):
         # With a cluster left, iteration rightly goes on waiting for its messages.
         listed = [each for each in FEDERATED if (fault, each[1]) != ("no quorum", "__next__")]
-        assert (
-            await late_calls(
-                world, admin, listed, world.client, *FAULTS[fault], clusters=["a", "b"]
-            )
-            == {}
-        )
+        assert await late_calls(world, admin, listed, world.client, *FAULTS[fault], clusters=["a", "b"]) == {}
 
     simulate(scenario, homes=3, members="ab")

@@ -7,30 +7,15 @@ from xxhash import xxh3_64_intdigest
 
 from raftq.base.batch import Batch, verify
 from raftq.base.batch.format import CHECKED_BYTES, HEADER_BYTES, HEADER_STRUCT, Header
-from raftq.base.wire import (
-    cbor,
-    errors,
-    forwarding,
-    handshake,
-    presence_messages,
-    reading,
-    requests,
-    transactions,
-)
+from raftq.base.wire import cbor, errors, forwarding, handshake, presence_messages, reading, requests, transactions
 from raftq.base.wire import operations as ops
 from raftq.base.wire.frames import HEADER, PROTOCOL_VERSION, FrameReader
 from raftq.errors import RaftqError
 from raftq.log.host.transport import raft_messages, repair_messages
 
 GOLDEN = Path(__file__).parents[1] / "golden"
-MESSAGES = [
-    bytes.fromhex(line.split()[1])
-    for line in (GOLDEN / "wire/messages.txt").read_text().splitlines()
-]
-FRAMES = [
-    (HEADER.pack(HEADER.size - 4 + len(body), PROTOCOL_VERSION, 1, 0, 7) + body) * 2
-    for body in MESSAGES
-]
+MESSAGES = [bytes.fromhex(line.split()[1]) for line in (GOLDEN / "wire/messages.txt").read_text().splitlines()]
+FRAMES = [(HEADER.pack(HEADER.size - 4 + len(body), PROTOCOL_VERSION, 1, 0, 7) + body) * 2 for body in MESSAGES]
 BATCHES = [path.read_bytes() for path in sorted(GOLDEN.glob("batch/*.bin"))]
 OPERATIONS = [cbor.encode({"do": name, "name": "q"}) for name in ops.OPERATIONS]
 
@@ -106,14 +91,7 @@ TARGETS = {
     "cbor": (control_request, MESSAGES + OPERATIONS),
     "messages": (
         decoders_of(
-            errors,
-            forwarding,
-            presence_messages,
-            raft_messages,
-            reading,
-            repair_messages,
-            requests,
-            transactions,
+            errors, forwarding, presence_messages, raft_messages, reading, repair_messages, requests, transactions
         ),
         MESSAGES,
     ),

@@ -63,9 +63,7 @@ class Queue:
         assert message_id not in [each.id for each in self.messages if each.id]
         due = now + entry.get("DelaySeconds", self.settings["DelaySeconds"])
         group = entry.get("MessageGroupId")
-        self.messages.append(
-            Message(message_id, entry["MessageBody"], group, deduplication_id, now, due)
-        )
+        self.messages.append(Message(message_id, entry["MessageBody"], group, deduplication_id, now, due))
 
     def purge(self):
         self.messages, self.deduplicated = [], {}
@@ -99,8 +97,7 @@ class Queue:
 
     def receive(self, replies, most, visibility, now, skipped):
         available = {
-            group: [each for each in found if each not in skipped]
-            for group, found in self.available(now).items()
+            group: [each for each in found if each not in skipped] for group, found in self.available(now).items()
         }
         assert len(replies) == min(most, sum(map(len, available.values())))
         group_of = lambda reply: reply["Attributes"].get("MessageGroupId")  # noqa: E731
@@ -128,9 +125,7 @@ class Queue:
         self.handles[message.handle] = message
         assert (reply["Body"], reply["MessageId"]) == (message.body, message.id)
         assert reply["MessageAttributes"]["copy"]["StringValue"] == message.body
-        assert int(attributes["ApproximateReceiveCount"]) == (
-            message.earlier_receives + message.receives
-        )
+        assert int(attributes["ApproximateReceiveCount"]) == (message.earlier_receives + message.receives)
         assert attributes.get("MessageDeduplicationId") == message.deduplication_id
         source = attributes.get("DeadLetterQueueSourceArn")
         assert (source and source.rpartition(":")[2]) == message.source

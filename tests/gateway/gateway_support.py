@@ -80,9 +80,7 @@ def http(method, url, body=None, headers=None):
     with closing(HTTPConnection(parts.netloc, timeout=60)) as connection:
         connection.request(method, url.partition(parts.netloc)[2] or "/", body, headers or {})
         reply = connection.getresponse()
-        return SimpleNamespace(
-            status=reply.status, headers=reply.headers, text=reply.read().decode()
-        )
+        return SimpleNamespace(status=reply.status, headers=reply.headers, text=reply.read().decode())
 
 
 def connect(endpoint, key="dummy", secret="dummy", *, query=False, **options):
@@ -164,9 +162,7 @@ def send(sqs, url, *texts, **fields):
 
 def receive(sqs, url, count=10, **fields):
     fields = {"MessageSystemAttributeNames": ["All"], "MessageAttributeNames": ["All"], **fields}
-    return sqs.receive_message(QueueUrl=url, MaxNumberOfMessages=count, **fields).get(
-        "Messages", []
-    )
+    return sqs.receive_message(QueueUrl=url, MaxNumberOfMessages=count, **fields).get("Messages", [])
 
 
 def delete(sqs, url, messages):

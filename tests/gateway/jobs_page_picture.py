@@ -29,9 +29,7 @@ def have_a_bad_day(jobs, client):
 
     send_receipt = jobs.task(name="shop.send_receipt", queue="mail")(lambda order: None)
     remind = jobs.task(name="shop.remind", queue="mail")(lambda order: None)
-    jobs.task(name="shop.close_day", cron="0 2 * * *", timezone="Europe/Berlin", catch_up="1d")(
-        lambda: None
-    )
+    jobs.task(name="shop.close_day", cron="0 2 * * *", timezone="Europe/Berlin", catch_up="1d")(lambda: None)
     with jobs.batch() as batch:
         for order in range(1_280):
             batch.add(send_receipt, order)

@@ -100,10 +100,7 @@ def test_wrong_expired_and_deleted_keys(site, monkeypatch):
     ("change", "code"),
     [
         (lambda r: setattr(r, "body", r.body.upper()), "SignatureDoesNotMatch"),
-        (
-            lambda r: r.headers.update({"X-Amz-Target": "AmazonSQS.DeleteQueue"}),
-            "SignatureDoesNotMatch",
-        ),
+        (lambda r: r.headers.update({"X-Amz-Target": "AmazonSQS.DeleteQueue"}), "SignatureDoesNotMatch"),
         (lambda r: r.headers.update({"Authorization": "Basic eDp5"}), "IncompleteSignature"),
         (lambda r: r.headers.__delitem__("Authorization"), "MissingAuthenticationToken"),
     ],
@@ -373,9 +370,7 @@ def test_a_move_task_ends_with_its_access_key(site):
     site.admin.grant(name, ["send"], source)
     site.admin.send_many(name, [b"x"] * 100)
     arn = "arn:aws:sqs:us-east-1:000000000000:"
-    sqs.start_message_move_task(
-        SourceArn=arn + name, DestinationArn=arn + source, MaxNumberOfMessagesPerSecond=1
-    )
+    sqs.start_message_move_task(SourceArn=arn + name, DestinationArn=arn + source, MaxNumberOfMessagesPerSecond=1)
     site.admin.delete_access_key(key.id)
     key = site.admin.create_access_key(name)
     sqs = site.sqs(site.endpoint, key.id, key.secret)

@@ -99,9 +99,7 @@ def sample(nodes, processes):
         assert found[name, "memory"], f"{name} has ended"
     for name in nodes.names:
         sizes = file_sizes(nodes.directory(name))
-        segments = sum(
-            size for path, size in sizes.items() if path.name.startswith(("segment", "spare"))
-        )
+        segments = sum(size for path, size in sizes.items() if path.name.startswith(("segment", "spare")))
         found[name, "segments"] = segments
         found[name, "other files"] = sum(sizes.values()) - segments
     return found
@@ -135,9 +133,7 @@ async def run(directory, children):
         }
         processes = {name: nodes.process_id(name) for name in nodes.names}
         for name, command in commands.items():
-            children.start(
-                name, [sys.executable, "-m", "raftq", *command.split(), "--url", nodes.url], {}
-            )
+            children.start(name, [sys.executable, "-m", "raftq", *command.split(), "--url", nodes.url], {})
             processes[name] = children.process_id(name)
         await children.until(lambda: asyncio.to_thread(http, "GET", endpoint))
 
@@ -180,8 +176,7 @@ def test_a_deployment_levels_off(tmp_path, monkeypatch):
         (name, attribute, words / ROUNDS_PER_WALK / JOBS)
         for name, process in processes.items()
         for attribute, words in growing(walks(tmp_path, process)).items()
-        if words > WORDS_PER_JOB_MAX * JOBS * ROUNDS_PER_WALK
-        and not attribute.endswith(STILL_FILLING)
+        if words > WORDS_PER_JOB_MAX * JOBS * ROUNDS_PER_WALK and not attribute.endswith(STILL_FILLING)
     ]
     assert [name for name, _, _ in leaks] == ["leaky"], f"only the planted leak may show: {leaks}"
     assert not grown

@@ -89,9 +89,7 @@ def test_search_finds_a_dead_letter_by_its_error(site):
 def test_the_pages_work_without_the_newer_operations(site, monkeypatch):
     fail_ten_beside_a_scheduled_one(site.client, "old")
     check, newer = ops.check_request, {ops.MESSAGE_DETAILS.name, ops.NODE_MEMORY.name}
-    monkeypatch.setattr(
-        ops, "check_request", lambda request: check({} if request["do"] in newer else request)
-    )
+    monkeypatch.setattr(ops, "check_request", lambda request: check({} if request["do"] in newer else request))
     assert labels(site, "/ui/queues/old/messages") == ["delayed"] + ["retrying"] * 10
     assert "1 of 1 node up" in site.visitor.read("/ui/cluster")
 
@@ -100,9 +98,7 @@ def test_messages_are_listed_without_states_if_the_node_reports_none(site, monke
     site.client.create_queue("oldest")
     site.client.send_many("oldest", [b"hay", b"needle", b"hay"])
     check, newer = ops.check_request, {ops.MESSAGE_DETAILS.name, ops.MESSAGE_STATES.name}
-    monkeypatch.setattr(
-        ops, "check_request", lambda request: check({} if request["do"] in newer else request)
-    )
+    monkeypatch.setattr(ops, "check_request", lambda request: check({} if request["do"] in newer else request))
     page = site.visitor.read("/ui/queues/oldest/messages?view=delayed&q=needle")
     assert "Searched 3" in page
     assert "0:1" in page
@@ -137,10 +133,7 @@ def test_a_name_without_its_prefix_gets_a_suggestion(site):
 
 
 def test_a_successful_cancel_is_audited(tmp_path):
-    with (
-        closing(Site(tmp_path, admin_password=LOGIN["password"])) as site,
-        raftq.Client(site.url, **LOGIN) as client,
-    ):
+    with closing(Site(tmp_path, admin_password=LOGIN["password"])) as site, raftq.Client(site.url, **LOGIN) as client:
         client.create_queue("q")
         assert client.cancel("q", [client.send("q", b"x", delay=3600)]) == 1
 

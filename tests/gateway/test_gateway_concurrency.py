@@ -152,12 +152,7 @@ class Run:
         if self.happens(3):
             asyncio.get_running_loop().call_later(self.choose.uniform(0, 0.004), gone.set)
         messages = await self.gateway.receive(
-            url,
-            user="worker",
-            gone=gone,
-            WaitTimeSeconds=wait,
-            MaxNumberOfMessages=most,
-            VisibilityTimeout=visibility,
+            url, user="worker", gone=gone, WaitTimeSeconds=wait, MaxNumberOfMessages=most, VisibilityTimeout=visibility
         )
         assert len(messages) <= most
         assert messages or gone.is_set() or now() >= began + wait - 0.001, "a poll ended early"

@@ -98,10 +98,7 @@ def test_only_a_reader_sees_the_largest_keys(site, name):
 
 
 def test_units_are_read_back_exactly():
-    assert (exact_duration(345_600), exact_duration(90.5)) == (
-        "4 days",
-        "1 minute 30 seconds 500 milliseconds",
-    )
+    assert (exact_duration(345_600), exact_duration(90.5)) == ("4 days", "1 minute 30 seconds 500 milliseconds")
     for number in (0, 1, 59, 1000, 1024, 3601, 10**6, 1_048_621, 86_400 * 10**6 + 1, 1 << 40):
         assert parse_duration(exact_duration(number / 1e6), "") == number / 1e6
         assert parse_size(exact_size(number), "") == number
@@ -230,9 +227,7 @@ def test_messages_are_listed_by_state_and_left_alone(site, name, monkeypatch):
     assert site.admin.describe_queue(name).subscriptions == before
 
 
-@pytest.mark.parametrize(
-    ("limit", "value"), [("MAX_MESSAGES", 7), ("MAX_BYTES", 1), ("MAX_SECONDS", 0)]
-)
+@pytest.mark.parametrize(("limit", "value"), [("MAX_MESSAGES", 7), ("MAX_BYTES", 1), ("MAX_SECONDS", 0)])
 def test_a_search_stops_at_its_limit_and_continues(site, name, monkeypatch, limit, value):
     monkeypatch.setattr(browse, limit, value)
     site.admin.create_queue(name, partitions=3)
@@ -252,12 +247,7 @@ def test_a_dead_letter_queue_is_counted_searched_and_redriven(site, name):
     policy = {"deadLetterTargetArn": arn, "maxReceiveCount": 1}
     url = create(site.client, name, RedrivePolicy=policy)
     sent = send(site.client, url, "a", "b")["Successful"]
-    until(
-        lambda: (
-            not receive(site.client, url, VisibilityTimeout=0)
-            and site.admin.describe_queue(dead).ready == 2
-        )
-    )
+    until(lambda: not receive(site.client, url, VisibilityTimeout=0) and site.admin.describe_queue(dead).ready == 2)
     for path in (f"/ui?q={name}", f"/ui/queues/{name}"):
         assert "Dead letters 2" in site.visitor.read(path)
         assert f'href="/ui/queues/{dead}"' in site.visitor.get(path).text
@@ -289,9 +279,7 @@ def test_users_created_on_an_open_cluster_leave_it_open(tmp_path):
 
 def test_addresses_follow_the_public_url(site, name):
     site.admin.create_queue(name)
-    endpoint = site.gateway(
-        client_options=LOGIN, public_url="http://localhost:1/", account="1" * 12
-    )
+    endpoint = site.gateway(client_options=LOGIN, public_url="http://localhost:1/", account="1" * 12)
     page = Visitor(endpoint).log_in(**LOGIN).get(f"/ui/queues/{name}").text
     assert f'value="http://localhost:1/111111111111/{name}"' in page
     assert f'value="arn:aws:sqs:us-east-1:111111111111:{name}"' in page
@@ -319,12 +307,7 @@ def test_every_action_needs_its_token_and_a_permission(site, name):
     visitor, before = member(site, ["receive"], f"{name}*"), site.admin.get_queue(name).config
     token, key = site.admin.create_token(name), site.admin.create_access_key(name)
     fields = {"confirm": name, "queue": "new", "user": "new", "body": "x", "delay": "1", "all": 1}
-    fields |= {
-        "password": "another long password",
-        "admin": "on",
-        "permission": "send",
-        "queues": "*",
-    }
+    fields |= {"password": "another long password", "admin": "on", "permission": "send", "queues": "*"}
     job_ids = jobs_to_change(site, f"{name}-jobs")
     routes = Dashboard(Settings(url=site.url), None).routes()
     paths = [each.path for each in routes if "POST" in getattr(each, "methods", ())]
@@ -338,12 +321,7 @@ def test_every_action_needs_its_token_and_a_permission(site, name):
     assert len(site.admin.list_tokens(name)) == len(site.admin.list_access_keys(name)) == 1
     shown = visitor.read("/ui") + visitor.read(f"/ui/queues/{name}")
     assert not re.search("Create queue|Send message|Edit|Purge|Delete|Users", shown)
-    for path in (
-        "create",
-        "users",
-        "users/admin",
-        *(f"queues/{name}/{t}" for t in ("edit", "send")),
-    ):
+    for path in ("create", "users", "users/admin", *(f"queues/{name}/{t}" for t in ("edit", "send"))):
         assert visitor.get(f"/ui/{path}").status == 403
 
 
@@ -409,9 +387,7 @@ def test_a_finished_move_task_is_no_consumer_and_fits_a_quota(site, name, connec
         site.admin.set_quota(name, connections=connections)
     key = site.admin.create_access_key(name)
     sqs, arn = site.sqs(site.endpoint, key.id, key.secret), "arn:aws:sqs:us-east-1:000000000000:"
-    task = sqs.start_message_move_task(
-        SourceArn=arn + dead, DestinationArn=arn + name, MaxNumberOfMessagesPerSecond=1
-    )
+    task = sqs.start_message_move_task(SourceArn=arn + dead, DestinationArn=arn + name, MaxNumberOfMessagesPerSecond=1)
     until(lambda: site.admin.describe_queue(name).ready)
     until(lambda: consumers(site, dead) == 1)
     sqs.cancel_message_move_task(TaskHandle=task["TaskHandle"])
@@ -452,10 +428,7 @@ def test_a_dropped_duplicate_is_not_called_sent(site, name):
     site.admin.create_queue(name, dedup_window=300)
     create(site.client, f"{name}.fifo")
     for path in (f"/ui/queues/{name}/send", f"/ui/queues/{name}.fifo/send"):
-        first, second = (
-            site.visitor.read(site.visitor.do(path, body=body, key="k", dedup_id="same"))
-            for body in "ab"
-        )
+        first, second = (site.visitor.read(site.visitor.do(path, body=body, key="k", dedup_id="same")) for body in "ab")
         assert "Sent Message id" in first
         assert "Duplicate Nothing was added" in second
 
@@ -499,9 +472,7 @@ def test_links_redirects_and_cookies_stay_under_the_public_path(site, name, remo
 
 def buttons(visitor, path):
     """The action and fields of each form that redrives one message."""
-    forms = re.findall(
-        r'action="([^"]*/(?:redrive|one))"(.*?)</form>', visitor.get(path).text, re.DOTALL
-    )
+    forms = re.findall(r'action="([^"]*/(?:redrive|one))"(.*?)</form>', visitor.get(path).text, re.DOTALL)
     return [
         (action, {k: html.unescape(v) for k, v in re.findall(r'name="(\w+)" value="(.*?)"', form)})
         for action, form in forms
@@ -624,15 +595,7 @@ def test_search_finds_what_json_has_escaped(site, name):
     escaped = json.dumps({"text": text}).replace("/", "\\/")
     stored = [escaped, json.dumps({"Message": escaped}), '\\x \\u12 \\ud83d " \0 M\\u00FCller \\']
     site.admin.send_many(name, [each.encode() for each in stored])
-    counts = {
-        "MÜLLER": 3,
-        "m\\u00fcller": 3,
-        '"a/b" in': 2,
-        text: 2,
-        "😀": 2,
-        "\\x": 1,
-        "Muller": 0,
-    }
+    counts = {"MÜLLER": 3, "m\\u00fcller": 3, '"a/b" in': 2, text: 2, "😀": 2, "\\x": 1, "Muller": 0}
     for wanted, count in counts.items():
         page = site.visitor.get(f"/ui/queues/{name}/messages?{urlencode({'q': wanted})}").text
         assert len(listed(page)) == count, wanted

@@ -37,9 +37,7 @@ def dead_queue(client, count=2, partitions=1):
     name = uuid4().hex
     client.create_queue(name, partitions=partitions)
     for number in range(count):
-        client.send(
-            name, MARKUP.encode(), key=f"{MARKUP}{number}".encode(), headers={MARKUP: MARKUP}
-        )
+        client.send(name, MARKUP.encode(), key=f"{MARKUP}{number}".encode(), headers={MARKUP: MARKUP})
         [message] = client.receive(name, wait=20)
         message.nack(reject=True, reason=MARKUP)
     until(lambda: client.describe_queue(name).dead == count)
@@ -130,9 +128,7 @@ def test_an_unfinished_restore_is_shown(site):
             note, call = ops.restore_note(backup, 1), ClusterRequests(client).call
             move = (await call(ops.BEGIN_IMPORT(name=queue.name, id=queue.id, note=note)))["move"]
             for part in move["parts"]:
-                await call(
-                    ops.IMPORT_BATCHES(data=b"", position=0, size=0, shift=0, **_side(move, part))
-                )
+                await call(ops.IMPORT_BATCHES(data=b"", position=0, size=0, shift=0, **_side(move, part)))
 
     asyncio.run(begin())
     assert f"{queue.name} restoring" in site.visitor.read(f"/ui?q={queue.name}")
@@ -146,13 +142,8 @@ def test_a_standby_is_shown_with_its_lag(site):
 
     async def follow():
         async with raftq.AsyncClient(site.url, **LOGIN) as client:
-            call, origin = (
-                ClusterRequests(client).call,
-                {"source": "0" * 32, "source_queue": 1, "run": 1},
-            )
-            queue = (await call(ops.CREATE_STANDBY(name=name, config={}, **origin)))["standby"][
-                "queue"
-            ]
+            call, origin = (ClusterRequests(client).call, {"source": "0" * 32, "source_queue": 1, "run": 1})
+            queue = (await call(ops.CREATE_STANDBY(name=name, config={}, **origin)))["standby"]["queue"]
             where = {"group": queue["partitions"][0]["group"], "queue": queue["id"], "partition": 0}
             await call(ops.FOLLOW_PARTITION(move=1, source_queue=1, committed=0, **where))
             ends = {str(queue["id"]): [0]}
@@ -215,11 +206,7 @@ def test_users_have_only_their_own_permissions(site, permission, statuses, redri
 def test_cross_site_and_malformed_forms_change_nothing(site):
     name = dead_queue(site.admin)
     visitor, path = site.visitor, f"/ui/queues/{name}/redrive"
-    for headers in (
-        {"Origin": "null"},
-        {"Origin": "http://x.invalid"},
-        {"Sec-Fetch-Site": "same-site"},
-    ):
+    for headers in ({"Origin": "null"}, {"Origin": "http://x.invalid"}, {"Sec-Fetch-Site": "same-site"}):
         assert visitor.post(path, headers, all=1).status == 403
     for token in ("", "é", user_of(site, name, "manage").csrf):
         assert visitor.post(path, csrf=token, all=1).status == 403

@@ -16,11 +16,7 @@ from raftq.gateway.sqs.publishing import OutgoingMessage, SqsPublisher
 
 
 def test_sqs_clients_use_all_parts_of_a_federated_queue(tmp_path):
-    with (
-        closing(Site(tmp_path / "b")) as b,
-        closing(Site(tmp_path / "a")) as a,
-        raftq.FederatedClient(a.url) as client,
-    ):
+    with closing(Site(tmp_path / "b")) as b, closing(Site(tmp_path / "a")) as a, raftq.FederatedClient(a.url) as client:
         client.add_cluster("a", a.url)
         client.add_cluster("b", b.url)
         client.create_queue("split", clusters=["a", "b"])
@@ -83,11 +79,7 @@ def test_a_federated_subscription_with_requeues_and_a_partly_failed_batch(tmp_pa
 
 
 def test_a_move_task_returns_the_letters_of_all_parts_to_their_subscription(tmp_path):
-    with (
-        closing(Site(tmp_path / "b")) as b,
-        closing(Site(tmp_path / "a")) as a,
-        raftq.FederatedClient(a.url) as client,
-    ):
+    with closing(Site(tmp_path / "b")) as b, closing(Site(tmp_path / "a")) as a, raftq.FederatedClient(a.url) as client:
         client.add_cluster("a", a.url)
         client.add_cluster("b", b.url)
         client.create_queue("dead", clusters=["a", "b"])
@@ -119,9 +111,7 @@ def test_a_stalled_cluster_holds_up_no_send_to_another(tmp_path, monkeypatch):
             await client.create_queue("split", clusters=["a", "b"])
             queue, publisher = await fetch(client, "split"), SqsPublisher()
             message = OutgoingMessage(b"x", key=None, headers={}, delay=None, dedup_id=None)
-            sends = [
-                asyncio.create_task(publisher.publish(client, queue, [message])) for _ in range(2)
-            ]
+            sends = [asyncio.create_task(publisher.publish(client, queue, [message])) for _ in range(2)]
             done, _ = await asyncio.wait(sends, timeout=20, return_when=asyncio.FIRST_COMPLETED)
             recovered.set()
             await asyncio.gather(*sends)

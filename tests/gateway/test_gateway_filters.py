@@ -58,10 +58,7 @@ def test_a_policy_matches_exact_strings(site, name, suffix):
         typed = {"type": {"DataType": "String", "StringValue": kind}}
         send(sqs, queue, kind, MessageAttributes=typed, **fields)
     found = attributes_of(sqs, billing)
-    assert (json.loads(found["FilterPolicy"]), found["ApproximateNumberOfMessages"]) == (
-        policy,
-        "2",
-    )
+    assert (json.loads(found["FilterPolicy"]), found["ApproximateNumberOfMessages"]) == (policy, "2")
     assert bodies(receive(sqs, billing)) == ["paid", "order.*"]
     assert "FilterPolicy" not in attributes_of(sqs, queue)
     assert "Tags" not in sqs.list_queue_tags(QueueUrl=queue)
@@ -242,9 +239,7 @@ def test_the_command_changes_a_filter_and_pages_keep_what_was_handled(site, name
     again = command(site, "queue", "subscribe", name, "billing", "--filter", json.dumps(PAID))
     assert "order.*.paid" not in again
     site.client.send(name, b"no longer wanted", headers={"type": "order.8.paid"})
-    page = (
-        Visitor(site.endpoint).get(f"/ui/queues/{name}/messages?subscription=billing&view=log").text
-    )
+    page = Visitor(site.endpoint).get(f"/ui/queues/{name}/messages?subscription=billing&view=log").text
     assert "for billing" in page
     assert "no longer wanted" not in page
     assert "for nobody" not in page

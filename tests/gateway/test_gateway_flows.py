@@ -292,9 +292,7 @@ def test_a_plan_that_cannot_be_read_is_still_a_job(album, plan):
 def test_a_long_chain_has_few_rows_that_cover_every_step(done):
     states = ["succeeded"] * done + ["running"] + ["pending"] * 10_000
     steps = [
-        StepOverview(
-            number=at + 1, state=state, tasks={f"t{at}": 1}, calls=1, succeeded=0, failed=0
-        )
+        StepOverview(number=at + 1, state=state, tasks={f"t{at}": 1}, calls=1, succeeded=0, failed=0)
         for at, state in enumerate(states[:10_000])
     ]
     rows = FlowOverview(steps=steps, on_failure=None).rows
@@ -328,11 +326,7 @@ def test_a_flow_links_to_its_running_job_which_shows_its_start_and_worker(album)
     album.slow.add(2)
     began, job = time.time(), album.start()
     with album.working():
-        until(
-            lambda: (
-                len(album.runs) == 3 and album.shown(job.id)["flow"]["steps"][0]["succeeded"] == 2
-            )
-        )
+        until(lambda: len(album.runs) == 3 and album.shown(job.id)["flow"]["steps"][0]["succeeded"] == 2)
         markup = album.site.visitor.get(f"/ui/jobs/job?id={job.id}").text
         [member] = re.findall(r'job\?id=(.*?)"', markup.partition('id="unfinished-members"')[2])
         assert f"running: {member}  resize" in album.run("show", job.id).stdout
@@ -384,9 +378,7 @@ def test_the_redrive_of_a_member_says_that_its_flow_needs_a_retry(album, way):
         assert all(f"retried too: `raftq job retry {job.id}" in text for job in jobs)
     elif way == "named":
         shown = json.loads(album.run("redrive", queue, member, "--json", group="dead").stdout)
-        assert [(each["id"], each["needs_retry"]) for each in shown["flows"]] == [
-            (jobs[0].id, True)
-        ]
+        assert [(each["id"], each["needs_retry"]) for each in shown["flows"]] == [(jobs[0].id, True)]
     else:
         page = visitor.do(f"/ui/queues/{queue}/redrive", all="1")
         assert "jobs of 2 flows. A flow that is dead goes on only if" in visitor.read(page)
@@ -409,11 +401,7 @@ def test_the_return_of_a_member_says_that_its_flow_needs_a_retry(album):
 def test_the_advice_keeps_a_claimed_flow_as_text(album, words):
     admin, queue = album.site.admin, f"{album.prefix}default"
     album.start()
-    for claim in (
-        f"{album.flows}:0:0:\x1b[2J[red]$(id)\n",
-        "\x1b[2J",
-        f"{album.flows}:0:{'9' * 5_000}:a",
-    ):
+    for claim in (f"{album.flows}:0:0:\x1b[2J[red]$(id)\n", "\x1b[2J", f"{album.flows}:0:{'9' * 5_000}:a"):
         call = {"task": "resize", "args": [1], "id": "a", "flow": {"id": claim, "step": 0}}
         admin.send(queue, json.dumps(call).encode())
         admin.nack(admin.receive(queue, wait=10), reject=True)

@@ -18,20 +18,14 @@ from raftq.jobs import Jobs
 
 @pytest.fixture
 def shop(tmp_path):
-    with (
-        closing(Site(tmp_path)) as site,
-        closing(Jobs(site.url)) as jobs,
-        raftq.Client(site.url) as client,
-    ):
+    with closing(Site(tmp_path)) as site, closing(Jobs(site.url)) as jobs, raftq.Client(site.url) as client:
         charge = jobs.task(name="shop.charge", key="{account}")(lambda account: account)
         retrying = [charge.enqueue(account) for account in "abc"]
         for _ in retrying:
             messages = client.receive("default", max_messages=1, wait=20)
             client.nack(messages, delay=900, reason="down")
         behind, scheduled = map(charge.using(delay=900).enqueue, "ad")
-        yield SimpleNamespace(
-            site=site, client=client, retrying=retrying, behind=behind, scheduled=scheduled
-        )
+        yield SimpleNamespace(site=site, client=client, retrying=retrying, behind=behind, scheduled=scheduled)
 
 
 def test_the_command(shop):
@@ -57,11 +51,7 @@ def test_the_command(shop):
     assert pasted.output == "made 1 job of shop.charge ready\n"
     shop.client.pause_queue("default")
     result = job("run", "--queue", "default", "--task", "shop.charge", "--json")
-    assert (result["ready"], result["paused_queues"], result["raised_groups"]) == (
-        2,
-        ["default"],
-        [],
-    )
+    assert (result["ready"], result["paused_queues"], result["raised_groups"]) == (2, ["default"], [])
     assert shop.scheduled.status().state == "delayed"
 
     shop.client.create_queue("sqs", semantics="sqs")

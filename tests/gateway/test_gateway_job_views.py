@@ -192,9 +192,7 @@ def test_last_night_is_found_behind_other_jobs_and_a_backlog(shop, monkeypatch):
     assert 'data-live data-refresh-seconds=""' in shop.site.visitor.get(path).text
     shop.finish(12_000)
     assert 'data-live data-refresh-seconds="20"' in shop.site.visitor.get(path).text
-    assert re.search(
-        r"nightly \S+ [^(]+\(Asia/Kolkata\) .* 9 h ago succeeded .* in 15 h", shop.overview()
-    )
+    assert re.search(r"nightly \S+ [^(]+\(Asia/Kolkata\) .* 9 h ago succeeded .* in 15 h", shop.overview())
     assert f"nightly {shop.queue} 0 0 0 0 0 1 " in shop.overview("&further=1")
     assert f"busy {shop.queue} 0 0 0 0 0 ≥" in shop.overview("&further=1")
     shop.admin.send_many(shop.queue, [b'{"task": "waiting"}'] * 50_000)
@@ -291,9 +289,7 @@ def test_a_failed_job_has_its_names_its_next_attempt_and_its_line(shop):
     with working(jobs):
         until(lambda: f"Failed at {location}" in shop.page(job))
     output = shop.run("show", job.id).output
-    assert all(
-        part in output for part in ("  order: 17", "\ndue: 2", "next attempt: in 0:", location)
-    )
+    assert all(part in output for part in ("  order: 17", "\ndue: 2", "next attempt: in 0:", location))
     assert __file__ not in job.status().error
     [note] = shop.admin.receive(f"{shop.prefix}raftq-failures", wait=30)
     assert job.id.encode() not in note.body  # An id gives access to its job.
@@ -346,11 +342,7 @@ def test_the_notes_of_an_encrypted_queue_are_encrypted(shop):
             until(lambda name=name: shop.admin.queue_stats(shop.prefix + name)[0].published)
             assert shop.admin.get_queue(shop.prefix + name).options["encrypted"]
         until(lambda: not shop.admin.describe_queue(shop.queue).depth)
-    for text in (
-        shop.run("schedules").output,
-        shop.run("list", "--state", "succeeded").output,
-        shop.overview(),
-    ):
+    for text in (shop.run("schedules").output, shop.run("list", "--state", "succeeded").output, shop.overview()):
         assert "secret" not in text
         assert "decrypted" in text
 
@@ -375,9 +367,7 @@ def test_an_abort_is_only_requested_until_the_job_has_stopped(shop):
         assert shop.rows("abort", job.id, "--wait", "0", status=1)[0]["abort_requested"]
         assert "abort requested, still running" in shop.run("show", job.id).output
         assert "Abort requested, still running" in shop.page(job)
-        assert "abort requested 40 of" in shop.site.visitor.read(
-            f"/ui/jobs/list?queue={shop.queue}"
-        )
+        assert "abort requested 40 of" in shop.site.visitor.read(f"/ui/jobs/list?queue={shop.queue}")
         may_go_on.set()
         assert shop.rows("abort", job.id, "--wait", "1m")[0]["state"] == "cancelled"
     assert shop.successes() == []

@@ -115,9 +115,7 @@ def test_the_pages_lead_to_a_job_and_mend_it(site, shop):
             assert not re.search("Traceback|/retry|/cancel", text)
         assert user.post("/ui/jobs/cancel", **of_task).status == 403
         assert user.post("/ui/jobs/job/retry", id=shop.dead.id).status == 403
-    assert "Cancelled 1 job." in visitor.read(
-        visitor.do("/ui/jobs/job/cancel", id=shop.retrying.id)
-    )
+    assert "Cancelled 1 job." in visitor.read(visitor.do("/ui/jobs/job/cancel", id=shop.retrying.id))
     assert "Retried 1 job." in visitor.read(visitor.do("/ui/jobs/retry", **of_task))
     assert f"charge {shop.queue} 1 0 0 0 0 " in visitor.read(overview)
     assert shop.rejected.status().state == "dead"

@@ -63,15 +63,9 @@ def before_first(monkeypatch, client, method, step):
 @pytest.mark.parametrize("is_racing", [False, True])
 @pytest.mark.parametrize(
     ("change", "wanted", "expected"),
-    [
-        (recreate, PAID, (1, {NO_MATCH: 1})),
-        (update, PAID, (1, {NO_MATCH: 1})),
-        (recreate, None, (0, {GONE: 2})),
-    ],
+    [(recreate, PAID, (1, {NO_MATCH: 1})), (update, PAID, (1, {NO_MATCH: 1})), (recreate, None, (0, {GONE: 2}))],
 )
-def test_a_letter_stays_dead_until_its_subscription_wants_it(
-    monkeypatch, change, wanted, expected, is_racing
-):
+def test_a_letter_stays_dead_until_its_subscription_wants_it(monkeypatch, change, wanted, expected, is_racing):
     async def scenario(gateway):
         client = await bury(gateway.admin, dedup_window=600)
         if is_racing:

@@ -148,9 +148,7 @@ class Run:
         if queue.is_fifo:
             is_reused = not self.choose.randrange(4)
             entry["MessageGroupId"] = self.choose.choice("abcd")
-            entry["MessageDeduplicationId"] = str(
-                self.choose.randrange(3) if is_reused else 3 + next(self.numbers)
-            )
+            entry["MessageDeduplicationId"] = str(self.choose.randrange(3) if is_reused else 3 + next(self.numbers))
         elif not self.choose.randrange(4):
             entry["DelaySeconds"] = self.choose.choice((0, 4, 12))
         return entry | fields
@@ -208,11 +206,7 @@ class Run:
 
     async def change_visibility(self, queue):
         entries = [
-            {
-                "Id": str(n),
-                "ReceiptHandle": handle,
-                "VisibilityTimeout": self.choose.choice(TIMEOUTS),
-            }
+            {"Id": str(n), "ReceiptHandle": handle, "VisibilityTimeout": self.choose.choice(TIMEOUTS)}
             for n, handle in enumerate(self.handles(queue))
         ]
         if entries:

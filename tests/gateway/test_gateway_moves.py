@@ -78,10 +78,7 @@ def test_a_worker_finishes_a_job_that_began_before_a_move(site, native):
 
 
 def test_a_kombu_consumer_acknowledges_after_a_move(site, native):
-    with (
-        Connection(site.url, transport=Transport) as connection,
-        connection.SimpleQueue("tasks") as tasks,
-    ):
+    with Connection(site.url, transport=Transport) as connection, connection.SimpleQueue("tasks") as tasks:
         for number in range(3):
             tasks.put(number)
             message = tasks.get(timeout=WAIT_SECONDS)

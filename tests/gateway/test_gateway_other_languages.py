@@ -100,10 +100,7 @@ FORMS = [
 
 
 def test_typed_arguments_and_mistakes_on_a_queue_with_keys(tmp_path):
-    with (
-        closing(Site(tmp_path)) as site,
-        closing(Jobs(site.url, queue_prefix="app-", unknown_task_timeout=0)) as jobs,
-    ):
+    with closing(Site(tmp_path)) as site, closing(Jobs(site.url, queue_prefix="app-", unknown_task_timeout=0)) as jobs:
         failed = []
 
         @jobs.task(name="report")

@@ -178,11 +178,7 @@ def test_a_wrong_preview_neither_loses_nor_fails_a_message(monkeypatch):
         client, seen = gateway.admin, []
         await fill(client, 100, [50, 51, 52], ordering="key", delivery_limit=1)
         await by_receive(client, seen)
-        assert [(int(each.body), each.delivery_count) for each in seen] == [
-            (50, 2),
-            (51, 2),
-            (52, 1),
-        ]
+        assert [(int(each.body), each.delivery_count) for each in seen] == [(50, 2), (51, 2), (52, 1)]
 
     monkeypatch.setattr(ForeignMessageScan, "length", too_long)
     run(scenario)

@@ -11,10 +11,7 @@ from bench.plateau.run import Sample
 from bench.regressions import ROOT
 from raftq.base.limits import CACHED_LOG_BYTES, KIB, MIB
 
-pytestmark = [
-    pytest.mark.cluster,
-    pytest.mark.skipif(sys.platform != "linux", reason="reads /proc"),
-]
+pytestmark = [pytest.mark.cluster, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
 
 LOG_CACHE = "RaftLog._window"
 

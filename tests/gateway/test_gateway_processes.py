@@ -17,18 +17,7 @@ from uuid import uuid4
 
 import pytest
 from botocore.exceptions import BotoCoreError, ClientError
-from gateway_support import (
-    Site,
-    bodies,
-    command,
-    connect,
-    create,
-    delete,
-    http,
-    receive,
-    send,
-    until,
-)
+from gateway_support import Site, bodies, command, connect, create, delete, http, receive, send, until
 
 import raftq
 from raftq.embedded.launcher.processes import Processes
@@ -127,10 +116,7 @@ def nodes(tmp_path):
 @contextmanager
 def balancer(nodes, endpoints):
     """Yields the SQS endpoint and the raftq URL."""
-    with (
-        socket.create_server(("127.0.0.1", 0)) as http,
-        socket.create_server(("127.0.0.1", 0)) as tcp,
-    ):
+    with socket.create_server(("127.0.0.1", 0)) as http, socket.create_server(("127.0.0.1", 0)) as tcp:
         variables = {"SQS_BIND": f"fd@{http.fileno()}", "RAFTQ_BIND": f"fd@{tcp.fileno()}"}
         for number, endpoint in enumerate(endpoints, 1):
             variables[f"GATEWAY_{number}"] = endpoint.removeprefix("http://")
@@ -142,10 +128,7 @@ def balancer(nodes, endpoints):
             [HAPROXY, "-db", "-f", CONFIG], env=os.environ | variables, pass_fds=inherited
         ) as process:
             try:
-                yield (
-                    f"http://127.0.0.1:{http.getsockname()[1]}",
-                    f"raftq://127.0.0.1:{tcp.getsockname()[1]}",
-                )
+                yield (f"http://127.0.0.1:{http.getsockname()[1]}", f"raftq://127.0.0.1:{tcp.getsockname()[1]}")
             finally:
                 process.kill()
 
@@ -187,10 +170,7 @@ def test_nothing_is_lost_when_a_gateway_and_the_leader_are_killed_under_load(nod
         create(direct, "load", VisibilityTimeout=2)
         send(direct, create(direct, "held", VisibilityTimeout=600), "x")
         held = receive(direct, "held")
-        publishers = (
-            send_by_sqs,
-            lambda texts: native.send_many("load", [*map(str.encode, texts)]),
-        )
+        publishers = (send_by_sqs, lambda texts: native.send_many("load", [*map(str.encode, texts)]))
         producers = [pool.submit(produce, each) for each in publishers]
         consumers = [pool.submit(consume) for _ in range(2)]
         make_progress()

@@ -6,16 +6,7 @@ from contextlib import closing
 from uuid import uuid4
 
 import pytest
-from gateway_support import (
-    Site,
-    attributes_of,
-    bodies,
-    create,
-    receive,
-    refused,
-    send,
-    until,
-)
+from gateway_support import Site, attributes_of, bodies, create, receive, refused, send, until
 
 import raftq
 from raftq.client.encryption import MARK
@@ -147,9 +138,7 @@ def test_encryption_is_switched_on_and_off_with_a_backlog(site, sqs, name):
     assert [is_on_disk(site, text) for text in texts] == [True, False, False, True]
     assert bodies(receive(sqs, url, VisibilityTimeout=0)) == texts
     with raftq.Client(site.url, encryption_keys={"*": KEY}) as native:
-        assert sorted(
-            each.body.decode() for each in native.receive(name, max_messages=9)
-        ) == sorted(texts)
+        assert sorted(each.body.decode() for each in native.receive(name, max_messages=9)) == sorted(texts)
 
 
 def test_a_native_client_without_the_key_takes_nothing(site, sqs, name):
@@ -164,9 +153,7 @@ def test_a_native_client_without_the_key_takes_nothing(site, sqs, name):
 @pytest.mark.parametrize(("source", "target"), [("true", "false"), ("false", "true")])
 def test_a_queue_and_its_dead_letter_queue_may_differ(site, sqs, name, source, target):
     url, dead = create(sqs, name, **{SSE: source}), create(sqs, name + "-dead", **{SSE: target})
-    apply(
-        sqs, url, RedrivePolicy={"deadLetterTargetArn": ARN + name + "-dead", "maxReceiveCount": 1}
-    )
+    apply(sqs, url, RedrivePolicy={"deadLetterTargetArn": ARN + name + "-dead", "maxReceiveCount": 1})
     send(sqs, url, text := uuid4().hex)
     assert [bodies(receive(sqs, url, VisibilityTimeout=0)) for _ in "ab"] == [[text], []]
     assert bodies(receive(sqs, dead, WaitTimeSeconds=20, VisibilityTimeout=0)) == [text]
@@ -233,12 +220,9 @@ def test_a_native_dead_letter_queue_delivers_the_plain_text(site, sqs, name):
 
 
 @pytest.mark.parametrize(
-    ("by_default", "first", "second"),
-    [(False, "false", "false"), (True, "true", "false"), (True, "false", "true")],
+    ("by_default", "first", "second"), [(False, "false", "false"), (True, "true", "false"), (True, "false", "true")]
 )
-def test_a_recreated_dead_letter_queue_takes_encrypted_messages(
-    site, name, by_default, first, second
-):
+def test_a_recreated_dead_letter_queue_takes_encrypted_messages(site, name, by_default, first, second):
     sqs = site.sqs(site.gateway(encryption_keys={"*": [KEY]}, encrypt_by_default=by_default))
     dead = create(sqs, name + "-dead", **{SSE: first})
     redrive = {"deadLetterTargetArn": ARN + name + "-dead", "maxReceiveCount": 1}

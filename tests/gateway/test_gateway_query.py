@@ -11,18 +11,7 @@ from uuid import uuid4
 from xml.etree.ElementTree import fromstring
 
 import pytest
-from gateway_support import (
-    Site,
-    attributes_of,
-    bodies,
-    create,
-    delete,
-    failures,
-    http,
-    receive,
-    refused,
-    send,
-)
+from gateway_support import Site, attributes_of, bodies, create, delete, failures, http, receive, refused, send
 
 import raftq
 from raftq.gateway.sqs import content, forms
@@ -80,10 +69,7 @@ def test_every_action(site, new):
     old.send_message(QueueUrl=url, MessageBody="first", DelaySeconds=0)
     sent = send(old, url, *"abcdefghi", "\x01")
     assert [each["Id"] for each in sent["Successful"]] == list("012345678")
-    assert (failures(sent), sent["Failed"][0]["SenderFault"]) == (
-        {"9": "InvalidMessageContents"},
-        True,
-    )
+    assert (failures(sent), sent["Failed"][0]["SenderFault"]) == ({"9": "InvalidMessageContents"}, True)
     first, *rest = got = receive(old, url)
     assert bodies(got) == ["first", *"abcdefghi"]
     handle = {"ReceiptHandle": first["ReceiptHandle"]}
@@ -199,11 +185,7 @@ def test_bad_forms(site, new, case):
     form, code = BAD_FORMS[case]
     reply = http("POST", url := create(new, "untouched"), form, FORM)
     error = fromstring(reply.text).find("{*}Error")
-    assert (reply.status, error.findtext("{*}Type"), error.findtext("{*}Code")) == (
-        400,
-        "Sender",
-        code,
-    )
+    assert (reply.status, error.findtext("{*}Type"), error.findtext("{*}Code")) == (400, "Sender", code)
     assert receive(new, url) == []
 
 
@@ -233,11 +215,7 @@ def test_unquoting_matches_the_standard_library():
 
 @pytest.mark.parametrize(
     "headers",
-    [
-        {"Sec-Fetch-Site": "cross-site"},
-        {"Origin": "null"},
-        {"User-Agent": "Mozilla/5.0", "Accept-Language": "en"},
-    ],
+    [{"Sec-Fetch-Site": "cross-site"}, {"Origin": "null"}, {"User-Agent": "Mozilla/5.0", "Accept-Language": "en"}],
 )
 def test_a_web_page_cannot_use_an_open_cluster(new, url, headers):
     assert http("GET", f"{url}?Action=DeleteQueue", headers=headers).status == 403
@@ -262,8 +240,7 @@ def test_the_trace_header_becomes_a_system_attribute(site, new, url):
     for query in (False, True):
         sqs = site.sqs(site.endpoint, query=query)
         sqs.meta.events.register(
-            "before-sign",
-            lambda request, **_: request.headers.add_header("X-Amzn-Trace-Id", "Root=1"),
+            "before-sign", lambda request, **_: request.headers.add_header("X-Amzn-Trace-Id", "Root=1")
         )
         assert "MD5OfMessageSystemAttributes" not in sqs.send_message(QueueUrl=url, MessageBody="a")
         send(sqs, url, "b")
@@ -274,10 +251,7 @@ def test_the_trace_header_becomes_a_system_attribute(site, new, url):
 
 def test_nulls_and_query_parameters_in_json_are_ignored(site, new, url):
     send(new, url, "x")
-    headers = {
-        "Content-Type": "application/x-amz-json-1.0",
-        "X-Amz-Target": "AmazonSQS.ReceiveMessage",
-    }
+    headers = {"Content-Type": "application/x-amz-json-1.0", "X-Amz-Target": "AmazonSQS.ReceiveMessage"}
     fields = {"QueueUrl": url, "AttributeName.1": "All", "MessageAttributeNames": None}
     reply = http("POST", site.endpoint, json.dumps(fields), headers)
     assert bodies(json.loads(reply.text)["Messages"]) == ["x"]

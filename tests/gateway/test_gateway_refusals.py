@@ -26,8 +26,7 @@ def endpoint(site):
 def stored(admin, prefix):
     names = [each.name for each in admin.list_queues() if each.name.startswith(prefix)]
     return {
-        each.name: (each.depth, each.dead, each.partitions[0].next_offset)
-        for each in map(admin.describe_queue, names)
+        each.name: (each.depth, each.dead, each.partitions[0].next_offset) for each in map(admin.describe_queue, names)
     }
 
 
@@ -41,10 +40,7 @@ def stored(admin, prefix):
 )
 def test_a_refused_button_leaves_a_flow_as_it_is(site, endpoint, name, path, withheld, state):
     prefix = name + "."
-    with (
-        raftq.Client(site.url, **LOGIN) as admin,
-        closing(Jobs(site.url, queue_prefix=prefix, **LOGIN)) as jobs,
-    ):
+    with raftq.Client(site.url, **LOGIN) as admin, closing(Jobs(site.url, queue_prefix=prefix, **LOGIN)) as jobs:
         invert = jobs.task(name="invert", reject_on=ZeroDivisionError)(lambda number: 1 / number)
         jobs.task(name="other", queue="other")(lambda: None)
         with jobs.flow() as flow:

@@ -67,10 +67,7 @@ def press(http, path, **fields):
 
 def move(http, **fields):
     def sqs(action, **more):
-        headers = {
-            "X-Amz-Target": f"AmazonSQS.{action}",
-            "Content-Type": "application/x-amz-json-1.0",
-        }
+        headers = {"X-Amz-Target": f"AmazonSQS.{action}", "Content-Type": "application/x-amz-json-1.0"}
         return json.loads(http("/", json.dumps({"SourceArn": ARN + "dead", **more}), headers))
 
     assert "TaskHandle" in sqs("StartMessageMoveTask", **fields)
@@ -141,8 +138,7 @@ def test_the_command_encrypts_for_a_queue_whose_sqs_attributes_ask_for_it(node, 
 
 
 @pytest.mark.parametrize(
-    "options",
-    [{}, {"ordering": "key"}, {"ordering": "key", "semantics": "sqs", "delivery_limit": 0}],
+    "options", [{}, {"ordering": "key"}, {"ordering": "key", "semantics": "sqs", "delivery_limit": 0}]
 )
 def test_a_move_task_gets_past_letters_that_stay_dead(client, http, options):
     bury(client, ["refund"] * 150 + ["paid"], key=b"k", **options)

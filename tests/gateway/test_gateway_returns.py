@@ -31,10 +31,7 @@ async def send(client, *addressees, queue="q", key=b"k", **options):
         queue,
         [b"%d" % position for position in range(len(addressees))],
         keys=key,
-        headers=[
-            name and {RETURNED_HEADER: marker_for(name, queue="q", time_us=TIME_US)}
-            for name in addressees
-        ],
+        headers=[name and {RETURNED_HEADER: marker_for(name, queue="q", time_us=TIME_US)} for name in addressees],
         **{"timestamp": TIME_US / 1e6} | options,
     )
 
@@ -77,9 +74,7 @@ def test_a_retried_job_returns_to_its_subscription_each_time_that_it_dies():
         await asyncio.sleep(70)  # The last copy expires in mail, where it is foreign.
         assert await retry(client) == 0  # The job itself has succeeded.
         [foreign] = await take(client, queue="dead")
-        copies = await copies_of(
-            [foreign], queue="q", config={}, describe=client.describe_queue, clock=lambda: TIME_US
-        )
+        copies = await copies_of([foreign], queue="q", config={}, describe=client.describe_queue, clock=lambda: TIME_US)
         assert copies == {}
         assert [await left(client, name) for name in ("default", "mail")] == [0, 0]
 
@@ -94,9 +89,7 @@ def test_a_message_behind_many_foreign_letters_is_found_without_a_wait(options, 
         await client.subscribe("q", "billing")
         await send(client, *["mail"] * 200, None)
         [message] = await client.receive("q", max_messages=10)
-        [lease] = await client.lease(
-            "q", subscription="billing", max_messages=10, request_id=request_id
-        )
+        [lease] = await client.lease("q", subscription="billing", max_messages=10, request_id=request_id)
         for each in (message, lease.message):
             assert (each.body, each.delivery_count) == (b"200", 1)
         assert [await left(client, name) for name in ("default", "billing", "mail")] == [1, 1, 201]
@@ -241,11 +234,7 @@ def test_only_a_copy_for_one_of_several_subscriptions_of_its_origin_is_marked():
 
         async def names(queue, **config):
             copies = await copies_of(
-                [letter],
-                queue=queue,
-                config=config,
-                describe=client.describe_queue,
-                clock=lambda: TIME_US,
+                [letter], queue=queue, config=config, describe=client.describe_queue, clock=lambda: TIME_US
             )
             return list(copies[letter].headers)
 
@@ -267,10 +256,7 @@ def test_the_user_of_one_filtered_subscription_passes_over_letters():
         await asyncio.sleep(1)
         for receive in (user.receive, user.lease):
             for name in ("mail", "billing"):
-                headers = {
-                    "kind": "paid",
-                    RETURNED_HEADER: marker_for(name, queue="q", time_us=TIME_US),
-                }
+                headers = {"kind": "paid", RETURNED_HEADER: marker_for(name, queue="q", time_us=TIME_US)}
                 await client.send("q", b"", headers=headers, timestamp=TIME_US / 1e6)
             assert len(await receive("q", subscription="billing", max_messages=10)) == 1
         assert await left(client, "billing") == 2

@@ -30,9 +30,7 @@ def store():
 def test_figures_are_summed_over_the_chosen_queues(store):
     one, two, idle = queue("one", 2, 3, rate=10), queue("two", 40, rate=1), queue("idle", 0)
     store.add(START, [one, two, idle])
-    assert (
-        store.read(START, None) == store.read(START, [one, two]) == [[START, 45, 0, 40, 11, 0, 0]]
-    )
+    assert store.read(START, None) == store.read(START, [one, two]) == [[START, 45, 0, 40, 11, 0, 0]]
     assert store.read(START, [one], "s1") == [[START, 3, 0, 3, 10, 0, 0]]
     for empty in (idle, queue("one", number=2)):
         assert store.read(START, [empty]) == [[START, 0, 0, 0, 0, 0, 0]]
@@ -44,11 +42,7 @@ def test_what_is_not_known_is_a_gap(store, monkeypatch):
     store.add(START, [queue("small", unavailable=1), large])
     store.add(START + 5, None)
     store.add(START + 10, [small, large, queue("medium", 5)])
-    for chosen, depths in (
-        (None, [None, None, 15]),
-        ([small], [None] * 3),
-        ([large], [9, None, 9]),
-    ):
+    for chosen, depths in ((None, [None, None, 15]), ([small], [None] * 3), ([large], [9, None, 9])):
         assert [point[1] for point in store.read(START + 10, chosen)] == depths
 
 

@@ -43,9 +43,7 @@ def set_scope(sqs, url, scope):
 
 
 def put(sqs, url, group, dedup_id="id"):
-    sent = sqs.send_message(
-        QueueUrl=url, MessageBody=group, MessageGroupId=group, MessageDeduplicationId=dedup_id
-    )
+    sent = sqs.send_message(QueueUrl=url, MessageBody=group, MessageGroupId=group, MessageDeduplicationId=dedup_id)
     return sent["MessageId"], sent["SequenceNumber"]
 
 
@@ -90,9 +88,7 @@ def run_model(gateways, url, seed, place):
             if scope == "queue":
                 by_queue[place(group), dedup_id] = sent
     delivered += drain(gateways[0], url)
-    assert sorted(each["MessageId"] for each in delivered) == sorted(
-        sent[0] for sent in by_group.values()
-    )
+    assert sorted(each["MessageId"] for each in delivered) == sorted(sent[0] for sent in by_group.values())
 
 
 def places(client, name):
@@ -111,9 +107,7 @@ OPTIONS = {
 
 
 @pytest.mark.usefixtures("hasty")
-@pytest.mark.parametrize(
-    ("seed", "partitions"), [(1, 1), pytest.param(2, 1, marks=pytest.mark.soak), (3, 4)]
-)
+@pytest.mark.parametrize(("seed", "partitions"), [(1, 1), pytest.param(2, 1, marks=pytest.mark.soak), (3, 4)])
 def test_random_sends_and_changes_match_a_model(site, seed, partitions):
     name = f"model-{seed}.fifo"
     with raftq.Client(site.url) as client:
@@ -124,11 +118,7 @@ def test_random_sends_and_changes_match_a_model(site, seed, partitions):
 
 @pytest.mark.usefixtures("hasty")
 def test_a_federation_matches_the_model(tmp_path):
-    with (
-        closing(Site(tmp_path / "b")) as b,
-        closing(Site(tmp_path / "a")) as a,
-        raftq.FederatedClient(a.url) as client,
-    ):
+    with closing(Site(tmp_path / "b")) as b, closing(Site(tmp_path / "a")) as a, raftq.FederatedClient(a.url) as client:
         client.add_cluster("a", a.url)
         client.add_cluster("b", b.url)
         client.create_queue("q.fifo", clusters=["a", "b"], partitions=2, **OPTIONS)

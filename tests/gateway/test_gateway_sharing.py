@@ -92,9 +92,7 @@ async def test_sixteen_callers_need_few_requests(gateway, monkeypatch):
     assert {int(each["Body"]): each["MessageId"] for each in messages} == {
         n: reply["MessageId"] for n, reply in enumerate(sent)
     }
-    changes = [
-        {"ReceiptHandle": each["ReceiptHandle"], "VisibilityTimeout": 9} for each in messages
-    ]
+    changes = [{"ReceiptHandle": each["ReceiptHandle"], "VisibilityTimeout": 9} for each in messages]
     replies = await together(gateway.call("ChangeMessageVisibility", "q", **c) for c in changes)
     replies += await together(gateway.delete("q", message) for message in messages)
     assert replies == [{}] * 32
@@ -185,9 +183,7 @@ async def test_a_batch_reports_the_entries_of_each_partition(gateway, monkeypatc
     assert [each["Id"] for each in reply["Failed"]] == ["0", "2"]
     received = await gateway.receive("q", MaxNumberOfMessages=10)
     assert [each["Body"] for each in received] == ["b", "d"]
-    assert [each["MessageId"] for each in received] == [
-        each["MessageId"] for each in reply["Successful"]
-    ]
+    assert [each["MessageId"] for each in received] == [each["MessageId"] for each in reply["Successful"]]
 
 
 @simulated

@@ -8,18 +8,7 @@ from itertools import pairwise
 from uuid import uuid4
 
 import pytest
-from gateway_support import (
-    Site,
-    attributes_of,
-    bodies,
-    create,
-    delete,
-    failures,
-    receive,
-    refused,
-    send,
-    until,
-)
+from gateway_support import Site, attributes_of, bodies, create, delete, failures, receive, refused, send, until
 
 import raftq
 from raftq.gateway.sqs import moves
@@ -151,17 +140,11 @@ def test_a_message_keeps_its_id_attributes_and_digests(sqs, other, url):
         "blob": {"DataType": "Binary", "BinaryValue": b"\0\xff"},
     }
     trace = {"AWSTraceHeader": text("Root=1")}
-    sent = sqs.send_message(
-        QueueUrl=url, MessageBody="hello", MessageAttributes=given, MessageSystemAttributes=trace
-    )
+    sent = sqs.send_message(QueueUrl=url, MessageBody="hello", MessageAttributes=given, MessageSystemAttributes=trace)
     [got] = receive(other, url, VisibilityTimeout=0)
     assert (got["MessageId"], got["MessageAttributes"]) == (sent["MessageId"], given)
     assert got["MD5OfBody"] == sent["MD5OfMessageBody"] == "5d41402abc4b2a76b9719d911017c592"
-    assert (
-        got["MD5OfMessageAttributes"]
-        == sent["MD5OfMessageAttributes"]
-        == "0bf15f1555c62809cd2984c535d350cb"
-    )
+    assert got["MD5OfMessageAttributes"] == sent["MD5OfMessageAttributes"] == "0bf15f1555c62809cd2984c535d350cb"
     assert got["Attributes"]["AWSTraceHeader"] == "Root=1"
     [again] = receive(other, url, MessageAttributeNames=["a.*"])
     assert set(again["MessageAttributes"]) == {"a.text", "a.number"}
@@ -210,9 +193,7 @@ def test_delays(sqs, name):
     assert attributes_of(sqs, url)["ApproximateNumberOfMessagesDelayed"] == "1"
 
 
-def test_a_visibility_change_affects_one_message_and_wakes_a_long_poll(
-    sqs, other, native, name, url
-):
+def test_a_visibility_change_affects_one_message_and_wakes_a_long_poll(sqs, other, native, name, url):
     send(sqs, url, "a", "b")
     a, b = ({"ReceiptHandle": each["ReceiptHandle"]} for each in receive(sqs, url))
     with ThreadPoolExecutor() as pool:
@@ -235,14 +216,9 @@ def test_a_visibility_change_affects_one_message_and_wakes_a_long_poll(
 def test_a_native_queue_ignores_an_earlier_handle_until_it_is_switched(sqs, native, name):
     native.create_queue(name)
     send(sqs, name, "a")
-    [earlier], _ = (
-        receive(sqs, name, VisibilityTimeout=0),
-        receive(sqs, name, VisibilityTimeout=500),
-    )
+    [earlier], _ = (receive(sqs, name, VisibilityTimeout=0), receive(sqs, name, VisibilityTimeout=500))
     with refused("MessageNotInflight"):
-        sqs.change_message_visibility(
-            QueueUrl=name, VisibilityTimeout=5, ReceiptHandle=earlier["ReceiptHandle"]
-        )
+        sqs.change_message_visibility(QueueUrl=name, VisibilityTimeout=5, ReceiptHandle=earlier["ReceiptHandle"])
     delete(sqs, name, [earlier])
     assert native.describe_queue(name).in_flight == 1
     native.update_queue(name, semantics="sqs")
@@ -315,10 +291,7 @@ def test_native_and_sqs_clients_share_a_partitioned_queue(sqs, native, name):
     native.send_many(name, [b"\xff"] * 9, keys=[b"%d" % n for n in range(9)], headers={"n": 1})
     got = receive(sqs, name)
     assert bodies(got) == ["/w=="] * 9
-    assert got[0]["MessageAttributes"] == {
-        "n": text("1", "Number"),
-        "raftq-body-encoding": text("base64"),
-    }
+    assert got[0]["MessageAttributes"] == {"n": text("1", "Number"), "raftq-body-encoding": text("base64")}
     delete(sqs, name, got)
     assert native.describe_queue(name).settled == 10
 

@@ -134,9 +134,7 @@ def outcome_of(sqs, action, name, handle):
     if entries := shape.members.get("Entries"):
         values["Entries"] = [{key: values[key] for key in entries.member.members if key in values}]
     try:
-        reply = getattr(sqs, xform_name(action))(
-            **{key: values[key] for key in shape.required_members}
-        )
+        reply = getattr(sqs, xform_name(action))(**{key: values[key] for key in shape.required_members})
     except ClientError as error:
         return error.response["Error"]["Code"].rpartition(".")[2]
     return reply["Failed"][0]["Code"] if reply.get("Failed") else OK
@@ -144,9 +142,7 @@ def outcome_of(sqs, action, name, handle):
 
 @pytest.mark.parametrize("action", sorted(OPERATIONS))
 def test_every_sqs_action_has_its_verdict(site, topic, action):
-    site.admin_sqs.add_permission(
-        QueueUrl=topic.name, Label="given", AWSAccountIds=["other"], Actions=["SendMessage"]
-    )
+    site.admin_sqs.add_permission(QueueUrl=topic.name, Label="given", AWSAccountIds=["other"], Actions=["SendMessage"])
     names = topic.own, f"{topic.name}~shipping", topic.name
     handles = {name: receive(site.admin_sqs, name, 1)[0]["ReceiptHandle"] for name in names}
     before = topic.of_others()
@@ -157,17 +153,12 @@ def test_every_sqs_action_has_its_verdict(site, topic, action):
 
 def test_every_dashboard_route_has_its_verdict(site, topic):
     verdicts = {
-        (
-            method,
-            path.replace("QUEUE", "/ui/queues/{name}").replace("USER", "/ui/users/{name}"),
-        ): codes
+        (method, path.replace("QUEUE", "/ui/queues/{name}").replace("USER", "/ui/users/{name}")): codes
         for (method, *codes), paths in ROUTES.items()
         for path in paths.split()
     }
     settings = Settings(url=site.url, port=0)
-    routes = [
-        it for it in Dashboard(settings, GatewayClients(settings)).routes() if isinstance(it, Route)
-    ]
+    routes = [it for it in Dashboard(settings, GatewayClients(settings)).routes() if isinstance(it, Route)]
     assert {(min(it.methods), it.path) for it in routes} == verdicts.keys() | OF_THE_LOGIN
 
     visitor, before = Visitor(site.endpoint).log_in(password=topic.token), topic.of_others()
@@ -188,13 +179,9 @@ def test_every_dashboard_route_has_its_verdict(site, topic):
         if method == "POST":
             visitor.get("/ui/account")
             return visitor.post(url, confirm=name, **form | special.get(path, {}), **chosen).status
-        return visitor.get(
-            f"{url}?{urlencode({'queue': topic.name, 'id': form['id']} | chosen)}"
-        ).status
+        return visitor.get(f"{url}?{urlencode({'queue': topic.name, 'id': form['id']} | chosen)}").status
 
-    found = {
-        route: [status(*route, it) for it in ("billing", "shipping", None)] for route in verdicts
-    }
+    found = {route: [status(*route, it) for it in ("billing", "shipping", None)] for route in verdicts}
     assert found == verdicts
     assert topic.of_others() == before
 

@@ -6,18 +6,7 @@ from contextlib import closing
 from uuid import uuid4
 
 import pytest
-from gateway_support import (
-    Site,
-    attributes_of,
-    bodies,
-    create,
-    delete,
-    failures,
-    receive,
-    refused,
-    send,
-    until,
-)
+from gateway_support import Site, attributes_of, bodies, create, delete, failures, receive, refused, send, until
 
 import raftq
 
@@ -65,9 +54,7 @@ def test_each_subscription_gets_and_settles_every_message(site, name, suffix, qu
     assert [counts(sqs, url) for url in (queue, billing, shipping)] == [[1, 0], [0, 1], [1, 0]]
     for other in (queue, shipping):
         assert failures(delete(sqs, other, [billed])) == {"0": "ReceiptHandleIsInvalid"}
-    sqs.change_message_visibility(
-        QueueUrl=billing, ReceiptHandle=billed["ReceiptHandle"], VisibilityTimeout=0
-    )
+    sqs.change_message_visibility(QueueUrl=billing, ReceiptHandle=billed["ReceiptHandle"], VisibilityTimeout=0)
     assert delete(sqs, billing, receive(sqs, billing))["Successful"] == [{"Id": "0"}]
     assert bodies(receive(sqs, shipping)) == ["x"]
     sqs.purge_queue(QueueUrl=shipping)

@@ -165,11 +165,7 @@ def view_of_bank(world, jobs):
     commands = [(action, queue) for action in ("list", "schedules") for queue in BANK_QUEUES]
     commands += [("show", job.id) for job in jobs]
     view = {words: world.run("job", *words, "--json", must_succeed=True) for words in commands}
-    view["sends"] = {
-        each.name: each.published
-        for each in world.admin.queue_stats()
-        if each.name.startswith("bank.")
-    }
+    view["sends"] = {each.name: each.published for each in world.admin.queue_stats() if each.name.startswith("bank.")}
     return view
 
 
@@ -256,9 +252,7 @@ def look_at_everything(world, real_ids, generator):
     """Run the listings. Return the ids of the shop's real jobs, and of a sample of the others."""
     listed = world.rows("job", "list", must_succeed=True)
     listed += world.rows("job", "list", "--state", "succeeded", must_succeed=True)
-    assert {"bank.default", "bank.vault", "default"} <= {row["queue"] for row in listed} or (
-        world.faults
-    )
+    assert {"bank.default", "bank.vault", "default"} <= {row["queue"] for row in listed} or (world.faults)
     world.rows("job", "schedules", must_succeed=True)
     world.rows("queue", "list", must_succeed=True)
     world.rows("cluster", "status")
@@ -297,9 +291,7 @@ def act_on_the_shop(world, ids, generator):
     world.run("dead", "redrive", "default")
 
 
-@pytest.mark.parametrize(
-    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 30))]
-)
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 30))])
 def test_one_application_reaches_nothing_of_another(seed, tmp_path, caplog, monkeypatch):
     caplog.set_level(logging.INFO)
     generator = random.Random(seed)

@@ -57,9 +57,7 @@ def dispatcher_of(jobs, url, outside, choose):
     """Call it in the worker's process. It consumes the queue "default"."""
     client = BaseClient(url, BlockingMessage, outside=outside, timeout=5)
     backend = Backend(client, jobs.settings, jobs._tasks)
-    handler = JobHandler(
-        jobs.settings, jobs._tasks, WorkerPlan(["default"]), backend=lambda: backend
-    )
+    handler = JobHandler(jobs.settings, jobs._tasks, WorkerPlan(["default"]), backend=lambda: backend)
     return JobDispatcher(
         [client.consumer("default", reconnect=True)],
         Runner(handler),

@@ -70,9 +70,7 @@ def test_a_stubborn_job_is_killed_after_its_neighbor_has_finished(app, tmp_path,
     assert (tmp_path / "neighbor").read_text().split() == ["started"]
 
 
-@pytest.mark.parametrize(
-    "options", [{"concurrency": 2}, {"processes": 1}, {"processes": 1, "concurrency": 2}], ids=str
-)
+@pytest.mark.parametrize("options", [{"concurrency": 2}, {"processes": 1}, {"processes": 1, "concurrency": 2}], ids=str)
 def test_a_superseded_attempt_is_stopped_wherever_it_runs(app, tmp_path, monkeypatch, options):
     deliveries = []
     begin = AbortsAndProgress.begin

@@ -97,10 +97,7 @@ def test_running_jobs_end_as_cancelled_however_they_react(create, client, prefix
     note = jobs.task(name="note")(lambda: None)
     stopped = [report_for_ever, swallows, sleeps, swallows_cancellation]
     functions = [*stopped, has_a_group, fails, retries, rejects]
-    sent = [
-        jobs.task(name=each.__name__, on_failure=note, keep_result=True)(each).enqueue()
-        for each in functions
-    ]
+    sent = [jobs.task(name=each.__name__, on_failure=note, keep_result=True)(each).enqueue() for each in functions]
     with working(jobs, concurrency=len(sent)) as worker:
         until(lambda: len(started) == len(sent))
         assert all(job.abort(timeout=60) for job in sent)
@@ -188,9 +185,7 @@ def test_the_next_worker_finishes_an_abort(create, cluster, client, prefix, deli
     assert runs == []
 
 
-def test_a_new_worker_looks_only_at_the_aborts_of_unfinished_jobs(
-    jobs, client, prefix, monkeypatch
-):
+def test_a_new_worker_looks_only_at_the_aborts_of_unfinished_jobs(jobs, client, prefix, monkeypatch):
     offsets = []
     finish = AbortWatch.finish
 
@@ -268,9 +263,7 @@ def test_aborts_in_the_testing_mode(is_async):
         assert_cancelled(running)
 
 
-def test_the_command_admits_that_an_aborted_job_was_forwarded(
-    jobs, cluster, client, prefix, monkeypatch
-):
+def test_the_command_admits_that_an_aborted_job_was_forwarded(jobs, cluster, client, prefix, monkeypatch):
     async def lose_the_race_with_forwarding(_watch, _job):
         return False
 

@@ -29,9 +29,7 @@ class Scenario:
         self.world = world
         self.choose = random.Random(seed)
         self.url = f"raftq://{','.join(f'{name}:{CLIENT_PORT}' for name in world.names)}"
-        self.workers = {
-            name: Hardware(world.loop, world.fabric, name, seed=seed) for name in ("w1", "w2")
-        }
+        self.workers = {name: Hardware(world.loop, world.fabric, name, seed=seed) for name in ("w1", "w2")}
         self.starts = defaultdict(list)
         """By job, the time of each attempt's start."""
         self.resumed = 0
@@ -39,9 +37,7 @@ class Scenario:
         self.jobs = Jobs(queue_options={"backoff": "100ms", "visibility_timeout": 3})
         self.task = self.jobs.task(name="count")(self.count)
         self.client = world.client_process.call(
-            lambda: BaseClient(
-                self.url, BlockingMessage, outside=world.client_environment, timeout=120
-            )
+            lambda: BaseClient(self.url, BlockingMessage, outside=world.client_environment, timeout=120)
         )
         self.cluster = ClusterJobs(self.client, self.jobs.settings, self.jobs._tasks)
 
@@ -118,9 +114,7 @@ def crash_after(monkeypatch, kind, name, chance, scenario, crashes):
     monkeypatch.setattr(kind, name, crashing)
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 30))]
-)
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 30))])
 def test_crashes_between_any_two_writes(seed, monkeypatch):
     with simulated(seed, monkeypatch) as (world, scenario):
         crashes = []

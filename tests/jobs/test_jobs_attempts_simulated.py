@@ -402,9 +402,7 @@ def test_suspects_behind_a_long_last_attempt_leave_the_slots_to_new_jobs(service
     for name in names:
         service.enqueue(name)
     service.start(concurrency=8)
-    for count, options in enumerate(
-        [{"concurrency": 8}, {"concurrency": 2, "prefetch": prefetch}], 1
-    ):
+    for count, options in enumerate([{"concurrency": 8}, {"concurrency": 2, "prefetch": prefetch}], 1):
         for name in names:
             service.wait_for_starts(name, count)
         service.restart(**options)

@@ -47,9 +47,7 @@ def record(name="Row", /, **fields):
 
 
 def model(name="Row", config=None, /, **fields):
-    return pydantic.create_model(
-        name, __config__=config, **{key: (each, ...) for key, each in fields.items()}
-    )
+    return pydantic.create_model(name, __config__=config, **{key: (each, ...) for key, each in fields.items()})
 
 
 def struct(name="Row", /, **fields):
@@ -173,13 +171,8 @@ def test_a_choice_that_only_pydantic_could_make_is_not_guessed():
 def test_a_remote_sender_may_use_other_types_than_the_worker():
     cls = record(action=New, color=Color, count=int, day=date, id=str)
     sent = {"action": Old.REMIND, "color": Color.GREEN, "count": 2, "day": "2030-01-02", "id": ID}
-    assert as_argument(sent, REMOTE, cls) == cls(
-        New.REMIND, Color.GREEN, 2, date(2030, 1, 2), str(ID)
-    )
-    assert as_argument([Color.BLUE, Old.DELETE], REMOTE, list[New | Color]) == [
-        Color.BLUE,
-        New.DELETE,
-    ]
+    assert as_argument(sent, REMOTE, cls) == cls(New.REMIND, Color.GREEN, 2, date(2030, 1, 2), str(ID))
+    assert as_argument([Color.BLUE, Old.DELETE], REMOTE, list[New | Color]) == [Color.BLUE, New.DELETE]
     with pytest.raises(InvalidCall, match="unknown field 'more'"):
         as_argument({"id": ID, "more": 1}, REMOTE, record(id=UUID))
 
@@ -499,9 +492,7 @@ def test_a_result_may_lose_a_field_but_not_to_a_new_name():
 
 def test_a_member_that_a_serializer_writes_is_not_guessed():
     def version(action, write, read):
-        parse = pydantic.BeforeValidator(
-            lambda item: read(action, item) if isinstance(item, str) else item
-        )
+        parse = pydantic.BeforeValidator(lambda item: read(action, item) if isinstance(item, str) else item)
         return model(item=Annotated[action, parse, pydantic.PlainSerializer(write)])
 
     old, new = (version(each, lambda item: item.name, getattr) for each in (Old, New))
@@ -530,18 +521,13 @@ def test_unset_fields_follow_a_renumbered_key():
     before, after = IntEnum("Level", "LOW HIGH"), IntEnum("Level", "HIGH LOW")
     old, new = model(items=dict[before, patch]), model(items=dict[after, patch])
     received = as_argument(old(items={before.LOW: patch(), before.HIGH: patch(name="")}), old, new)
-    assert received.model_dump(exclude_unset=True)["items"] == {
-        after.LOW: {},
-        after.HIGH: {"name": ""},
-    }
+    assert received.model_dump(exclude_unset=True)["items"] == {after.LOW: {}, after.HIGH: {"name": ""}}
 
 
 def test_a_call_describes_only_what_it_uses():
     names = [f"COUNTRY_{number}" for number in range(500)]
     before, after = Enum("Country", names), Enum("Country", names[::-1])
-    old, new = (
-        record(unused=record("Far", color=Color) | None, country=each) for each in (before, after)
-    )
+    old, new = (record(unused=record("Far", color=Color) | None, country=each) for each in (before, after))
     value = old(None, before.COUNTRY_7)
     assert len(body_of(value, old)) < 500
     assert as_argument(value, old, new).country is after.COUNTRY_7
@@ -552,13 +538,9 @@ def test_a_digest_is_equal_in_another_process():
         "import jobs_typed_app as app, raftq.jobs.values.shapes as shapes; "
         "print(shapes.shape_digest({'a': app.Invoice}))"
     )
-    printed = subprocess.check_output(
-        [sys.executable, "-c", script], cwd=Path(__file__).parent, text=True
-    )
+    printed = subprocess.check_output([sys.executable, "-c", script], cwd=Path(__file__).parent, text=True)
     assert printed.strip() == shape_digest({"a": jobs_typed_app.Invoice})
-    assert shape_digest({"a": record(item=list[Old])}) != shape_digest(
-        {"a": record(item=list[New])}
-    )
+    assert shape_digest({"a": record(item=list[Old])}) != shape_digest({"a": record(item=list[New])})
 
 
 # --- Random deploys --------------------------------------------------------------------------
@@ -633,9 +615,7 @@ class Deploy:
         for _ in range(self.rng.randint(1, 3)):
             name, change = self.name("f"), self.change()
             earlier_breaks = list(self.breaks)
-            before[name], after[name] = self.field(
-                depth - 1, [record, model, named] if make is model else makers
-            )
+            before[name], after[name] = self.field(depth - 1, [record, model, named] if make is model else makers)
             if change in {"remove", "rename"}:
                 self.breaks.append(name)
             if change == "remove":
@@ -650,10 +630,7 @@ class Deploy:
         after = dict(self.rng.sample(list(after.items()), len(after)))
         old_name, new_name = self.class_names("R")
         old = make(old_name, **{name: each.annotation for name, each in before.items()})
-        new = make(
-            old_name if make is struct else new_name,
-            **{name: each.annotation for name, each in after.items()},
-        )
+        new = make(old_name if make is struct else new_name, **{name: each.annotation for name, each in after.items()})
         if self.rng.random() < 0.5:
             new = with_added_field(new, make)
         return [

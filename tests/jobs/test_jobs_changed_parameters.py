@@ -133,9 +133,7 @@ def test_the_check_and_the_worker_agree_on_random_deploys(create, seed):
             except TypeError:
                 continue
             in_both = set(re.findall("[a-z]+", old)) & set(re.findall("[a-z]+", new))
-            changes = [
-                {meant[each], reached[each]} for each in args if meant[each] != reached[each]
-            ]
+            changes = [{meant[each], reached[each]} for each in args if meant[each] != reached[each]]
             if is_remote or not any(in_both & names for names in changes):
                 expected.add(name)
     refused = set(re.findall(r"of (task\d+)", texts(jobs)))
@@ -208,9 +206,7 @@ def test_a_unique_job_that_would_wait_absorbs_no_call(create, cluster, prefix, k
     assert enqueue(f"user, notify, {many}", "flo") == enqueue(f"user, tell, {many}", "flo")
     if keys:
         with cluster.client(encryption_keys=keys["encryption_keys"]) as reader:
-            tokens = list(
-                reader.reader(f"{prefix}raftq-results", partition=0, start=0, follow=False)
-            )
+            tokens = list(reader.reader(f"{prefix}raftq-results", partition=0, start=0, follow=False))
         assert "purge" not in str(tokens[0].headers)
 
 
@@ -311,9 +307,7 @@ def test_any_other_unreadable_result_is_a_note(create):
         jobs.get(job.id).result(60)
 
 
-def test_a_dead_letter_queue_without_the_default_subscription_fails_no_check(
-    create, client, prefix
-):
+def test_a_dead_letter_queue_without_the_default_subscription_fails_no_check(create, client, prefix):
     jobs = create(queue_options={"dead_letter_queue": f"{prefix}dead"})
     clean(jobs).enqueue("ada")
     client.subscribe(f"{prefix}dead", "alerts")

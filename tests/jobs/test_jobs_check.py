@@ -60,8 +60,7 @@ def without_tenant(function):
 def test_a_check_creates_nothing_and_calls_no_hook(create, client, prefix):
     called = []
     jobs = create(
-        on_start=lambda: called.append("start"),
-        queue_options={"dead_letter_queue": f"{prefix}dead", "backoff": "3s"},
+        on_start=lambda: called.append("start"), queue_options={"dead_letter_queue": f"{prefix}dead", "backoff": "3s"}
     )
     told = declare(jobs, "shop.told", queue="failures")
     declare(jobs, key="{account}", keep_result=True, every="1h", on_failure=told)
@@ -88,9 +87,7 @@ def test_it_reads_the_jobs_of_every_unfinished_state_and_delivers_none(create, c
 
 
 @pytest.mark.parametrize(("is_labeled", "effect"), [(True, "raises"), (False, "two workers")])
-def test_a_worker_warns_of_a_key_as_the_check_does(
-    create, client, prefix, caplog, is_labeled, effect
-):
+def test_a_worker_warns_of_a_key_as_the_check_does(create, client, prefix, caplog, is_labeled, effect):
     if not is_labeled:
         client.create_queue(f"{prefix}default", priorities=10)
     declare(create()).enqueue()
@@ -200,8 +197,7 @@ def test_a_task_that_was_removed_with_its_queue_is_gone_and_a_moved_one_is_not(c
 
 
 @pytest.mark.parametrize(
-    ("removed", "kind"),
-    [("export", "problem"), (f"{__name__}.export", "problem"), ("other.export", "unchecked")],
+    ("removed", "kind"), [("export", "problem"), (f"{__name__}.export", "problem"), ("other.export", "unchecked")]
 )
 def test_the_last_task_of_a_queue_is_never_removed_unnoticed(create, removed, kind):
     declare(create(), removed, queue="exports").enqueue()
@@ -210,9 +206,7 @@ def test_the_last_task_of_a_queue_is_never_removed_unnoticed(create, removed, ki
     assert names(jobs.check(), kind) == ["unknown_task"]
 
 
-def test_a_removed_task_is_found_without_a_prefix_and_in_an_operators_queue(
-    raftq_cluster, raftq_client
-):
+def test_a_removed_task_is_found_without_a_prefix_and_in_an_operators_queue(raftq_cluster, raftq_client):
     raftq_client.create_queue("exports", dedup_window="1d")
     raftq_client.send("exports", b'{"task": "shop.export"}')
     with closing(Jobs(raftq_cluster.url)) as jobs:
@@ -248,9 +242,7 @@ def test_a_key_that_is_missing_among_others_stops_the_check_and_the_worker(creat
         jobs.worker().run()
 
 
-def test_what_keeps_a_worker_from_starting_is_a_problem_and_options_are_notes(
-    create, client, prefix
-):
+def test_what_keeps_a_worker_from_starting_is_a_problem_and_options_are_notes(create, client, prefix):
     client.create_queue(f"{prefix}default", priorities=10, max_messages=5)
     client.create_queue(f"{prefix}raftq-results")
     jobs = create(queue_options={"backoff": 7})
@@ -332,8 +324,6 @@ def test_the_grants_that_it_asks_for_are_those_that_a_worker_needs(tmp_path):
             assert (report.problems, report.jobs_read) == ([], 1)
             jobs.worker(burst=True, **login).run()
             assert job.status().state == "acked"
-            assert any(
-                "send receive --queues raftq-aborts" in each.remedy for each in report.findings
-            )
+            assert any("send receive --queues raftq-aborts" in each.remedy for each in report.findings)
     finally:
         nodes.kill_all()

@@ -32,13 +32,9 @@ class Point(NamedTuple):
         ("color", "red", "typed_arguments", None),
     ],
 )
-def test_only_numbers_and_positions_are_unchecked(
-    jobs, client, prefix, name, data, marker, unchecked_class
-):
+def test_only_numbers_and_positions_are_unchecked(jobs, client, prefix, name, data, marker, unchecked_class):
     @jobs.task(name="draw")
-    def draw(
-        tiers: list[Tier] | None = None, point: Point | None = None, color: Color | None = None
-    ): ...
+    def draw(tiers: list[Tier] | None = None, point: Point | None = None, color: Color | None = None): ...
 
     draw.enqueue([Tier.GOLD], Point(1, 2))
     call = {"task": "draw", "kwargs": {name: data}, marker: [name]}

@@ -85,9 +85,7 @@ class Neighbours:
         call = {"queue": self.queue.removeprefix(self.shop), "body": self.call}
         plan = {"format": 1, "step_sizes": [1], "calls": [call]}
         for record in records:
-            self.client.send(
-                self.shop + "raftq-journal", json.dumps(record).encode(), key=token.encode()
-            )
+            self.client.send(self.shop + "raftq-journal", json.dumps(record).encode(), key=token.encode())
         flows = self.shop + "raftq-flows"
         self.client.purge_queue(flows)
         body = json.dumps({"task": "raftq.flow", "id": token, "plan": plan})
@@ -239,9 +237,7 @@ def test_a_plain_on_failure_gets_no_error_of_an_encrypted_job(cluster, prefix):
             assert until(lambda: album.failures)[0].error.endswith("rejected")
 
 
-def test_a_flow_in_a_queue_that_another_prefix_has_labeled_is_retried_and_aborted(
-    cluster, client, prefix
-):
+def test_a_flow_in_a_queue_that_another_prefix_has_labeled_is_retried_and_aborted(cluster, client, prefix):
     queue = prefix + "default"
     client.create_queue(queue, labels={"raftq-jobs": ""}, dedup_window="1d")
 
@@ -273,9 +269,7 @@ def test_a_flow_with_the_token_of_anothers_does_not_get_its_members(site):
     assert site.state() == "ready"
 
 
-def test_a_reader_without_tasks_does_not_list_the_queues_for_each_job(
-    cluster, client, prefix, monkeypatch
-):
+def test_a_reader_without_tasks_does_not_list_the_queues_for_each_job(cluster, client, prefix, monkeypatch):
     site = Neighbours(cluster, client, prefix, prefix, is_labeled=False)
     listings = []
     list_queues = BaseClient.list_queues

@@ -32,16 +32,7 @@ def app(prefix, monkeypatch):
 
 
 def work(*flags, app="jobs_app:jobs", status=0, **env):
-    command = [
-        sys.executable,
-        "-m",
-        "raftq",
-        "worker",
-        "--app",
-        app,
-        "--burst",
-        "--json",
-    ]
+    command = [sys.executable, "-m", "raftq", "worker", "--app", app, "--burst", "--json"]
     done = subprocess.run(
         [*command, *flags],
         cwd=Path(__file__).parent,

@@ -72,9 +72,7 @@ def test_a_bad_option_is_refused_where_it_is_declared(jobs, options, text):
         jobs.task(**options)(add)
 
 
-@pytest.mark.parametrize(
-    "options", [{"cron": "61 * * * *"}, {"cron": "* * * * *", "every": 1}, {"timezone": "UTC"}]
-)
+@pytest.mark.parametrize("options", [{"cron": "61 * * * *"}, {"cron": "* * * * *", "every": 1}, {"timezone": "UTC"}])
 def test_a_bad_schedule_is_refused(jobs, options):
     with pytest.raises(raftq.InvalidArgument, match="cron"):
         jobs.task(**options)(ticks)
@@ -188,9 +186,7 @@ def test_using_refuses_a_bad_option(jobs, options):
         jobs.task(add).using(**options)
 
 
-@pytest.mark.parametrize(
-    "options", [{"federation": True}, {"subscription": "other"}, {"processes": 1}]
-)
+@pytest.mark.parametrize("options", [{"federation": True}, {"subscription": "other"}, {"processes": 1}])
 def test_a_worker_that_could_not_work_is_refused(options):
     with pytest.raises(raftq.InvalidArgument, match=r"federation|subscription|top level"):
         Jobs("raftq://127.0.0.1:1").worker(**options)

@@ -70,9 +70,7 @@ def test_a_worker_warns_of_just_the_abandoned_queues_with_jobs(create, client, p
     assert "no task names" not in start_worker(new, caplog, *warned)
 
 
-def test_the_advised_commands_remove_every_difference_that_can_go(
-    create, cluster, client, prefix, caplog
-):
+def test_the_advised_commands_remove_every_difference_that_can_go(create, cluster, client, prefix, caplog):
     before = {"protected": True, "message_ttl": "1h", "compression": "lz4", "max_messages": 50}
     declare(create(queue_options=before), keep_result=True).enqueue()
     after = dict.fromkeys(before) | {
@@ -85,9 +83,7 @@ def test_the_advised_commands_remove_every_difference_that_can_go(
     declare(jobs, keep_result=True, delivery_limit=50)
     declare(jobs, "other", delivery_limit=40)
     for command in re.findall(r"`raftq (.*?)`", start_worker(jobs, caplog)):
-        done = CliRunner().invoke(
-            command_line, shlex.split(command), env={"RAFTQ_URL": cluster.url}
-        )
+        done = CliRunner().invoke(command_line, shlex.split(command), env={"RAFTQ_URL": cluster.url})
         assert done.exit_code == 0, (command, done.output, done.exception)
     [left] = start_worker(jobs, caplog).splitlines()
     assert left.endswith("'key'. Only a new queue can have the wanted partitions, fair, ordering")
@@ -153,9 +149,7 @@ def test_an_on_failure_whose_key_has_failed_does_not_run_with_swapped_arguments(
     old = create(queues={"later": {}})
     regions = {"ada": "north"}
 
-    @old.task(
-        name="refund", queue="later", delivery_limit=1, key=lambda payer, _payee: regions[payer]
-    )
+    @old.task(name="refund", queue="later", delivery_limit=1, key=lambda payer, _payee: regions[payer])
     def refund(payer, payee): ...
 
     @old.task(name="pay", delivery_limit=1, on_failure=refund)
@@ -167,9 +161,7 @@ def test_an_on_failure_whose_key_has_failed_does_not_run_with_swapped_arguments(
     old.worker("default", burst=True).run()
     jobs = create(queues={"later": {}}, unknown_task_timeout=0)
     payers = []
-    jobs.task(name="refund", queue="later", delivery_limit=1)(
-        lambda payee, payer: payers.append(payer)
-    )
+    jobs.task(name="refund", queue="later", delivery_limit=1)(lambda payee, payer: payers.append(payer))
     worker = jobs.worker("later", burst=True)
     worker.run()
     assert worker.stats.failed

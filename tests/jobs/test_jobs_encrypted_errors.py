@@ -69,8 +69,7 @@ def changed_leaf(rng):
     strict = dataclasses.make_dataclass("Box", [("item", str)], namespace={"__post_init__": quote})
     named = dataclasses.make_dataclass("Box", [(name, int)])
     tagged = Annotated[
-        pydantic.create_model("A", item=(Literal["a"], ...))
-        | pydantic.create_model("B", item=(Literal["b"], ...)),
+        pydantic.create_model("A", item=(Literal["a"], ...)) | pydantic.create_model("B", item=(Literal["b"], ...)),
         pydantic.Field(discriminator="item"),
     ]
     outer = model(loose)
@@ -112,15 +111,9 @@ def wrapped(rng, inner):
             (lambda item: item | None, lambda _, item: item),
             (lambda item: TypedDict("Row", {key: item}), lambda _, item: {key: item}),
             (lambda item: NamedTuple("Pair", [(key, item)]), lambda cls, item: cls(item)),
-            (
-                lambda item: dataclasses.make_dataclass("Record", [(key, item)]),
-                lambda cls, item: cls(item),
-            ),
+            (lambda item: dataclasses.make_dataclass("Record", [(key, item)]), lambda cls, item: cls(item)),
             (lambda item: msgspec.defstruct("Struct", [(key, item)]), lambda cls, item: cls(item)),
-            (
-                lambda item: pydantic.create_model("Model", **{key: (item, ...)}),
-                lambda cls, item: cls(**{key: item}),
-            ),
+            (lambda item: pydantic.create_model("Model", **{key: (item, ...)}), lambda cls, item: cls(**{key: item})),
         ]
     )
     old = annotation_of(inner.old)
@@ -146,9 +139,7 @@ def declare(jobs, number, annotation, *, result=None):
 
     on_failure = jobs.task(name=f"note{number}", delivery_limit=1)(take)
     return (
-        jobs.task(name=f"take{number}", keep_result=True, delivery_limit=1, on_failure=on_failure)(
-            take
-        ),
+        jobs.task(name=f"take{number}", keep_result=True, delivery_limit=1, on_failure=on_failure)(take),
         jobs.task(name=f"give{number}", keep_result=True)(give),
     )
 
@@ -230,9 +221,7 @@ def test_a_template_s_error_quotes_no_value(create, prefix, option, template):
 
 def test_an_invalid_key_or_report_is_not_quoted(create, prefix):
     jobs = create(encryption_keys={prefix + "cards": bytes(32)})
-    task = jobs.task(name="report", queue="cards", delivery_limit=1)(
-        lambda done, of: current().report(done, of)
-    )
+    task = jobs.task(name="report", queue="cards", delivery_limit=1)(lambda done, of: current().report(done, of))
     with pytest.raises(InvalidArgument, match="not this list") as refusal:
         task.using(key=["m5ec2e7"])
     assert not MARK.search(chain_of(refusal.value))
@@ -323,9 +312,7 @@ def test_a_plain_step_s_error_does_not_quote_the_encrypted_result_before_it(crea
 
 
 @pytest.mark.parametrize("processes", [None, 1])
-def test_one_worker_hides_only_the_values_of_its_encrypted_queue(
-    create, cluster, prefix, monkeypatch, processes
-):
+def test_one_worker_hides_only_the_values_of_its_encrypted_queue(create, cluster, prefix, monkeypatch, processes):
     keys = {prefix + "cards": bytes(32)}
     old = create(encryption_keys=keys)
     old_kind = enum.Enum("Diagnosis", ["FLU", "m5ec2e7"])
@@ -333,10 +320,7 @@ def test_one_worker_hides_only_the_values_of_its_encrypted_queue(
     def treat(diagnosis: old_kind):
         pass
 
-    sent = [
-        old.task(name=name, queue=name)(treat).enqueue(old_kind.m5ec2e7)
-        for name in ("cards", "mail")
-    ]
+    sent = [old.task(name=name, queue=name)(treat).enqueue(old_kind.m5ec2e7) for name in ("cards", "mail")]
     monkeypatch.setenv("JOBS_PREFIX", prefix)
     with closing(importlib.reload(jobs_secret_app).jobs) as new:
         new.configure(cluster.url)

@@ -133,9 +133,7 @@ def test_a_plain_task_is_sent_although_another_process_wins_the_race_for_the_log
     assert counted.result(60) == 7
 
 
-@pytest.mark.parametrize(
-    "settings", [{"encryption_keys": KEYS}, {"queues": {"cards": {"encrypted": True}}}]
-)
+@pytest.mark.parametrize("settings", [{"encryption_keys": KEYS}, {"queues": {"cards": {"encrypted": True}}}])
 def test_a_sender_that_declares_the_encryption_stores_no_plain_plan(shop, settings):
     shop.begin_plain()
     web = shop.process(user="web")
@@ -159,9 +157,7 @@ def test_each_new_log_follows_an_encrypted_one(shop):
     fail.enqueue()
     with closing(plain), working(plain):
         until(lambda: {"progress", "failures"} <= shop.encryption().keys())
-    assert shop.encryption() == dict.fromkeys(
-        ["schedules", "results", "progress", "failures"], True
-    )
+    assert shop.encryption() == dict.fromkeys(["schedules", "results", "progress", "failures"], True)
 
 
 def test_a_tool_without_the_key_creates_no_plain_log_of_aborts(shop):
@@ -242,9 +238,7 @@ def test_a_worker_refuses_an_encrypted_member_of_a_plain_plan(shop, place):
     assert shop.charged == []
 
 
-def test_the_result_of_a_member_that_is_already_sent_stays_out_of_a_plain_journal(
-    shop, monkeypatch
-):
+def test_the_result_of_a_member_that_is_already_sent_stays_out_of_a_plain_journal(shop, monkeypatch):
     shop.begin_plain()
     shop.admin.delete_queue("shop.raftq-results", force=True)
     web, full = shop.process(user="web"), shop.process(keys=KEYS)

@@ -49,8 +49,7 @@ def test_on_failure_learns_the_job_and_its_error(create, encrypted):
             recorded.drain()
         recorded.drain()
     assert seen == [
-        Failure(job_id=each.id, task="shop.receipt", error="OSError: no bank")
-        for each in (job, recorded_job)
+        Failure(job_id=each.id, task="shop.receipt", error="OSError: no bank") for each in (job, recorded_job)
     ]
 
 
@@ -64,9 +63,7 @@ def test_a_long_error_is_cut_to_fit_the_queue(create):
     assert seen[0].error.startswith("OSError: éé")
 
 
-@pytest.mark.parametrize(
-    ("reject_on", "cause"), [(KeyError, "attempts spent"), (OSError, "rejected")]
-)
+@pytest.mark.parametrize(("reject_on", "cause"), [(KeyError, "attempts spent"), (OSError, "rejected")])
 def test_a_dead_job_names_its_cause(jobs, reject_on, cause):
     task, _ = declare(jobs, PermissionError("no"), delivery_limit=1, reject_on=reject_on)
     with working(jobs), pytest.raises(JobFailed, match=cause) as failed:

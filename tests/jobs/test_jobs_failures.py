@@ -109,9 +109,7 @@ def test_the_logged_pause_is_the_true_one(jobs, caplog):
 
 def test_a_task_that_cannot_be_stopped_dies_once(jobs, caplog):
     release = threading.Event()
-    charge, noted = declare(
-        jobs, lambda order: release.wait(), delivery_limit=1, max_handling_time=0.05
-    )
+    charge, noted = declare(jobs, lambda order: release.wait(), delivery_limit=1, max_handling_time=0.05)
     job = charge.enqueue(1)
     with working(jobs):
         wait_until_dead(job)
@@ -285,9 +283,7 @@ def test_a_failure_after_an_early_ack_is_followed(jobs, caplog):
 
 @pytest.mark.parametrize("how", [{"delay": 5}, {"delay": -1}, {"reason": 7}])
 def test_an_invalid_nack_fails_only_its_job(jobs, caplog, how):
-    charge, noted = declare(
-        jobs, lambda order: current().message.nack(reject=True, **how), delivery_limit=1
-    )
+    charge, noted = declare(jobs, lambda order: current().message.nack(reject=True, **how), delivery_limit=1)
     charge.enqueue(1)
     with working(jobs):
         until(lambda: noted)
@@ -296,8 +292,7 @@ def test_an_invalid_nack_fails_only_its_job(jobs, caplog, how):
 
 
 @pytest.mark.parametrize(
-    ("expires", "line"),
-    [("20m", "failed, and expires before its next attempt"), ("2h", "failed; next attempt in")],
+    ("expires", "line"), [("20m", "failed, and expires before its next attempt"), ("2h", "failed; next attempt in")]
 )
 def test_the_log_promises_no_attempt_after_the_expiry(jobs, caplog, expires, line):
     job = jobs.task(name="charge", expires=expires, backoff="1h")(fail).enqueue(17)
@@ -315,12 +310,9 @@ def nack_until_tomorrow(order):
 
 @pytest.mark.parametrize("function", [fail, retry_tomorrow, nack, nack_until_tomorrow])
 @pytest.mark.parametrize(
-    ("expires", "message_ttl", "expected"),
-    [("20m", None, [17]), (None, "20m", [17]), ("2d", "2d", [])],
+    ("expires", "message_ttl", "expected"), [("20m", None, [17]), (None, "20m", [17]), ("2d", "2d", [])]
 )
-def test_on_failure_follows_the_last_attempt_before_an_expiry(
-    create, function, expires, message_ttl, expected
-):
+def test_on_failure_follows_the_last_attempt_before_an_expiry(create, function, expires, message_ttl, expected):
     jobs = create(queue_options={"backoff": "1h", "message_ttl": message_ttl})
     charge, noted = declare(jobs, function, expires=expires)
     job = charge.enqueue(17)

@@ -137,9 +137,7 @@ def test_a_redrive_of_both_queues_works_too(jobs, client, prefix):
 
 
 @pytest.mark.parametrize("is_returned_first", [False, True])
-def test_a_retry_follows_a_member_through_a_dead_letter_queue(
-    create, cluster, client, prefix, is_returned_first
-):
+def test_a_retry_follows_a_member_through_a_dead_letter_queue(create, cluster, client, prefix, is_returned_first):
     jobs = create(queue_options={"dead_letter_queue": prefix + "parked"})
     album = Album(jobs)
     album.broken = {1}
@@ -235,9 +233,7 @@ def test_a_send_that_can_never_succeed_makes_the_flow_dead(jobs, client, prefix)
 
 def test_a_result_that_the_journal_cannot_take_does_not_stop_the_flow(jobs, client, prefix):
     large = jobs.task(name="large")(lambda: "x" * 5_000)
-    reasons = jobs.task(name="reasons")(
-        lambda: [failure_of(job).reason for job in current().previous]
-    )
+    reasons = jobs.task(name="reasons")(lambda: [failure_of(job).reason for job in current().previous])
     with jobs.flow() as flow:
         flow.add(large)
         flow.then(reasons)
@@ -327,9 +323,7 @@ def test_add_refuses_what_cannot_work(create, client, prefix):
 
 
 @pytest.mark.parametrize(
-    ("text", "fewest"),
-    [("", 10_000), ("x" * 900, 3_500), ('é"' * 50_000, 5)],
-    ids=["tiny", "small", "large"],
+    ("text", "fewest"), [("", 10_000), ("x" * 900, 3_500), ('é"' * 50_000, 5)], ids=["tiny", "small", "large"]
 )
 def test_a_flow_that_add_has_filled_is_stored(jobs, text, fewest):
     echo = jobs.remote("echo")
@@ -350,9 +344,7 @@ def test_an_exception_in_the_block_stores_nothing(jobs, client, prefix):
     assert not [each for each in client.list_queues() if each.name.startswith(prefix)]
 
 
-def test_flows_share_the_encryption_and_a_worker_without_the_key_leaves_them(
-    create, client, prefix, caplog
-):
+def test_flows_share_the_encryption_and_a_worker_without_the_key_leaves_them(create, client, prefix, caplog):
     jobs = create(encryption_keys={prefix + "default": bytes(32)})
     album = Album(jobs)
     job = album.start(2)

@@ -55,9 +55,7 @@ class Site:
     def app_of(self, user, **options):
         if user != "admin":
             self.admin.create_user(self.prefix + user, password=PASSWORD)
-        jobs = Jobs(
-            self.url_of(user), queue_prefix=self.prefix, tls_ca=self.nodes.tls_ca, **options
-        )
+        jobs = Jobs(self.url_of(user), queue_prefix=self.prefix, tls_ca=self.nodes.tls_ca, **options)
         return App(self.stack.enter_context(closing(jobs)))
 
     def grant(self, user, permissions, *queues):
@@ -93,9 +91,7 @@ class App:
     def __init__(self, jobs):
         self.jobs = jobs
         self.double = jobs.task(name="double")(lambda number: number * 2)
-        self.total = jobs.task(name="total", queue="totals")(
-            lambda: sum(job.result() for job in current().previous)
-        )
+        self.total = jobs.task(name="total", queue="totals")(lambda: sum(job.result() for job in current().previous))
 
     def start(self):
         with self.jobs.flow() as flow:
@@ -288,11 +284,7 @@ def test_the_retry_of_a_flow_is_refused_whole(site, is_by_id):
 def test_the_retry_of_a_flow_with_a_forwarded_job_is_refused_whole(site):
     job = dead_flow(site, queues={"default": {"dead_letter_queue": site.prefix + "dead"}})
     until(lambda: site.admin.describe_queue(site.prefix + "dead").depth)
-    until(
-        lambda: (
-            site.admin.message_status(site.prefix + "default", [(0, 0)])[0].reason == "forwarded"
-        )
-    )
+    until(lambda: site.admin.message_status(site.prefix + "default", [(0, 0)])[0].reason == "forwarded")
     site.admin.create_user(site.prefix + "reader", password=PASSWORD)
     site.grant("reader", "send receive", "*")
     site.grant("reader", "manage", "raftq-flows")
@@ -323,9 +315,7 @@ def test_a_refused_sender_leaves_no_token_and_no_queue(site):
     assert site.prefix + "raftq-results" not in stored(site)
 
 
-@pytest.mark.parametrize(
-    "grant", [None, "send default", "receive default", "receive raftq-results"]
-)
+@pytest.mark.parametrize("grant", [None, "send default", "receive default", "receive raftq-results"])
 def test_a_members_error_is_read_with_the_readers_grants(site, grant):
     job = dead_flow(site)
     [status] = site.admin.message_status(site.prefix + "raftq-flows", [(0, 0)])

@@ -20,10 +20,7 @@ from raftq.bench.brokers.processes import BrokerProcesses
 from raftq.embedded.launcher.processes import Processes
 from raftq.jobs.calls.format import decode
 
-pytestmark = [
-    pytest.mark.cluster,
-    pytest.mark.skipif(sys.platform != "linux", reason="uses prctl"),
-]
+pytestmark = [pytest.mark.cluster, pytest.mark.skipif(sys.platform != "linux", reason="uses prctl")]
 
 LEASE_SECONDS = 2
 WORKERS = {"threads": ["--concurrency=4"], "processes": ["--processes=1", "--concurrency=4"]}

@@ -18,15 +18,7 @@ from raftq.base.backoff import Backoff
 from raftq.cli.main import app
 from raftq.jobs import Progress, current
 from raftq.jobs.calls.flows.journal import FlowJournal
-from raftq.jobs.calls.flows.state import (
-    Aborted,
-    Blocked,
-    Died,
-    FlowState,
-    Retried,
-    Succeeded,
-    Unrecorded,
-)
+from raftq.jobs.calls.flows.state import Aborted, Blocked, Died, FlowState, Retried, Succeeded, Unrecorded
 from raftq.jobs.calls.ids import JobId
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
@@ -180,8 +172,7 @@ def test_a_deleted_journal_repeats_no_call(create, client, prefix, is_old):
 def test_a_plan_with_a_foreign_key_holds_up_no_other(create, monkeypatch, caplog):
     monkeypatch.setattr("raftq.jobs.flows.consumer._REFUSED_SECONDS", 3_600)
     foreign, own = (
-        Album(create(encryption_keys={"*": bytes([byte]) * 32}, queue_options={"encrypted": True}))
-        for byte in (1, 2)
+        Album(create(encryption_keys={"*": bytes([byte]) * 32}, queue_options={"encrypted": True})) for byte in (1, 2)
     )
     foreign.start(1)
     with working(own.jobs):
@@ -285,9 +276,7 @@ def test_an_abort_ends_a_flow_whose_on_failure_waits_for_space(create, cluster):
         assert flow.job.abort(timeout=30)
 
 
-def test_a_full_queue_does_not_hold_back_the_members_in_another(
-    create, client, prefix, monkeypatch
-):
+def test_a_full_queue_does_not_hold_back_the_members_in_another(create, client, prefix, monkeypatch):
     monkeypatch.setattr("raftq.jobs.flows.runner._RETRY_SECONDS", Backoff(first=0.05, limit=1))
     jobs = create()
     client.create_queue(prefix + "stalled", max_messages=4, dedup_window="1d")
@@ -346,9 +335,7 @@ def test_a_retry_is_recorded_after_a_concurrent_success(jobs, cluster, monkeypat
     assert (state.retries, state.succeeded) == (1, {0})
 
 
-def test_an_old_flow_that_has_only_waited_goes_on_in_a_new_journal(
-    create, cluster, client, prefix, monkeypatch
-):
+def test_an_old_flow_that_has_only_waited_goes_on_in_a_new_journal(create, cluster, client, prefix, monkeypatch):
     """A restore or a promotion also gives the journal another id than the plan has."""
     jobs = create(queues={"full": {"max_messages": 1}})
     album = Album(jobs)

@@ -41,9 +41,7 @@ class Scenario:
         self.world = world
         self.choose = random.Random(seed)
         self.url = f"raftq://{','.join(f'{name}:{CLIENT_PORT}' for name in world.names)}"
-        self.workers = {
-            name: Hardware(world.loop, world.fabric, name, seed=seed) for name in ("w1", "w2")
-        }
+        self.workers = {name: Hardware(world.loop, world.fabric, name, seed=seed) for name in ("w1", "w2")}
         self.dispatchers = {}
         self.shapes = {}
         self.started = Counter()
@@ -67,9 +65,7 @@ class Scenario:
         self.started[own] += 1
         size = self.shapes[flow][step - 1] if step else 0
         before = [Member(flow, step - 1, each) for each in range(size)]
-        results = [
-            (await job._tracker.wait(0)).outcome.value for job in await current().aprevious()
-        ]
+        results = [(await job._tracker.wait(0)).outcome.value for job in await current().aprevious()]
         if not self.succeeded.issuperset(before) or results != list(map(list, before)):
             self.violations.append((own, results))
         await asyncio.sleep(self.choose.uniform(0, 0.5))
@@ -166,9 +162,7 @@ class Scenario:
         job = await self.start_flow(number, shape)
         status = (await job.wait(None)).status
         assert status.error.startswith(f"step {culprit.step + 1} has failed: member"), status
-        assert not any(
-            self.started[each] for each in self.members(number) if each.step > culprit.step
-        )
+        assert not any(self.started[each] for each in self.members(number) if each.step > culprit.step)
         self.broken.remove(culprit)
         await self.retry(job)
         await self.expect_success(number, job, deaths=1)
@@ -180,9 +174,7 @@ class Scenario:
         async def positions():
             return (await self.stored())[culprit]
 
-        if not await self.client.cancel(
-            "default", await until_async(positions, seconds=500, every=1)
-        ):
+        if not await self.client.cancel("default", await until_async(positions, seconds=500, every=1)):
             return await self.expect_success(number, job)
         assert "): cancelled" in (await job.wait(None)).status.error
         await self.retry(job)
@@ -194,9 +186,7 @@ class Scenario:
         with suppress(TimeoutError):  # The first aborter dies at some step.
             await asyncio.wait_for(job.abort(0), self.choose.uniform(0, 0.05))
         await job.abort(0)
-        last_step = max(
-            (each.step for each in await self.stored() if each.flow == number), default=-1
-        )
+        last_step = max((each.step for each in await self.stored() if each.flow == number), default=-1)
         status = (await job.wait(None)).status
         assert status.reason == "cancelled" or self.succeeded.issuperset(self.members(number))
         stored = {each: at for each, at in (await self.stored()).items() if each.flow == number}
@@ -238,26 +228,16 @@ def stop_around(monkeypatch, name, scenario, faults):
     monkeypatch.setattr(BaseClient, name, stopping)
 
 
-@pytest.mark.parametrize(
-    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 60))]
-)
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 60))])
 def test_faults_between_any_two_writes(seed, monkeypatch):
-    with simulated(seed, monkeypatch, max_messages=6 if seed % 3 == 2 else None) as (
-        world,
-        scenario,
-    ):
+    with simulated(seed, monkeypatch, max_messages=6 if seed % 3 == 2 else None) as (world, scenario):
         faults = []
         choose = scenario.choose
         for name in "append", "send", "send_many", "ack", "nack", "cancel":
             stop_around(monkeypatch, name, scenario, faults)
         for name in scenario.workers:
             scenario.start_worker(name)
-        kinds = [
-            scenario.succeed,
-            scenario.fail_and_retry,
-            scenario.cancel_and_retry,
-            scenario.abort,
-        ]
+        kinds = [scenario.succeed, scenario.fail_and_retry, scenario.cancel_and_retry, scenario.abort]
         tasks = [world.client_process.spawn(kind(number)) for number, kind in enumerate(kinds * 2)]
         count = 0
         while True:
@@ -327,9 +307,7 @@ def test_calls_in_doubt_that_have_left_no_trace_are_not_guessed_at(monkeypatch):
         world.until(lambda: stops, 60)
         scenario.workers["w1"].kill()
         lost = Member(0, 0, 1)
-        assert scenario.run(
-            scenario.client.cancel("default", scenario.run(scenario.stored())[lost])
-        )
+        assert scenario.run(scenario.client.cancel("default", scenario.run(scenario.stored())[lost]))
         world.run(WINDOW + 2)
         scenario.start_worker("w1")
         assert "may have been sent" in scenario.run(job.wait(None)).status.error

@@ -213,9 +213,7 @@ def test_a_fault_at_each_write_of_a_step_repeats_no_call(fault, outage):
             if not reached:
                 break
             machine = site.machines["w1"]
-            {"kill": machine.kill, "freeze": machine.pause, "stop": lambda: site.stop("w1")}[
-                fault
-            ]()
+            {"kill": machine.kill, "freeze": machine.pause, "stop": lambda: site.stop("w1")}[fault]()
             site.world.run(outage)
             site.start("w2")
             site.world.until(ending.done, 60)

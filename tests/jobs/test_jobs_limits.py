@@ -154,9 +154,7 @@ def test_the_commands_print_all_of_a_large_argument_and_result(cluster, jobs, pr
     assert (row["args"], row["result"]) == ([value], value)
 
 
-def test_a_list_counts_the_calls_that_it_cannot_read_and_shows_the_others(
-    cluster, jobs, client, prefix
-):
+def test_a_list_counts_the_calls_that_it_cannot_read_and_shows_the_others(cluster, jobs, client, prefix):
     job = jobs.task(name="echo")(echo).enqueue(1)
     queue = f"{prefix}default"
     client.send(queue, b'{"task":"echo","args":%s}' % (b"[" * 50_000 + b"]" * 50_000))
@@ -237,10 +235,7 @@ def test_the_deepest_model_passes_a_worker_with_processes(cluster, prefix, tmp_p
 def test_the_command_lists_thousands_of_schedules(cluster, jobs, client, prefix):
     jobs.task(name="echo")(echo).enqueue(1)
     queue, log = f"{prefix}default", f"{prefix}raftq-schedules"
-    schedules = [
-        ScheduleNote(name=f"s{number}", queue=queue, task="echo", every=3_600)
-        for number in range(2_500)
-    ]
+    schedules = [ScheduleNote(name=f"s{number}", queue=queue, task="echo", every=3_600) for number in range(2_500)]
     note = WorkerNote(worker="w", uptime_seconds=1, queues=[queue], schedules=schedules)
     client.create_queue(log, partitions=1)
     client.send(log, msgspec.json.encode(note))

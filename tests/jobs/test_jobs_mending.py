@@ -116,9 +116,7 @@ def test_failing_jobs_are_counted_behind_a_backlog_and_all_are_cancelled(world, 
         assert broken.states == {"dead": 1, "retrying": 2}
         assert [(each.count, each.varies) for each in broken.commonest_errors(3)] == [(3, True)]
         assert list(filter(coverage.lacks, STATES)) == ["scheduled"]
-        assert coverage.uncounted == 2_403 - sum(
-            each.states.total() for each in count.tasks.values()
-        )
+        assert coverage.uncounted == 2_403 - sum(each.states.total() for each in count.tasks.values())
         assert (await change_all(client, "cancel", "a")).changed == 1_200
         assert (await client.describe_queue("q")).delayed == 1_202
 
@@ -176,9 +174,7 @@ def test_a_job_returns_from_a_dead_letter_queue_once(world):
         assert (story.state, story.error) == ("dead", "OSError: order 0")
         assert (await find_message(client, "parked", ids[0])).offset == 1
         assert (await change_all(client, "retry", "a")).changed == 1
-        await RetryOrCancel(client, "retry").change(
-            dead[:1]
-        )  # As after a crash before the removal.
+        await RetryOrCancel(client, "retry").change(dead[:1])  # As after a crash before the removal.
         assert [str(job.id) for job in await listed(client, task="a")] == [id_of(3, 0)]
         await client.ack(await client.receive("q"))
         for name in (id_of(0), ids[0].token):

@@ -116,18 +116,14 @@ def test_a_default_that_is_left_out_stays_unset_and_keeps_its_value():
 
 
 def test_a_default_that_is_computed_on_import_is_that_of_the_sender():
-    old, new = (
-        create_model("Note", at=(AwareDatetime, NOW.replace(day=day, tzinfo=None)))
-        for day in (1, 2)
-    )
+    old, new = (create_model("Note", at=(AwareDatetime, NOW.replace(day=day, tzinfo=None))) for day in (1, 2))
     received = as_argument(old(), old, new)
     assert (received.at.day, received.model_fields_set) == (1, set())
 
 
 def test_a_computed_default_that_only_the_new_class_refuses_waits():
     old, new = (
-        create_model("Note", at=(each, Field(default_factory=datetime.now)))
-        for each in (datetime, AwareDatetime)
+        create_model("Note", at=(each, Field(default_factory=datetime.now))) for each in (datetime, AwareDatetime)
     )
     with pytest.raises(InvalidCall, match=r"does not fit: Note\.at"):
         as_argument(old(), old, new)

@@ -22,21 +22,12 @@ def worker(started, written, every=None, *, queue="q", has_stopped=False):
 
 CASES = {
     "killed": ([worker(0, 500, 1)], [(1, "no worker")]),
-    "one of two has stopped": (
-        [worker(0, 990, 1), worker(5, 995, 1, has_stopped=True)],
-        [(1, "active")],
-    ),
+    "one of two has stopped": ([worker(0, 990, 1), worker(5, 995, 1, has_stopped=True)], [(1, "active")]),
     "changed in a rolling deploy": ([worker(0, 999, 1), worker(900, 960, 2)], [(2, "active")]),
-    "canary withdrawn": (
-        [worker(0, 990, 1), worker(900, 995, 2, has_stopped=True)],
-        [(1, "active")],
-    ),
+    "canary withdrawn": ([worker(0, 990, 1), worker(900, 995, 2, has_stopped=True)], [(1, "active")]),
     "removed after a kill": ([worker(0, 990, 1), worker(995, 995)], [(1, "removed")]),
     "an old worker still sends it": ([worker(0, 990, 1), worker(900, 900)], [(1, "active")]),
-    "that one has stopped": (
-        [worker(0, 990, 1, has_stopped=True), worker(900, 900)],
-        [(1, "removed")],
-    ),
+    "that one has stopped": ([worker(0, 990, 1, has_stopped=True), worker(900, 900)], [(1, "removed")]),
     "rolled back": ([worker(0, 100, 1), worker(200, 200), worker(300, 990, 1)], [(1, "active")]),
     "moved": ([worker(0, 100, 1), worker(200, 990, 1, queue="r")], [(1, "removed"), (1, "active")]),
     "another application": ([worker(0, 990, 1), worker(995, 995, queue="r")], [(1, "active")]),

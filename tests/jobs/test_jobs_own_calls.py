@@ -77,9 +77,7 @@ def test_a_delay_that_the_queue_refuses_fails_no_other_call(jobs, client, prefix
     assert client.describe_queue(f"{prefix}default").depth == 2
 
 
-def test_an_error_after_a_unique_job_is_stored_has_an_unknown_outcome(
-    jobs, client, prefix, monkeypatch
-):
+def test_an_error_after_a_unique_job_is_stored_has_an_unknown_outcome(jobs, client, prefix, monkeypatch):
     async def fail(*_):
         raise ConnectionFailed
 

@@ -57,9 +57,7 @@ def test_each_attempt_finds_the_last_report_even_after_a_redrive(jobs, client, p
     assert task.enqueue().progress() == reports[3]
 
 
-def test_a_deploy_stores_the_last_report_and_a_loop_shares_writes(
-    jobs, client, prefix, monkeypatch
-):
+def test_a_deploy_stores_the_last_report_and_a_loop_shares_writes(jobs, client, prefix, monkeypatch):
     monkeypatch.setattr("raftq.worker.progress.WRITE_SECONDS", 600)
     reported = []
 
@@ -173,9 +171,7 @@ def audit_trail(admin):
     return "\n".join(message.body.decode() for message in admin.reader("__audit", follow=False))
 
 
-def test_a_worker_runs_without_the_grants_and_uses_them_once_it_has_them(
-    tmp_path, monkeypatch, caplog
-):
+def test_a_worker_runs_without_the_grants_and_uses_them_once_it_has_them(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr("raftq.jobs.core.abort_watch._GRANTS_SECONDS", 0.1)
     monkeypatch.setattr("raftq.jobs.core.log_access._GRANT_SECONDS", 0.1)
     password = "a-long-password"

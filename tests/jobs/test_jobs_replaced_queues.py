@@ -145,9 +145,7 @@ def test_a_late_record_from_a_deleted_queue_does_not_replace_a_result():
         assert found == [old, new, new]
 
 
-def test_jobs_keep_their_ids_and_results_through_a_restore(
-    jobs, cluster, client, queue, log, tmp_path, monkeypatch
-):
+def test_jobs_keep_their_ids_and_results_through_a_restore(jobs, cluster, client, queue, log, tmp_path, monkeypatch):
     def backup(action, *flags):
         command = ["backup", action, str(tmp_path / "backup"), "--url", cluster.url, *flags]
         done = CliRunner().invoke(app, command)
@@ -186,9 +184,7 @@ def test_a_schedule_follows_its_queue_into_one_without_priorities(jobs, client, 
 
 @pytest.mark.parametrize("refusal", [raftq.QueueFull, raftq.QueueNotFound])
 def test_a_burst_does_its_work_and_then_reports_a_refused_tick(jobs, monkeypatch, refusal):
-    monkeypatch.setattr(
-        recurring._ScheduleClient, "send", AsyncMock(side_effect=refusal("refused"))
-    )
+    monkeypatch.setattr(recurring._ScheduleClient, "send", AsyncMock(side_effect=refusal("refused")))
     jobs.task(name="tick", every="30m")(lambda: None)
     job = jobs.task()(echo).enqueue(1)
     with pytest.raises(refusal, match="schedule 'tick': refused"):

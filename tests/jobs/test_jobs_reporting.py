@@ -72,14 +72,8 @@ def test_each_failure_in_a_handler_process_is_told_once(jobs, client, prefix, wo
     story = [each for each in records if each.get("job_id") == ids["raises"]]
     assert sum("in raises" in each.get("exception", "") for each in story) == 2
     [retry] = [each for each in story if "retry_seconds" in each]
-    assert (retry["task"], retry["attempt"], retry["delivery_limit"]) == (
-        "failing_app.raises",
-        1,
-        2,
-    )
-    expected = [
-        (f"failing_app.{name}", ids[name], each) for name in errors for each in errors[name]
-    ]
+    assert (retry["task"], retry["attempt"], retry["delivery_limit"]) == ("failing_app.raises", 1, 2)
+    expected = [(f"failing_app.{name}", ids[name], each) for name in errors for each in errors[name]]
     expected.append((f"{prefix}default", "", "MalformedTask"))
     assert sorted(map(summary, read_events(tmp_path / "events"))) == sorted(expected)
 
@@ -111,15 +105,8 @@ def test_a_job_that_kills_its_worker_is_named_before_it_runs_again(create, work)
 
 
 @pytest.mark.parametrize("flags", [[], ["--processes=1"]], ids=["threads", "processes"])
-def test_a_time_limit_or_an_expiry_is_one_unhandled_event_in_the_senders_trace(
-    python, work, tmp_path, flags
-):
-    calls = [
-        ("sleeps", "slow cleanup"),
-        ("blocks", "loop"),
-        ("sleeps", "quick"),
-        ("outlasts", "1h"),
-    ]
+def test_a_time_limit_or_an_expiry_is_one_unhandled_event_in_the_senders_trace(python, work, tmp_path, flags):
+    calls = [("sleeps", "slow cleanup"), ("blocks", "loop"), ("sleeps", "quick"), ("outlasts", "1h")]
     script = (
         "import failing_app as app, sentry_sdk\n"
         f"for name, text in {calls}:\n"

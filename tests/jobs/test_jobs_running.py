@@ -91,20 +91,8 @@ def test_a_stale_or_guessed_id_finds_nothing(jobs, client, prefix):
     waiting = plain.enqueue(2)
     queue, _, _, token = done.id.split(":")
     wrong = [f"{queue}:0:1:{token}", f"{queue}:7:0:{token}", f"{queue}:0:99:{token}"]
-    wrong += [
-        f"{queue}:0:0:{'0' * 32}",
-        f"{prefix}gone:0:0:{token}",
-        f"{prefix}raftq-results:0:0:x",
-    ]
-    for text in (
-        *wrong,
-        "",
-        "a:b",
-        f"{queue}:0:{10**30}:x",
-        f"{queue}:0:0:\ud800",
-        "x:0:0:x",
-        None,
-    ):
+    wrong += [f"{queue}:0:0:{'0' * 32}", f"{prefix}gone:0:0:{token}", f"{prefix}raftq-results:0:0:x"]
+    for text in (*wrong, "", "a:b", f"{queue}:0:{10**30}:x", f"{queue}:0:0:\ud800", "x:0:0:x", None):
         with pytest.raises(JobNotFound):
             jobs.get(text)
     found = jobs.get(waiting.id)
@@ -153,9 +141,7 @@ def test_without_keep_result_a_job_only_reports_its_end(jobs, client, prefix):
 @pytest.mark.parametrize("has_own_limit", [False, True])
 def test_a_dead_job_keeps_its_error_when_the_queue_does_not(create, client, prefix, has_own_limit):
     limit = {"delivery_limit": 2}
-    jobs = create(
-        queue_options={"dead_letter_queue": f"{prefix}dead", **({} if has_own_limit else limit)}
-    )
+    jobs = create(queue_options={"dead_letter_queue": f"{prefix}dead", **({} if has_own_limit else limit)})
 
     @jobs.task(keep_result=True, backoff="1ms", **(limit if has_own_limit else {}))
     async def call_the_bank():
@@ -174,14 +160,10 @@ def test_a_dead_job_keeps_its_error_when_the_queue_does_not(create, client, pref
     assert jobs.get(job.id).status() == raftq.MessageStatus("dead", reason, failure.error)
 
 
-def test_a_job_gets_its_result_after_a_retry_from_a_dead_letter_queue(
-    create, cluster, client, prefix
-):
+def test_a_job_gets_its_result_after_a_retry_from_a_dead_letter_queue(create, cluster, client, prefix):
     jobs = create(queue_options={"dead_letter_queue": f"{prefix}dead"})
     divisors = [2, 0]
-    job = jobs.task(name="divide", keep_result=True, delivery_limit=1)(
-        lambda: 6 // divisors.pop()
-    ).enqueue()
+    job = jobs.task(name="divide", keep_result=True, delivery_limit=1)(lambda: 6 // divisors.pop()).enqueue()
     with working(jobs):
         until(lambda: job.status().reason == "forwarded")
         retried = CliRunner().invoke(command_line, ["job", "retry", job.id, "--url", cluster.url])
@@ -372,11 +354,7 @@ def test_middleware_has_the_last_word(jobs, client, prefix):
 
     sent = [work.enqueue(word) for word in ("uncommitted", "vetoed", "dropped")]
     burst(jobs, middleware=[guard])
-    errors = [
-        "OSError: the commit has failed",
-        "the application has rejected its message",
-        "EOFError",
-    ]
+    errors = ["OSError: the commit has failed", "the application has rejected its message", "EOFError"]
     assert [failure_of(job).error for job in sent] == errors
     client.delete_queue(f"{prefix}default", force=True)
     assert [failure_of(job).error for job in sent] == errors
@@ -457,10 +435,7 @@ def test_both_sides_read_their_keys_from_the_variable(create, client, prefix, mo
     job = jobs.task(keep_result=True)(echo).enqueue("secret")
     burst(jobs)
     assert create().get(job.id).result() == "secret"
-    assert all(
-        client.get_queue(prefix + name).options["encrypted"]
-        for name in ("default", "raftq-results")
-    )
+    assert all(client.get_queue(prefix + name).options["encrypted"] for name in ("default", "raftq-results"))
 
 
 def test_the_log_takes_no_key_that_its_readers_may_lack(create, prefix):
@@ -623,9 +598,7 @@ def test_a_blocking_call_on_the_loop_of_its_own_node_is_refused(jobs, create, tm
     asyncio.run(main())
 
 
-def test_a_list_of_dead_letters_tells_a_last_attempt_from_a_rejection(
-    jobs, cluster, client, prefix
-):
+def test_a_list_of_dead_letters_tells_a_last_attempt_from_a_rejection(jobs, cluster, client, prefix):
     queue = f"{prefix}default"
     jobs.task(name="spare", delivery_limit=2)(lambda: None).enqueue()
     client.receive(queue, wait=60)[0].nack(reject=True)

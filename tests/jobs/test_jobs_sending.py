@@ -239,9 +239,7 @@ def test_the_testing_mode_records_a_remote_call_and_leaves_it_waiting():
     assert job.status().state == "ready"
 
 
-@pytest.mark.parametrize(
-    ("on_expiry", "state"), [("dead_letter", "dead"), ("discard", "discarded")]
-)
+@pytest.mark.parametrize(("on_expiry", "state"), [("dead_letter", "dead"), ("discard", "discarded")])
 @pytest.mark.parametrize("is_testing", [False, True])
 def test_a_job_expires_from_when_it_is_due(create, on_expiry, state, is_testing):
     jobs = create(queue_options={"on_expiry": on_expiry})
@@ -253,9 +251,7 @@ def test_a_job_expires_from_when_it_is_due(create, on_expiry, state, is_testing)
         raise Retry("2h")
 
     with jobs.testing() if is_testing else working(jobs) as recorded:
-        retried = task.using(deliver_at=time.time() - (0 if is_testing else 3599)).enqueue(
-            "retried"
-        )
+        retried = task.using(deliver_at=time.time() - (0 if is_testing else 3599)).enqueue("retried")
         late = task.using(deliver_at=time.time() - 3601).enqueue("late")
         if is_testing:
             task.using(delay="3h").enqueue("delayed")
@@ -281,12 +277,7 @@ def test_a_worker_catches_up_with_a_tick_that_has_not_expired(jobs, client, pref
     ran = []
     last_tick = time.time() - 7200
     every = last_tick / (last_tick // 86_400)  # About a day.
-    options = {
-        "a": {},
-        "b": {"catch_up": "3h"},
-        "c": {"catch_up": "3h", "expires": "1h"},
-        "d": {"catch_up": "2d"},
-    }
+    options = {"a": {}, "b": {"catch_up": "3h"}, "c": {"catch_up": "3h", "expires": "1h"}, "d": {"catch_up": "2d"}}
     for name, own in options.items():
         jobs.task(name=name, every=every, **own)(lambda: ran.append(current().task))
     jobs.worker(burst=True).run()

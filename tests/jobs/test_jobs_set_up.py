@@ -113,9 +113,7 @@ def test_the_application_stops_if_the_workers_on_start_fails(create):
     assert events == ["application"]
 
 
-@pytest.mark.parametrize(
-    "options", [{"middleware": print}, {"middleware": [asyncio.sleep]}, {"on_stop": len}]
-)
+@pytest.mark.parametrize("options", [{"middleware": print}, {"middleware": [asyncio.sleep]}, {"on_stop": len}])
 def test_set_up_that_cannot_work_is_refused_at_once(options):
     with pytest.raises(raftq.InvalidArgument, match=next(iter(options))):
         Jobs(**options)

@@ -73,19 +73,13 @@ class Scenario:
         self.world = world
         self.choose = random.Random(seed)
         self.url = f"raftq://{','.join(f'{name}:{CLIENT_PORT}' for name in world.names)}"
-        self.workers = {
-            name: Hardware(world.loop, world.fabric, name, seed=seed) for name in ("w1", "w2")
-        }
+        self.workers = {name: Hardware(world.loop, world.fabric, name, seed=seed) for name in ("w1", "w2")}
         self.runs = defaultdict(list)
-        self.jobs = Jobs(
-            queue_options={"backoff": "100ms", "visibility_timeout": 3, "partitions": 2}
-        )
+        self.jobs = Jobs(queue_options={"backoff": "100ms", "visibility_timeout": 3, "partitions": 2})
         self.noted = set()
         self.dead = set()
         note = self.jobs.task(name="note")(self.note)
-        declare = self.jobs.task(
-            name="run", keep_result=True, reject_on=ValueError, on_failure=note
-        )
+        declare = self.jobs.task(name="run", keep_result=True, reject_on=ValueError, on_failure=note)
         self.task = declare(self.run)
 
     def note(self, number):
@@ -150,9 +144,7 @@ class Scenario:
         for number in range(JOBS):
             variant = self.task.using(delay=self.choose.choice([0, 0, 0.5]))
             outgoing = variant._outgoing((number,), {})
-            call = replace(
-                outgoing.call, id=f"{number:032x}", run_after=None
-            )  # The same in each run.
+            call = replace(outgoing.call, id=f"{number:032x}", run_after=None)  # The same in each run.
             sent.append(await cluster.send(outgoing._replace(call=call, body=encode(call))))
             if number % 5 == 1 and await sent[-1].cancel():
                 cancelled.add(number)
@@ -182,9 +174,7 @@ def simulate(seed):
     with ServerCluster(seed=seed, groups=3) as world:
         scenario = Scenario(world, seed)
         client = world.client_process.call(
-            lambda: BaseClient(
-                scenario.url, BlockingMessage, outside=world.client_environment, timeout=120
-            )
+            lambda: BaseClient(scenario.url, BlockingMessage, outside=world.client_environment, timeout=120)
         )
 
         async def find_results_group():

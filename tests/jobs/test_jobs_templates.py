@@ -143,19 +143,10 @@ CLEAR = [
     in_context(plain),
     without_source(plain, passing),
     Summary("seconds", "", registry=None).time()(plain),
-    *(
-        decorate(plain)
-        for decorate in (passing, in_thread, adapting, sync_to_async, cache, in_transaction())
-    ),
+    *(decorate(plain) for decorate in (passing, in_thread, adapting, sync_to_async, cache, in_transaction())),
     *(
         decorate(session_first)
-        for decorate in (
-            with_session,
-            with_helper,
-            with_partial,
-            with_copied_signature,
-            WithSession,
-        )
+        for decorate in (with_session, with_helper, with_partial, with_copied_signature, WithSession)
     ),
     with_keyword(session_keyword),
     passing(with_session(passing(session_first))),
@@ -203,9 +194,7 @@ def test_a_template_has_the_value_that_the_function_gets(function):
         assert key_of(function, f"{{{name}}}", *call) == str(received(function, *call)[name])
 
 
-@pytest.mark.parametrize(
-    "decorate", [rebuilding, without_source, partial(without_source, decorate=rebuilding)]
-)
+@pytest.mark.parametrize("decorate", [rebuilding, without_source, partial(without_source, decorate=rebuilding)])
 def test_an_unclear_decorator_drops_no_call(decorate):
     function = decorate(session_first)
     assert_told_apart(function, "{user}", (7, "welcome"), (8, "welcome"))
@@ -217,9 +206,7 @@ def test_an_unclear_decorator_drops_no_call(decorate):
 def test_an_argument_that_a_decorator_supplies_makes_no_id():
     with pytest.raises(InvalidArgument, match="no argument 'session'"):
         key_of(with_session(session_first), "{session}", (7,), {})
-    assert (
-        declaration(with_keyword(session_keyword), dedup_id="{session}").dedup_id((7,), {}) is None
-    )
+    assert declaration(with_keyword(session_keyword), dedup_id="{session}").dedup_id((7,), {}) is None
 
 
 def test_a_decorator_may_take_reorder_or_convert_arguments():
@@ -251,12 +238,7 @@ def test_a_context_is_no_argument_of_the_call():
 
 @pytest.mark.parametrize(
     ("template", "expected"),
-    [
-        ("{}-{}", "7-3"),
-        ("{user:0{width}}", "007"),
-        ("{rest[0][id]}", "9"),
-        ("{more[user]}-{extra}", "8-x"),
-    ],
+    [("{}-{}", "7-3"), ("{user:0{width}}", "007"), ("{rest[0][id]}", "9"), ("{more[user]}-{extra}", "8-x")],
 )
 def test_every_kind_of_field_and_parameter(template, expected):
     def send(user, /, width, *rest, **more):
@@ -380,8 +362,7 @@ def test_none_is_no_id_but_is_a_key(option, template, count, warnings, caplog):
 
 
 @pytest.mark.parametrize(
-    ("options", "count"),
-    [({"unique": "{team}"}, 1), ({"dedup_id": "digest-{team}"}, 1), ({"dedup_id": "{team}"}, 2)],
+    ("options", "count"), [({"unique": "{team}"}, 1), ({"dedup_id": "digest-{team}"}, 1), ({"dedup_id": "{team}"}, 2)]
 )
 def test_none_is_a_value_in_a_call_that_passes_nothing_else(options, count):
     jobs = Jobs()
@@ -415,7 +396,5 @@ def test_none_as_the_value_of_a_dedup_id_gets_a_warning(caplog):
 
 
 def test_a_missing_id_is_not_replaced_by_another_candidate():
-    task = declaration(
-        composed(lambda tenant, user, request_id=None: None), dedup_id="{request_id}"
-    )
+    task = declaration(composed(lambda tenant, user, request_id=None: None), dedup_id="{request_id}")
     assert task.dedup_id(("acme", "ada"), {}) is None

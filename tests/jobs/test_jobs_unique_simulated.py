@@ -32,10 +32,7 @@ class Scenario:
         self.world = world
         self.choose = random.Random(seed)
         self.url = f"raftq://{','.join(f'{name}:{CLIENT_PORT}' for name in world.names)}"
-        self.machines = {
-            name: Hardware(world.loop, world.fabric, name, seed=seed)
-            for name in ("s1", "s2", "s3", "w")
-        }
+        self.machines = {name: Hardware(world.loop, world.fabric, name, seed=seed) for name in ("s1", "s2", "s3", "w")}
         window, ttl = MEMORIES[seed % len(MEMORIES)]
         options = {"partitions": 2, "dedup_window": window, "visibility_timeout": 2}
         self.jobs = Jobs(queue_options=options, results_ttl=ttl)
@@ -59,9 +56,7 @@ class Scenario:
         cluster = ClusterJobs(client, self.jobs.settings, self.jobs._tasks)
         while True:
             began = next(self.steps)
-            sent = await cluster.send_many(
-                [self.new_call() for _ in range(self.choose.randint(1, 3))]
-            )
+            sent = await cluster.send_many([self.new_call() for _ in range(self.choose.randint(1, 3))])
             confirmed = [job for job in sent if not isinstance(job, RaftqError)]
             self.calls += [(began, job.id) for job in confirmed]
             if confirmed and self.choose.random() < 0.05:
@@ -76,9 +71,7 @@ class Scenario:
             with suppress(RaftqError):
                 messages = await client.receive("default", max_messages=3, wait=1)
                 for message in messages:
-                    self.last_starts[str(JobId.of(decode(message.body), message))] = next(
-                        self.steps
-                    )
+                    self.last_starts[str(JobId.of(decode(message.body), message))] = next(self.steps)
                 await asyncio.sleep(self.choose.uniform(0, 0.4))
                 if self.choose.random() < 0.3:
                     await client.nack(messages, delay=self.choose.choice([0.5, 3, 13]))
@@ -88,9 +81,7 @@ class Scenario:
     async def leaders_groups(self, client):
         while True:
             with suppress(RaftqError):
-                queues = [
-                    await client.describe_queue(name) for name in ("default", "raftq-results")
-                ]
+                queues = [await client.describe_queue(name) for name in ("default", "raftq-results")]
                 return [each.group for queue in queues for each in queue.partitions]
             await asyncio.sleep(0.1)
 
@@ -99,11 +90,7 @@ class Scenario:
         self.start(name, work)
 
     def unserved(self):
-        return [
-            job
-            for began, job in self.calls
-            if self.last_starts.get(job, -1) < began and job not in self.cancelled
-        ]
+        return [job for began, job in self.calls if self.last_starts.get(job, -1) < began and job not in self.cancelled]
 
 
 def simulate(seed):

@@ -341,8 +341,7 @@ def test_a_template_tells_records_apart_by_all_their_fields(option):
 
 
 @pytest.mark.parametrize(
-    ("older", "value"),
-    [(str, ID), (Any, DAY), (Box[UUID], Parcel(ID)), (enum.StrEnum("Color", "RED"), Color.BLUE)],
+    ("older", "value"), [(str, ID), (Any, DAY), (Box[UUID], Parcel(ID)), (enum.StrEnum("Color", "RED"), Color.BLUE)]
 )
 def test_a_value_waits_for_a_worker_that_can_read_it(create, older, value):
     old, new, seen = create(), create(), []
@@ -382,9 +381,7 @@ def test_values_cross_processes(cluster):
         command = "-m raftq worker --app jobs_typed_app:jobs --processes 1 --burst"
         environment = os.environ | {"RAFTQ_URL": cluster.url}
         folder = Path(__file__).parent
-        subprocess.run(
-            [sys.executable, *command.split()], cwd=folder, env=environment, check=True, timeout=90
-        )
+        subprocess.run([sys.executable, *command.split()], cwd=folder, env=environment, check=True, timeout=90)
         job = app.jobs.get(job_id)
         assert job.task == "jobs_typed_app.double"
         assert job.result(timeout=0) == app.Invoice(ID, Decimal(3), date(2030, 1, 1), [invoice])

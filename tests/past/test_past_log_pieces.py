@@ -279,9 +279,7 @@ def test_files_tell_what_the_cluster_tells(world, tmp_path):
     assert told == ask(world, history, "jobs", last)
     assert asyncio.run(history(files, "kept", 3)) == ask(world, history, "kept", 3)
     for index in (extent.index, told[0].index, told[1].index):
-        assert asyncio.run(queue_at(files, "jobs", index=index)) == ask(
-            world, queue_at, "jobs", index=index
-        )
+        assert asyncio.run(queue_at(files, "jobs", index=index)) == ask(world, queue_at, "jobs", index=index)
     with pytest.raises(MomentOutOfRange, match="is gone"):
         asyncio.run(queue_at(files, "jobs", index=extent.index - 1))
     with pytest.raises(OffsetOutOfRange, match="no longer retained"):

@@ -306,9 +306,7 @@ def test_a_move_in_progress_has_no_findings(stages):
 
 
 @pytest.mark.parametrize("stage", ["before", "during"])
-@pytest.mark.parametrize(
-    ("side", "text"), [("target", "has not activated it"), ("source", "has not given it up")]
-)
+@pytest.mark.parametrize(("side", "text"), [("target", "has not activated it"), ("source", "has not given it up")])
 def test_a_log_that_ends_before_a_switch_is_convicted(stages, tmp_path, stage, side, text):
     root, group = stages[0], stages[1][side]
     name = f"group-{group}"
@@ -420,12 +418,7 @@ async def transferred(client, world):
         for name, operation in ("q", ops.BEGIN_EXPORT), ("copy", ops.BEGIN_IMPORT):
             queue, (group,) = await client._router.queue(name, 30), await groups_of(client, name)
             begun = await call(client, operation(name=name, id=queue.id, note="east"))
-            side = {
-                "group": group,
-                "move": begun["move"]["move"],
-                "queue": queue.id,
-                "partition": 0,
-            }
+            side = {"group": group, "move": begun["move"]["move"], "queue": queue.id, "partition": 0}
             sides.append((partial(client._router.call, seconds=30, group=group), side))
         await copy_partitions([PartitionCopy(*sides)])
         for _, side in sides:
@@ -441,10 +434,7 @@ def transfer(tmp_path_factory):
 
 def test_an_export_ends_a_history_and_an_import_begins_one(transfer):
     assert audited(transfer)[0] == []
-    assert [(each.what, each.reason) for each in life(transfer, 4)] == [
-        ("published", None),
-        ("exported", "east"),
-    ]
+    assert [(each.what, each.reason) for each in life(transfer, 4)] == [("published", None), ("exported", "east")]
     assert [each.what for each in life(transfer, 4, "copy")] == ["published", "imported", "found"]
     assert [each[:2] for each in exported(transfer, "copy")] == [(n, body(n)) for n in range(7)]
     assert rows(transfer, "messages", ["offset"], queue="q") == [(n,) for n in range(6)]
@@ -501,11 +491,7 @@ def test_an_export_continues_under_the_id_that_its_error_names(transfer, tmp_pat
 
 
 def test_a_switch_that_the_loss_of_its_target_undid_is_no_stay():
-    first, undone, last = (
-        PastMove(1, 0, 1, 2, 0),
-        PastMove(2, 0, 2, 3, 0),
-        PastMove(3, 0, 2, 1, 0),
-    )
+    first, undone, last = (PastMove(1, 0, 1, 2, 0), PastMove(2, 0, 2, 3, 0), PastMove(3, 0, 2, 1, 0))
     assert stays(2, [first, undone], 0) == [Stay(1, None, first), Stay(2, first)]
     assert stays(1, [first, undone, last], 0)[1:] == [Stay(2, first, last), Stay(1, last)]
     assert stays(4, [first], 0) == [Stay(4)]

@@ -102,12 +102,7 @@ RELEASED_BUGS = {
         scheduler, "ISOLATION_SECONDS", 1e6, "a free slot is used", TaskRun.repeated_crashes, seed=7
     ),
     "another service's worker ends a flow": PlantedBug(
-        runner.FlowRunner,
-        "_leave_to_others",
-        give_up_in_time,
-        "a flow's death has a cause",
-        TaskRun.absence,
-        seed=2,
+        runner.FlowRunner, "_leave_to_others", give_up_in_time, "a flow's death has a cause", TaskRun.absence, seed=2
     ),
     "a superseded attempt runs on": PlantedBug(
         JobControl, "raise_if_lost", returning(None), "a superseded run stops", TaskRun.takeover
@@ -131,12 +126,8 @@ INVENTED_BUGS = {
     "on_failure is not sent": PlantedBug(
         FailureSender, "send_until_stored", resolving_to(None), "a death has its on_failure"
     ),
-    "a key is dropped": PlantedBug(
-        TaskDefinition, "key", returning(None), "a key's jobs run in turn"
-    ),
-    "a dedup id is dropped": PlantedBug(
-        TaskDefinition, "dedup_id", returning(None), "a dedup id has one job", seed=2
-    ),
+    "a key is dropped": PlantedBug(TaskDefinition, "key", returning(None), "a key's jobs run in turn"),
+    "a dedup id is dropped": PlantedBug(TaskDefinition, "dedup_id", returning(None), "a dedup id has one job", seed=2),
     "a delay is dropped": PlantedBug(Task, "using", lambda task, **_: task, "no early start"),
     "a job that has begun absorbs a call": PlantedBug(
         UniqueSender, "_serves", resolving_to(True), "a unique call is followed by a run", seed=3
@@ -144,9 +135,7 @@ INVENTED_BUGS = {
     "no job absorbs a call": PlantedBug(
         UniqueSender, "_serves", resolving_to(False), "a waiting job absorbs a call", seed=11
     ),
-    "workers ignore aborts": PlantedBug(
-        AbortWatch, "is_aborted", returning(False), "an abort stands", seed=19
-    ),
+    "workers ignore aborts": PlantedBug(AbortWatch, "is_aborted", returning(False), "an abort stands", seed=19),
     "an abort is confirmed at once": PlantedBug(
         aborts, "_wait_for_end", resolving_to("cancelled"), "nothing runs after a stop", seed=6
     ),
@@ -165,38 +154,20 @@ INVENTED_BUGS = {
     "a result is stored after the ack": PlantedBug(
         ResultLog, "write_until_stored", write_in_background, "a task's own calls succeed", seed=3
     ),
-    "a job is dropped after a crash": PlantedBug(
-        JobHandler, "__call__", skip_suspect, "a death has its on_failure"
-    ),
+    "a job is dropped after a crash": PlantedBug(JobHandler, "__call__", skip_suspect, "a death has its on_failure"),
     "a resumed flow sends a step early": PlantedBug(
         runner.FlowRunner, "_work_on", resume_a_step_ahead, "a step follows the last one's success"
     ),
     "a resend has a new dedup id": PlantedBug(
-        FlowCalls,
-        "_outgoing",
-        with_new_dedup_id,
-        "a member is enqueued once",
-        TaskRun.aimed_crashes,
+        FlowCalls, "_outgoing", with_new_dedup_id, "a member is enqueued once", TaskRun.aimed_crashes
     ),
     "a stale attempt overwrites progress": PlantedBug(
-        AttemptProgress,
-        "_resolve_conflict",
-        win_conflict,
-        "the newest run's progress is stored",
-        TaskRun.takeover,
+        AttemptProgress, "_resolve_conflict", win_conflict, "the newest run's progress is stored", TaskRun.takeover
     ),
     "a suspect's abort is not looked up": PlantedBug(
-        AbortWatch,
-        "look_up",
-        resolving_to(False),
-        "an aborted job does not start again",
-        TaskRun.aimed_crashes,
-        seed=6,
+        AbortWatch, "look_up", resolving_to(False), "an aborted job does not start again", TaskRun.aimed_crashes, seed=6
     ),
     "a status ignores the results": PlantedBug(
-        cluster.ClusterJob,
-        "status",
-        cluster.ClusterJob._queues_status,
-        "a status is the job's state",
+        cluster.ClusterJob, "status", cluster.ClusterJob._queues_status, "a status is the job's state"
     ),
 }

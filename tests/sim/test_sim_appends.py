@@ -38,17 +38,13 @@ def test_a_seed_is_clean_and_has_every_outcome(seed):
 
 
 @pytest.mark.simulation
-@pytest.mark.parametrize(
-    "seed", [1, *(pytest.param(each, marks=pytest.mark.soak) for each in range(2, 21))]
-)
+@pytest.mark.parametrize("seed", [1, *(pytest.param(each, marks=pytest.mark.soak) for each in range(2, 21))])
 def test_a_leader_that_is_cut_off_shows_no_outdated_key(seed):
     assert run_bug("key-read-not-confirmed", seed, inject=False).violations == ()
 
 
 @pytest.mark.simulation
-@pytest.mark.parametrize(
-    "seed", [1, *(pytest.param(each, marks=pytest.mark.soak) for each in range(2, 21))]
-)
+@pytest.mark.parametrize("seed", [1, *(pytest.param(each, marks=pytest.mark.soak) for each in range(2, 21))])
 def test_transactions_share_commits_and_are_judged_alone(seed, monkeypatch):
     sizes = []
     split = CommitResult.split

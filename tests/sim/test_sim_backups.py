@@ -2,26 +2,13 @@
 
 import pytest
 
-from raftq.sim.checks.pipeline_model import (
-    DEAD,
-    DONE,
-    JOBS,
-    QUEUES,
-    AttemptTimes,
-    PipelineModel,
-    Window,
-)
+from raftq.sim.checks.pipeline_model import DEAD, DONE, JOBS, QUEUES, AttemptTimes, PipelineModel, Window
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.progress import backups
 from raftq.sim.progress.backups import run_backups
 from raftq.sim.progress.conditions import Conditions, Cost, draw_conditions
 
-BEFORE, DURING, AFTER, NOT_BEGUN = (
-    AttemptTimes(1, 2),
-    AttemptTimes(9, 11),
-    AttemptTimes(21, 22),
-    AttemptTimes(),
-)
+BEFORE, DURING, AFTER, NOT_BEGUN = (AttemptTimes(1, 2), AttemptTimes(9, 11), AttemptTimes(21, 22), AttemptTimes())
 
 
 @pytest.mark.soak

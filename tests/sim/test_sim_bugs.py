@@ -61,11 +61,7 @@ def assert_is_found(name, bug):
 
 
 @pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=pytest.mark.soak if name in SAME_CHECKER_AS else ())
-        for name in KNOWN_BUGS
-    ],
+    "name", [pytest.param(name, marks=pytest.mark.soak if name in SAME_CHECKER_AS else ()) for name in KNOWN_BUGS]
 )
 @pytest.mark.end_to_end("answered-before-commit")
 def test_a_planted_bug_is_found(name):

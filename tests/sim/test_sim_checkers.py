@@ -168,9 +168,7 @@ def test_what_was_acknowledged_is_there_after_a_restart():
     checker.synced("n1", G, 8)
     checker.restored("n1", G, 13, is_intact=True)
     checker.restored("n1", G, 5, is_intact=False)  # It knows that something is missing.
-    with pytest.raises(
-        ViolationError, match="acknowledged index 13; after a restart it ends at 12"
-    ):
+    with pytest.raises(ViolationError, match="acknowledged index 13; after a restart it ends at 12"):
         checker.restored("n1", G, 12, is_intact=True)
 
 
@@ -227,13 +225,7 @@ def test_promises_count_once_they_have_left():
 def test_configurations_follow_one_another():
     def changed(before, following, *, commit_index=9, term_start=8, before_index=7):
         MembershipRules.changed(
-            "n1",
-            G,
-            before,
-            following,
-            before_index=before_index,
-            commit_index=commit_index,
-            term_start=term_start,
+            "n1", G, before, following, before_index=before_index, commit_index=commit_index, term_start=term_start
         )
 
     three, four = Membership((1, 2, 3)), Membership((1, 2, 3, 4))
@@ -357,18 +349,14 @@ def test_a_doubled_delivery_that_does_not_say_so(ledger):
 def test_a_delivery_after_settling(ledger):
     ledger.delivered(delivery(0, "a"))
     ledger.settled(delivery(0, "a"))
-    with pytest.raises(
-        ViolationError, match="settled at delivery count 1, but delivered with count 2"
-    ):
+    with pytest.raises(ViolationError, match="settled at delivery count 1, but delivered with count 2"):
         ledger.delivered(delivery(0, "a", 2))
 
 
 def test_a_stale_receipt_that_settles(ledger):
     ledger.delivered(delivery(0, "a"))
     ledger.delivered(delivery(0, "a", 2))
-    with pytest.raises(
-        ViolationError, match="settled at delivery count 1, but delivered with count 2"
-    ):
+    with pytest.raises(ViolationError, match="settled at delivery count 1, but delivered with count 2"):
         ledger.settled(delivery(0, "a"))
 
 

@@ -18,9 +18,7 @@ def run_with(jump, confirm_micros):
         await driver.pause(10, 10)
 
     tuning = Tuning(clock_confirm_micros=confirm_micros)
-    return run_plan(
-        1, SimPlan(nodes=1, seconds=10, operations=200, scenario=scenario, tuning=tuning)
-    )
+    return run_plan(1, SimPlan(nodes=1, seconds=10, operations=200, scenario=scenario, tuning=tuning))
 
 
 @pytest.mark.soak

@@ -25,9 +25,7 @@ SEEDS_MAX = 150
 pytestmark = pytest.mark.simulation
 
 
-@pytest.mark.parametrize(
-    "seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 61))]
-)
+@pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 61))])
 def test_a_seed_is_clean(seed):
     result = run_copies(seed)
     assert result.violations == ()
@@ -54,9 +52,7 @@ def queue_with(state):
         (False, True, queue_with("acked"), False),
     ],
 )
-def test_a_primary_that_never_went_back_excuses_one_case(
-    has_restarted, has_stopped, present, may_be_left
-):
+def test_a_primary_that_never_went_back_excuses_one_case(has_restarted, has_stopped, present, may_be_left):
     expected = ExpectedStandby(
         [queue_with("ready")], has_primary_restarted=has_restarted, has_mirror_stopped=has_stopped
     )

@@ -15,11 +15,7 @@ LOG = {"retain": "log"}
 @pytest.mark.parametrize(
     ("options", "expected", "problem"),
     [
-        (
-            {},
-            CopyExpectations(owed={READY}, settled={SETTLED}, least_ends={0: 2}, configs=[{}]),
-            None,
-        ),
+        ({}, CopyExpectations(owed={READY}, settled={SETTLED}, least_ends={0: 2}, configs=[{}]), None),
         ({}, CopyExpectations(configs=[{"fair": True}]), "has the options"),
         ({}, CopyExpectations(least_ends={0: 3}), "ends at offset 2"),
         ({}, CopyExpectations(least_ends={0: 0}, most_ends={0: 1}), "ends at offset 2"),
@@ -55,9 +51,7 @@ def test_a_broken_rule_is_a_violation(options, expected, problem):
     ("options", "key", "is_stalled"),
     [({}, b"k", True), ({"ordering": "key"}, b"other", True), ({"ordering": "key"}, b"k", False)],
 )
-def test_a_delayed_message_excuses_only_those_that_must_wait_for_it(
-    monkeypatch, options, key, is_stalled
-):
+def test_a_delayed_message_excuses_only_those_that_must_wait_for_it(monkeypatch, options, key, is_stalled):
     async def receive_nothing(*_args, **_options):
         return []
 
@@ -79,9 +73,7 @@ def test_a_delayed_message_excuses_only_those_that_must_wait_for_it(
         run(world, check)
 
 
-@pytest.mark.parametrize(
-    "limit", ["max_in_flight", "max_in_flight_per_key", "delivery_rate", "delivery_rate_per_key"]
-)
+@pytest.mark.parametrize("limit", ["max_in_flight", "max_in_flight_per_key", "delivery_rate", "delivery_rate_per_key"])
 def test_a_copy_must_enforce_its_delivery_limits(monkeypatch, limit):
     async def check(client):
         for name in "sound", "lax":
@@ -113,10 +105,7 @@ def test_a_copy_must_enforce_its_delivery_limits(monkeypatch, limit):
         (CopyExpectations(keep_last=1), None),
         (CopyExpectations(trimmed={0: 0}), "was trimmed only to 0|a reader lacks"),
         (CopyExpectations(trimmed={0: 0}, keep_last=2), "was trimmed only to 0|a reader lacks"),
-        (
-            CopyExpectations(trimmed={0: 0}, removed_from_end={SETTLED: 3}),
-            "trimmed only to 0|reader lacks",
-        ),
+        (CopyExpectations(trimmed={0: 0}, removed_from_end={SETTLED: 3}), "trimmed only to 0|reader lacks"),
         (CopyExpectations(removed={SETTLED, READY}), "a removed message has returned"),
     ],
 )

@@ -139,9 +139,7 @@ def test_compressed_batches_in_kept_files_are_read_restored_and_promoted(codec):
         committed = sites.run(age, sites.east)
         [group], disk = groups(sites.east), sites.east.machines["e1"].disk
         partitions = list(group.machine._state.partitions.values())[:2]
-        sites.east.until(
-            lambda: all(each.bounds.passed == each.next_offset for each in partitions), 60
-        )
+        sites.east.until(lambda: all(each.bounds.passed == each.next_offset for each in partitions), 60)
         sites.east.until(lambda: group.log.compaction.base.index >= group.machine.released[0], 60)
         assert group.log.kept.stored_bytes
         assert not any(b"event" * 200 in disk.contents(path) for path in kept_paths(disk))

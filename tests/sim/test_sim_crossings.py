@@ -90,9 +90,7 @@ def test_a_copy_may_have_only_the_options_of_its_window():
 
 def test_an_upgrade_that_finds_the_level_raised_counts_for_nothing(monkeypatch):
     monkeypatch.setattr(ClusterSetup, "needs_upgrade", True)
-    plan = SimPlan(
-        1, 5, 5, faults=0, setup=ClusterSetup(level=FEATURE_LEVEL), mix=FeatureMix(None, None)
-    )
+    plan = SimPlan(1, 5, 5, faults=0, setup=ClusterSetup(level=FEATURE_LEVEL), mix=FeatureMix(None, None))
     result = run_plan(1, plan)
     assert (result.violations, result.counters["upgrades"]) == ((), 1)
     assert UPGRADE not in {each.action for each in result.pairs}

@@ -49,9 +49,7 @@ def scenario(watch, way, cut_seconds):
     ids=["one", "all"],
 )
 @pytest.mark.parametrize("way", [pytest.param("both ways", marks=pytest.mark.soak), "deaf", "mute"])
-def test_clients_wait_for_an_election_and_meet_no_error(
-    way, seeds, nodes, cut_seconds, operations, monkeypatch
-):
+def test_clients_wait_for_an_election_and_meet_no_error(way, seeds, nodes, cut_seconds, operations, monkeypatch):
     longest = []
     for seed in seeds:
         with monkeypatch.context() as patch:

@@ -61,10 +61,7 @@ def test_deep_queues_survive_an_upgrade_and_a_copy(action):
 @pytest.mark.soak
 @pytest.mark.parametrize(
     ("mutation", "violation"),
-    [
-        ("window_stalls_keys", "a subscription does not deliver"),
-        ("urgent_not_scanned", "lower priorities went before"),
-    ],
+    [("window_stalls_keys", "a subscription does not deliver"), ("urgent_not_scanned", "lower priorities went before")],
 )
 def test_a_copy_that_neglects_a_free_message_is_found(monkeypatch, mutation, violation):
     """The primary has the bug too, so its own checks are turned off."""

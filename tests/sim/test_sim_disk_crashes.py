@@ -42,10 +42,7 @@ def test_of_unsynced_sectors_any_subset_survives_in_any_order():
     def look(disk: SimDisk) -> tuple[bool, ...]:
         data = disk.contents("a")
         for sector in range(4):
-            assert data[512 * sector : 512 * (sector + 1)] in {
-                bytes(512),
-                b"%d" % sector * 512,
-            }
+            assert data[512 * sector : 512 * (sector + 1)] in {bytes(512), b"%d" % sector * 512}
         return tuple(data[512 * sector] != 0 for sector in range(4))
 
     assert len(survivors(story, look, 600)) == 16
@@ -89,12 +86,7 @@ def test_unsynced_names_survive_or_not_each_for_itself():
         disk.rename("old", "renamed")
 
     seen = survivors(story, lambda disk: tuple(disk.names("")))
-    assert seen == {
-        ("old",),
-        ("renamed",),
-        ("new", "old"),
-        ("new", "renamed"),
-    }
+    assert seen == {("old",), ("renamed",), ("new", "old"), ("new", "renamed")}
 
 
 def test_a_rename_over_a_file_leaves_the_old_content_or_the_new():

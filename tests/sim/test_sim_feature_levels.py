@@ -84,9 +84,7 @@ def metadata_levels(cluster):
     found = set()
     for node in cluster.servers.values():
         stored = small_file.encode(cbor2.dumps({"level": node.host.identity.level}))
-        served = old_audits.identity_file(
-            stored, [g.machine.level for g in node.host.groups.values()]
-        )
+        served = old_audits.identity_file(stored, [g.machine.level for g in node.host.groups.values()])
         found |= {node.metadata.machine.level, cbor2.loads(small_file.decode(served, ""))["level"]}
     return found
 
@@ -144,8 +142,7 @@ def test_the_metadata_log_is_not_raised_before_the_last_node_is_upgraded(cluster
     create(cluster)
     outcome(cluster, lambda client: client.send("q", b"backlog"))
     assert refusal(cluster, "r") == (
-        f"a cluster has at most 1 {limited}; delete queues, or upgrade every node: "
-        "feature level 4 allows 3"
+        f"a cluster has at most 1 {limited}; delete queues, or upgrade every node: feature level 4 allows 3"
     )
     assert metadata_levels(cluster) == {LOG_LEVEL}
     restart_upgraded(cluster, "n3")
@@ -161,11 +158,7 @@ def test_the_metadata_log_is_not_raised_before_the_last_node_is_upgraded(cluster
 def test_a_member_that_is_old_or_down_holds_the_level(cluster):
     cluster.held_back.add("n3")
     cluster.start()
-    assert [node["max_feature_level"] for node in create(cluster)["nodes"]] == [
-        FEATURE_LEVEL,
-        FEATURE_LEVEL,
-        1,
-    ]
+    assert [node["max_feature_level"] for node in create(cluster)["nodes"]] == [FEATURE_LEVEL, FEATURE_LEVEL, 1]
     cluster.kill("n3")
     cluster.loop.run_for(3 * SECOND)
     assert levels(cluster, "n1") == levels(cluster, "n2") == {1}
@@ -189,11 +182,7 @@ def test_a_node_that_cannot_store_the_level_gets_none_of_its_entries(cluster, mo
     monkeypatch.setattr(identities, "save", fails_on_n2)
     restart_upgraded(cluster, "n3")
     cluster.loop.run_for(4 * SECOND)
-    assert [levels(cluster, node) for node in cluster.nodes] == [
-        {FEATURE_LEVEL},
-        {1},
-        {FEATURE_LEVEL},
-    ]
+    assert [levels(cluster, node) for node in cluster.nodes] == [{FEATURE_LEVEL}, {1}, {FEATURE_LEVEL}]
     monkeypatch.undo()
     cluster.loop.run_for(3 * SECOND)
     assert levels(cluster, "n2") == {FEATURE_LEVEL}
@@ -205,9 +194,7 @@ def test_a_replacement_node_joins_only_if_it_supports_the_level(cluster):
     cluster.held_back.add("n2")
     cluster.replace_disk("n2")
     cluster.loop.run_for(3 * SECOND)
-    assert (
-        f"needs feature level {FEATURE_LEVEL}" in cluster.servers["n2"].host.bootstrap_state.problem
-    )
+    assert f"needs feature level {FEATURE_LEVEL}" in cluster.servers["n2"].host.bootstrap_state.problem
     restart_upgraded(cluster, "n2")
     cluster.loop.run_until_true(lambda: cluster.operator.is_done, limit=30 * SECOND)
     assert levels(cluster, "n2") == {FEATURE_LEVEL}

@@ -95,9 +95,7 @@ def test_a_copy_keeps_its_filters(action):
     assert any(each.action == coverage.FILTERING for each in result.pairs)
 
 
-@pytest.mark.parametrize(
-    ("wants_all", "violation"), [(True, "has delivered the unwanted"), (False, "lacks")]
-)
+@pytest.mark.parametrize(("wants_all", "violation"), [(True, "has delivered the unwanted"), (False, "lacks")])
 def test_a_copy_that_filters_wrongly_is_found(monkeypatch, wants_all, violation):
     """Only the check of a copy writes this body, so no queue model sees it."""
     masks_of = filtering.masks_of
@@ -129,7 +127,4 @@ def test_a_change_that_misses_partitions_is_found(monkeypatch):
         return change(cluster, queue, behind[:1], target, is_new=is_new)
 
     monkeypatch.setattr(filter_changes, "_change", only_the_first)
-    assert (
-        "a confirmed change is missing"
-        in short_run(None, ClusterSetup(), changes=True).violations[0]
-    )
+    assert "a confirmed change is missing" in short_run(None, ClusterSetup(), changes=True).violations[0]

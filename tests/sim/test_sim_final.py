@@ -21,9 +21,7 @@ def test_messages_that_cannot_be_read_are_a_violation_and_no_crash():
         list(final._records(replica, 2, 0, 5, set()))
 
 
-@pytest.mark.parametrize(
-    ("time", "keys", "is_reordered"), [(30, None, False), (10, None, True), (30, [b"k"], True)]
-)
+@pytest.mark.parametrize(("time", "keys", "is_reordered"), [(30, None, False), (10, None, True), (30, [b"k"], True)])
 def test_only_a_diverted_batch_may_follow_later_messages(time, keys, is_reordered):
     ledger, late = Ledger(), set()
     payloads = {"p-2": (20, None), "p-1": (time, keys)}

@@ -44,10 +44,7 @@ def test_quick_jobs_behind_a_long_one_with_other_members(member):
 
 
 def test_quick_jobs_behind_a_long_one_free_the_slots_of_their_keys():
-    jobs = [
-        PlannedJob(2, "q", 10 if number == 100 else 0.001, b"%d" % (number % 40))
-        for number in range(200)
-    ]
+    jobs = [PlannedJob(2, "q", 10 if number == 100 else 0.001, b"%d" % (number % 40)) for number in range(200)]
     plan = FleetPlan({"q": {"max_in_flight_per_key": 1}}, [WorkerPlan(("q",))] * 2, jobs)
     assert len(starts_of(plan)) == len(jobs)
     with mock.patch.object(feed.ConsumerFeed, "tick", return_value=[]):
@@ -73,9 +70,7 @@ def test_skipped_keys_stay_in_order(queues, prefetch, options, monkeypatch):
     jobs = [PlannedJob(1, "q", 0.15, b"slow"), PlannedJob(1, "q", 0.05, b"quick")] * 40
     jobs += [PlannedJob(at, "q", 0.1, key) for at in (2, 3, 4) for key in (b"slow", b"cold")]
     worker = WorkerPlan(queues, concurrency=3, prefetch=prefetch)
-    assert_keys_in_order(
-        FleetPlan(dict.fromkeys(queues, options | {"partitions": 1}), [worker], jobs)
-    )
+    assert_keys_in_order(FleetPlan(dict.fromkeys(queues, options | {"partitions": 1}), [worker], jobs))
 
 
 def test_a_backlog_that_trickles_in_is_skipped_too(monkeypatch):
@@ -99,11 +94,7 @@ def test_a_worker_that_skips_a_backlog_shares_it(slots, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "events",
-    [
-        [Restart(2, 0, is_kill=False)],
-        [Change(2, "q", {"paused": True}), Change(8, "q", {"paused": False})],
-    ],
+    "events", [[Restart(2, 0, is_kill=False)], [Change(2, "q", {"paused": True}), Change(8, "q", {"paused": False})]]
 )
 def test_a_stop_or_a_pause_requeues_what_was_skipped(events, monkeypatch):
     monkeypatch.setattr(feed, "_LINGER_TICKS", 100)

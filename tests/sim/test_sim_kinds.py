@@ -70,7 +70,5 @@ def test_a_run_with_few_operations_drains_in_time():
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", [3, 4])
 def test_a_replica_restored_from_a_snapshot_has_the_messages_too(seed):
-    plan = SimPlan(
-        kinds=("pause", "power_loss", "isolate_leader"), tuning=Tuning(snapshot_entries=50)
-    )
+    plan = SimPlan(kinds=("pause", "power_loss", "isolate_leader"), tuning=Tuning(snapshot_entries=50))
     assert run_plan(seed, plan).violations == ()

@@ -34,8 +34,7 @@ def wrap(monkeypatch, owner, name, wrapper):
 
 def is_found(violation, **options):
     runs = (
-        simulate(seed, seconds=10, operations=1_000, faults=0, limits=True, **options)
-        for seed in range(1, SEEDS_MAX)
+        simulate(seed, seconds=10, operations=1_000, faults=0, limits=True, **options) for seed in range(1, SEEDS_MAX)
     )
     return any(re.search(violation, " ".join(run.violations)) for run in runs)
 
@@ -49,11 +48,7 @@ BUGS = {
     "default has .* in flight": (Throttle, "room", lambda original, self, _: original(self, 0)),
     "whose key has": (FairQueue, "configure", ignoring(is_fair=False)),
     "no timer will wake it": (QueueGroupState, "watch_limits", lambda *_: None),
-    "key .* deliveries in": (
-        KeyRates,
-        "spend",
-        lambda original, self, key, _: original(self, key, 0),
-    ),
+    "key .* deliveries in": (KeyRates, "spend", lambda original, self, key, _: original(self, key, 0)),
 }
 
 

@@ -399,9 +399,7 @@ def test_seeds_depend_on_seed_and_names_alone():
     assert derived_seed(1, "network") != derived_seed(2, "network")
     assert derived_seed(1, "a", "b") != derived_seed(1, "ab")
     assert generator(7, "n1").getrandbits(32) == generator(7, "n1").getrandbits(32)
-    assert [SimEntropy(7, "n1").below(1_000) for _ in range(2)] == [
-        SimEntropy(7, "n1").below(1_000)
-    ] * 2
+    assert [SimEntropy(7, "n1").below(1_000) for _ in range(2)] == [SimEntropy(7, "n1").below(1_000)] * 2
     entropy = SimEntropy(7, "n1")
     assert all(0 < entropy.bits(2) < 4 for _ in range(50))
 

@@ -22,10 +22,7 @@ class Churner(WorkloadWorker):
 
     async def work(self):
         name = f"scratch-{self.done}"
-        made = [
-            await self.call("create_queue", self.client.create_queue(name, audit_retention=0))
-            for _ in range(2)
-        ]
+        made = [await self.call("create_queue", self.client.create_queue(name, audit_retention=0)) for _ in range(2)]
         if None not in made and made[0].id != made[1].id:
             raise ViolationError(f"{name} was created twice")
         await self.call_ok("delete_queue", self.client.delete_queue(name), (QueueNotFound,))

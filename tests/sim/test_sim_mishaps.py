@@ -64,10 +64,7 @@ def test_a_leader_crashes_in_a_burst_of_appends(monkeypatch):
 @pytest.mark.soak
 @pytest.mark.parametrize(
     ("action", "what", "bound"),
-    [
-        (RESTORE, "a backup", "BACKUP_SECONDS_MAX"),
-        (PROMOTION, "the standby to catch up", "CATCH_UP_SECONDS_MAX"),
-    ],
+    [(RESTORE, "a backup", "BACKUP_SECONDS_MAX"), (PROMOTION, "the standby to catch up", "CATCH_UP_SECONDS_MAX")],
 )
 def test_copying_keeps_its_bound_after_drawn_faults(monkeypatch, action, what, bound):
     result = short_run(PIPELINE, action, OUTLAST_FAULTS, faults=3)

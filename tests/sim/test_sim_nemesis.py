@@ -215,10 +215,7 @@ def test_overlapping_partitions_open_a_link_when_the_last_one_ends():
         cluster.clients = ()
         nemesis = Nemesis(loop, cluster, random.Random(1))
         nemesis.start(
-            [
-                Fault(2 * SECOND, 4 * SECOND, "isolate_leader"),
-                Fault(3 * SECOND, 4 * SECOND, "isolate_leader"),
-            ]
+            [Fault(2 * SECOND, 4 * SECOND, "isolate_leader"), Fault(3 * SECOND, 4 * SECOND, "isolate_leader")]
         )
         loop.run_until(6_500_000)
         assert ("n2", "n1") in cluster.blocked

@@ -59,9 +59,7 @@ class ThreeHosts:
         self.loop = loop
         self.fabric = Fabric(loop, seed=seed, latency=latency)
         self.processes = {name: Process(loop, name) for name in ("n1", "n2", "n3")}
-        self.networks = {
-            name: self.fabric.network(name, process) for name, process in self.processes.items()
-        }
+        self.networks = {name: self.fabric.network(name, process) for name, process in self.processes.items()}
 
     def run(self, name, work):
         task = self.processes[name].spawn(work)

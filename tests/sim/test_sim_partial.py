@@ -66,9 +66,7 @@ def partly_connected(changes):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_partly_connected_group_settles_within_two_seconds(seed):
     changes = []
-    result = run_plan(
-        seed, SimPlan(nodes=5, seconds=10, operations=600, scenario=partly_connected(changes))
-    )
+    result = run_plan(seed, SimPlan(nodes=5, seconds=10, operations=600, scenario=partly_connected(changes)))
     assert result.violations == ()
     assert changes == []
     assert result.counters["acknowledged"] > 90

@@ -89,8 +89,6 @@ async def hand_overs_go_wrong(driver):
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_faults_during_a_planned_stop_lose_no_message(seed):
-    result = run_plan(
-        seed, SimPlan(nodes=3, seconds=8, operations=600, scenario=hand_overs_go_wrong)
-    )
+    result = run_plan(seed, SimPlan(nodes=3, seconds=8, operations=600, scenario=hand_overs_go_wrong))
     assert result.violations == ()
     assert result.counters["acknowledged"] > 90

@@ -11,13 +11,7 @@ import pytest
 
 from raftq import AsyncClient, Message, Producer, RaftqError
 from raftq.errors import ConnectionFailed, QueueNotFound
-from raftq.sim.program_scenario import (
-    ProgramPlan,
-    majority_restarts,
-    no_fault,
-    program_is_cut_off,
-    run_programs,
-)
+from raftq.sim.program_scenario import ProgramPlan, majority_restarts, no_fault, program_is_cut_off, run_programs
 from raftq.sim.programs import activities
 from raftq.sim.programs.model import JOBS, VISIBILITY_SECONDS
 from raftq.sim.run import simulate
@@ -27,9 +21,7 @@ SEEDS_MAX = 60
 pytestmark = pytest.mark.simulation
 
 
-@pytest.mark.parametrize(
-    "seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 61))]
-)
+@pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 61))])
 def test_a_seed_is_clean(seed):
     result = run_programs(seed)
     assert result.violations == ()

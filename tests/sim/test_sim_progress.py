@@ -53,8 +53,7 @@ def test_drawn_conditions_reach_their_limits_and_can_be_read_back():
 
 
 @pytest.mark.parametrize(
-    "text",
-    ["speed=1", "sync", "sync=nan", "mbit=0", "nodes=2.5", "starved=4", "nodes=1 ending=kill"],
+    "text", ["speed=1", "sync", "sync=nan", "mbit=0", "nodes=2.5", "starved=4", "nodes=1 ending=kill"]
 )
 def test_bad_conditions_are_refused(text):
     with pytest.raises(InvalidArgument):
@@ -134,11 +133,7 @@ class Forgetful(Small):
 
 @pytest.mark.parametrize(
     ("exercise", "text"),
-    [
-        (Late, "did not end within its bound"),
-        (Failing, "QueueNotFound"),
-        (Forgetful, "redelivered"),
-    ],
+    [(Late, "did not end within its bound"), (Failing, "QueueNotFound"), (Forgetful, "redelivered")],
 )
 def test_a_late_call_an_error_and_a_redelivery_are_violations(exercise, text):
     (violation,) = under(exercise).violations
@@ -155,11 +150,7 @@ def test_elections_that_do_not_stop_are_a_violation(monkeypatch):
             await asyncio.sleep(0.7)
 
     tasks = []
-    monkeypatch.setattr(
-        SimTestbed,
-        "slow_down",
-        lambda self: tasks.append(asyncio.create_task(restart_leaders(self))),
-    )
+    monkeypatch.setattr(SimTestbed, "slow_down", lambda self: tasks.append(asyncio.create_task(restart_leaders(self))))
     result = under()
     assert "had 3 elections" in result.violations[0]
     assert result.elections == 3

@@ -6,13 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftq.sim.checks.register import (
-    NEVER_COMPLETED,
-    Created,
-    Deleted,
-    NameHistory,
-    is_linearizable,
-)
+from raftq.sim.checks.register import NEVER_COMPLETED, Created, Deleted, NameHistory, is_linearizable
 from raftq.sim.checks.replication import ViolationError
 
 LOST = NEVER_COMPLETED
@@ -96,9 +90,7 @@ intervals = st.tuples(st.integers(0, 8), st.integers(1, 4)).map(lambda two: (two
 created = st.builds(lambda interval, queue: Created(*interval, queue), intervals, st.integers(1, 3))
 deleted = st.builds(lambda interval, found: Deleted(*interval, found), intervals, st.booleans())
 lost = st.builds(
-    lambda at, kind: Created(at, LOST, None) if kind else Deleted(at, LOST),
-    st.integers(0, 8),
-    st.booleans(),
+    lambda at, kind: Created(at, LOST, None) if kind else Deleted(at, LOST), st.integers(0, 8), st.booleans()
 )
 
 

@@ -25,9 +25,7 @@ READ = KeyRead(("log", 0), b"a")
 
 def publish(log, keys, *, duplicates=(), mark="mark"):
     headers = [{MARK_HEADER: mark}] * len(keys)
-    data = batch.encode(
-        [b""] * len(keys), queue=2, partition=0, keys=keys, headers=headers, times=1
-    )
+    data = batch.encode([b""] * len(keys), queue=2, partition=0, keys=keys, headers=headers, times=1)
     end = len(log.messages)
     log.publish(CommittedPublish(*WHERE, range(end, end + len(keys)), data, duplicates))
 
@@ -183,10 +181,7 @@ def test_a_campaign_draws_erasure_with_every_action():
     assert {each.workload for each in crossings} == {REMOVAL}
     assert sum(each.scales for each in crossings) >= 5
     assert all(sum(each.action == action for each in crossings) >= 4 for action in ON_A_COPY)
-    assert all(
-        draw_feature_mix(next_seed_for(CoveragePair(ERASURE, each), 1)).erase_within
-        for each in ACTIONS
-    )
+    assert all(draw_feature_mix(next_seed_for(CoveragePair(ERASURE, each), 1)).erase_within for each in ACTIONS)
 
 
 @pytest.mark.soak

@@ -111,8 +111,7 @@ def test_a_distant_follower_does_not_delay_the_messages_of_a_dead_consumer():
 
 
 @pytest.mark.parametrize(
-    ("lengths", "bugs"),
-    [((4.4, 2, 2.7), []), ((0.7, 0.9, 1.2), []), ((2, 2, 2), ["failures_pass_for_slowness"])],
+    ("lengths", "bugs"), [((4.4, 2, 2.7), []), ((0.7, 0.9, 1.2), []), ((2, 2, 2), ["failures_pass_for_slowness"])]
 )
 def test_twelve_leaders_fail_a_second_apart(lengths, bugs):
     with planted(*bugs), sending() as (cluster, durations):

@@ -93,14 +93,7 @@ def scenario(fails):
     return a_disk_is_lost
 
 
-FAILURES = [
-    the_leader_of_group_0,
-    nobody,
-    the_new_node,
-    a_groups_leader,
-    the_new_disk,
-    one_after_the_other,
-]
+FAILURES = [the_leader_of_group_0, nobody, the_new_node, a_groups_leader, the_new_disk, one_after_the_other]
 
 
 @pytest.mark.soak
@@ -141,7 +134,5 @@ async def the_one_that_was_away_hears_only_of_a_new_leader(driver):
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_node_that_was_down_learns_of_a_replaced_leader(seed):
     scenario = the_one_that_was_away_hears_only_of_a_new_leader
-    result = run_plan(
-        seed, SimPlan(nodes=5, seconds=8, operations=100, scenario=scenario, features=())
-    )
+    result = run_plan(seed, SimPlan(nodes=5, seconds=8, operations=100, scenario=scenario, features=()))
     assert result.violations == ()

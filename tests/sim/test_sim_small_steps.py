@@ -11,9 +11,7 @@ from raftq.sim.run import SimPlan, run_plan
 pytestmark = pytest.mark.simulation
 
 
-@pytest.mark.parametrize(
-    "seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 40))]
-)
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 40))])
 def test_small_steps_break_no_guarantee(seed, monkeypatch):
     monkeypatch.setattr(packed_rows, "CHUNK_ROWS", 8)
     monkeypatch.setattr(deliveries, "CROWDED", 0)

@@ -9,12 +9,7 @@ from raftq.sim.workloads.consuming import Redriver
 
 pytestmark = pytest.mark.simulation
 
-FEATURES = (
-    ("failures",),
-    ("failures", "limits"),
-    ("failures", "keys", "lifetimes"),
-    ("failures", "sqs", "delays"),
-)
+FEATURES = (("failures",), ("failures", "limits"), ("failures", "keys", "lifetimes"), ("failures", "sqs", "delays"))
 
 
 @pytest.mark.soak

@@ -60,8 +60,7 @@ def test_a_run_in_which_nothing_happens_fails():
 
 
 @pytest.mark.parametrize(
-    "name",
-    [name if name in BUGS_IN_CI else pytest.param(name, marks=pytest.mark.soak) for name in BUGS],
+    "name", [name if name in BUGS_IN_CI else pytest.param(name, marks=pytest.mark.soak) for name in BUGS]
 )
 def test_a_planted_bug_is_found(name, monkeypatch):
     bug = BUGS[name]

@@ -15,9 +15,7 @@ pytestmark = pytest.mark.simulation
 def short_run():
     crossing = FeatureMix(None, None, has_wakes=True)
     setup = ClusterSetup(has_users=True)
-    return run_plan(
-        1, SimPlan(1, 6, 200, faults=0, features=("delays",), setup=setup, mix=crossing)
-    )
+    return run_plan(1, SimPlan(1, 6, 200, faults=0, features=("delays",), setup=setup, mix=crossing))
 
 
 def test_a_campaign_has_wakes_with_every_workload_and_action():
@@ -27,9 +25,7 @@ def test_a_campaign_has_wakes_with_every_workload_and_action():
 
 
 def test_only_the_options_of_sqs_and_of_timestamp_order_count_as_refused():
-    pairs = [
-        CoveragePair(name, WAKING) for name in ("semantics", "reorder_window", "ordering", "fair")
-    ]
+    pairs = [CoveragePair(name, WAKING) for name in ("semantics", "reorder_window", "ordering", "fair")]
     assert refused_among(pairs) == set(pairs[:2])
 
 

@@ -60,9 +60,7 @@ class Workload:
 
     async def run(self, client, steps=120):
         self.client = client
-        await client.create_queue(
-            "jobs", partitions=2, delivery_limit=LIMIT, backoff=BACKOFF, visibility_timeout=3_600
-        )
+        await client.create_queue("jobs", partitions=2, delivery_limit=LIMIT, backoff=BACKOFF, visibility_timeout=3_600)
         await client.subscribe("jobs", "audit")
         actions = [self.send, *[self.receive] * 3, *[self.settle] * 5, self.abandon]
         for step in range(1, steps):
@@ -90,9 +88,7 @@ class Workload:
     async def take(self, **options):
         name = self.random.choice(SUBSCRIPTIONS)
         taken = []
-        for message in await self.client.receive(
-            "jobs", max_messages=3, subscription=name, **options
-        ):
+        for message in await self.client.receive("jobs", max_messages=3, subscription=name, **options):
             place = (name, message.partition, message.offset)
             life = self.lives[place]
             life.state = "in flight"

@@ -87,9 +87,7 @@ def record(workload, directory, seed=1):
                 client = await stack.enter_async_context(new_client(world))
                 consumer = client.consumer("jobs", prefetch=workload.prefetch)
                 await stack.enter_async_context(consumer)
-                tasks += [
-                    asyncio.create_task(slot(consumer, client)) for _ in range(workload.slots)
-                ]
+                tasks += [asyncio.create_task(slot(consumer, client)) for _ in range(workload.slots)]
             rate = workload.load * workload.processes * workload.slots / workload.handling
             for number in range(workload.messages - workload.burst):
                 await producer.send("jobs", body(), key=b"%d" % number)
@@ -134,6 +132,4 @@ def attempts_in(directory):
                     )
                 )
                 due = end.log_time
-    return sorted(
-        attempts, key=lambda one: (one.delivered, one.partition, one.delivery, one.offset)
-    )
+    return sorted(attempts, key=lambda one: (one.delivered, one.partition, one.delivery, one.offset))

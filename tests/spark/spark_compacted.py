@@ -31,18 +31,13 @@ class Leader(Author):
         self.sequences = {}
         self.noop()
         config = QueueConfig.from_user({"partitions": partitions})
-        configure = [
-            Command(commands.encode_configure(QUEUE, partition, 1, config))
-            for partition in range(partitions)
-        ]
+        configure = [Command(commands.encode_configure(QUEUE, partition, 1, config)) for partition in range(partitions)]
         self.add(*configure)
 
     def add(self, *entry_commands, kind=COMMANDS):
         entry = super().add(*entry_commands, kind=kind)
         self.replies = [
-            self.machine.apply(
-                Meta(entry.index, entry.term, entry.log_time, position), header, body
-            ).reply
+            self.machine.apply(Meta(entry.index, entry.term, entry.log_time, position), header, body).reply
             for position, (header, body) in enumerate(entry_commands)
         ]
         refused = [reply for reply in self.replies if isinstance(reply, Exception)]
@@ -66,9 +61,7 @@ class Leader(Author):
 
     def settle(self, partition=0):
         """All that was published there is done with."""
-        return self.add(
-            Command(commands.encode_purge(SESSIONLESS, queue=QUEUE, partition=partition))
-        )
+        return self.add(Command(commands.encode_purge(SESSIONLESS, queue=QUEUE, partition=partition)))
 
     def release(self, through):
         bounds = [

@@ -84,9 +84,7 @@ class Site:
     def batch(self, queue, task, size, *, at, **options):
         async def send(client, _machine):
             await asyncio.sleep(at - self.now)
-            await asyncio.gather(
-                *(client.send(queue, body_of(task), **options) for _ in range(size))
-            )
+            await asyncio.gather(*(client.send(queue, body_of(task), **options) for _ in range(size)))
 
         self.spawn(send)
 

@@ -68,10 +68,7 @@ def audits(spark):
     add = Ledgers.add
     reduce = Shuffle.reduce
     yield summary(audit(url=URL, ledger=[before, meanwhile], engine="in-process"))
-    with (
-        patch.object(Ledgers, "add", add_and_rotate),
-        patch.object(Shuffle, "reduce", lose_and_reduce),
-    ):
+    with patch.object(Ledgers, "add", add_and_rotate), patch.object(Shuffle, "reduce", lose_and_reduce):
         yield summary(audit_with(spark, url=URL, ledger=[before, meanwhile]))
 
 
@@ -79,10 +76,7 @@ async def dying_export(*arguments, **options):
     """The executor dies when one file has its name and another has not."""
 
     def die_or_commit(temporary, final):
-        if (
-            any(temporary.parent.rglob("*.parquet"))
-            and not (DIRECTORY / "killed-in-export").exists()
-        ):
+        if any(temporary.parent.rglob("*.parquet")) and not (DIRECTORY / "killed-in-export").exists():
             kill(own_executor(), "export")
             os._exit(1)
         commit(temporary, final)
@@ -125,9 +119,7 @@ if __name__ == "__main__":
             "audit": audits,
             "export": exports,
             "analysis": partial(analyses, "analysis", URL, until=time.time()),
-            "tables": partial(
-                analyses, "tables", DIRECTORY / "archive", tables=DIRECTORY / "tables"
-            ),
+            "tables": partial(analyses, "tables", DIRECTORY / "archive", tables=DIRECTORY / "tables"),
         }
         for name, runs in jobs.items():
             (DIRECTORY / f"{name}.json").write_text(json.dumps(list(runs(running))))

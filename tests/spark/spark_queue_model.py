@@ -46,9 +46,7 @@ def during(start, stop, value, otherwise):
     return lambda time: value if start <= time < stop else otherwise
 
 
-def run_fleet(
-    *, seconds, seed, rate=lambda _: 2, job=lambda _: 1, fleet=lambda _: 4, prefetch=1, batch=None
-):
+def run_fleet(*, seconds, seed, rate=lambda _: 2, job=lambda _: 1, fleet=lambda _: 4, prefetch=1, batch=None):
     """Poisson arrivals, and `fleet(time)` consumers that each hold up to `prefetch` messages.
 
     `batch` is a time and a number of messages that arrive at once.
@@ -97,10 +95,7 @@ def aggregate_rows(rows, *, seconds, lag=0):
     complete = [
         defaults
         | {"offset": offset, "began_at": at(row.get("due_at"))}
-        | {
-            name: at(value) if PERIODS.field(name).type == TIME else value
-            for name, value in row.items()
-        }
+        | {name: at(value) if PERIODS.field(name).type == TIME else value for name, value in row.items()}
         for offset, row in enumerate(rows)
     ]
     periods = dataset_of(None, [pa.Table.from_pylist(complete, PERIODS)])
@@ -158,9 +153,7 @@ def aggregates_of(waits, *, seconds, slo):
     )
     timeline = timeline_of(waits, timelines.window_over(**span), seconds)
     details = Details(timeline=timeline, periods=worst)
-    return Aggregates(
-        slo_seconds=slo, subscriptions=[SubscriptionAggregates(totals, details)], **span
-    )
+    return Aggregates(slo_seconds=slo, subscriptions=[SubscriptionAggregates(totals, details)], **span)
 
 
 def timeline_of(waits, window, seconds):

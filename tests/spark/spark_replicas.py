@@ -63,9 +63,7 @@ class Author:
         """One entry of these batches, each the arguments of `command`."""
         return self.add(*(self.command(**arguments) for arguments in batches))
 
-    def command(
-        self, bodies, *, queue=QUEUE, partition=0, offset=None, damage=None, count=None, **header
-    ):
+    def command(self, bodies, *, queue=QUEUE, partition=0, offset=None, damage=None, count=None, **header):
         place = (queue, partition)
         base = self.offsets.get(place, 0) if offset is None else offset
         data = batch.encode(bodies, queue=queue, partition=partition, **header)
@@ -185,20 +183,14 @@ def read(path, table, columns=None, **options):
     partitions = reader.partitions()
     reader = pickle.loads(pickle.dumps(reader))
     arrow_schema = to_arrow_schema(schema, timezone="UTC")
-    batches = [
-        batch
-        for partition in partitions
-        for batch in reader.read(pickle.loads(pickle.dumps(partition)))
-    ]
+    batches = [batch for partition in partitions for batch in reader.read(pickle.loads(pickle.dumps(partition)))]
     return pa.Table.from_batches(batches, arrow_schema)
 
 
 def rows(path, table, columns=None, **options):
     """The same as a list of tuples, or of values when one column is asked for."""
     found = read(path, table, columns, **options).to_pydict()
-    return list(
-        next(iter(found.values())) if len(found) == 1 else zip(*found.values(), strict=True)
-    )
+    return list(next(iter(found.values())) if len(found) == 1 else zip(*found.values(), strict=True))
 
 
 def segments(root, group=1):

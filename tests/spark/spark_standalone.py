@@ -44,11 +44,7 @@ def process(log, *command, **variables):
     }
     with log.open("w") as output:
         started = subprocess.Popen(
-            command,
-            env=environment | variables,
-            stdout=output,
-            stderr=output,
-            start_new_session=True,
+            command, env=environment | variables, stdout=output, stderr=output, start_new_session=True
         )
     try:
         yield started
@@ -74,9 +70,7 @@ def standalone(directory, workers=("worker1", "worker2"), settings=SITE_SETTINGS
     launcher, log = home / "bin" / "spark-class", directory / "master.log"
     common = ("--host", "127.0.0.1", "--port", "0", "--webui-port", "0")
     with ExitStack() as stack:
-        stack.enter_context(
-            process(log, launcher, "org.apache.spark.deploy.master.Master", *common)
-        )
+        stack.enter_context(process(log, launcher, "org.apache.spark.deploy.master.Master", *common))
         until(lambda: "ALIVE" in log.read_text(), seconds=120, every=0.02)
         url = re.search(r"spark://127\.0\.0\.1:\d+", log.read_text())[0]
         for name in workers:

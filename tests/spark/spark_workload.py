@@ -51,9 +51,7 @@ class Shop:
         self.seconds = seconds
         self.rate = rate
         self.draw = random.Random(seed)
-        self.truths = {
-            (queue, "default"): Truth() for queue in ("payments", "emails", "thumbnails", "orders")
-        }
+        self.truths = {(queue, "default"): Truth() for queue in ("payments", "emails", "thumbnails", "orders")}
         self.truths["orders", "ledger"] = Truth()
 
     def record(self, directory):
@@ -95,11 +93,7 @@ class Shop:
             await asyncio.sleep(self.draw.uniform(0.5, 1.5) / self.rate / (6 if is_burst else 1))
             number += 1
             body = b"%d" % number
-            key = (
-                POISON
-                if number % 40 == 0
-                else b"customer-%d" % int(self.draw.paretovariate(1) % 12)
-            )
+            key = POISON if number % 40 == 0 else b"customer-%d" % int(self.draw.paretovariate(1) % 12)
             delay = DELAY if queue == "orders" and number % 10 == 1 and number < 30 else 0
             for (name, _), truth in self.truths.items():
                 if name == queue:
@@ -133,9 +127,7 @@ class Shop:
         if error is not None and number == 3:
             outcome = "dead"
         in_flight = self._now() - delivered
-        truth.attempts[body].append(
-            Attempt(message.key, number, due, delivered, in_flight, outcome)
-        )
+        truth.attempts[body].append(Attempt(message.key, number, due, delivered, in_flight, outcome))
         if outcome == "nacked":
             truth.due[body] = self._now() + BACKOFF
         await (message.ack() if error is None else message.nack(reason=error, delay=BACKOFF))

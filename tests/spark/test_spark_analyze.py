@@ -15,18 +15,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 import pyarrow as pa
 import pyarrow.parquet as pq
-from spark_queue_model import (
-    EPOCH,
-    SLO,
-    aggregate_rows,
-    aggregates_of,
-    at,
-    attempt,
-    during,
-    micros,
-    rows_of,
-    run_fleet,
-)
+from spark_queue_model import EPOCH, SLO, aggregate_rows, aggregates_of, at, attempt, during, micros, rows_of, run_fleet
 from spark_workload import POISON, Shop
 from typer.testing import CliRunner
 
@@ -173,9 +162,7 @@ def test_a_message_that_is_given_back_has_not_failed_and_goes_on_waiting(analyze
     queue = analyzed.queues["handovers", "default"]
     assert (queue["messages"], queue["attempts"], queue["outcomes"]["nacked"]) == (3, 10, 7)
     assert (queue["given_back"], queue["failed"]) == (5, 1)
-    assert [(group["error"], group["attempts"]) for group in queue["errors"]] == [
-        ("(no reason given)", 1)
-    ]
+    assert [(group["error"], group["attempts"]) for group in queue["errors"]] == [("(no reason given)", 1)]
     assert queue["retries"] == {"attempts": 1, "succeeded": 1, "failed": 0, "failed_seconds": 0}
     assert (queue["slo_met"], queue["slo_missed"]) == (2, 1)
     assert queue["wait_seconds"]["max"] == pytest.approx(12, abs=0.5)
@@ -230,9 +217,7 @@ def test_a_failed_write_leaves_the_earlier_files(tmp_path):
 
 
 def test_periods_and_timelines_equal_their_definitions():
-    waits = run_fleet(
-        seconds=600, seed=1, prefetch=2, job=during(100, 160, 6, 1), fleet=during(500, 600, 0, 4)
-    )
+    waits = run_fleet(seconds=600, seed=1, prefetch=2, job=during(100, 160, 6, 1), fleet=during(500, 600, 0, 4))
     [(totals, details)] = aggregate_rows(rows_of(waits), seconds=600).subscriptions
     [(expected_totals, expected)] = aggregates_of(waits, seconds=600, slo=SLO).subscriptions
     assert (totals.met, totals.missed) == (expected_totals.met, expected_totals.missed)
@@ -328,9 +313,7 @@ def test_an_archive_whose_groups_end_far_apart_has_a_gap(ends_at_1000, tmp_path)
 
 
 def test_a_source_that_ends_before_the_span_has_a_gap(ends_at_1000, tmp_path):
-    assert ends_at_1000(tmp_path, since=2000).gaps == [
-        f"the source has nothing from {at(2000):%Y-%m-%dT%H:%M:%SZ} on"
-    ]
+    assert ends_at_1000(tmp_path, since=2000).gaps == [f"the source has nothing from {at(2000):%Y-%m-%dT%H:%M:%SZ} on"]
 
 
 def test_the_span_of_an_idle_cluster_is_the_one_asked_for(ends_at_1000):

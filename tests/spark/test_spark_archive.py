@@ -60,9 +60,7 @@ class Archived:
             clock=RealClock(),
             warn=pytest.fail,
         )
-        writer = GroupWriter(
-            repository, journal, 1, self, QueueMachine, sizes=IntervalSizes(), commit=AsyncMock()
-        )
+        writer = GroupWriter(repository, journal, 1, self, QueueMachine, sizes=IntervalSizes(), commit=AsyncMock())
         await writer.copy(await self.extent(), 0)
         journal.contents.listing = GroupListing(journal.contents.logs[1].until, followed=(1,))
         await journal.commit(is_final=True)
@@ -82,9 +80,7 @@ class Archived:
         [names] = {frozenset(one.name for one in each.audits if not one.passed) for each in reports}
         assert bool(reports[0].proven) != bool(names)
         for each in reports:
-            assert [span.state for span in each.archive.spans] == ["audited", "failed"][
-                : 1 + bool(names)
-            ]
+            assert [span.state for span in each.archive.spans] == ["audited", "failed"][: 1 + bool(names)]
         return names
 
 

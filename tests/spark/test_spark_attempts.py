@@ -60,10 +60,7 @@ def recorded(tmp_path_factory):
 
 
 def in_seconds(row):
-    return {
-        name: value.timestamp() if isinstance(value, datetime) else value
-        for name, value in row.items()
-    }
+    return {name: value.timestamp() if isinstance(value, datetime) else value for name, value in row.items()}
 
 
 def collected(frame):
@@ -169,10 +166,7 @@ def test_rare_waits(tables):
             ("late", 1, 1, 4, "discarded", "unsubscribed"),
             ("late", 1, 5, None, "waiting", None),
         ],
-        "dropped": [
-            ("default", 0, 0, 2, "dead", "expired"),
-            ("default", 2, 60, 3, "discarded", "cancelled"),
-        ],
+        "dropped": [("default", 0, 0, 2, "dead", "expired"), ("default", 2, 60, 3, "discarded", "cancelled")],
         "recreated": [("default", 1, 0, 2, "discarded", "queue_deleted")],
         "hidden": [("default", 0, 4, 5, "discarded", "acked_late")],
         "letters": [("default", 0, 0, None, "waiting", None)],
@@ -214,9 +208,7 @@ def check_span(spark, tables, source):
     assert served_later <= set(map(place_of, cut["waiting"]))
 
 
-def test_a_span_has_the_keys_and_times_of_messages_that_were_sent_before_it(
-    spark, tables, recorded
-):
+def test_a_span_has_the_keys_and_times_of_messages_that_were_sent_before_it(spark, tables, recorded):
     check_span(spark, tables, recorded.saved.archive)
 
 
@@ -292,9 +284,7 @@ def test_a_gap_is_refused_or_leaves_unknown_what_happened_in_it(spark, tmp_path,
         ("unseen", "open", None, False, False),
         ("waited-held", "open", b"k", True, False),
     ]
-    assert [(row["queue_name"], bool(row["due_at"])) for row in tables["waiting"]] == [
-        ("waited", True)
-    ]
+    assert [(row["queue_name"], bool(row["due_at"])) for row in tables["waiting"]] == [("waited", True)]
     held = [row["event"] for row in tables["events"] if row["queue_name"] == "held"]
     assert sorted(held) == ["acked", "delivered", "published"]
 
@@ -333,12 +323,8 @@ def test_a_span_looks_back_only_as_far_as_its_tables_need(spark, tmp_path):
     tables = tables_of(spark, root, ("earlier_attempts",), queues=["held"], since=since)
     [held] = tables["earlier_attempts"]
     assert (held["key"], held["due_at"]) == (b"k", held["sent_at"])
-    with read_history(
-        spark, root, queues=["forgotten", "jobs"], since=since, only_attempts=True
-    ) as history:
-        assert [bool(row.due_at and row.sent_at) for row in history.attempts.collect()] == [
-            True
-        ] * 2
+    with read_history(spark, root, queues=["forgotten", "jobs"], since=since, only_attempts=True) as history:
+        assert [bool(row.due_at and row.sent_at) for row in history.attempts.collect()] == [True] * 2
         assert [row.key for row in history.waiting.collect()] == [None]
 
 

@@ -33,9 +33,7 @@ def build_author(entries=30):
     config = commands.encode_configure(QUEUE, 0, 1, QueueConfig())
     author.add(Command(config), Command(commands.encode_open_session()))
     for number in range(entries):
-        author.publish(
-            {"bodies": [b"m"] * 10, "keys": [b"k"] * 10, "producer": 5, "sequence": 10 * number}
-        )
+        author.publish({"bodies": [b"m"] * 10, "keys": [b"k"] * 10, "producer": 5, "sequence": 10 * number})
     author.add(Command(commands.encode_tick()))
     return author
 
@@ -64,17 +62,13 @@ def test_machines_of_all_replicas_come_to_the_same_state(cluster):
     assert (answer.findings, answer.checked, answer.compared) == ([], 3 * 33, 4)
     answer = machine(plan([cluster]), entries_max=7, every=10)
     assert answer[1:] == (21, 1, 7, 26)
-    assert [(each.is_note, each.detail[:27]) for each in answer.findings] == [
-        (True, "covers entries 1 to 7 of 33")
-    ]
+    assert [(each.is_note, each.detail[:27]) for each in answer.findings] == [(True, "covers entries 1 to 7 of 33")]
 
 
 def test_a_replayed_digest_is_that_of_the_machine(cluster):
     directory = cluster / "n1" / "group-1"
     found = list(
-        machine_replay.digests(
-            directory, read_directory(directory).replica, start=0, common=0, stop=33, every=1
-        )
+        machine_replay.digests(directory, read_directory(directory).replica, start=0, common=0, stop=33, every=1)
     )
     assert [index for index, _ in found] == list(range(1, 34))
     assert len({digest for _, digest in found[1:-1]}) == 31
@@ -125,10 +119,7 @@ def test_machine_says_when_a_log_cannot_be_replayed(tmp_path):
 def test_spark_reads_what_the_reader_gives(spark, cluster):
     register(spark)
     frame = read_table(spark, [cluster], "messages", ["node", "queue", "offset", "size"])
-    assert frame.where(F.col("node") == "n2").agg(F.sum("size"), F.max("offset")).first() == (
-        300,
-        299,
-    )
+    assert frame.where(F.col("node") == "n2").agg(F.sum("size"), F.max("offset")).first() == (300, 299)
     assert frame.where(F.col("queue") == 99).count() == 0
     # A filter must not affect other queries on the same load().
     assert frame.count() == 900
@@ -169,9 +160,7 @@ def test_the_whole_audit_fails_with_the_place_of_what_is_wrong(spark, tmp_path, 
 
 def test_the_report_lists_skipped_audits_with_their_reasons(cluster):
     only = ["machine", "acknowledged"]
-    report = audit_with(
-        None, [str(cluster)], logs=scanned(cluster), only=only, machine_entries_max=0
-    )
+    report = audit_with(None, [str(cluster)], logs=scanned(cluster), only=only, machine_entries_max=0)
     assert {audit.name: audit.skipped for audit in report.audits} == {
         "acknowledged": "no ledger was given",
         "machine": "left out by request",

@@ -48,9 +48,7 @@ def auditor(root, rows=None):
 
 def told(answer):
     """(violations, notes) as (node, partition, offset, detail), sorted."""
-    found = [
-        (row.is_note, (row.node, row.partition, row.offset, row.detail)) for row in answer.findings
-    ]
+    found = [(row.is_note, (row.node, row.partition, row.offset, row.detail)) for row in answer.findings]
     found.sort(key=str)
     return tuple([row for is_note, row in found if is_note is wanted] for wanted in (False, True))
 
@@ -72,23 +70,14 @@ def test_nothing_is_found_in_a_log_that_is_right(clean):
         "order": clean("order"),
         "acknowledged": clean("acknowledged", is_complete=True),
     }
-    assert {name: told(answer) for name, answer in answers.items()} == {
-        name: ([], []) for name in answers
-    }
+    assert {name: told(answer) for name, answer in answers.items()} == {name: ([], []) for name in answers}
     assert figures(answers["integrity"]) == (18, {"bodies_released": 0})
     assert figures(answers["offsets"]) == (30, {"partitions": 2})
     assert figures(answers["replicas"]) == (6, {"copies": 18})
     assert figures(answers["duplicates"]) == (15, {"messages": 45, "without_body": 0})
     assert figures(answers["acknowledged"]) == (
         15,
-        {
-            "present": 15,
-            "unmarked": 0,
-            "released": 0,
-            "missing": 0,
-            "unchecked": 0,
-            "bodies_compared": 15,
-        },
+        {"present": 15, "unmarked": 0, "released": 0, "missing": 0, "unchecked": 0, "bodies_compared": 15},
     )
 
 
@@ -272,14 +261,7 @@ def test_acknowledged_finds_each_outcome(tmp_path):
     )
     assert figures(answer) == (
         15,
-        {
-            "present": 3,
-            "unmarked": 0,
-            "released": 0,
-            "missing": 12,
-            "unchecked": 0,
-            "bodies_compared": 3,
-        },
+        {"present": 3, "unmarked": 0, "released": 0, "missing": 12, "unchecked": 0, "bodies_compared": 3},
     )
     violations, notes = told(audit("acknowledged"))
     assert len(violations) == 4

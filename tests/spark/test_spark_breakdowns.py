@@ -156,9 +156,7 @@ def test_slow_jobs_at_a_limit_need_no_more_consumers(findings_of):
 @pytest.mark.parametrize("seconds", [1, 3.9, 4, 8, 19, 39, 59, 119, 240, 3_500, 4 * 86_400])
 def test_time_labels_neither_collide_nor_leave_their_chart(seconds):
     for start in range(0, 60, 7):
-        timeline = [
-            Bucket(EPOCH + start + step * seconds / 120, seconds / 120) for step in range(120)
-        ]
+        timeline = [Bucket(EPOCH + start + step * seconds / 120, seconds / 120) for step in range(120)]
         svg = charts.draw(charts.BACKLOG, timeline, shaded=[], slo_seconds=1)
         labels = re.findall(r'<text x="([\d.]+)" y="107" text-anchor="middle">([^<]+)', svg)
         # A character is at most 6 units wide.

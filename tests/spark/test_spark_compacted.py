@@ -68,9 +68,7 @@ def test_entries_are_what_they_were_but_for_their_bodies(cluster, leader):
     found = rows(cluster, "entries", columns)
     for node, first in (("n1", 1), ("n2", RELEASED + 1), ("n3", 1)):
         mine = [row[1:] for row in found if row[0] == node]
-        assert [row[:2] for row in mine] == [
-            (entry.index, entry.chain) for entry in leader.entries[first - 1 :]
-        ]
+        assert [row[:2] for row in mine] == [(entry.index, entry.chain) for entry in leader.entries[first - 1 :]]
         assert all(row[2] for row in mine)
     gone = {node: sum(row[-1] for row in found if row[0] == node) for node in ("n1", "n2", "n3")}
     assert (gone["n1"], gone["n3"]) == (22, 0)
@@ -82,15 +80,7 @@ def test_a_batch_without_its_body_says_what_its_stamp_says(cluster):
     known = rows(cluster, "batches", columns)
     places = {node: [row[1:] for row in known if row[0] == node] for node in ("n1", "n3")}
     assert places["n1"] == places["n3"]
-    columns = [
-        "node",
-        "body_released",
-        "checksum_ok",
-        "producer",
-        "sequence",
-        "digest",
-        "run_count",
-    ]
+    columns = ["node", "body_released", "checksum_ok", "producer", "sequence", "digest", "run_count"]
     found = [row for row in rows(cluster, "batches", columns) if row[0] == "n1"]
     assert sum(row[1] for row in found) == 22
     for _, is_gone, *values in found:
@@ -138,11 +128,7 @@ def test_a_digest_is_never_taken_for_a_batch(cluster, monkeypatch):
 def test_replicas_say_where_their_history_begins(cluster, leader):
     found = rows(cluster, "replicas", ["first_index", "base_index", "base_chain", "problems"])
     nothing = (1, 0, bytes(16), [])
-    assert found == [
-        nothing,
-        (RELEASED + 1, RELEASED, leader.chain_at(RELEASED), []),
-        nothing,
-    ]
+    assert found == [nothing, (RELEASED + 1, RELEASED, leader.chain_at(RELEASED), []), nothing]
     times = rows(cluster, "replicas", ["base_log_time"])
     assert [time is None for time in times] == [True, False, True]
 
@@ -176,9 +162,7 @@ def test_an_entry_without_its_bodies_is_never_replayed(cluster):
     directory = cluster / "n1" / "group-1"
     with pytest.raises(Corrupted, match="bodies of entry 3 were removed"):
         list(
-            machine_replay.digests(
-                directory, read_directory(directory).replica, start=0, common=0, stop=53, every=100
-            )
+            machine_replay.digests(directory, read_directory(directory).replica, start=0, common=0, stop=53, every=100)
         )
 
 
@@ -357,9 +341,7 @@ def test_a_log_that_begins_behind_another_history_is_found(cluster):
     base = one.replica.base._replace(chain=bytes(16))
     logs.planned[1] = one._replace(replica=replace(one.replica, base=base))
     violations, _ = told(audited(cluster, "replicas", logs=logs))
-    assert violations == [
-        ("n2", 0, 0, "starts after entry 24 with a different chain value than n1, n3 has there")
-    ]
+    assert violations == [("n2", 0, 0, "starts after entry 24 with a different chain value than n1, n3 has there")]
 
 
 def test_compacted_messages_in_no_ledger_are_a_note_and_no_violation(copy, leader, tmp_path):
@@ -375,16 +357,11 @@ def test_compacted_messages_in_no_ledger_are_a_note_and_no_violation(copy, leade
 
 def test_the_verdict_says_how_far_history_goes(cluster, leader, tmp_path):
     ledger = write_ledger(tmp_path / "ledger", ledger_rows(leader))
-    report = audit_with(
-        None, [str(cluster)], ledger=ledger, ledger_is_complete=True, allow_partial=True
-    )
+    report = audit_with(None, [str(cluster)], ledger=ledger, ledger_is_complete=True, allow_partial=True)
     assert report.verdict == "passed", [str(f) for a in report.audits for f in a.findings]
     assert not report.is_whole
     found = json.loads(json.dumps(report.to_map()))
-    assert [(each["node"], each["first_index"]) for each in found["history"]] == [
-        ("n1", 1),
-        ("n2", 25),
-    ]
+    assert [(each["node"], each["first_index"]) for each in found["history"]] == [("n1", 1), ("n2", 25)]
     notes = {each["name"]: each["notes"] for each in found["audits"]}
     assert notes == {
         "integrity": 0,
@@ -407,9 +384,7 @@ def test_the_verdict_says_how_far_history_goes(cluster, leader, tmp_path):
     assert counted["duplicates"]["without_body"] > 22 * COUNT
     assert counted["acknowledged"]["present"] == 48 * COUNT, "n3 still has everything"
     (note,) = report.audits[4].findings
-    assert note.detail.startswith(
-        "checked only in the retained history: history begins at entry 25 on n2; "
-    )
+    assert note.detail.startswith("checked only in the retained history: history begins at entry 25 on n2; ")
 
 
 def test_an_uncommitted_tail_says_nothing_about_truncated_entries(copy, leader, tmp_path):

@@ -32,9 +32,7 @@ def clusters(tmp_path_factory):
 @pytest.mark.parametrize("table", ["entries", "batches", "messages"])
 def test_tables_say_the_same_of_compressed_batches(clusters, table):
     columns = [name for name in columns_of(table) if name not in STORED or table == "messages"]
-    assert read(clusters / "packed", table, columns).equals(
-        read(clusters / "plain", table, columns)
-    )
+    assert read(clusters / "packed", table, columns).equals(read(clusters / "plain", table, columns))
     for name in columns:
         alone = read(clusters / "packed", table, [name])
         if name != "checksum_ok":
@@ -43,9 +41,7 @@ def test_tables_say_the_same_of_compressed_batches(clusters, table):
 
 def test_payload_bytes_are_those_on_the_disk_whatever_else_is_asked(clusters):
     alone = rows(clusters / "packed", "batches", ["payload_bytes"])
-    assert [
-        size for size, _ in rows(clusters / "packed", "batches", ["payload_bytes", "digest"])
-    ] == (alone)
+    assert [size for size, _ in rows(clusters / "packed", "batches", ["payload_bytes", "digest"])] == (alone)
     plain = rows(clusters / "plain", "batches", ["payload_bytes"])
     assert [small < large for small, large in zip(alone, plain, strict=True)] == [True, True, False]
 

@@ -71,9 +71,7 @@ def test_a_task_receives_only_its_own_values(spark, monkeypatch):
     map_in_arrow = DataFrame.mapInArrow
     monkeypatch.setattr(DataFrame, "mapInArrow", sent_to_tasks)
     reads = [f"interval {number}" for number in range(6)]
-    shares = dataset_of(spark, reads, tasks=3).map_tasks(
-        lambda rows: [(0, list(dict(rows).values()))]
-    )
+    shares = dataset_of(spark, reads, tasks=3).map_tasks(lambda rows: [(0, list(dict(rows).values()))])
     assert shares.collect() == [reads[:2], reads[2:4], reads[4:]]
     [function] = functions
     assert b"interval" not in function

@@ -19,18 +19,13 @@ SEEDS = (0, 9, 37, 2, 39, 22, 14, 33, 7, 44)
 
 def steady(seconds, rate, **options):
     """Two tasks in turn, which keep half of four slots busy."""
-    jobs = [
-        Job(number / rate, "mail" if number % 2 else "charge", 2 / rate)
-        for number in range(round(seconds * rate))
-    ]
+    jobs = [Job(number / rate, "mail" if number % 2 else "charge", 2 / rate) for number in range(round(seconds * rate))]
     return QueuePlan(name=MAIN_QUEUE, jobs=jobs, workers=2, concurrency=2, **options)
 
 
 def report_of(queue, *, seed=1, outages=None, **options):
     aggregates = play([queue], seed=seed, **options).aggregates
-    return make_report(
-        "day", aggregates if outages is None else replace(aggregates, outages=outages)
-    )
+    return make_report("day", aggregates if outages is None else replace(aggregates, outages=outages))
 
 
 @pytest.mark.parametrize(("incident", "seed"), list(zip([None, *INCIDENTS], SEEDS, strict=True)))
@@ -50,11 +45,7 @@ def test_a_short_outage_reads_the_same_in_an_hour_and_in_a_month():
     queue = steady(1800, 1, incident=Incident("failing dependency", 1000, 1080, task="charge"))
     hour, month = (report_of(queue, seconds=seconds).to_map() for seconds in (3600, 30 * 86_400))
     [finding] = hour["findings"]
-    assert (finding["kind"], finding["causes"], finding["task"]) == (
-        "late",
-        ["jobs_failed"],
-        "charge",
-    )
+    assert (finding["kind"], finding["causes"], finding["task"]) == ("late", ["jobs_failed"], "charge")
     assert "ConnectionError" in finding["text"]
     assert month["findings"] == [finding]
     charge, mail = hour["queues"][0]["tasks"]

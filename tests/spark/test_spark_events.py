@@ -80,9 +80,7 @@ def cluster(thread, tmp_path_factory):
 
 
 def test_events_tell_the_life_of_each_message_once(cluster):
-    found = rows(
-        cluster.data, "events", ["offset", "event", "delivery_count", "reason"], queue="orders"
-    )
+    found = rows(cluster.data, "events", ["offset", "event", "delivery_count", "reason"], queue="orders")
     assert [row[1:] for row in found if row[0] == 0] == [
         ("published", None, None),
         ("delivered", 1, None),
@@ -97,22 +95,15 @@ def test_events_tell_the_life_of_each_message_once(cluster):
         ("acked", 4, None),
     ]
     assert [row[0] for row in found if row[1] == "acked"] == [0, 1, 2]
-    times = rows(
-        cluster.data, "events", ["event", "offset", "log_time", "published_at"], queue="orders"
-    )
+    times = rows(cluster.data, "events", ["event", "offset", "log_time", "published_at"], queue="orders")
     published = {offset: at for event, offset, at, _ in times if event == "published"}
     assert all(at == published[offset] for _, offset, _, at in times)
 
 
 def test_events_can_be_ranges_and_name_deleted_queues(cluster):
     columns = ["queue_name", "offset", "count"]
-    assert rows(cluster.data, "events", columns, queue="bills") == [
-        ("bills", n, 1) for n in range(4)
-    ]
-    assert rows(cluster.data, "events", columns, queue="bills", ranges="true") == [
-        ("bills", 0, 1),
-        ("bills", 1, 3),
-    ]
+    assert rows(cluster.data, "events", columns, queue="bills") == [("bills", n, 1) for n in range(4)]
+    assert rows(cluster.data, "events", columns, queue="bills", ranges="true") == [("bills", 0, 1), ("bills", 1, 3)]
 
 
 def test_messages_are_selected_by_queue_name(cluster, tmp_path):
@@ -120,9 +111,7 @@ def test_messages_are_selected_by_queue_name(cluster, tmp_path):
     assert Counter(names) == {"orders": 5, "bills": 4}
     with pytest.raises(QueueNotFound, match="they have: bills, orders"):
         rows(cluster.data, "messages", queue="order")
-    copy = shutil.copytree(
-        cluster.data, tmp_path / "copy", ignore=shutil.ignore_patterns("group-1")
-    )
+    copy = shutil.copytree(cluster.data, tmp_path / "copy", ignore=shutil.ignore_patterns("group-1"))
     with pytest.raises(Corrupted, match="no replica of group 1"):
         rows(copy, "messages", queue="orders")
 
@@ -254,9 +243,7 @@ def violations(root):
 def test_a_state_machine_that_delivers_twice_is_found(tmp_path, monkeypatch):
     write_replica(tmp_path, with_deliveries()[0].entries)
     assert violations(tmp_path) == []
-    monkeypatch.setattr(
-        deliver, "take_messages", lambda *_, **__: ([MessageSpan(0, 2, 1, 0, ())], 0, 0)
-    )
+    monkeypatch.setattr(deliver, "take_messages", lambda *_, **__: ([MessageSpan(0, 2, 1, 0, ())], 0, 0))
     ((audit, offset, detail),) = violations(tmp_path)
     assert (audit, offset) == ("deliveries", 0)
     assert detail.startswith("entry 6: 2 messages were delivered while an overlapping delivery")
@@ -283,9 +270,7 @@ def test_a_transaction_without_one_of_its_publishes_is_found(tmp_path):
 
 def test_a_log_that_cannot_be_replayed_passes_no_audit(tmp_path):
     leader, session = with_deliveries()
-    Author.add(
-        leader, Command(encode_commit((session, 0, 3, 1), [(QUEUE, 0, "default", 9, 5, 6)], []))
-    )
+    Author.add(leader, Command(encode_commit((session, 0, 3, 1), [(QUEUE, 0, "default", 9, 5, 6)], [])))
     write_replica(tmp_path, leader.entries)
     assert tuple(each[0] for each in violations(tmp_path)) == NAMES
     with pytest.raises(Corrupted, match="entry 7 cannot be applied"):
@@ -321,9 +306,7 @@ def test_event_sequences_wherever_intervals_end(kinds, expected):
     for cuts in combinations(range(len(events) + 1), 2):
         joined = EventSummary(1)
         for after, last in pairwise((0, *cuts, len(events))):
-            part = EventSummary(
-                1, after=after, last=last, first_digest=b"same", last_digest=b"same"
-            )
+            part = EventSummary(1, after=after, last=last, first_digest=b"same", last_digest=b"same")
             part.check(events[after:last])
             joined.append(part)
         assert joined.tally.violations == expected, cuts
@@ -337,14 +320,8 @@ def test_activity_is_merged_by_hour_and_rendered_as_text():
     other.add(first._replace(count=7, log_time=9 * 3_600_000_000, delivery_count=2))
     one.merge(other)
     early, late = one.rows({1: "orders"})
-    assert early["time_in_queue_ms"] == pytest.approx(
-        {"p50": 10, "p90": 10, "p99": 500, "max": 500}, rel=0.01
-    )
-    assert (late["hour"], late["redelivered"], late["time_in_queue_ms"]) == (
-        "1970-01-01T09:00Z",
-        7,
-        None,
-    )
+    assert early["time_in_queue_ms"] == pytest.approx({"p50": 10, "p90": 10, "p99": 500, "max": 500}, rel=0.01)
+    assert (late["hour"], late["redelivered"], late["time_in_queue_ms"]) == ("1970-01-01T09:00Z", 7, None)
     report = AuditReport(("<script>",), (), 1, 0, 0, 0.0, (), activity=(early, late))
     page = render_html(replace(report, coverage=Coverage(missing=("<script>",))))
     assert "<script" not in page

@@ -122,11 +122,7 @@ def test_a_history_has_only_the_filters_of_its_span(cluster, spark):
     consume(client, name, "shipping")
     with read_history(spark, cluster.data, queues=[name], since=since) as history:
         found = sorted((row.subscription, row["filter"]) for row in history.filters.collect())
-    assert found == [
-        ("billing", '{"n":[1,4,7]}'),
-        ("shipping", '{"n":[3]}'),
-        ("shipping", '{"n":[4,5]}'),
-    ]
+    assert found == [("billing", '{"n":[1,4,7]}'), ("shipping", '{"n":[3]}'), ("shipping", '{"n":[4,5]}')]
 
 
 @pytest.mark.soak

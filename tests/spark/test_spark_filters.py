@@ -58,9 +58,7 @@ async def fill(client, retain):
         headers = [{"type": TYPES[offset % 3]} for offset in offsets]
         await client.send_many("orders", [b"%d" % offset for offset in offsets], headers=headers)
         for name in "billing", "shipping":
-            while messages := await client.receive(
-                "orders", subscription=name, max_messages=BATCH, wait=0
-            ):
+            while messages := await client.receive("orders", subscription=name, max_messages=BATCH, wait=0):
                 await client.ack(messages)
         await asyncio.sleep(10)
         if start == SENT // 2:
@@ -92,9 +90,7 @@ def saved(request, tmp_path_factory):
         with ServerCluster("n1", groups=2) as world:
             world.carry_out(lambda client: fill(client, request.param), ledger=ledger, seconds=600)
             assert has_forgotten_ranges(world)
-            world.carry_out(
-                lambda client: create(client, BackupRepository(open_store(root / "backup")))
-            )
+            world.carry_out(lambda client: create(client, BackupRepository(open_store(root / "backup"))))
             archive(world, store, sizes=IntervalSizes(interval_entries=15))
             save(world, root / "data")
         write_store(store, root / "archive")
@@ -151,8 +147,7 @@ def test_an_analysis_counts_only_wanted_messages(saved, tmp_path):
         report = analyze(saved.root / source, queues=["orders"], slo=30, **options).to_map()
         assert report["findings"] == []
         figures = {
-            each["subscription"]: (each["messages"], each["waiting"], each["removed"])
-            for each in report["queues"]
+            each["subscription"]: (each["messages"], each["waiting"], each["removed"]) for each in report["queues"]
         }
         assert figures == {"billing": (WANTED + 1, 1, 0), "shipping": (WANTED, 0, 0)}
     assert report["intervals_replayed"] == 0
@@ -160,12 +155,7 @@ def test_an_analysis_counts_only_wanted_messages(saved, tmp_path):
 
 @pytest.mark.parametrize(
     ("marked", "is_foreign"),
-    [
-        ({}, True),
-        ({"queue": "another"}, False),
-        ({"subscription": "deleted"}, False),
-        ({"time_us": 1}, False),
-    ],
+    [({}, True), ({"queue": "another"}, False), ({"subscription": "deleted"}, False), ({"time_us": 1}, False)],
 )
 def test_letters_that_return_to_another_subscription_make_no_finding(tmp_path, marked, is_foreign):
     """Billing asks rarely. With a void marker it does get the letters, and late."""
@@ -173,12 +163,8 @@ def test_letters_that_return_to_another_subscription_make_no_finding(tmp_path, m
     async def scenario(client):
         await client.create_queue("orders", partitions=1)
         await client.subscribe("orders", "billing")
-        marker = marker_for(
-            **{"subscription": "default", "queue": "orders", "time_us": 10**6} | marked
-        )
-        await client.send_many(
-            "orders", [b""] * 100, headers={RETURNED_HEADER: marker}, timestamp=1
-        )
+        marker = marker_for(**{"subscription": "default", "queue": "orders", "time_us": 10**6} | marked)
+        await client.send_many("orders", [b""] * 100, headers={RETURNED_HEADER: marker}, timestamp=1)
         await client.ack(await client.receive("orders", max_messages=100))
         await asyncio.sleep(60)
         await client.send("orders", b"for both")

@@ -28,10 +28,7 @@ def successes(times, task="mail"):
 
 
 def failures(times, task, error="KeyError: 'name'"):
-    return [
-        attempt(time, time, time + 0.5, "nacked", task=task, error=error, session=1)
-        for time in times
-    ]
+    return [attempt(time, time, time + 0.5, "nacked", task=task, error=error, session=1) for time in times]
 
 
 def timeouts(times, **columns):
@@ -60,10 +57,7 @@ def test_a_short_outage_does_not_hide_a_task_that_always_fails():
 def test_standing_timeouts_do_not_hide_a_spike_of_errors_without_task_names():
     rows = successes([*range(600), *range(660, SECONDS - 1)], None)
     rows += failures(range(600, 660), None) + timeouts(range(0, SECONDS - 5, 6))
-    assert sorted(finding.causes[0] for finding in findings_of(rows)) == [
-        "jobs_failed",
-        "timed_out",
-    ]
+    assert sorted(finding.causes[0] for finding in findings_of(rows)) == ["jobs_failed", "timed_out"]
 
 
 @pytest.mark.parametrize(("unknown", "title"), [(1, "always failed"), (6, "did not know")])

@@ -13,13 +13,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 from spark_queue_model import EPOCH, SLO, Wait, aggregate_rows, during, rows_of, run_fleet
 
 from raftq.spark.analysis import figures
-from raftq.spark.analysis.aggregates import (
-    Aggregates,
-    ErrorGroup,
-    KeyLoad,
-    SubscriptionAggregates,
-    Totals,
-)
+from raftq.spark.analysis.aggregates import Aggregates, ErrorGroup, KeyLoad, SubscriptionAggregates, Totals
 from raftq.spark.analysis.error_groups import error_group
 from raftq.spark.analysis.html_report import render_html
 from raftq.spark.analysis.report import make_report
@@ -41,10 +35,7 @@ INCIDENTS = {
         {"fleet": during(600, 660, 0, 4), "rate": during(600, 660, 10, 2)},
         ["consumers_gone", "arrivals_rose"],
     ),
-    "slow-in-the-rush-hour": (
-        {"rate": during(0, 700, 0.2, 3), "job": during(1050, 1090, 4, 1)},
-        ["jobs_slowed"],
-    ),
+    "slow-in-the-rush-hour": ({"rate": during(0, 700, 0.2, 3), "job": during(1050, 1090, 4, 1)}, ["jobs_slowed"]),
 }
 
 
@@ -72,18 +63,10 @@ def test_a_healthy_run_names_nothing(prefetch):
 
 def test_incidents_in_one_queue_are_told_apart():
     waits = run_fleet(
-        seconds=1800,
-        seed=2,
-        job=during(300, 400, 6, 1),
-        rate=during(800, 830, 16, 2),
-        fleet=during(1300, 1400, 0, 4),
+        seconds=1800, seed=2, job=during(300, 400, 6, 1), rate=during(800, 830, 16, 2), fleet=during(1300, 1400, 0, 4)
     )
     worst = sorted(report_of(waits, 1800).findings[:3], key=lambda finding: finding.start)
-    assert [each.causes for each in worst] == [
-        ["jobs_slowed"],
-        ["arrivals_rose"],
-        ["consumers_gone"],
-    ]
+    assert [each.causes for each in worst] == [["jobs_slowed"], ["arrivals_rose"], ["consumers_gone"]]
 
 
 def test_a_short_outage_is_explained_in_a_month():
@@ -147,9 +130,7 @@ def test_totals_alone_give_findings_with_the_most_harmful_first():
 
 
 def test_the_page_stays_small_with_thousands_of_queues():
-    report = summaries(
-        *(Totals(name=f"queue-{n}", subscription="default", missed=1) for n in range(3000))
-    )
+    report = summaries(*(Totals(name=f"queue-{n}", subscription="default", missed=1) for n in range(3000)))
     page = render_html(report)
     assert len(page) < 300_000
     assert "2,950 more findings" in page
@@ -183,13 +164,9 @@ def unruly():
     aggregates = aggregate_rows(rows, seconds=300)
     [(totals, details)] = aggregates.subscriptions
     error = ErrorGroup(text, f"{text}1", 90, dead=1, in_flight_seconds=1, first_at=0, last_at=1)
-    keys = [
-        KeyLoad(key, attempts=1, failed=0, in_flight_seconds=1, share=0.5)
-        for key in (text.encode(), b"\xff<b>")
-    ]
+    keys = [KeyLoad(key, attempts=1, failed=0, in_flight_seconds=1, share=0.5) for key in (text.encode(), b"\xff<b>")]
     subscription = SubscriptionAggregates(
-        replace(totals, subscription=text, dead=1, failed=90),
-        replace(details, errors=[error], keys=keys),
+        replace(totals, subscription=text, dead=1, failed=90), replace(details, errors=[error], keys=keys)
     )
     return make_report(text, replace(aggregates, subscriptions=[subscription], gaps=[text]))
 
@@ -252,26 +229,17 @@ def test_ids_and_numbers_do_not_split_a_group():
 
 
 def test_different_errors_stay_apart():
-    errors = [
-        "KeyError: 'price'",
-        "KeyError: 'name'",
-        "Http2Error: closed",
-        "S3Error: closed",
-        "失败",
-    ]
+    errors = ["KeyError: 'price'", "KeyError: 'name'", "Http2Error: closed", "S3Error: closed", "失败"]
     assert list(map(error_group, errors)) == errors
 
 
-@pytest.mark.parametrize(
-    ("share", "text"), [(1, "100%"), (0.99999, "99.9%"), (0.29, "29%"), (0, "0%"), (None, "-")]
-)
+@pytest.mark.parametrize(("share", "text"), [(1, "100%"), (0.99999, "99.9%"), (0.29, "29%"), (0, "0%"), (None, "-")])
 def test_only_a_perfect_share_is_written_as_100_percent(share, text):
     assert figures.percentage(share) == text
 
 
 @pytest.mark.parametrize(
-    ("seconds", "text"),
-    [(0, "0 s"), (0.0123, "12.3 ms"), (99.96, "100 s"), (150, "2.5 min"), (30 * 86_400, "30 d")],
+    ("seconds", "text"), [(0, "0 s"), (0.0123, "12.3 ms"), (99.96, "100 s"), (150, "2.5 min"), (30 * 86_400, "30 d")]
 )
 def test_durations_have_a_fitting_unit(seconds, text):
     assert figures.duration(seconds) == text

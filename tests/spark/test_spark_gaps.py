@@ -31,9 +31,7 @@ async def read(client, **options):
 
 async def export(client, resume, interrupted=None):
     recording = await _open_cluster(client, Connection(URL), ["jobs"], None)
-    cursor = RecordingCursor(
-        recording, client, resume, skips_old_gaps=True, interrupted=interrupted
-    )
+    cursor = RecordingCursor(recording, client, resume, skips_old_gaps=True, interrupted=interrupted)
     found = [b async for window in cursor.read(*recording.splits) for b in window["jobs", 0]]
     return [n for block in found for n in blocks.offsets_of(block)], cursor.skipped
 

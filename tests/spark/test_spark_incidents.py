@@ -201,12 +201,7 @@ def test_a_new_task_that_takes_every_slot(findings_of):
 
 @pytest.mark.parametrize(
     ("option", "value"),
-    [
-        ("delivery_rate", 2),
-        ("max_in_flight", 2),
-        ("delivery_rate_per_key", 2),
-        ("max_in_flight_per_key", 2),
-    ],
+    [("delivery_rate", 2), ("max_in_flight", 2), ("delivery_rate_per_key", 2), ("max_in_flight_per_key", 2)],
 )
 def test_campaigns_that_wait_for_a_limit_are_one_finding(findings_of, option, value):
     def play(site):
@@ -246,9 +241,7 @@ def test_a_limit_that_was_not_reached_is_not_blamed(findings_of):
 
 
 @pytest.mark.parametrize("detailed", [30, 4])
-def test_one_process_that_serves_twelve_subscriptions_is_one_finding(
-    findings_of, monkeypatch, detailed
-):
+def test_one_process_that_serves_twelve_subscriptions_is_one_finding(findings_of, monkeypatch, detailed):
     monkeypatch.setattr(aggregates, "DETAILED_MAX", detailed)
     sources = [("events", f"service-{number}") for number in range(12)]
 
@@ -339,11 +332,7 @@ def test_a_key_behind_a_failing_message_is_no_absence_of_consumers(findings_of):
         site.worker("jobs", backoff=25, migrate=fail)
 
     [finding] = findings_of(play)
-    assert (finding["causes"], finding["key"], finding["task"]) == (
-        ["key_blocked"],
-        "shop",
-        "migrate",
-    )
+    assert (finding["causes"], finding["key"], finding["task"]) == (["key_blocked"], "shop", "migrate")
 
 
 def test_one_consumer_that_fails_everything_is_singled_out(findings_of):
@@ -388,9 +377,7 @@ def test_removed_messages_give_their_reason(findings_of):
 
 
 @pytest.mark.parametrize(("first_wait", "kinds"), [(0, []), (30, ["slo_missed"])])
-def test_a_flow_that_passes_to_the_next_worker_has_not_waited_meanwhile(
-    findings_of, first_wait, kinds
-):
+def test_a_flow_that_passes_to_the_next_worker_has_not_waited_meanwhile(findings_of, first_wait, kinds):
     async def deploy(client, _machine):
         await client.send("raftq-flows", b"plan")
         await asyncio.sleep(first_wait)

@@ -24,12 +24,7 @@ from raftq.past.record import BEGINNING, Start
 from raftq.spark.audits import cuts, integrity, replays, sequences
 from raftq.spark.audits.activity import HourlyActivity
 from raftq.spark.audits.html_report import render_html
-from raftq.spark.audits.intervals import (
-    IntervalSummary,
-    LedgerCheck,
-    audit_intervals,
-    check_interval,
-)
+from raftq.spark.audits.intervals import IntervalSummary, LedgerCheck, audit_intervals, check_interval
 from raftq.spark.audits.lifecycle import NAMES, EventSummary
 from raftq.spark.audits.machine import machine
 from raftq.spark.audits.stored import StoredSummary
@@ -90,9 +85,7 @@ class Jobs(Leader):
 def join(parts, ledger=None):
     checked = [(each, IntervalSummary.decode(check_interval(each).encode())) for each in parts]
     ledgers = ledger and read_ledgers([ledger])
-    joined = audit_intervals(
-        checked, IN_PROCESS, list(AUDITS), ledgers and LedgerCheck(ledgers, is_complete=True)
-    )
+    joined = audit_intervals(checked, IN_PROCESS, list(AUDITS), ledgers and LedgerCheck(ledgers, is_complete=True))
     return {each.name: each for each in joined.audits}, joined.activity.rows({})
 
 
@@ -113,9 +106,7 @@ def test_the_balance_heads_the_report_and_a_sole_replica_is_replayed_once(tmp_pa
 
 def test_a_saved_interval_that_loses_messages_is_replayed_with_the_earlier_books(monkeypatch):
     enqueue = FifoQueue.publish
-    monkeypatch.setattr(
-        FifoQueue, "publish", lambda own, start, stop: start or enqueue(own, start, stop)
-    )
+    monkeypatch.setattr(FifoQueue, "publish", lambda own, start, stop: start or enqueue(own, start, stop))
     jobs = Jobs(1)
     jobs.send()
     jobs.send()
@@ -142,11 +133,7 @@ def test_a_task_that_fails_halfway_through_a_ledger_changes_no_figure(tmp_path, 
 
     monkeypatch.setattr(offset_buckets, "_try_rows", failing)
     found = join(jobs.parts(), ledger)[0]["acknowledged"]
-    assert (found.checked, found.figures, found.violations) == (
-        expected.checked,
-        expected.figures,
-        0,
-    )
+    assert (found.checked, found.figures, found.violations) == (expected.checked, expected.figures, 0)
     assert len(sent) == 2
 
 
@@ -179,16 +166,9 @@ def test_a_late_subscription_counts_for_the_time_in_queue():
 
 
 def test_imported_messages_count_for_the_time_in_queue():
-    imported = LogEvent(
-        "imported", QUEUE, 0, offset=0, count=5, index=1, log_time=9000, published_at=2000
-    )
+    imported = LogEvent("imported", QUEUE, 0, offset=0, count=5, index=1, log_time=9000, published_at=2000)
     delivered = imported._replace(
-        event="delivered",
-        index=3,
-        log_time=10_000,
-        subscription="default",
-        delivery_count=1,
-        published_at=None,
+        event="delivered", index=3, log_time=10_000, subscription="default", delivery_count=1, published_at=None
     )
     joined = HourlyActivity()
     for event in imported, imported, delivered:
@@ -220,10 +200,7 @@ def test_a_summary_does_not_grow_with_its_interval_and_shows_damage():
 
 @pytest.mark.parametrize(
     ("batch", "audits"),
-    [
-        ({"producer": PRODUCER, "sequence": 0, "keys": [b"k"]}, {"duplicates", "order"}),
-        ({"offset": 99}, {"offsets"}),
-    ],
+    [({"producer": PRODUCER, "sequence": 0, "keys": [b"k"]}, {"duplicates", "order"}), ({"offset": 99}, {"offsets"})],
 )
 def test_a_wrong_batch_after_a_boundary_is_found(batch, audits, monkeypatch):
     jobs = Jobs(2)
@@ -278,8 +255,7 @@ def test_a_node_may_delete_its_snapshots_after_the_scan(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("boundary", [1, 2, 3, 4])
 @pytest.mark.parametrize(
-    ("between", "violations"),
-    [("discarded nacked", 1), ("dead redriven", 1), ("nacked dead redriven", 0)],
+    ("between", "violations"), [("discarded nacked", 1), ("dead redriven", 1), ("nacked dead redriven", 0)]
 )
 def test_a_nack_revives_nothing_and_a_redrive_ends_no_delivery(between, violations, boundary):
     kinds = enumerate(["delivered", *between.split(), "delivered"], 1)
@@ -293,10 +269,7 @@ def test_a_nack_revives_nothing_and_a_redrive_ends_no_delivery(between, violatio
 
 
 def results(audits):
-    return {
-        each.name: (each.checked, each.violations, each.figures, set(each.findings))
-        for each in audits
-    }
+    return {each.name: (each.checked, each.violations, each.figures, set(each.findings)) for each in audits}
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -340,9 +313,7 @@ def test_cuts_change_no_finding_of_a_replay(seed, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("room", [1, replays.SAVED_STATE_BYTES])
-def test_a_replay_gives_the_same_report_whether_its_state_is_handed_over(
-    room, tmp_path, monkeypatch
-):
+def test_a_replay_gives_the_same_report_whether_its_state_is_handed_over(room, tmp_path, monkeypatch):
     Replica(tmp_path, Jobs(9), snapshots=()).end()
     whole = audit_with(None, tmp_path, only=NAMES)
     monkeypatch.setattr(cuts, "INTERVAL_ENTRIES", 1)
@@ -386,9 +357,7 @@ def peaks(monkeypatch):
         alive[id(summary)] = summary
         found["summaries"] = max(found["summaries"], len(alive))
 
-    monkeypatch.setattr(
-        TaskRunner, "run", lambda _, work: [entries.clear() or each() for each in work]
-    )
+    monkeypatch.setattr(TaskRunner, "run", lambda _, work: [entries.clear() or each() for each in work])
     monkeypatch.setattr("raftq.spark.tasks.WINDOW_PER_SLOT", 2)
     spy(Shuffle, "map_here", lambda _: entries.clear())
     for each in (Replay, "steps"), (integrity, "decode"), (sequences, "decode"):

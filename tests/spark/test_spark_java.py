@@ -82,9 +82,7 @@ def test_settings_tell_home_and_version(version, specification, major):
         "",
         'openjdk version "17.0.15" 2025-04-15',
         SETTINGS.format(home="/opt/java", version="17", specification="seventeen"),
-        SETTINGS.replace("java.home", "java.house").format(
-            home="/opt/java", version="17", specification="17"
-        ),
+        SETTINGS.replace("java.home", "java.house").format(home="/opt/java", version="17", specification="17"),
     ],
 )
 def test_incomplete_settings_are_no_answer(text):
@@ -124,10 +122,7 @@ def test_path_leads_to_the_real_home(monkeypatch, tmp_path):
 
 @pytest.mark.parametrize(
     ("version", "reason"),
-    [
-        ("11.0.9", "version 11.0.9 is older than 17"),
-        ("26.0.1", "version 26.0.1 is newer than 25"),
-    ],
+    [("11.0.9", "version 11.0.9 is older than 17"), ("26.0.1", "version 26.0.1 is newer than 25")],
 )
 def test_unfit_versions_are_skipped_with_a_reason(monkeypatch, tmp_path, version, reason):
     monkeypatch.setenv("JAVA_HOME", str(fake_java(tmp_path / "unfit", version)))
@@ -154,9 +149,7 @@ def test_find_java_reports_each_missing_failing_or_hanging_candidate(monkeypatch
     inspect = java._inspect
 
     def hurry_only_the_hanging_one(executable):
-        monkeypatch.setattr(
-            java, "_INSPECTION_TIMEOUT_SECONDS", 0.2 if executable == hanging else 60
-        )
+        monkeypatch.setattr(java, "_INSPECTION_TIMEOUT_SECONDS", 0.2 if executable == hanging else 60)
         return inspect(executable)
 
     monkeypatch.setattr(java, "_inspect", hurry_only_the_hanging_one)

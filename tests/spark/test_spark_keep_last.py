@@ -53,9 +53,7 @@ def test_each_tool_gets_the_newest_value_of_each_key(spark, tmp_path):
         exported = export(cluster.url, tmp_path / "export", queues=[name], spark=spark)
         assert (exported.messages, exported.skipped) == (len(wanted), 0)
         for prefix, source in ("live-", cluster.url), ("files-", tmp_path / "export"):
-            report = replay(
-                source, cluster.url, queues=[name], speed="max", prefix=prefix, spark=spark
-            )
+            report = replay(source, cluster.url, queues=[name], speed="max", prefix=prefix, spark=spark)
             assert report.verified
             assert sorted(cluster.numbers(prefix + name)) == wanted
 

@@ -185,10 +185,7 @@ def test_an_accepted_loss_is_not_taken_for_retention(recovered):
 
 def test_a_backup_is_intact_without_an_accepted_loss_but_a_ledger_shows_it(recovered):
     found = violations(audit(recovered / "backup", ledger=recovered / "ledger"))
-    assert sorted((each.audit, each.offset) for each in found) == [
-        ("acknowledged", 1),
-        ("acknowledged", 3),
-    ]
+    assert sorted((each.audit, each.offset) for each in found) == [("acknowledged", 1), ("acknowledged", 3)]
 
 
 def test_a_move_is_not_blamed_for_an_accepted_loss(recovered):

@@ -103,9 +103,7 @@ def test_another_process_can_read_the_splits_of_a_ledger_in_s3(tmp_path, s3, mon
         read_ledgers([f"{s3}/absent"])
 
 
-def test_a_ledger_in_s3_is_found_without_a_listing_and_not_blamed_for_an_outage(
-    tmp_path, s3, s3_proxy, monkeypatch
-):
+def test_a_ledger_in_s3_is_found_without_a_listing_and_not_blamed_for_an_outage(tmp_path, s3, s3_proxy, monkeypatch):
     path = write_ledger(tmp_path / "a.jsonl", ledger_rows(build_author(), 3))
     open_s3(s3).write("a.jsonl", Path(path).read_bytes())
     assert read_ledgers([f"{s3}/a.jsonl"]).splits

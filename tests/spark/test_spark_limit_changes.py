@@ -22,10 +22,7 @@ CASES = {
     "restated after a gap": ([mark("began", 5), limit(9, 5)], []),
     "a gap in another group": ([mark("began", 5, group=2)], []),
     "moved in a gap": ([limit(9, 3, group=2), mark("began", 5)], []),
-    "moved and then reset in a gap": (
-        [limit(9, 2, group=2), mark("departed", 3), mark("began", 5, group=2)],
-        [(5, 0)],
-    ),
+    "moved and then reset in a gap": ([limit(9, 2, group=2), mark("departed", 3), mark("began", 5, group=2)], [(5, 0)]),
     "created again": ([limit(0, 3, queue=2)], [(3, 0)]),
     "deleted in a gap": ([limit(4, 3, group=2, queue=2), mark("began", 5)], [(3, 4)]),
 }

@@ -225,17 +225,13 @@ def planned(options):
 
 
 @pytest.mark.parametrize("messages", [0, 20])
-@pytest.mark.parametrize(
-    "options", [{}, {"minPartitions": "5"}, {"endingTimestamp": "2999-01-01T00:00Z"}]
-)
+@pytest.mark.parametrize("options", [{}, {"minPartitions": "5"}, {"endingTimestamp": "2999-01-01T00:00Z"}])
 def test_a_reused_plan_reads_what_the_queue_holds_now(cluster, messages, options):
     name = cluster.queue(messages, partitions=2, retain="log")
     query = planned(cluster.options(name, **options))
     assert query() == list(range(messages))
     cluster.client.update_queue(name, partitions=5)
-    until(
-        lambda: cluster.fill(name, range(7)) or cluster.messages(name)[-1].partition > 1, every=0.02
-    )
+    until(lambda: cluster.fill(name, range(7)) or cluster.messages(name)[-1].partition > 1, every=0.02)
     assert query() == sorted(cluster.numbers(name))
     cluster.expire(name)
     cluster.fill(name, range(50, 60))
@@ -420,9 +416,7 @@ def local_time_of_the_last_message(cluster, name, zone):
 
 
 @pytest.mark.parametrize("zone", ["America/New_York", "Asia/Kolkata"])
-def test_a_batch_read_takes_a_time_without_an_offset_in_the_sessions_zone(
-    cluster, monkeypatch, zone
-):
+def test_a_batch_read_takes_a_time_without_an_offset_in_the_sessions_zone(cluster, monkeypatch, zone):
     """The planner does not know the zone. In UTC, the New York time precedes a removed message."""
     name = cluster.queue(1, retain="log")
     cluster.expire(name)

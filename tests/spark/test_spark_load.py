@@ -132,12 +132,7 @@ def test_latencies_between_generators_with_wrong_clocks(cluster, tmp_path, shift
 def test_a_lost_consumer_ends_the_run_without_figures_and_without_queues(cluster):
     spark = ProcessSpark("", "")
     with pytest.raises(RaftqError, match=r"Spark executor was lost, so there is no result"):
-        run(
-            spark,
-            cluster.url,
-            Workload(rate=50, seconds=600),
-            on_second=lambda _: spark.processes[1].kill(),
-        )
+        run(spark, cluster.url, Workload(rate=50, seconds=600), on_second=lambda _: spark.processes[1].kill())
     assert not cluster.client.list_queues()
 
 
@@ -158,12 +153,7 @@ def test_an_executor_without_this_raftq_is_named(cluster, prelude, reason):
 @pytest.mark.cluster
 def test_a_task_that_never_joins_is_not_awaited_forever(cluster):
     with pytest.raises(RaftqError, match="started only 0 of 1 generator within"):
-        run(
-            ProcessSpark("import time; time.sleep(600)"),
-            cluster.url,
-            generators=1,
-            wait_seconds=0.3,
-        )
+        run(ProcessSpark("import time; time.sleep(600)"), cluster.url, generators=1, wait_seconds=0.3)
 
 
 def test_a_loopback_cluster_is_refused_only_for_executors_on_other_machines():
@@ -171,9 +161,7 @@ def test_a_loopback_cluster_is_refused_only_for_executors_on_other_machines():
     check_reach(local, "here", own="192.0.2.1", other="192.0.2.1")
     check_reach(local, "here", own="127.0.1.1", other="127.0.0.1")
     check_reach("raftq://192.0.2.9", "there", own="192.0.2.1", other="192.0.2.2")
-    with pytest.raises(
-        InvalidArgument, match="on there cannot reach the cluster at localhost:7400"
-    ):
+    with pytest.raises(InvalidArgument, match="on there cannot reach the cluster at localhost:7400"):
         check_reach(local, "there", own="192.0.2.1", other="192.0.2.2")
 
 
@@ -201,9 +189,7 @@ def test_a_repeated_task_or_a_wrong_key_is_turned_away_and_silence_is_a_loss(mon
             monkeypatch.setattr(link, "SILENCE_SECONDS", 0.05)
             first.write("of the first")
             assert await channel.receive() == "of the first"
-            with pytest.raises(
-                RaftqError, match=r"executor was lost.* on there is gone: it was silent"
-            ):
+            with pytest.raises(RaftqError, match=r"executor was lost.* on there is gone: it was silent"):
                 await channel.receive()
             for stream in streams:
                 stream.close()

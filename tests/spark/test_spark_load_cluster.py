@@ -21,12 +21,7 @@ from spark_wrong_clock import wrong_clock
 
 from raftq.spark.session import python_path
 
-pytestmark = [
-    pytest.mark.soak,
-    pytest.mark.spark,
-    pytest.mark.together("standalone"),
-    pytest.mark.timeout(900),
-]
+pytestmark = [pytest.mark.soak, pytest.mark.spark, pytest.mark.together("standalone"), pytest.mark.timeout(900)]
 PASSWORD = "a-planted-password"
 SHIFTS = {"ahead": 3_600, "behind": -600}
 
@@ -66,9 +61,7 @@ def load(site, name, *options):
 
 
 def wait_until_measuring(running, log):
-    until(
-        lambda: " measure " in log.read_text() or running.poll() is not None, seconds=300, every=0.2
-    )
+    until(lambda: " measure " in log.read_text() or running.poll() is not None, seconds=300, every=0.2)
     assert running.poll() is None, log.read_text()[-9000:]
 
 

@@ -61,10 +61,7 @@ def check_report(monkeypatch, root, **options):
     """Returns the report, and how many intervals it and a full replay took."""
     report = analyze(root, slo=2, **options)
     expected = in_full(monkeypatch, lambda: analyze(root, slo=2, **options))
-    assert (
-        replace(report, intervals_replayed=expected.intervals_replayed).to_map()
-        == expected.to_map()
-    )
+    assert replace(report, intervals_replayed=expected.intervals_replayed).to_map() == expected.to_map()
     return report, report.intervals_replayed, expected.intervals_replayed
 
 
@@ -297,12 +294,7 @@ def test_damage_that_hides_the_past_of_a_message_is_one_gap(pasts, tmp_path):
 
 def test_ranges_beyond_the_limit_keep_their_widest_holes():
     starts, stops = np.array([[50, 0, 3, 4, 10], [51, 1, 6, 5, 12]])
-    assert offset_ranges.covering(starts, stops, limit=9).tolist() == [
-        [0, 1],
-        [3, 6],
-        [10, 12],
-        [50, 51],
-    ]
+    assert offset_ranges.covering(starts, stops, limit=9).tolist() == [[0, 1], [3, 6], [10, 12], [50, 51]]
     assert offset_ranges.covering(starts, stops, limit=2).tolist() == [[0, 12], [50, 51]]
 
 

@@ -63,9 +63,7 @@ def test_a_stream_and_its_checkpoint_continue_across_moves(cluster):
         move(cluster, name)
         cluster.fill(name, range(15, 20))
         checkpoint = json.loads(json.dumps(end))
-        tasks = restarted.partitions(
-            checkpoint, restarted.latestOffset(checkpoint, ReadAllAvailable())
-        )
+        tasks = restarted.partitions(checkpoint, restarted.latestOffset(checkpoint, ReadAllAvailable()))
         assert numbers(rows_of(restarted, tasks)) == list(range(10, 20))
     finally:
         running.stop()

@@ -58,11 +58,7 @@ def test_an_outage_that_only_blocks_a_sender_is_a_finding(tmp_path, fault, cause
     [finding] = findings_of(fault, tmp_path, pause=pause, max_messages=1_000)
     assert (finding.kind, finding.causes) == ("outage", [cause])
     # The first sends time out. Only steady traffic shows that the outage began with them.
-    assert (
-        (STOP - START if pause < SLO else SLO)
-        <= finding.stop - finding.start
-        < STOP - START + pause + 5
-    )
+    assert (STOP - START if pause < SLO else SLO) <= finding.stop - finding.start < STOP - START + pause + 5
     assert finding.facts.breakdown.baseline.stop <= finding.start
 
 

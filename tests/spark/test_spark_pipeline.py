@@ -110,18 +110,10 @@ def test_a_standalone_cluster_that_loses_a_task_and_a_leader(tmp_path):
             assert sorted(int(each.body) for each in stored) == list(range(2000))
     result = json.loads((tmp_path / "result.json").read_text())
     check_settings(result.pop("settings"), SITE_SETTINGS)
-    assert result == {
-        "audit": "passed",
-        "exported": 4000,
-        "verified": True,
-        "tasks": 2,
-        "resumed": 0,
-    }
+    assert result == {"audit": "passed", "exported": 4000, "verified": True, "tasks": 2, "resumed": 0}
     assert "unknown option 'misspelled'" in log.read_text()
     for name in ("worker1", "worker2"):
-        assert any(
-            "Finished task" in path.read_text() for path in (tmp_path / name).rglob("stderr")
-        )
+        assert any("Finished task" in path.read_text() for path in (tmp_path / name).rglob("stderr"))
 
 
 @pytest.mark.soak
@@ -136,10 +128,7 @@ def test_a_lost_executor_changes_no_result(tmp_path):
         work(world, 10, partitions=1)
         archive(world, store := MemoryStore(), sizes=IntervalSizes(interval_entries=15))
     write_store(store, tmp_path / "archive")
-    with (
-        standalone(tmp_path, ["worker"], settings) as master,
-        live_cluster(tmp_path / "data") as cluster,
-    ):
+    with standalone(tmp_path, ["worker"], settings) as master, live_cluster(tmp_path / "data") as cluster:
         for ledger in ("rotated-before.jsonl", "rotated-meanwhile.jsonl"):
             with raftq.Client(cluster.url, ledger=tmp_path / ledger) as client:
                 name = cluster.queue(partitions=2, retain="log")
@@ -194,8 +183,7 @@ def test_a_submitted_job_at_a_site(tmp_path):
 def test_this_versions_spark_submit_is_recognized(tmp_path):
     home, job, log = Path(pyspark.__file__).parent, tmp_path / "job.py", tmp_path / "driver.log"
     job.write_text(
-        "from raftq.spark.engines import engine_for_master\n"
-        "assert engine_for_master('auto', 'local[2]') == 'spark'"
+        "from raftq.spark.engines import engine_for_master\nassert engine_for_master('auto', 'local[2]') == 'spark'"
     )
     submit = (home / "bin" / "spark-submit", "--master", "local-cluster[1,1,1024]")
     variables = {
@@ -215,11 +203,7 @@ def check_settings(found, expected):
 def stalled_task(directory, driver):
     """The process id of the writing task that waits to be killed."""
     marker = directory / "stalled"
-    until(
-        lambda: driver.poll() is not None or (marker.exists() and marker.read_text()),
-        seconds=300,
-        every=0.02,
-    )
+    until(lambda: driver.poll() is not None or (marker.exists() and marker.read_text()), seconds=300, every=0.02)
     assert driver.poll() is None, (directory / "driver.log").read_text()[-5000:]
     return int(marker.read_text())
 

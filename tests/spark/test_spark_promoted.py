@@ -185,9 +185,7 @@ def test_the_audit_accepts_a_gap_whose_record_an_older_node_has_lost(tmp_path, m
             await replace_subscriptions(west)
 
     monkeypatch.setattr(SkippedOffsets, "record", lambda *_: None)
-    tuning = Tuning(
-        snapshot_entries=20, sizes=Sizes(segment_bytes_first=32_768, segment_bytes_max=32_768)
-    )
+    tuning = Tuning(snapshot_entries=20, sizes=Sizes(segment_bytes_first=32_768, segment_bytes_max=32_768))
     monkeypatch.setattr("raftq.embedded.runtime.read_tuning", lambda *_: tuning)
     with Node(data=tmp_path / "east") as primary, Node(data=tmp_path / "west") as standby:
         asyncio.run(promote())

@@ -245,12 +245,7 @@ def test_truncated_entries_are_not_shown(tmp_path, author):
 
 def test_entries_behind_the_mark_are_given_as_unmarked(tmp_path, author):
     write_replica(tmp_path / "n1", author.entries, commit=author.entries[1])
-    assert rows(tmp_path, "entries", ["index", "marked"]) == [
-        (1, True),
-        (2, True),
-        (3, False),
-        (4, False),
-    ]
+    assert rows(tmp_path, "entries", ["index", "marked"]) == [(1, True), (2, True), (3, False), (4, False)]
 
 
 def test_a_mark_counts_for_the_replicas_whose_chain_confirms_it(tmp_path, author):

@@ -21,9 +21,7 @@ class ConnectSession:
 
 
 @pytest.mark.parametrize("where", [{"spark": ConnectSession()}, {"master": "sc://"}])
-@pytest.mark.parametrize(
-    ("job", "paths"), [(usage, 1), (export, 2), (replay, 2), (audit_mirror, 3)]
-)
+@pytest.mark.parametrize(("job", "paths"), [(usage, 1), (export, 2), (replay, 2), (audit_mirror, 3)])
 def test_spark_connect(job, paths, where, tmp_path):
     with pytest.raises(InvalidArgument, match="through Spark Connect, which has no RDD API"):
         job(*[tmp_path / "new"] * paths, **where)

@@ -285,9 +285,7 @@ def erased(tmp_path_factory):
     def has_erased_again():
         return stored_offsets(world, "state") == RETAINED[1:] and not stored_offsets(world, "jobs")
 
-    with ServerCluster(
-        groups=2, tuning=replace(SHORT_LOGS, erase_within_micros=4 * SECOND)
-    ) as world:
+    with ServerCluster(groups=2, tuning=replace(SHORT_LOGS, erase_within_micros=4 * SECOND)) as world:
         world.carry_out(fill, ledger=root / "ledger")
         run_until(world, lambda: is_split(world))
         save(world, root / "split")
@@ -308,8 +306,7 @@ def run_until(world, condition):
 
 
 @pytest.mark.parametrize(
-    ("source", "retained", "dead_letters"),
-    [("split", RETAINED, DEAD_LETTERS), ("moved", RETAINED[1:], [])],
+    ("source", "retained", "dead_letters"), [("split", RETAINED, DEAD_LETTERS), ("moved", RETAINED[1:], [])]
 )
 def test_the_early_truncation_of_erasure_is_no_loss(erased, source, retained, dead_letters):
     found, figures = audited(erased / source, erased / "ledger", machine_entries_max=0)
@@ -354,7 +351,5 @@ def test_a_whole_history_has_removed_messages_and_their_discards(tmp_path):
     events = read(source, "events", ["event", "offset", "reason"], queue="state")
     reasons = {row["offset"]: row["reason"] for row in events if row["event"] == "discarded"}
     assert reasons.pop(DELETED) == "key_deleted"
-    assert reasons == {
-        offset: "superseded" for offset in range(SENT) if offset not in (*RETAINED, DELETED)
-    }
+    assert reasons == {offset: "superseded" for offset in range(SENT) if offset not in (*RETAINED, DELETED)}
     assert len(exported(source, "state")) == SENT

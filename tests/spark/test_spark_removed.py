@@ -215,9 +215,7 @@ def test_a_message_whose_record_of_duplicates_is_gone_is_a_loss(world):
     async def scenario(client):
         await client.create_queue("log", dedup_window=3_600, **LOG)
         await client.send_many("log", [b"0", b"1", b"2"], dedup_id=[None, "a", "b"])
-        records_from_2 = patch(
-            "raftq.client.reading.duplicates.ReaderDuplicates.learn", return_value=2
-        )
+        records_from_2 = patch("raftq.client.reading.duplicates.ReaderDuplicates.learn", return_value=2)
         with records_from_2, pytest.raises(OffsetOutOfRange, match="offsets 1 to 1"):
             await query(world, client, skipDuplicates="true")
 
@@ -329,9 +327,7 @@ def test_an_export_and_a_replay_have_a_key_that_is_overwritten_meanwhile(world, 
 
 
 @pytest.mark.parametrize("file_bytes", [1, export_files.FILE_BYTES])
-def test_a_repeated_export_task_knows_what_its_first_attempt_left_out(
-    world, tmp_path, monkeypatch, file_bytes
-):
+def test_a_repeated_export_task_knows_what_its_first_attempt_left_out(world, tmp_path, monkeypatch, file_bytes):
     monkeypatch.setattr(export_files, "FILE_BYTES", file_bytes)
 
     async def scenario(client):
@@ -363,10 +359,7 @@ def test_a_recording_keeps_its_end_if_nothing_is_removed_meanwhile(world):
 
 def coverage(source, target, runs, holes):
     """Each side is its end, and the ranges that are removed there."""
-    sides = [
-        mirror_audit._PartitionOffsets(range(end), OffsetSet(ranges))
-        for end, ranges in (source, target)
-    ]
+    sides = [mirror_audit._PartitionOffsets(range(end), OffsetSet(ranges)) for end, ranges in (source, target)]
     return mirror_audit.check_partition(*sides, runs, holes=holes, complete_from=0)
 
 
@@ -380,9 +373,7 @@ def test_the_mirror_audit_leaves_out_what_either_side_has_removed(world):
         await world.remove([2, 5], name="copy")
         sides = [(client, await client.queue_info(name)) for name in ("log", "copy")]
         producer = producer_id(await producer_name(*sides[0]))
-        found, runs = await MirrorComparison(*sides, partition=0, producer=producer).run(
-            range(len(LEFT))
-        )
+        found, runs = await MirrorComparison(*sides, partition=0, producer=producer).run(range(len(LEFT)))
         assert found == {"matched": len(LEFT) - 3, "unverified": 1}
         source = END, (await client.removed(sides[0][1], 0, range(END))).ranges
         target = len(LEFT), [(2, 3), (5, 6)]

@@ -48,10 +48,7 @@ def no_jvm(monkeypatch):
 
 
 def contents(cluster, name):
-    return [
-        (each.partition, each.key, each.body, each.headers, each.timestamp)
-        for each in cluster.messages(name)
-    ]
+    return [(each.partition, each.key, each.body, each.headers, each.timestamp) for each in cluster.messages(name)]
 
 
 def exported(path):
@@ -77,9 +74,7 @@ def run(*arguments):
 
 @pytest.mark.parametrize("kind", ["cluster", "directories", "export"])
 def test_the_target_holds_what_the_source_held(source, target, tmp_path, kind):
-    name = source.queue(
-        300, partitions=3, compression="zstd", priorities=3, dedup_window=60, max_messages=9999
-    )
+    name = source.queue(300, partitions=3, compression="zstd", priorities=3, dedup_window=60, max_messages=9999)
     for _ in range(2):
         headers = {"bytes": b"\xff", "flag": True, "none": None}
         source.client.send(name, b"", headers=headers, priority=2, dedup_id="x", timestamp=5.0)
@@ -89,11 +84,7 @@ def test_the_target_holds_what_the_source_held(source, target, tmp_path, kind):
     assert (report.messages, report.created, report.verified) == (302, [name], True)
     assert contents(target, name) == contents(source, name)
     made = target.client.describe_queue(name)
-    assert (made.ready, made.config["compression"], made.config.get("max_messages")) == (
-        301,
-        "zstd",
-        None,
-    )
+    assert (made.ready, made.config["compression"], made.config.get("max_messages")) == (301, "zstd", None)
     priorities = read(target.options(name), live.types.StructType().add("priority", "integer"))
     assert priorities.count({"priority": 2}) == 2
 
@@ -312,9 +303,7 @@ def test_an_export_fits_on_a_fresh_volume(source, target, tmp_path):
 def test_refusals(source, target, tmp_path):
     name = source.queue(1)
     with pytest.raises(Busy):
-        export(
-            source.url, tmp_path, queues=[name], progress=lambda *_: export(source.url, tmp_path)
-        )
+        export(source.url, tmp_path, queues=[name], progress=lambda *_: export(source.url, tmp_path))
     for origin in (source.url, source.data, tmp_path):
         with pytest.raises(raftq.QueueNotFound, match="absent"):
             replay(origin, target.url, queues=["absent"])
@@ -385,11 +374,7 @@ def test_queues_that_disappear_during_an_export_are_warnings(tmp_path):
         (recreate, ClusterMismatch, "url"),
         (recreate, ClusterMismatch, "data"),
         (lambda cluster, name: cluster.expire(name), raftq.OffsetOutOfRange, "url"),
-        (
-            lambda cluster, name: cluster.client.delete_queue(name, force=True),
-            raftq.QueueNotFound,
-            "url",
-        ),
+        (lambda cluster, name: cluster.client.delete_queue(name, force=True), raftq.QueueNotFound, "url"),
     ],
 )
 def test_one_queue_fails_after_the_others_are_exported(source, tmp_path, change, error, origin):

@@ -22,9 +22,7 @@ def overload(arrivals, capacities, *, late_from, queue="jobs", subscription="def
     for step, (arrived, capacity) in enumerate(zip(arrivals, capacities, strict=True)):
         handled = min(backlog + arrived, capacity)
         backlog += arrived - handled
-        timeline.append(
-            Bucket(START + step * STEP, STEP, arrived, handled=handled, backlog_at_end=backlog)
-        )
+        timeline.append(Bucket(START + step * STEP, STEP, arrived, handled=handled, backlog_at_end=backlog))
     stop = max(bucket.stop for bucket in timeline if bucket.backlog_at_end)
     return Overload(queue, subscription, Stretch(START + late_from * STEP + 1, stop), timeline)
 
@@ -62,9 +60,7 @@ def test_the_factor_follows_from_the_time_in_which_the_backlog_grew(arrivals, ca
 
 def test_the_factor_is_of_the_usual_consumers_if_some_were_missing():
     found = overload([30] * 30, [40, *[10] * 4, *[40] * 25], late_from=1)
-    timeline = [
-        bucket._replace(sessions=1 if bucket.handled == 10 else 4) for bucket in found.timeline
-    ]
+    timeline = [bucket._replace(sessions=1 if bucket.handled == 10 else 4) for bucket in found.timeline]
     assert values("--consumers", found._replace(timeline=timeline)) == ["jobs~default=1.5x"]
 
 
@@ -85,9 +81,7 @@ def test_there_is_no_command_without_a_handling_time_or_a_name():
     assert values("--consumers", unhandled, tripled(queue="other")) == ["other~default=4x"]
 
 
-@pytest.mark.parametrize(
-    "archive", ["/a b/it's", "/$(touch x)/`touch y`;*", '/"a" > b', "~/{a,b}!", "s3://bucket/é&"]
-)
+@pytest.mark.parametrize("archive", ["/a b/it's", "/$(touch x)/`touch y`;*", '/"a" > b', "~/{a,b}!", "s3://bucket/é&"])
 def test_a_shell_passes_every_word_on_as_it_is(archive, tmp_path):
     command, _reason = replay_command(archive, [tripled()], slo_seconds=30)
     script = 'raftq() { printf "%s\\n" "$@"; }; ' + command

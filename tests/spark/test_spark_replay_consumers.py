@@ -48,20 +48,12 @@ class MadeUp:
         """Every message is handled for a millisecond. One whose body `dies` fails twice."""
         attempts = []
         for message in self.cluster.messages(queue, keys):
-            for number, outcome in enumerate(
-                ["nacked", "dead"] if dies(message.body) else ["acked"]
-            ):
+            for number, outcome in enumerate(["nacked", "dead"] if dies(message.body) else ["acked"]):
                 due = delay_us + 2_000 * number
                 times = {"sent": 0, "due": due, "delivered": due, "ended": due + 1_000}
-                attempts.append(
-                    RecordedAttempt(
-                        message.partition, message.offset, outcome, **times, handling=1_000
-                    )
-                )
+                attempts.append(RecordedAttempt(message.partition, message.offset, outcome, **times, handling=1_000))
         self.blocks.setdefault(queue, []).append(pack(queue, subscription, attempts))
-        self.subscriptions.append(
-            playing.RecordedSubscription(queue, subscription, len(attempts), 50_000, slots=1)
-        )
+        self.subscriptions.append(playing.RecordedSubscription(queue, subscription, len(attempts), 50_000, slots=1))
 
     def map(self, task, parts):
         """One task at a time, as on a Spark with fewer cores than it promised."""
@@ -115,16 +107,13 @@ def test_each_subscription_fails_on_its_own_messages(cluster, made_up):
     assert dead_bodies(cluster, f"copy-{first}", "audit") == [7]
     assert dead_bodies(cluster, f"copy-{second}") == [3, 11]
     assert sorted(
-        (one.messages, one.recorded.attempts, one.replayed.attempts, one.replayed.dead)
-        for one in report.subscriptions
+        (one.messages, one.recorded.attempts, one.replayed.attempts, one.replayed.dead) for one in report.subscriptions
     ) == [(20, 21, 21, 1), (20, 22, 22, 2), (20, 24, 24, 4)]
     made = cluster.client.describe_queue(f"copy-{first}")
     assert set(made.subscriptions) == {"default", "audit"}
     assert made.options.items() >= {"backoff": 60, "max_in_flight": 50, "delivery_limit": 2}.items()
     assert cluster.client.describe_queue(f"copy-{unconsumed}").ready == 3
-    assert report.notes == [
-        f"no consumers were played for queue {unconsumed!r}, which had no deliveries"
-    ]
+    assert report.notes == [f"no consumers were played for queue {unconsumed!r}, which had no deliveries"]
 
 
 @pytest.mark.parametrize("forwards", [False, True])
@@ -341,13 +330,8 @@ def test_commands(made_up, tmp_path):
         assert ["recorded", "1", "7", "1"] in lines
         assert ["replayed", "2", "7", "1"] in lines
         assert f"Backlog of a-{name}" in plot.read_text()
-        report = json.loads(
-            run("replay", cluster.data, *options, "--prefix", "b-", "--json").stdout
-        )
-        assert report["subscriptions"][0]["replayed"]["backlog"][0].keys() == {
-            "seconds",
-            "messages",
-        }
+        report = json.loads(run("replay", cluster.data, *options, "--prefix", "b-", "--json").stdout)
+        assert report["subscriptions"][0]["replayed"]["backlog"][0].keys() == {"seconds", "messages"}
 
 
 @pytest.mark.soak_cases("url", "data")
@@ -374,19 +358,9 @@ def test_recorded_consumers_are_played_on_spark(cluster, spark, kind, tmp_path):
     until(lambda: client.describe_queue(crashed).dead)
     assert run("archive", tmp_path, "--url", cluster.url).exit_code == 0
     span = {"since": begun} if kind == "archive" else {}
-    source = {"archive": tmp_path, "url": Connection.resolve(cluster.url), "data": cluster.data}[
-        kind
-    ]
+    source = {"archive": tmp_path, "url": Connection.resolve(cluster.url), "data": cluster.data}[kind]
     report = copy(
-        cluster,
-        name,
-        crashed,
-        source=source,
-        speed=100,
-        consumers=2,
-        recorded_consumers=3,
-        spark=spark,
-        **span,
+        cluster, name, crashed, source=source, speed=100, consumers=2, recorded_consumers=3, spark=spark, **span
     )
     assert (report.verified, report.messages) == (True, 10)
     assert dead_bodies(cluster, f"copy-{name}") == dead_bodies(cluster, name) == [0, 3, 6]

@@ -11,13 +11,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 from raftq.spark.pipeline.consumers import figures, recorded
 from raftq.spark.pipeline.consumers.handling_times import busy_slots, estimate
 from raftq.spark.pipeline.consumers.key_order import key_contention
-from raftq.spark.pipeline.consumers.scripts import (
-    RecordedAttempt,
-    ScriptAction,
-    ScriptStep,
-    own_delay,
-    script_of,
-)
+from raftq.spark.pipeline.consumers.scripts import RecordedAttempt, ScriptAction, ScriptStep, own_delay, script_of
 
 MS = 1_000
 
@@ -66,9 +60,7 @@ def test_the_slots_of_a_consumer_are_found(slots, prefetch, is_constant):
     attempts = consumed(times, slots=slots, prefetch=prefetch)
     # One slot in twenty hardly changes the order in which messages end.
     assert busy_slots(estimate(attempts)) == pytest.approx(slots, rel=0.15)
-    errors = [
-        abs(found - true) for found, true in zip(handling_times(attempts), times, strict=True)
-    ]
+    errors = [abs(found - true) for found, true in zip(handling_times(attempts), times, strict=True)]
     assert fmean(errors) < (10 if slots == 20 else 0.01)
 
 
@@ -128,9 +120,7 @@ def test_the_tasks_of_spark_do_not_divide_a_subscription(spark):
     session = spark.newSession()
     session.conf.set("spark.sql.shuffle.partitions", 2)
     try:
-        rows = session.createDataFrame(
-            list(zip(*(table | names).values(), strict=True)), [*table, *names]
-        )
+        rows = session.createDataFrame(list(zip(*(table | names).values(), strict=True)), [*table, *names])
         [block] = recorded.blocks_of(rows).collect()
     finally:
         # Creating a DataFrame activates its session. Later tests need the shared one to be active.
@@ -151,14 +141,8 @@ def played(*attempts, speed=1):
 
 def test_a_script_fails_where_the_recording_did():
     failed = attempt(0, 20, "nacked", handling=20)
-    assert played(failed, attempt(150, 160, due=120, handling=10), speed=10) == [
-        ("NACK", 20, 100),
-        ("ACK", 10, 0),
-    ]
-    assert played(failed, attempt(20, 25, "dead", due=20, handling=5)) == [
-        ("NACK", 20, 0),
-        ("DEAD_LETTER", 5, 0),
-    ]
+    assert played(failed, attempt(150, 160, due=120, handling=10), speed=10) == [("NACK", 20, 100), ("ACK", 10, 0)]
+    assert played(failed, attempt(20, 25, "dead", due=20, handling=5)) == [("NACK", 20, 0), ("DEAD_LETTER", 5, 0)]
 
 
 @pytest.mark.parametrize("outcome", ["requeued", "given back"])
@@ -215,12 +199,10 @@ def test_figures_stay_small_and_keep_the_peak(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("step", "key", "is_in_turn"),
-    [(100, b"hot", True), (90, b"hot", True), (25, b"hot", False), (100, None, False)],
+    ("step", "key", "is_in_turn"), [(100, b"hot", True), (90, b"hot", True), (25, b"hot", False), (100, None, False)]
 )
 def test_keys_were_taken_in_turn_unless_their_handling_overlapped(step, key, is_in_turn):
     attempts = [
-        attempt(1, n * step + 100, due=1, handling=100, key=key)._replace(started=n * step * MS)
-        for n in range(1, 20)
+        attempt(1, n * step + 100, due=1, handling=100, key=key)._replace(started=n * step * MS) for n in range(1, 20)
     ]
     assert key_contention(attempts).is_in_turn == is_in_turn

@@ -79,9 +79,7 @@ def random_options(chance):
         choices["reorder_window"] = (WINDOW,)
     else:
         choices |= {"priorities": (3,), "delay": (0.05,)}
-    options = {
-        name: chance.choice(values) for name, values in choices.items() if chance.random() < 0.5
-    }
+    options = {name: chance.choice(values) for name, values in choices.items() if chance.random() < 0.5}
     return {"ordering": ordering, **options}
 
 
@@ -149,9 +147,7 @@ class Twin:
         return found
 
 
-@pytest.mark.parametrize(
-    "seeds", [range(12), pytest.param(range(12, 150), marks=pytest.mark.soak, id="many")]
-)
+@pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 150), marks=pytest.mark.soak, id="many")])
 def test_twins(cluster, tmp_path, seeds):
     twins = [Twin(cluster, seed) for seed in seeds]
     for _ in range(3):
@@ -281,8 +277,7 @@ def block_of(messages, first=0):
     """Messages as (log time, body, dedup id, timestamp)."""
     stored = [
         StoredBatch(
-            *(0, offset, log_time),
-            batch.encode([body], queue=1, partition=0, dedup_hashes=[dedup], times=timestamp),
+            *(0, offset, log_time), batch.encode([body], queue=1, partition=0, dedup_hashes=[dedup], times=timestamp)
         )
         for offset, (log_time, body, dedup, timestamp) in enumerate(messages, first)
     ]
@@ -294,10 +289,7 @@ def block_of(messages, first=0):
 def test_an_id_whose_first_use_may_be_gone_hides_only_equal_messages(first, expected):
     sent = zip((1, 2, 9, 11, 12), (b"a", b"a", b"b", b"b", b"c"), strict=True)
     block = block_of([(at, body, b"x" * 16, 1) for at, body in sent], first)
-    assert (
-        DuplicateMarker(10, None, has_one_window=True).mark(block)[IS_REPEAT].to_pylist()
-        == expected
-    )
+    assert DuplicateMarker(10, None, has_one_window=True).mark(block)[IS_REPEAT].to_pylist() == expected
 
 
 def test_an_id_is_sent_again_only_when_the_target_surely_knows_or_has_forgotten_it():

@@ -53,10 +53,7 @@ def files(url):
 
 
 def exported(url):
-    tables = [
-        pq.read_table(io.BytesIO(open_store(url).read(name)), use_threads=False)
-        for name in files(url)
-    ]
+    tables = [pq.read_table(io.BytesIO(open_store(url).read(name)), use_threads=False) for name in files(url)]
     return sorted(int(body) for table in tables for body in table["body"].to_pylist())
 
 

@@ -98,10 +98,7 @@ def test_tables_serve_any_span_queue_and_slo(varied, tmp_path):
     _, replayed = run(varied.root, tables=tmp_path, queues="jobs")
     assert replayed > 4
     run(varied.root, tables=tmp_path)
-    for options in (
-        {"slo": 0.5},
-        {"slo": 3, "since": varied.end - 40, "until": varied.end - 12, "queues": "jobs"},
-    ):
+    for options in ({"slo": 0.5}, {"slo": 3, "since": varied.end - 40, "until": varied.end - 12, "queues": "jobs"}):
         expected, _ = run(varied.root, **options)
         report, replayed = run(varied.root, tables=tmp_path, **options)
         assert report == expected
@@ -137,9 +134,7 @@ def test_spark_starts_only_for_a_large_step_and_changes_nothing(step, spark, var
     assert starts == ([step] if step else [])
 
 
-def test_a_data_directory_needs_spark_only_if_it_is_large_or_a_cluster_is_named(
-    tmp_path, monkeypatch
-):
+def test_a_data_directory_needs_spark_only_if_it_is_large_or_a_cluster_is_named(tmp_path, monkeypatch):
     def lack_java(_master):
         raise SparkUnavailableError("no Java")
 
@@ -192,12 +187,7 @@ HARMS = {
 @pytest.mark.parametrize("harm", HARMS)
 def test_a_harmed_interval_is_replayed_and_saved_again(simple, tmp_path, harm):
     expected, _ = run(simple.root, tables=tmp_path)
-    for patterns in (
-        ["events/*"],
-        ["messages/*"],
-        ["*/*.sha256"],
-        ["ev*/*", "me*/*", "*/*.sha256"],
-    ):
+    for patterns in (["events/*"], ["messages/*"], ["*/*.sha256"], ["ev*/*", "me*/*", "*/*.sha256"]):
         for pattern in patterns:
             HARMS[harm](*sorted(tmp_path.glob(pattern))[1:3])
         assert run(simple.root, tables=tmp_path) == (expected, 1)
@@ -301,9 +291,7 @@ def test_a_slower_analysis_leaves_no_second_version_of_an_interval(growing, tmp_
 
 def access_in(directory):
     """The permissions of the group and of others that any file or folder has."""
-    return {
-        (path.is_dir(), stat.S_IMODE(path.stat().st_mode) & 0o077) for path in directory.rglob("*")
-    }
+    return {(path.is_dir(), stat.S_IMODE(path.stat().st_mode) & 0o077) for path in directory.rglob("*")}
 
 
 PRIVATE = {(True, 0), (False, 0)}
@@ -311,8 +299,7 @@ SHARED = {(True, 0o070), (False, 0o060)}
 
 
 @pytest.mark.parametrize(
-    ("mode", "umask", "access"),
-    [(None, 0o000, PRIVATE), (0o755, 0o000, PRIVATE), (0o770, 0o077, SHARED)],
+    ("mode", "umask", "access"), [(None, 0o000, PRIVATE), (0o755, 0o000, PRIVATE), (0o770, 0o077, SHARED)]
 )
 def test_only_a_group_writable_directory_shares_its_tables(simple, tmp_path, mode, umask, access):
     tables = tmp_path / "tables"
@@ -391,9 +378,7 @@ def test_a_log_whose_consumer_died_before_the_span_is_a_finding(tmp_path, interv
 
     with ServerCluster("n1", groups=1) as world:
         world.carry_out(scenario, seconds=300)
-        archive(
-            world, store := MemoryStore(), sizes=IntervalSizes(interval_entries=interval_entries)
-        )
+        archive(world, store := MemoryStore(), sizes=IntervalSizes(interval_entries=interval_entries))
     end = datetime.fromtimestamp(intervals(store, 1)[-1].end.log_time / 1e6, UTC)
     report = analyze(write_store(store, tmp_path), slo=5, since=end - timedelta(seconds=60))
     assert [problem.name for problem in report.findings] == ["abandoned"]

@@ -20,9 +20,7 @@ from raftq.spark.pipeline.consumers.slots import ConsumerSlots, ScriptedMessage
 
 
 def step(action=ScriptAction.ACK, seconds=0.0, *, retry=0.0, error=""):
-    return ScriptStep(
-        action, round(seconds * SECOND), error, round(retry * SECOND), 0, is_recorded=True
-    )
+    return ScriptStep(action, round(seconds * SECOND), error, round(retry * SECOND), 0, is_recorded=True)
 
 
 class Replay:
@@ -102,9 +100,7 @@ def test_the_recorded_slots_give_the_recorded_waits(name, tmp_path):
     handling = fmean(one.handling for one in truth.values())
     wait = fmean(one.started - one.sent for one in truth.values())
     slots = workload.processes * workload.slots
-    assert fmean(script[-1].hold for script in scripts) / SECOND == pytest.approx(
-        handling, rel=0.15, abs=0.001
-    )
+    assert fmean(script[-1].hold for script in scripts) / SECOND == pytest.approx(handling, rel=0.15, abs=0.001)
     assert busy_slots(one for of_message in by_message.values() for one in of_message) == slots
 
     async def scenario(replay, _admin):
@@ -129,9 +125,7 @@ def test_a_backlog_of_equal_jobs_is_not_taken_for_a_slot_for_each_prefetched_one
 
 
 def test_the_wait_behind_messages_of_other_groups_is_mostly_taken_off(tmp_path):
-    truth, attempts = record(
-        Workload(0.2, partitions=3, prefetch=10, messages=200, burst=150), tmp_path
-    )
+    truth, attempts = record(Workload(0.2, partitions=3, prefetch=10, messages=200, burst=150), tmp_path)
     estimated = [one.handling for one in estimate(attempts) if one.outcome == "acked"]
     in_flight = [one.ended - one.delivered for one in attempts]
     handling_us = fmean(one.handling for one in truth.values()) * SECOND
@@ -143,8 +137,7 @@ def test_the_wait_behind_messages_of_other_groups_is_mostly_taken_off(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("count", "options"),
-    [(3, {}), (20, {}), (3, {"partitions": 4}), (20, {"partitions": 4, "fair": True})],
+    ("count", "options"), [(3, {}), (20, {}), (3, {"partitions": 4}), (20, {"partitions": 4, "fair": True})]
 )
 def test_slots_hold_messages_for_their_handling_time(count, options):
     async def scenario(replay, admin):
@@ -181,12 +174,7 @@ def test_a_slow_delivery_rate_is_no_hang():
 def test_the_same_messages_die_whatever_the_limit_and_the_backoff(limit):
     fail = step(ScriptAction.NACK, 0.1, retry=4)
     die = step(ScriptAction.DEAD_LETTER, 0.1, error="boom")
-    scripts = [
-        [step()],
-        [fail, fail, die],
-        [fail, step(ScriptAction.NACK), fail, fail, step()],
-        [die],
-    ]
+    scripts = [[step()], [fail, fail, die], [fail, step(ScriptAction.NACK), fail, fail, step()], [die]]
 
     async def scenario(replay, admin):
         figures = await replay.run(4)
@@ -211,9 +199,7 @@ def test_a_message_is_held_beyond_the_time_limits_of_its_queue():
     simulate([[step(seconds=8)]], scenario, visibility_timeout=3, max_handling_time=5)
 
 
-@pytest.mark.parametrize(
-    ("options", "starts"), [({}, [0, 1, 2, 3]), ({"fair": True}, [0, 0, 0, 0])]
-)
+@pytest.mark.parametrize(("options", "starts"), [({}, [0, 1, 2, 3]), ({"fair": True}, [0, 0, 0, 0])])
 def test_keys_are_taken_in_turn_where_a_worker_would(options, starts):
     scripts = [[step(seconds=1)] for _ in range(4)]
     scripts[0] = [step(ScriptAction.NACK, 1), step(seconds=1)]

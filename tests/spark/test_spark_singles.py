@@ -59,9 +59,7 @@ def single_at(offset, *, group, index, chain):
 
 @pytest.mark.parametrize("offsets", [(0, 4), (4, 9)])
 @pytest.mark.parametrize(("producer", "present"), [(1, 2), (0, 0)])
-def test_the_singles_of_a_send_that_was_retried_after_a_move_are_known_by_their_producer(
-    offsets, producer, present
-):
+def test_the_singles_of_a_send_that_was_retried_after_a_move_are_known_by_their_producer(offsets, producer, present):
     load = StateLoad(queue=7, partition=0, index=90, chain=b"load")
     extent = LogExtent(held={}, loads={load}, bounds={}, unkept={})
     stored = [single_at(offset, group=SOURCE, index=5, chain=None) for offset in offsets]
@@ -88,9 +86,7 @@ def test_the_singles_of_a_send_that_was_retried_after_a_move_are_known_by_their_
     assert tally.figures["acknowledged", "unchecked"] == 10 - present
 
 
-@pytest.mark.parametrize(
-    ("producer", "sequence", "is_lost"), [(1, 24, False), (2, 24, True), (1, 34, True)]
-)
+@pytest.mark.parametrize(("producer", "sequence", "is_lost"), [(1, 24, False), (2, 24, True), (1, 34, True)])
 def test_a_single_of_another_send_does_not_hide_a_loss_from_a_backup(producer, sequence, is_lost):
     receipt = LedgerReceipt(start=10, stop=20, digest=123, producer=1, sequence=20)
     single = SimpleNamespace(count=1, header=SimpleNamespace(producer=producer, sequence=sequence))

@@ -53,10 +53,7 @@ def write(cluster, name, batches, version=0, **options):
 
 
 CONNECT = {"spark.job.tags": "SparkConnect_OperationTag_User__Session_1_Operation_2"}
-STREAM_SESSION = {
-    "spark.sql.cbo.enabled": "false",
-    "spark.sql.requireAllClusterKeysForDistribution": "false",
-}
+STREAM_SESSION = {"spark.sql.cbo.enabled": "false", "spark.sql.requireAllClusterKeysForDistribution": "false"}
 
 
 @pytest.fixture
@@ -148,9 +145,7 @@ def test_headers(cluster, column, expected):
 
 
 @pytest.mark.parametrize("encrypted", [False, True])
-def test_killed_tasks_store_each_row_once_in_whatever_order_rows_come(
-    cluster, encrypted, monkeypatch
-):
+def test_killed_tasks_store_each_row_once_in_whatever_order_rows_come(cluster, encrypted, monkeypatch):
     monkeypatch.setattr("raftq.spark.pipeline.writing.write_history._SEARCH_MESSAGES", 7)
     name, chance = cluster.queue(partitions=3, encrypted=encrypted), random.Random(2)
     if encrypted:
@@ -280,10 +275,7 @@ def test_a_retried_task_does_not_take_the_rows_of_other_tasks(cluster):
 def test_a_write_id_works_at_feature_level_1(tmp_path):
     with live_cluster(tmp_path, max_feature_level=1) as old:
         name = old.queue()
-        assert [write(old, name, [rows([1, 2])]) for _ in "12"] == [
-            WriteResult(2, 0),
-            WriteResult(0, 2),
-        ]
+        assert [write(old, name, [rows([1, 2])]) for _ in "12"] == [WriteResult(2, 0), WriteResult(0, 2)]
         unknown = QueueWriter(old.options(name, writeId="job"), SCHEMA)
         with pytest.raises(raftq.InvalidArgument, match="queryId"):
             unknown.write_task(iter([rows([1])]), "job", 0, 0, is_query_unknown=True)
@@ -391,9 +383,7 @@ def stalled_at_each_step(monkeypatch):
 
 
 @pytest.mark.parametrize("wakes", ["between tasks", "after the next version"])
-def test_a_late_task_stores_nothing_twice_wherever_it_stalled(
-    cluster, plan, run, monkeypatch, wakes
-):
+def test_a_late_task_stores_nothing_twice_wherever_it_stalled(cluster, plan, run, monkeypatch, wakes):
     """The repeat gives its rows to other task numbers."""
     name = cluster.queue()
     for query, stall in enumerate(stalled_at_each_step(monkeypatch)):
@@ -412,9 +402,7 @@ def test_a_late_task_stores_nothing_twice_wherever_it_stalled(
         assert stored == Counter({1: 2, 2: 1, 3: wakes == "after the next version"})
 
 
-def test_tasks_of_a_repeat_neither_fence_each_other_nor_share_new_rows(
-    cluster, plan, run, monkeypatch
-):
+def test_tasks_of_a_repeat_neither_fence_each_other_nor_share_new_rows(cluster, plan, run, monkeypatch):
     name = cluster.queue()
     for query, stall in enumerate(stalled_at_each_step(monkeypatch)):
         before = len(cluster.numbers(name))
@@ -479,9 +467,7 @@ def test_a_late_task_does_not_disturb_a_checkpoint_that_was_put_back(cluster, pl
     assert cluster.numbers(name) == [2, 0]
 
 
-def test_runs_are_ordered_although_the_clocks_of_their_drivers_differ(
-    cluster, plan, run, monkeypatch
-):
+def test_runs_are_ordered_although_the_clocks_of_their_drivers_differ(cluster, plan, run, monkeypatch):
     name = cluster.queue()
     with monkeypatch.context() as patch:
         patch.setattr(fencing, "time", SimpleNamespace(time_ns=lambda: 2 * time.time_ns()))
@@ -564,9 +550,7 @@ def test_an_incomplete_identity_is_refused(cluster, options):
 
 
 @pytest.mark.parametrize("location", ["checkpoints/one", "hdfs:/checkpoints/one"])
-def test_a_remote_checkpoint_does_not_depend_on_the_drivers_directory(
-    cluster, run, tmp_path, monkeypatch, location
-):
+def test_a_remote_checkpoint_does_not_depend_on_the_drivers_directory(cluster, run, tmp_path, monkeypatch, location):
     name = cluster.queue()
     monkeypatch.chdir(tmp_path)
     # Releases up to 0.5.0 resolved such a location in the driver's directory.

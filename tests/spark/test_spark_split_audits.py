@@ -125,9 +125,7 @@ def test_a_batch_beside_its_singles_is_listed_once(saved, tmp_path):
 
 @pytest.mark.parametrize("offset", [0, 7])
 @pytest.mark.parametrize("task_rows", [1, 1_000])
-def test_a_changed_single_differs_from_a_whole_batch(
-    saved, tmp_path, monkeypatch, offset, task_rows
-):
+def test_a_changed_single_differs_from_a_whole_batch(saved, tmp_path, monkeypatch, offset, task_rows):
     root = shutil.copytree(saved.kept, tmp_path / "data")
     split(root / "n2/group-2", altered=offset)
     monkeypatch.setattr("raftq.past.steps.TASK_ROWS", task_rows)

@@ -100,9 +100,7 @@ def test_a_subscription_that_joins_in_steps_waits_for_each_message_once():
     leader = Leader(partitions=1)
     leader.add(Command(encode_activate_level(levels.BACKLOGS_IN_STEPS.level)))
     leader.add(leader.command([b"x"] * 1_200, due=[0, 900 * SECOND] * 600))
-    subscribe = commands.encode_subscribe(
-        SESSIONLESS, queue=QUEUE, partition=0, subscription="late"
-    )
+    subscribe = commands.encode_subscribe(SESSIONLESS, queue=QUEUE, partition=0, subscription="late")
     entry = Author.add(leader, Command(subscribe))
     leader.machine.apply(Meta(entry.index, entry.term, entry.log_time, 0), subscribe, b"")
     late = leader.machine.partitions_of(QUEUE)[0].subscriptions["late"]

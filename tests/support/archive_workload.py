@@ -95,9 +95,7 @@ class Workload:
             if self.draw.random() < 0.5:
                 await message.ack()
             else:
-                await message.nack(
-                    **self.draw.choice([{}, {"delay": 1}, {"reject": True, "reason": "bad"}])
-                )
+                await message.nack(**self.draw.choice([{}, {"delay": 1}, {"reject": True, "reason": "bad"}]))
 
     async def transact(self):
         for message in [message for message in self.held if message.queue == "mail"][:1]:

@@ -23,9 +23,7 @@ class Damaged(Growing):
         self.dead, self.down = 1, ["n2", "n3"]
         if len(self.names) == 5:
             self.dead, self.down = next(
-                (lost[0], pair)
-                for pair in combinations(self.names, 2)
-                if len(lost := self.lost_without(*pair)) == 1
+                (lost[0], pair) for pair in combinations(self.names, 2) if len(lost := self.lost_without(*pair)) == 1
             )
         self.partition = self.groups_of("jobs").index(self.dead)
         self.key = next(

@@ -18,9 +18,7 @@ def pass_all(site, audit_from=None):
     group, partition = hosted(site)
     machine, bound = (
         group.machine,
-        TruncationBound(
-            partition.queue, partition=0, offset=0, passed=4, arrival=0, audit_from=audit_from
-        ),
+        TruncationBound(partition.queue, partition=0, offset=0, passed=4, arrival=0, audit_from=audit_from),
     )
     for header in (
         machine.activation_command(levels.KEPT_FILES),

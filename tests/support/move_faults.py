@@ -60,10 +60,7 @@ def importing(change):
         found = [(change(each) if each.base_offset == 4 else each, head) for each, head in found]
         return as_commands([each for each in found if each[0]], *rest)
 
-    with (
-        patch.object(pieces, "as_commands", changed),
-        patch.object(loading, "_check", lambda *_: ()),
-    ):
+    with patch.object(pieces, "as_commands", changed), patch.object(loading, "_check", lambda *_: ()):
         yield
 
 

@@ -20,9 +20,7 @@ from raftq.bench.brokers.processes import free_ports
 
 def find_programs():
     """The directory of the server's programs, or None. Debian keeps them off the PATH."""
-    found = shutil.which("initdb") or max(
-        Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None
-    )
+    found = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
     return found and Path(found).resolve().parent
 
 

@@ -57,9 +57,7 @@ def played(source, **options):
                     )
                     marker = markers.setdefault((name, number), new)
                     for block in blocks:
-                        messages.setdefault((name, number), []).extend(
-                            marker.mark(block).to_pylist()
-                        )
+                        messages.setdefault((name, number), []).extend(marker.mark(block).to_pylist())
 
     asyncio.run(play())
     assert not any(marker.is_doubtful for marker in markers.values())

@@ -125,11 +125,7 @@ class Disaster(ServerCluster):
 
     def follow_runbook(self, lost, **options):
         survivors = [name for name in self.names if name not in lost]
-        outcome = self.call(
-            recovering.recover_cluster(
-                self, self.operator, survivors=survivors, lost=lost, **options
-            )
-        )
+        outcome = self.call(recovering.recover_cluster(self, self.operator, survivors=survivors, lost=lost, **options))
         if outcome.is_whole:
             self.new_client()
         return outcome

@@ -32,11 +32,7 @@ def has_changed(world, victim):
 
 
 def _group_has_changed(world, victim, group):
-    leaders = [
-        node
-        for node in world.nodes.values()
-        if group in node.host.groups and node.host.groups[group].leading
-    ]
+    leaders = [node for node in world.nodes.values() if group in node.host.groups and node.host.groups[group].leading]
     if len(leaders) != 1:
         return False
     machine = leaders[0].metadata.machine

@@ -32,13 +32,9 @@ def variables(endpoint):
 def configure(monkeypatch, endpoint):
     """Replaces whatever this machine has, so that no request can leave it."""
     for name in list(os.environ):
-        if name.upper().startswith(("AWS_", "RAFTQ_S3_", "RAFTQ_BACKUP_")) or name.upper().endswith(
-            "_PROXY"
-        ):
+        if name.upper().startswith(("AWS_", "RAFTQ_S3_", "RAFTQ_BACKUP_")) or name.upper().endswith("_PROXY"):
             monkeypatch.delenv(name)
-    for name, value in (
-        variables(endpoint) | {"AWS_METADATA_ENDPOINT": endpoint, "RAFTQ_S3_TIMEOUT": "60"}
-    ).items():
+    for name, value in (variables(endpoint) | {"AWS_METADATA_ENDPOINT": endpoint, "RAFTQ_S3_TIMEOUT": "60"}).items():
         monkeypatch.setenv(name, value)
 
 
@@ -66,17 +62,11 @@ def seaweedfs(directory):
         pytest.skip("needs SeaweedFS's weed on PATH; .ci/run shows how to install it")
     identities = [
         {"name": key, "credentials": [{"accessKey": key, "secretKey": SECRET}], "actions": actions}
-        for key, actions in (
-            (KEY, ["Read", "Write", "List"]),
-            (READER, ["Read", "List"]),
-            (ADMIN, ["Admin"]),
-        )
+        for key, actions in ((KEY, ["Read", "Write", "List"]), (READER, ["Read", "List"]), (ADMIN, ["Admin"]))
     ]
     (directory / "s3.json").write_text(json.dumps({"identities": identities}))
     with ExitStack() as stack:
-        ports = {
-            f"{each}.port{kind}": _reserve(stack) for each in _SERVICES for kind in ("", ".grpc")
-        }
+        ports = {f"{each}.port{kind}": _reserve(stack) for each in _SERVICES for kind in ("", ".grpc")}
         options = ports | {
             "dir": directory,
             "ip": "127.0.0.1",
@@ -94,12 +84,7 @@ def seaweedfs(directory):
         }
         log = directory / "log"
         server = subprocess.Popen(
-            [
-                weed,
-                "-logtostderr",
-                "server",
-                *(f"-{name}={value}" for name, value in options.items()),
-            ],
+            [weed, "-logtostderr", "server", *(f"-{name}={value}" for name, value in options.items())],
             cwd=directory,
             env={"HOME": str(directory), "TMPDIR": str(directory)},
             stdout=stack.enter_context(log.open("w")),
@@ -133,11 +118,7 @@ class _Forward(BaseHTTPRequestHandler):
         self.server.headers.append(self.headers)
         fault = self.server.fault(self.command, self.path)
         digest = base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
-        if (
-            self.command == "PUT"
-            and self.server.needs_md5
-            and self.headers["Content-MD5"] != digest
-        ):
+        if self.command == "PUT" and self.server.needs_md5 and self.headers["Content-MD5"] != digest:
             fault = error(400, "InvalidRequest", "Content-MD5 is required with Object Lock")
         if "If-None-Match" in self.headers and self.server.on_condition:
             fault = self.server.on_condition
@@ -219,10 +200,7 @@ def proxy(endpoint="", tls=None):
     a request with If-None-Match, and may be "ignore".
     """
     with _Proxy(("127.0.0.1", 0), _Forward) as server:
-        server.target, server.url = (
-            endpoint.removeprefix("http://"),
-            f"http://127.0.0.1:{server.server_port}",
-        )
+        server.target, server.url = (endpoint.removeprefix("http://"), f"http://127.0.0.1:{server.server_port}")
         if tls:
             server.socket = tls.wrap_socket(server.socket, server_side=True)
             server.url = server.url.replace("http", "https")

@@ -44,10 +44,7 @@ def exported(root, name="q"):
             for found in window.values()
             for block in found
             for message in zip(
-                blocks.offsets_of(block),
-                block["body"].to_pylist(),
-                block["log_time"].to_pylist(),
-                strict=True,
+                blocks.offsets_of(block), block["body"].to_pylist(), block["log_time"].to_pylist(), strict=True
             )
         ]
 

@@ -20,9 +20,7 @@ class Twin:
 
     async def open(self):
         options = {"partitions": PARTITIONS, "visibility_timeout": HOUR}
-        await self.client.create_queue(
-            self.name, retain="log", delivery_limit=3, dedup_window=HOUR, **options
-        )
+        await self.client.create_queue(self.name, retain="log", delivery_limit=3, dedup_window=HOUR, **options)
         await self.client.create_queue(self.sink, colocate_with=self.name, **options)
         self.producer = await self.client.producer(self.name, name="named").open()
 
@@ -117,9 +115,7 @@ class Twin:
 
     async def read(self):
         partition = self.random.randrange(PARTITIONS)
-        reader = self.client.reader(
-            self.name, partition=partition, start="earliest", cursor="c", follow=False
-        )
+        reader = self.client.reader(self.name, partition=partition, start="earliest", cursor="c", follow=False)
         found = [(each.offset, each.body) async for each in reader]
         await reader.commit()
         return found, await self.client.cursors(self.name)

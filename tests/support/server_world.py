@@ -107,12 +107,8 @@ class Wire(asyncio.BufferedProtocol):
     def create(self, name, **config):
         return self.control(do="create_queue", name=name, config=config)["queue"]
 
-    def ask_publish(
-        self, queue, bodies, *, partition=0, acks=requests.ACKS_QUORUM, timeout_ms=0, **options
-    ):
-        data = batch.encode(
-            [bytes(body) for body in bodies], queue=queue["id"], partition=partition, **options
-        )
+    def ask_publish(self, queue, bodies, *, partition=0, acks=requests.ACKS_QUORUM, timeout_ms=0, **options):
+        data = batch.encode([bytes(body) for body in bodies], queue=queue["id"], partition=partition, **options)
         parts = requests.encode_publish(requests.Publish(acks, timeout_ms, data))
         return self.ask(FrameKind.PUBLISH, *parts)
 
@@ -219,10 +215,7 @@ class ServerCluster:
         self.groups = groups
         self.loop = SimLoop(seed=seed)
         self.fabric = Fabric(self.loop, seed=seed, latency=QUIET)
-        self.machines = {
-            name: Hardware(self.loop, self.fabric, name, seed=seed)
-            for name in (*self.names, "client")
-        }
+        self.machines = {name: Hardware(self.loop, self.fabric, name, seed=seed) for name in (*self.names, "client")}
         self.nodes = {}
         self.failures = []
         self.client_process, self.client_environment = self.machines["client"].start()
@@ -242,12 +235,7 @@ class ServerCluster:
             process, environment = self.machines[name].start()
             members = tuple(Member(each, each, PEER_PORT) for each in self.names)
             config = NodeConfig(
-                name,
-                Address(name, CLIENT_PORT),
-                members,
-                groups=self.groups,
-                tuning=self.tuning,
-                **self.config,
+                name, Address(name, CLIENT_PORT), members, groups=self.groups, tuning=self.tuning, **self.config
             )
             task = process.spawn(self._run(name, environment, config))
             self.until(lambda task=task, name=name: task.done() or name in self.nodes)
@@ -299,9 +287,7 @@ class ServerCluster:
             return [
                 name
                 for name, node in self.nodes.items()
-                if (among is None or name in among)
-                and group in node.host.groups
-                and node.host.groups[group].leading
+                if (among is None or name in among) and group in node.host.groups and node.host.groups[group].leading
             ]
 
         self.until(leaders)
@@ -313,19 +299,14 @@ class ServerCluster:
     def digests_agree(self, group):
         """Whether all replicas have applied the same, to the same."""
         replicas = [node.host.groups[group] for node in self.nodes.values()]
-        facts = {
-            (each.applied_index, each.machine.digest(), each.log.chain(each.applied_index))
-            for each in replicas
-        }
+        facts = {(each.applied_index, each.machine.digest(), each.log.chain(each.applied_index)) for each in replicas}
         return len(facts) == 1 and len(replicas) == len(self.names)
 
     # --- Clients ------------------------------------------------------------------------------
 
     def connect(self, name="n1", *, greet=True, port=CLIENT_PORT, protocol=None):
         client = protocol or Wire(self)
-        task = self.client_process.spawn(
-            self.client_environment.network.connect(name, port, lambda: client)
-        )
+        task = self.client_process.spawn(self.client_environment.network.connect(name, port, lambda: client))
         self.until(task.done)
         task.result()
         if greet:

@@ -65,10 +65,5 @@ def force(world, name, groups=(1,), *, accepts_loss=False):
 
 def leaderless(world):
     """The groups that no running node leads."""
-    led = {
-        group.group
-        for node in world.nodes.values()
-        for group in node.host.groups.values()
-        if group.leading
-    }
+    led = {group.group for node in world.nodes.values() for group in node.host.groups.values() if group.leading}
     return sorted({0, 1} - led)

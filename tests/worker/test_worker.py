@@ -274,8 +274,7 @@ def test_bad_arguments_are_refused(handler, options):
 
 
 @pytest.mark.parametrize(
-    ("target", "text"),
-    [("tasks", "expected MODULE"), ("no_such:job", "cannot import"), ("json:job", "no function")],
+    ("target", "text"), [("tasks", "expected MODULE"), ("no_such:job", "cannot import"), ("json:job", "no function")]
 )
 def test_the_command_explains_a_bad_handler(target, text, monkeypatch):
     monkeypatch.setattr(sys, "path", list(sys.path))

@@ -24,10 +24,7 @@ async def awaited(message):
 
 @pytest.mark.parametrize(
     ("arguments", "kind"),
-    [
-        ("handlers:plain", "BlockingFederatedMessage"),
-        ("handlers:awaited --processes 1", "FederatedMessage"),
-    ],
+    [("handlers:plain", "BlockingFederatedMessage"), ("handlers:awaited --processes 1", "FederatedMessage")],
 )
 def test_a_worker_consumes_every_part(tmp_path, arguments, kind):
     (tmp_path / "handlers.py").write_text(HANDLERS)
@@ -42,10 +39,7 @@ def test_a_worker_consumes_every_part(tmp_path, arguments, kind):
         client.send_many("jobs", [b"one", b"two"])
         line = f"-m raftq worker {arguments} --queue jobs --federation --url {east.url}"
         with subprocess.Popen(
-            [sys.executable, *line.split()],
-            cwd=tmp_path,
-            stdout=subprocess.PIPE,
-            text=True,
+            [sys.executable, *line.split()], cwd=tmp_path, stdout=subprocess.PIPE, text=True
         ) as worker:
             try:
                 seen = {worker.stdout.readline().strip() for _ in range(2)}

@@ -155,9 +155,7 @@ def test_a_worker_whose_on_start_fails_takes_no_message(cluster, client, start):
     client.create_queue("jobs")
     client.send("jobs", b"x")
     calls = []
-    worker = raftq.Worker(
-        calls.append, "jobs", url=cluster.url, on_start=start, on_stop=lambda: calls.append(0)
-    )
+    worker = raftq.Worker(calls.append, "jobs", url=cluster.url, on_start=start, on_stop=lambda: calls.append(0))
     with pytest.raises(raftq.InvalidArgument, match="on_start failed: S"):
         asyncio.run(worker.serve())
     assert (calls, client.receive("jobs", wait=10)[0].delivery_count) == ([], 1)

@@ -35,9 +35,7 @@ async def awaiting(message):
 
 @pytest.mark.cluster
 @pytest.mark.parametrize(("handler", "processes"), [("plain", 1), ("awaiting", 1), ("awaiting", 0)])
-def test_a_frozen_workers_handler_stops_and_its_message_runs_again(
-    handler, processes, cluster, client, tmp_path
-):
+def test_a_frozen_workers_handler_stops_and_its_message_runs_again(handler, processes, cluster, client, tmp_path):
     (tmp_path / "handlers.py").write_text(HANDLERS)
     client.create_queue("jobs", visibility_timeout=2)
     client.send("jobs", b"x")

@@ -46,9 +46,7 @@ class Command:
 
     def run(self, *arguments):
         with (self.directory / "out").open("w") as out, (self.directory / "log").open("w") as log:
-            self.process = subprocess.Popen(
-                [sys.executable, *arguments], cwd=self.directory, stdout=out, stderr=log
-            )
+            self.process = subprocess.Popen([sys.executable, *arguments], cwd=self.directory, stdout=out, stderr=log)
 
     def text(self, name):
         path = self.directory / name
@@ -366,9 +364,7 @@ def test_sigterm_ends_a_stuck_worker(client, command, handler, body, options):
 
 
 @pytest.mark.parametrize("options", ["", pytest.param("--processes 1", marks=soak)])
-def test_sigterm_with_a_non_daemon_thread_and_the_cluster_down(
-    cluster, client, command, tmp_path, options
-):
+def test_sigterm_with_a_non_daemon_thread_and_the_cluster_down(cluster, client, command, tmp_path, options):
     client.create_queue("jobs")
     client.send_many("jobs", [b"thread", b"gated"])
     command.start("job", f"--shutdown-timeout 1 {options}")
@@ -437,8 +433,7 @@ def test_a_handlers_fork_does_not_leave_the_middleware(client, command, handler)
 def test_the_module_of_a_hook_can_configure_logging_in_a_process(client, command):
     client.create_queue("jobs")
     (command.directory / "logs.py").write_text(
-        "import logging\nlogging.basicConfig(format='own %(message)s')\n"
-        "def start(): logging.error('format')\n"
+        "import logging\nlogging.basicConfig(format='own %(message)s')\ndef start(): logging.error('format')\n"
     )
     command.start("job", "--processes 1 --on-start logs:start")
     until(lambda: "consuming" in command.text("log"))

@@ -90,9 +90,7 @@ def test_it_outlives_a_syntax_error_and_lets_a_job_finish(project, raftq_cluster
 
 
 @pytest.mark.cluster
-def test_processes_are_reloaded_and_end_with_a_killed_reloader(
-    project, raftq_cluster, raftq_client
-):
+def test_processes_are_reloaded_and_end_with_a_killed_reloader(project, raftq_cluster, raftq_client):
     raftq_client.create_queue("default")
     save(project, TASKS, 1)
     flags = "tasks:handle", "--queue=default", "--processes=1"

@@ -32,9 +32,7 @@ if Path("traced").exists():
         formatter=lambda span: span.to_json(indent=None) + "\n",
     )
     trace.set_tracer_provider(TracerProvider())
-    trace.get_tracer_provider().add_span_processor(
-        BatchSpanProcessor(exporter, schedule_delay_millis=600_000)
-    )
+    trace.get_tracer_provider().add_span_processor(BatchSpanProcessor(exporter, schedule_delay_millis=600_000))
     raftq.enable_tracing()
 
 
@@ -148,9 +146,7 @@ def job(message):
             signal.alarm(600)
             signal.set_wakeup_fd(-1)
         case "inspect":
-            assert [each.daemon for each in threading.enumerate() if each.name == "leftover"] == [
-                True
-            ]
+            assert [each.daemon for each in threading.enumerate() if each.name == "leftover"] == [True]
             assert signal.alarm(0) == 0
         case "deaf":
             assert callable(signal.signal(signal.SIGTERM, lambda *_: None))

@@ -73,11 +73,7 @@ def render(current: str) -> str:
     """The page."""
     tree = dict(commands())
     headings = ("option", "default", "meaning")
-    common = {
-        row(each): each.opts[0]
-        for each in parameters(tree["raftq queue list"])
-        if each.opts[0] in COMMON
-    }
+    common = {row(each): each.opts[0] for each in parameters(tree["raftq queue list"]) if each.opts[0] in COMMON}
     contents = [
         (f"[`{path}`](#{path.replace(' ', '-')})", help_text(command).partition("\n\n")[0])
         for path, command in tree.items()

@@ -24,9 +24,7 @@ def _size(value: int) -> str:
 
 def _time(micros: int) -> str:
     seconds = micros // limits.SECOND
-    return _in_units(
-        seconds, {"days": 86_400, "h": 3_600} if seconds > 86_400 else {"h": 3_600, "s": 1}
-    )
+    return _in_units(seconds, {"days": 86_400, "h": 3_600} if seconds > 86_400 else {"h": 3_600, "s": 1})
 
 
 SECTIONS: dict[str, dict[str, int | str]] = {
@@ -40,9 +38,7 @@ SECTIONS: dict[str, dict[str, int | str]] = {
     },
     "Calls": {
         "`max_messages` of a receive, `prefetch` of a consumer": limits.MAX_RECEIVE_MESSAGES,
-        "messages of one receive; a single larger one is delivered alone": _size(
-            limits.MAX_RECEIVE_BYTES
-        ),
+        "messages of one receive; a single larger one is delivered alone": _size(limits.MAX_RECEIVE_BYTES),
         "`wait` of a receive": _time(limits.MAX_WAIT_MICROS),
         "`visibility_timeout`, `extend`, `max_handling_time`": _time(limits.VISIBILITY_MICROS_MAX),
         "`window` of a producer, in batches": WINDOW_MAX,
@@ -98,9 +94,7 @@ SECTIONS: dict[str, dict[str, int | str]] = {
         "the same for small partitions, transactions with acks, and arriving partitions": _size(
             limits.STATE_CEILING_BYTES
         ),
-        "free disk space below which sends fail with `StorageFull`": _size(
-            limits.DISK_RESERVE_BYTES
-        ),
+        "free disk space below which sends fail with `StorageFull`": _size(limits.DISK_RESERVE_BYTES),
         "clusters of a federation": federation.MAX_CLUSTERS,
         "queues of a federation": federation.MAX_QUEUES,
     },
@@ -114,9 +108,7 @@ SECTIONS: dict[str, dict[str, int | str]] = {
     "Connections": {
         "client connections of a node": limits.MAX_CONNECTIONS,
         "requests in flight on a connection": limits.MAX_STREAMS,
-        "unread responses, before the node closes the connection": _size(
-            limits.CONNECTION_WRITE_BUFFER_MAX
-        ),
+        "unread responses, before the node closes the connection": _size(limits.CONNECTION_WRITE_BUFFER_MAX),
         "time for each step of a login": _time(limits.HANDSHAKE_MICROS),
         "time to finish sending a frame": _time(limits.FRAME_MICROS),
         "rate at which a frame, or a gateway's request or response, may take longer": (
@@ -132,9 +124,6 @@ def render(current: str) -> str:
     """The page."""
     blocks = []
     for heading, rows in SECTIONS.items():
-        cells = (
-            (text, f"{value:,}" if isinstance(value, int) else value)
-            for text, value in rows.items()
-        )
+        cells = ((text, f"{value:,}" if isinstance(value, int) else value) for text, value in rows.items())
         blocks += [f"## {heading}", table(("what", "limit"), cells)]
     return with_generated(current, blocks)

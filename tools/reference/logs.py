@@ -8,13 +8,7 @@ from pathlib import Path
 import raftq
 from reference.page import codes, escaped, table, with_generated
 
-LEVELS = {
-    "critical": "Errors",
-    "error": "Errors",
-    "exception": "Errors",
-    "warning": "Warnings",
-    "info": "Information",
-}
+LEVELS = {"critical": "Errors", "error": "Errors", "exception": "Errors", "warning": "Warnings", "info": "Information"}
 
 SHARED_WITH_CHECK = {
     "jobs/absorbing.py": "own_queue_advice",
@@ -44,14 +38,8 @@ def _messages(source: str) -> Iterator[tuple[str, str, list[str]]]:
             case ast.Call(func=ast.Attribute(value=logger, attr=level), args=[message, *_]) if (
                 level in LEVELS and ast.unparse(logger).endswith(("log", "logger"))
             ):
-                fields = [
-                    each.arg
-                    for each in node.keywords
-                    if each.arg and each.arg not in {"exc_info", "extra"}
-                ]
-                yield from (
-                    (LEVELS[level], text, fields) for text in _texts(message) if text != "..."
-                )
+                fields = [each.arg for each in node.keywords if each.arg and each.arg not in {"exc_info", "extra"}]
+                yield from ((LEVELS[level], text, fields) for text in _texts(message) if text != "...")
 
 
 def _shared_warnings(source: str, pattern: str) -> Iterator[str]:
@@ -74,10 +62,7 @@ def render(current: str) -> str:
     found: dict[str, dict[tuple[str, str], set[str]]] = {heading: {} for heading in LEVELS.values()}
     for path in root.rglob("*.py"):
         top, *below = path.relative_to(root).parts
-        is_nested = top in {"base", "broker", "copies", "log"} or below[:1] in (
-            ["calls"],
-            ["launcher"],
-        )
+        is_nested = top in {"base", "broker", "copies", "log"} or below[:1] in (["calls"], ["launcher"])
         package = below[0] if is_nested else top
         if package not in {"sim", "bench"}:
             for heading, text, fields in _messages(path.read_text(encoding="utf-8")):
@@ -87,9 +72,6 @@ def render(current: str) -> str:
             found["Warnings"]["jobs", text] = set()
     blocks = []
     for heading, messages in found.items():
-        rows = [
-            (part, escaped(text), codes(sorted(fields)))
-            for (part, text), fields in sorted(messages.items())
-        ]
+        rows = [(part, escaped(text), codes(sorted(fields))) for (part, text), fields in sorted(messages.items())]
         blocks += [f"## {heading}", table(("component", "message", "fields"), rows)]
     return with_generated(current, blocks)

@@ -49,9 +49,7 @@ async def _of_node() -> str:
             await client.create_user("shop", staged=True)
             await client.create_token("shop", expires_in="90d")
             await ClusterRequests(client).call(
-                ops.CREATE_STANDBY(
-                    name="copy", config={}, source="0" * 32, source_queue=QueueId(1), run=1
-                )
+                ops.CREATE_STANDBY(name="copy", config={}, source="0" * 32, source_queue=QueueId(1), run=1)
             )
             await client.describe_queue("jobs")  # The metrics of erasure exist from then on.
             url = f"http://{node.admin_address}/metrics"
@@ -77,13 +75,9 @@ def _table(families: Iterable[Metric]) -> str:
     rows = []
     for family in families:
         assert family.samples, f"{family.name} has no sample, so its labels are unknown"
-        labels = dict.fromkeys(
-            name for sample in family.samples for name in sample.labels if name != "le"
-        )
+        labels = dict.fromkeys(name for sample in family.samples for name in sample.labels if name != "le")
         name = f"{family.name}_total" if family.type == "counter" else family.name
-        rows.append(
-            (f"`{name}`", family.type, codes(sorted(labels)), escaped(family.documentation))
-        )
+        rows.append((f"`{name}`", family.type, codes(sorted(labels)), escaped(family.documentation)))
     return table(("metric", "type", "labels", "meaning"), sorted(rows))
 
 
@@ -98,9 +92,7 @@ def render(current: str) -> str:
         "Nodes and gateways with TLS": CertificateCollector([certificate]).collect(),
         "Workers": _of_worker(),
         "Mirrors": MirrorCollector("jobs", MirrorStats()).collect(),
-        "Mirrors with --standby": StandbyCollector(
-            StandbyProgress(int, {"jobs": QueueProgress()})
-        ).collect(),
+        "Mirrors with --standby": StandbyCollector(StandbyProgress(int, {"jobs": QueueProgress()})).collect(),
         "Log archives": ArchiveCollector(ArchiveStats(int)).collect(),
     }
     tables = {

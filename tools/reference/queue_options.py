@@ -56,10 +56,6 @@ def _row(option: Option) -> tuple[str, ...]:
 
 def render(current: str) -> str:
     """The page."""
-    rows = {
-        group: [_row(each) for each in OPTIONS.values() if each.group == group] for group in GROUPS
-    }
+    rows = {group: [_row(each) for each in OPTIONS.values() if each.group == group] for group in GROUPS}
     rows["Other"].append(_LABELS)
-    return with_generated(
-        current, (f"## {group}\n\n{table(_HEADINGS, rows[group])}" for group in GROUPS)
-    )
+    return with_generated(current, (f"## {group}\n\n{table(_HEADINGS, rows[group])}" for group in GROUPS))

@@ -246,9 +246,7 @@ class Batch:
         (headers,) = self._blobs("header_length", headers_start, position, stop)
         return encode_single(self.data, header, position, body=body, key=key, headers=headers)
 
-    def _blobs_in(
-        self, lengths_name: str, skipped: int, ranges: Sequence[tuple[int, int]]
-    ) -> list[bytes]:
+    def _blobs_in(self, lengths_name: str, skipped: int, ranges: Sequence[tuple[int, int]]) -> list[bytes]:
         first = ranges[0][0]
         blobs = [b""] * (ranges[-1][1] - first)
         for start, stop in ranges:
@@ -267,9 +265,7 @@ class Batch:
         if lengths is None:
             return [b""] * (stop - start)
         if start != position:
-            begin += (
-                sum(lengths[position:start]) if position < start else -sum(lengths[start:position])
-            )
+            begin += sum(lengths[position:start]) if position < start else -sum(lengths[start:position])
             self._cursors[lengths_name] = (lengths, start, begin)
         if stop == start + 1:  # Filters and priorities scatter a delivery into such runs.
             return [bytes(self.data[begin : begin + lengths[start]])]
@@ -384,17 +380,10 @@ class Stamp(NamedTuple):
 
 
 def encode_stamp(
-    queue: QueueId,
-    partition: Partition,
-    base_offset: Offset,
-    count: int,
-    flags: int = 0,
-    appended_at: int = 0,
+    queue: QueueId, partition: Partition, base_offset: Offset, count: int, flags: int = 0, appended_at: int = 0
 ) -> bytes:
     """The complete header of a PUBLISH command."""
-    return _STAMP.pack(
-        PUBLISH, FORMAT_VERSION, flags, queue, partition, count, base_offset, appended_at
-    )
+    return _STAMP.pack(PUBLISH, FORMAT_VERSION, flags, queue, partition, count, base_offset, appended_at)
 
 
 def read_stamp(command_header: bytes) -> Stamp:
@@ -404,9 +393,7 @@ def read_stamp(command_header: bytes) -> Stamp:
     """
     if len(command_header) != STAMP_BYTES:
         raise Corrupted(f"a stamp has {STAMP_BYTES} bytes, not {len(command_header)}")
-    kind, version, flags, queue, partition, count, base_offset, appended_at = _STAMP.unpack(
-        command_header
-    )
+    kind, version, flags, queue, partition, count, base_offset, appended_at = _STAMP.unpack(command_header)
     if kind != PUBLISH or (appended_at and not flags & IMPORTED):
         raise Corrupted(f"a command of kind {kind} is not a publish, or its reserved bytes are set")
     if version != FORMAT_VERSION:

@@ -207,13 +207,9 @@ def _check_frame(header: Header, size: int) -> None:
     if header.magic != MAGIC:
         raise Corrupted(f"a batch begins with {MAGIC!r}, not {header.magic!r}")
     if header.version != FORMAT_VERSION:
-        raise UnsupportedVersion(
-            f"batch format {header.version} is not known, only {FORMAT_VERSION}; upgrade raftq"
-        )
+        raise UnsupportedVersion(f"batch format {header.version} is not known, only {FORMAT_VERSION}; upgrade raftq")
     if header.payload_bytes != size - HEADER_BYTES:
-        raise Corrupted(
-            f"a batch claims {header.payload_bytes} bytes of payload, {size - HEADER_BYTES} are there"
-        )
+        raise Corrupted(f"a batch claims {header.payload_bytes} bytes of payload, {size - HEADER_BYTES} are there")
 
 
 def _check_fields(header: Header) -> None:
@@ -307,9 +303,7 @@ def _compare_checksum(data: Buffer, header: Header) -> None:
         data = memoryview(data)
     seed = xxh3_64_intdigest(data[:CHECKED_BYTES])
     if xxh3_64_intdigest(data[HEADER_BYTES:], seed) != header.checksum:
-        raise Corrupted(
-            f"a batch for queue {header.queue}, partition {header.partition} fails its checksum"
-        )
+        raise Corrupted(f"a batch for queue {header.queue}, partition {header.partition} fails its checksum")
 
 
 def verify(data: Buffer, header: Header | None = None) -> Header:
@@ -338,8 +332,7 @@ def verify(data: Buffer, header: Header | None = None) -> Header:
         is_valid = _optional_columns_agree(memoryview(data), header)
     if not is_valid:
         raise ProtocolError(
-            f"a batch for queue {header.queue}, partition {header.partition} has columns that "
-            "disagree with its header"
+            f"a batch for queue {header.queue}, partition {header.partition} has columns that disagree with its header"
         )
     if header.codec != NOT_COMPRESSED:
         unpacked_bytes(data, header)  # Raises if the uncompressed size is invalid.
@@ -355,12 +348,7 @@ def _optional_columns_agree(view: memoryview, header: Header) -> bool:
             return False
     if flags & HEADERS:
         lengths = column(view, header, "header_length") or ()
-        rest = (
-            unpacked_bytes(view, header)
-            - blobs_start(header)
-            - header.body_bytes
-            - header.key_bytes
-        )
+        rest = unpacked_bytes(view, header) - blobs_start(header) - header.body_bytes - header.key_bytes
         if sum(lengths) != rest or max(lengths) > MAX_HEADERS_BYTES:
             return False
     if flags & TIMES:

@@ -41,14 +41,10 @@ def encode_headers(headers: Headers | None) -> bytes:
     least_bytes = 0
     for name, value in headers.items():
         if type(name) is not str or type(value) not in _VALUE_TYPES:
-            raise InvalidArgument(
-                f"headers map str to str, bytes, int, bool or None; {name!r} has {value!r}"
-            )
+            raise InvalidArgument(f"headers map str to str, bytes, int, bool or None; {name!r} has {value!r}")
         least_bytes += len(name) + (len(value) if isinstance(value, (str, bytes)) else 0)
         if least_bytes > MAX_HEADERS_BYTES:  # Encoding would copy them first.
-            raise InvalidArgument(
-                f"the headers of a message may take {MAX_HEADERS_BYTES} bytes, these take more"
-            )
+            raise InvalidArgument(f"the headers of a message may take {MAX_HEADERS_BYTES} bytes, these take more")
         if type(value) is int and not -1 << _INT_BITS <= value < 1 << _INT_BITS:
             raise InvalidArgument(f"header {name!r} is an integer of more than {_INT_BITS} bits")
     try:
@@ -56,9 +52,7 @@ def encode_headers(headers: Headers | None) -> bytes:
     except ValueError as error:
         raise InvalidArgument(f"headers are not Unicode text: {error}") from error
     if len(encoded) > MAX_HEADERS_BYTES:
-        raise InvalidArgument(
-            f"the headers of a message may take {MAX_HEADERS_BYTES} bytes, these take {len(encoded)}"
-        )
+        raise InvalidArgument(f"the headers of a message may take {MAX_HEADERS_BYTES} bytes, these take {len(encoded)}")
     return encoded
 
 
@@ -75,9 +69,7 @@ def decode_headers(encoded: bytes) -> dict[str, HeaderValue]:
     try:
         major, pairs, position = _head(encoded, 0)
         if major != _MAP or 2 * pairs > len(encoded) - position:
-            raise ProtocolError(
-                "the headers of a message are not a map, or claim more than they hold"
-            )
+            raise ProtocolError("the headers of a message are not a map, or claim more than they hold")
         for _ in range(pairs):
             name, position = _item(encoded, position)
             value, position = _item(encoded, position)

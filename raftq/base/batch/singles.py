@@ -42,13 +42,7 @@ from raftq.base.batch.format import (
     columns_bytes,
     verify,
 )
-from raftq.base.limits import (
-    FORMAT_VERSION,
-    KIB,
-    MAX_HEADERS_BYTES,
-    MAX_KEY_BYTES,
-    TIMESTAMP_MICROS_MAX,
-)
+from raftq.base.limits import FORMAT_VERSION, KIB, MAX_HEADERS_BYTES, MAX_KEY_BYTES, TIMESTAMP_MICROS_MAX
 from raftq.errors import RaftqError
 
 Row = tuple[int, int, int, Buffer]
@@ -135,10 +129,7 @@ class SinglesRun(msgspec.Struct, eq=False, gc=False):
 
 
 def read_singles(
-    rows: Sequence[Row],
-    start: int,
-    queue: int,
-    expand: Callable[[int, bytes, int], bytes] = decompress,
+    rows: Sequence[Row], start: int, queue: int, expand: Callable[[int, bytes, int], bytes] = decompress
 ) -> tuple[SinglesRun, list[bytes]] | None:
     """Return the run that begins at `rows[start]`, and its bodies; None if that is no single of `queue`."""
     partition, first_offset, _, data = rows[start]

@@ -33,19 +33,13 @@ from raftq.base.batch.format import (
 _SEQUENCE_MASK: Final = (1 << 64) - 1
 _LENGTH_COLUMNS: Final = ("body_length", "key_length", "header_length")
 _COLUMNS_BY_FLAGS: Final = tuple(
-    tuple(
-        (name, layout.width)
-        for name, layout in COLUMNS.items()
-        if not layout.flag or layout.flag & flags
-    )
+    tuple((name, layout.width) for name, layout in COLUMNS.items() if not layout.flag or layout.flag & flags)
     for flags in range(ALL_FLAGS + 1)
 )
 """The name and width of each column that a batch with these flags has, in their order."""
 
 
-def encode_single(
-    data: Buffer, header: Header, position: int, *, body: bytes, key: bytes, headers: bytes
-) -> bytes:
+def encode_single(data: Buffer, header: Header, position: int, *, body: bytes, key: bytes, headers: bytes) -> bytes:
     """Encode the single at `position` of an unpacked batch, given that message's parts."""
     parts: list[Buffer] = []
     values: dict[str, int] = {}

@@ -123,9 +123,7 @@ class Disk(Protocol):
         """
         ...
 
-    def prepare(
-        self, path: str, size: int, done: Callable[[OSError | None], None], *, written: bool
-    ) -> None:
+    def prepare(self, path: str, size: int, done: Callable[[OSError | None], None], *, written: bool) -> None:
         """Create and sync a file of `size` zero bytes in the background, then call `done`.
 
         With `written`, its blocks are written and not just reserved. That costs `size` extra bytes
@@ -162,9 +160,7 @@ class Disk(Protocol):
         """Make a directory's names durable. It blocks, so a node that is serving uses `in_background`."""
         ...
 
-    def in_background(
-        self, work: Callable[[], object], done: Callable[[OSError | None], None]
-    ) -> None:
+    def in_background(self, work: Callable[[], object], done: Callable[[OSError | None], None]) -> None:
         """Run `work`, which blocks on this disk, off the event loop. `done` is called later, on the loop.
 
         `work` may not call `sync`, `prepare` or `discard`, or change what the loop is using.

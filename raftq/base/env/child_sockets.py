@@ -206,9 +206,7 @@ class SharedEndpoint:
                 connection = self._connect_abstract(stack, seconds, error)
             yield connection
 
-    def _connect_abstract(
-        self, stack: ExitStack, seconds: float, file_error: Exception
-    ) -> socket.socket:
+    def _connect_abstract(self, stack: ExitStack, seconds: float, file_error: Exception) -> socket.socket:
         if self._abstract_name is not None:
             with suppress(OSError):
                 connection = _connection(stack, self._abstract_name, seconds)

@@ -246,9 +246,7 @@ class RealDisk:
 
     def open(self, path: str, *, create: bool = False) -> File:
         opening = self._create if create else os.open
-        attempt = partial(
-            self._reserve.call, partial(opening, self._full(path), os.O_RDWR | os.O_CLOEXEC)
-        )
+        attempt = partial(self._reserve.call, partial(opening, self._full(path), os.O_RDWR | os.O_CLOEXEC))
         fd: int = attempt() if create else self._retries.call(attempt)
         return RealFile(path, fd, self._sync_with, self._reserve.close, self._retries)
 

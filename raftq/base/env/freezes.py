@@ -57,9 +57,7 @@ class FreezeDetector:
         self._kills += 1
         self._seconds_since_kill = 0.0
 
-    def check(
-        self, activity: Activity, *, seconds: float, is_starting: bool, may_be_older: bool = False
-    ) -> bool:
+    def check(self, activity: Activity, *, seconds: float, is_starting: bool, may_be_older: bool = False) -> bool:
         """Count one check, and return whether the loop is frozen. `seconds` is the planned time between checks."""
         is_working = activity is Activity.WORKING
         is_trusted = may_be_older and activity is not Activity.STOPPED

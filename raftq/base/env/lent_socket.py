@@ -99,9 +99,7 @@ class LentSocket:
         if real is None or transport.is_closing() or transport.get_write_buffer_size():
             return None
         cipher: Any = transport.get_extra_info(CIPHER)
-        if not hasattr(select, "poll") or (
-            cipher is None and transport.get_extra_info("ssl_object")
-        ):
+        if not hasattr(select, "poll") or (cipher is None and transport.get_extra_info("ssl_object")):
             return None
         try:
             return cls(real.fileno(), cipher)

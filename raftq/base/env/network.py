@@ -96,13 +96,9 @@ def listening_socket(host: str, port: int, *, backlog: int) -> socket.socket:
         # A kernel may have no IPv6 at all.
         is_dual = socket.has_dualstack_ipv6()
         family = socket.AF_INET6 if is_dual else socket.AF_INET
-        return socket.create_server(
-            ("", port), family=family, backlog=backlog, dualstack_ipv6=is_dual
-        )
+        return socket.create_server(("", port), family=family, backlog=backlog, dualstack_ipv6=is_dual)
     try:
-        found = socket.getaddrinfo(
-            host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-        )
+        found = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except UnicodeError as error:
         raise OSError(f"{host!r} is not a valid host name") from error
     family, *_, address = min(found, key=lambda each: each[0] != socket.AF_INET)
@@ -172,9 +168,7 @@ async def _open(factory: ProtocolFactory, **target: Any) -> None:
     uvloop would close the socket without telling the protocol, whose next write would raise.
     """
     setup = _SocketSetup(factory, asyncio.Event())
-    opening = asyncio.create_task(
-        asyncio.get_running_loop().create_connection(lambda: setup, **target)
-    )
+    opening = asyncio.create_task(asyncio.get_running_loop().create_connection(lambda: setup, **target))
     try:
         await asyncio.shield(opening)
     except asyncio.CancelledError:
@@ -243,9 +237,7 @@ class RealListener:
             vars(self._server).update(_attach=lambda *_: None, _detach=lambda *_: None)
 
 
-async def _connect_socket(
-    addresses: list[aiohappyeyeballs.AddrInfoType], dial_number: int
-) -> socket.socket:
+async def _connect_socket(addresses: list[aiohappyeyeballs.AddrInfoType], dial_number: int) -> socket.socket:
     """Connect to one of the addresses. Each dial starts at another, because one may accept and never respond."""
     first = dial_number % len(addresses)
     return await aiohappyeyeballs.start_connection(
@@ -270,9 +262,7 @@ def _abandon(attempt: asyncio.Task[socket.socket]) -> None:
     attempt.add_done_callback(close_socket)
 
 
-async def _connect_during_lookup(
-    name: HostName, lookup: DnsLookup, dial_number: int
-) -> socket.socket:
+async def _connect_during_lookup(name: HostName, lookup: DnsLookup, dial_number: int) -> socket.socket:
     """Connect to the known addresses, and change over if the lookup returns others first.
 
     An old address that belongs to nobody is silent, and would use up the dial's time.
@@ -336,7 +326,5 @@ class RealNetwork:
         if _is_every_family(host):  # The loop would turn IPv4 off.
             where = {"sock": listening_socket(host, port, backlog=LISTEN_BACKLOG)}
         closed = asyncio.Event()
-        server = await loop.create_server(
-            lambda: _SocketSetup(factory, closed), backlog=LISTEN_BACKLOG, **where
-        )
+        server = await loop.create_server(lambda: _SocketSetup(factory, closed), backlog=LISTEN_BACKLOG, **where)
         return RealListener(server, closed)

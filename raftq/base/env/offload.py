@@ -18,9 +18,7 @@ def set_threads(count: int) -> None:
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(count, "raftq-offload"))
 
 
-def map_on_threads(
-    work: Callable[[Item], Result], items: Sequence[Item], threads: int
-) -> Iterator[Result]:
+def map_on_threads(work: Callable[[Item], Result], items: Sequence[Item], threads: int) -> Iterator[Result]:
     """Yield `work` of each item in order, for blocking work. Only a window of results is in memory."""
     window = threads * _ITEMS_PER_THREAD
     with ThreadPoolExecutor(threads, "raftq-map") as pool:

@@ -60,9 +60,7 @@ class HostName:
         """Start a lookup, or return the one that is under way."""
         loop = asyncio.get_running_loop()
         self._lookups = [
-            lookup
-            for lookup in self._lookups
-            if not lookup.task.done() and lookup.task.get_loop() is loop
+            lookup for lookup in self._lookups if not lookup.task.done() and lookup.task.get_loop() is loop
         ]
         if self._lookups:
             newest = self._lookups[-1]

@@ -42,9 +42,7 @@ class ServiceManager:
     Any thread may call the methods that send.
     """
 
-    def __init__(
-        self, address: str | None = None, *, watchdog_micros: int = 0, kills: int = 0
-    ) -> None:
+    def __init__(self, address: str | None = None, *, watchdog_micros: int = 0, kills: int = 0) -> None:
         self.address = address
         self.watchdog_micros = watchdog_micros << kills
         """How long the manager waits for a heartbeat; 0 if it expects none."""

@@ -97,9 +97,7 @@ def exit_at_once(status: int) -> NoReturn:
 
 def _wait_for(buffers: list[LogBuffer], deadline: float) -> list[LogBuffer]:
     """Wait for the buffers to empty, and return those that still have a backlog at the deadline."""
-    return [
-        buffer for buffer in buffers if not buffer.wait_until_written(deadline - time.monotonic())
-    ]
+    return [buffer for buffer in buffers if not buffer.wait_until_written(deadline - time.monotonic())]
 
 
 def _buffer_stream(name: str, *, as_json: bool) -> None:

@@ -83,9 +83,7 @@ def divert(stream: io.TextIOWrapper, write: Callable[[bytes], None]) -> io.TextI
 def _reopen(stream: io.TextIOWrapper, *, by_line: bool = False) -> io.TextIOWrapper:
     raw = _RawOutput(stream.fileno(), "w", closefd=False)
     raw.name = stream.name
-    can_fail = stream.errors == "strict" or (
-        stream.errors == "surrogateescape" and stream.encoding != "utf-8"
-    )
+    can_fail = stream.errors == "strict" or (stream.errors == "surrogateescape" and stream.encoding != "utf-8")
     reopened = io.TextIOWrapper(
         raw if by_line or stream.write_through else io.BufferedWriter(raw),
         encoding=stream.encoding,

@@ -82,14 +82,10 @@ def encode_filter(filter: Filter | None) -> str:  # noqa: A002
     listed = {name: _listed(name, values) for name, values in filter.items()}
     count = sum(map(len, listed.values()))
     if count > MAX_FILTER_VALUES:
-        raise InvalidArgument(
-            f"a filter has at most {MAX_FILTER_VALUES} values, not {count}; use wildcards"
-        )
+        raise InvalidArgument(f"a filter has at most {MAX_FILTER_VALUES} values, not {count}; use wildcards")
     text = _to_json({name: _canonical_values(name, values) for name, values in listed.items()})
     if len(text) > MAX_FILTER_BYTES:
-        raise InvalidArgument(
-            f"a filter takes at most {MAX_FILTER_BYTES} bytes as JSON, not {len(text)}"
-        )
+        raise InvalidArgument(f"a filter takes at most {MAX_FILTER_BYTES} bytes as JSON, not {len(text)}")
     return text
 
 
@@ -145,9 +141,7 @@ def _listed(name: object, values: object) -> Sequence[Any]:
     if not isinstance(values, list | tuple | set | frozenset):
         return [values]
     if not values:
-        raise InvalidArgument(
-            f"the filter has no value for header {name!r}, so it would match nothing; give it one"
-        )
+        raise InvalidArgument(f"the filter has no value for header {name!r}, so it would match nothing; give it one")
     return list(values)
 
 
@@ -185,9 +179,7 @@ def _from_stored(value: FilterValue | dict[str, object]) -> FilterValue:
                 return bytes.fromhex(digits)
             except ValueError as error:
                 raise InvalidArgument("bytes in a filter's JSON are hexadecimal") from error
-    raise InvalidArgument(
-        f"a filter has no operator {list(value)!r:.80}; give values, or patterns with * and #"
-    )
+    raise InvalidArgument(f"a filter has no operator {list(value)!r:.80}; give values, or patterns with * and #")
 
 
 def _check_size(value: str | bytes) -> None:
@@ -196,9 +188,7 @@ def _check_size(value: str | bytes) -> None:
     except UnicodeEncodeError as error:
         raise InvalidArgument("the text in a filter must be valid Unicode") from error
     if size > MAX_FILTER_VALUE_BYTES:
-        raise InvalidArgument(
-            f"a name or value in a filter has at most {MAX_FILTER_VALUE_BYTES} bytes, not {size}"
-        )
+        raise InvalidArgument(f"a name or value in a filter has at most {MAX_FILTER_VALUE_BYTES} bytes, not {size}")
 
 
 # --- Matching ----------------------------------------------------------------------------------

@@ -13,13 +13,7 @@ from raftq.base.filters import Exact, FilterValue, Matcher, decode_filter, encod
 
 Headers = Mapping[str, FilterValue]
 
-_TYPE_NAMES: Final = {
-    str: "text",
-    Exact: "text",
-    bytes: "bytes",
-    int: "an integer",
-    bool: "a boolean",
-}
+_TYPE_NAMES: Final = {str: "text", Exact: "text", bytes: "bytes", int: "an integer", bool: "a boolean"}
 
 
 class NearMiss(NamedTuple):

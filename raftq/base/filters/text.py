@@ -34,9 +34,7 @@ def mistaken_patterns(wanted: Filter) -> list[str]:
         value
         for values in copy_filter(wanted).values()
         for value in values
-        if isinstance(value, str)
-        and not isinstance(value, Exact)
-        and _WILDCARD_INSIDE_WORD.search(value)
+        if isinstance(value, str) and not isinstance(value, Exact) and _WILDCARD_INSIDE_WORD.search(value)
     ]
 
 
@@ -73,9 +71,7 @@ def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found: dict[str, Any] = {}
     for name, value in pairs:
         if name in found:
-            raise InvalidArgument(
-                f"the filter names {name!r:.80} twice; put its values in one list"
-            )
+            raise InvalidArgument(f"the filter names {name!r:.80} twice; put its values in one list")
         found[name] = value
     return found
 
@@ -85,9 +81,7 @@ def _parse_pairs(flags: list[str]) -> dict[str, Any]:
     for flag in flags:
         name, _, pattern = (part.strip() for part in flag.partition("="))
         if not name or not pattern:
-            raise InvalidArgument(
-                f"--filter is NAME=PATTERN or JSON such as '{_EXAMPLE}', not {flag!r:.80}"
-            )
+            raise InvalidArgument(f"--filter is NAME=PATTERN or JSON such as '{_EXAMPLE}', not {flag!r:.80}")
         if found := _OTHER_SYNTAX.search(name + pattern):
             raise InvalidArgument(
                 f"--filter {flag!r:.80} has a stray {found[0]!r}: give each NAME=PATTERN its own "

@@ -18,11 +18,7 @@ from urllib.parse import urlsplit
 
 import h11
 
-from raftq.base.security.pending_connections import (
-    SMALL_PORT_CONNECTIONS,
-    PendingConnections,
-    Stage,
-)
+from raftq.base.security.pending_connections import SMALL_PORT_CONNECTIONS, PendingConnections, Stage
 
 HEAD_BYTES_MAX: Final = 8 * 1024
 """Limit for the request line and headers together."""
@@ -148,9 +144,7 @@ def health_pages(
 class AdminPort:
     """A protocol factory that serves `pages` by path. Beyond `limit`, old connections are closed."""
 
-    def __init__(
-        self, pages: Mapping[str, PageHandler], limit: int = SMALL_PORT_CONNECTIONS
-    ) -> None:
+    def __init__(self, pages: Mapping[str, PageHandler], limit: int = SMALL_PORT_CONNECTIONS) -> None:
         self.limit = limit
         self.pending: PendingConnections[AdminConnection] = PendingConnections()
         self.pages = dict(pages)

@@ -126,9 +126,7 @@ def configure(*, level: str = "INFO", json: bool = False, process: str | None = 
             colors=sys.stderr.isatty(), exception_formatter=structlog.dev.plain_traceback
         )
     )
-    processors: list[structlog.typing.Processor] = [
-        structlog.stdlib.ProcessorFormatter.remove_processors_meta
-    ]
+    processors: list[structlog.typing.Processor] = [structlog.stdlib.ProcessorFormatter.remove_processors_meta]
     if process is not None:
         processors.append(lambda _logger, _method, fields: {**fields, "process": process})
     handler = StandardErrorHandler()

@@ -13,10 +13,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 from xxhash import xxh3_64_hexdigest, xxh3_64_intdigest
 
-from raftq.base.reserved_names import (
-    LAYOUT_CURSOR_PREFIX,
-    SUBSCRIBED_CURSOR_PREFIX,
-)
+from raftq.base.reserved_names import LAYOUT_CURSOR_PREFIX, SUBSCRIBED_CURSOR_PREFIX
 from raftq.errors import InvalidArgument
 
 MAX_CLUSTERS: Final = 256
@@ -85,9 +82,7 @@ class Layout(Struct, frozen=True, forbid_unknown_fields=True):
     def replacing(self, old: str, new: str, queue: int) -> "Layout":
         """Return the layout with the part `queue` on cluster `new` in place of that on `old`, and no move."""
         parts = {name: part for name, part in self.parts.items() if name != old} | {new: queue}
-        return Layout(
-            parts, tuple(new if name == old else name for name in self.slots), self.prefer
-        )
+        return Layout(parts, tuple(new if name == old else name for name in self.slots), self.prefer)
 
     @property
     def writable(self) -> list[str]:

@@ -88,17 +88,12 @@ class PartitionPlanner:
     """
 
     def __init__(
-        self,
-        bundles: Sequence[PartitionBundle],
-        groups: Mapping[GroupId, Sequence[str]],
-        room: Mapping[str, int],
+        self, bundles: Sequence[PartitionBundle], groups: Mapping[GroupId, Sequence[str]], room: Mapping[str, int]
     ) -> None:
         self._bundles = [each for each in bundles if each.group in groups]
         self._nodes = {group: groups[group] for group in sorted(groups)}
         self._free_bytes = dict(room)
-        self._in_group: dict[GroupId, dict[_WeightedBundle, None]] = {
-            group: {} for group in self._nodes
-        }
+        self._in_group: dict[GroupId, dict[_WeightedBundle, None]] = {group: {} for group in self._nodes}
         self._proposed: dict[tuple[GroupId, GroupId], dict[_WeightedBundle, None]] = {}
         """By their group and the group that the ring proposes."""
         self._of_queue: dict[QueueId, list[_WeightedBundle]] = {}
@@ -213,8 +208,7 @@ class PartitionPlanner:
         if any(self._free_bytes.get(n, 0) < needed for n in self._nodes[target]):
             return False
         return all(
-            self._spread[queue][target] + count
-            <= max(self._limit[queue], self._spread[queue][item.group] - 1)
+            self._spread[queue][target] + count <= max(self._limit[queue], self._spread[queue][item.group] - 1)
             for queue, count in item.queues.items()
         )
 
@@ -238,8 +232,7 @@ class PartitionPlanner:
             possible = (
                 item
                 for item in self._of_queue[queue]
-                if counts[item.group] - item.queues[queue] > counts[target]
-                and self._may_move(item, target)
+                if counts[item.group] - item.queues[queue] > counts[target] and self._may_move(item, target)
             )
             if found := list(islice(possible, _CANDIDATES)):
                 self._move(max(found, key=lambda item: self._merit(item, target)), target)
@@ -248,18 +241,13 @@ class PartitionPlanner:
 
     # --- Evening out the load (rules 2 to 4) ----------------------------------------------------
 
-    def _choices(
-        self, uneven: dict[GroupId, None], *, is_cautious: bool
-    ) -> Iterator[tuple[_WeightedBundle, GroupId]]:
+    def _choices(self, uneven: dict[GroupId, None], *, is_cautious: bool) -> Iterator[tuple[_WeightedBundle, GroupId]]:
         """Moves that even out the load, best first. Adds the groups out of bounds to `uneven`."""
         load, mean = self._load, self._mean
         noise: Counter[GroupId] = self._noise if is_cautious else Counter()
         order = sorted(self._nodes, key=load.__getitem__)
         for group in order:
-            if (
-                load[group] - noise[group] > self._load_max
-                or 2 * (load[group] + noise[group]) < mean
-            ):
+            if load[group] - noise[group] > self._load_max or 2 * (load[group] + noise[group]) < mean:
                 uneven[group] = None
         for target in (group for group in order if load[group] < mean):
             for source in (group for group in reversed(order) if load[group] > mean):
@@ -268,9 +256,7 @@ class PartitionPlanner:
                 if gaps and (item := self._best(source, target, 2 * max(gaps), is_cautious)):
                     yield item, target
 
-    def _best(
-        self, source: GroupId, target: GroupId, weight_max: int, is_cautious: bool
-    ) -> _WeightedBundle | None:
+    def _best(self, source: GroupId, target: GroupId, weight_max: int, is_cautious: bool) -> _WeightedBundle | None:
         gap = self._load[source] - self._load[target]
         count_max = max(self._count_max, self._count[source] - 1) - self._count[target]
 
@@ -282,9 +268,7 @@ class PartitionPlanner:
             return fits and gap - item.weight > margin and self._may_move(item, target)
 
         proposed, in_source = self._proposed.get((source, target), {}), self._in_group[source]
-        found = chain(
-            *(islice(filter(is_useful, each), _CANDIDATES) for each in (proposed, in_source))
-        )
+        found = chain(*(islice(filter(is_useful, each), _CANDIDATES) for each in (proposed, in_source)))
         return max(found, key=lambda item: self._merit(item, target), default=None)
 
     def _merit(self, item: _WeightedBundle, target: GroupId) -> tuple[bool, bool, bool, int, bool]:
@@ -294,8 +278,7 @@ class PartitionPlanner:
         free_slots = max(self._count_max - self._count[target], item.size)
         return (
             # Neither group ends up out of bounds, which would call for further moves.
-            4 * (load[target] + item.weight) <= 5 * mean
-            and 4 * (load[item.group] - item.weight) >= 3 * mean,
+            4 * (load[target] + item.weight) <= 5 * mean and 4 * (load[item.group] - item.weight) >= 3 * mean,
             # Bundles like this one can fill the target within rule 4.
             item.weight * free_slots >= (mean - load[target]) * item.size,
             item.group != item.bundle.group,  # Redirecting a planned move costs no further copy.

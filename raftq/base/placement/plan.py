@@ -67,17 +67,13 @@ class _SharedDomains(NamedTuple):
 class _PlacementDraft:
     """A placement being edited. The `new` groups have not started yet."""
 
-    def __init__(
-        self, nodes: Sequence[NodeState], placement: Placement, new: Collection[GroupId] = ()
-    ) -> None:
+    def __init__(self, nodes: Sequence[NodeState], placement: Placement, new: Collection[GroupId] = ()) -> None:
         self.nodes = {node.name: node for node in sorted(nodes)}
         self.accepting = [name for name, node in self.nodes.items() if node.accepts_replicas]
         self.staying = sum(not node.is_draining for node in nodes)
         self.has_racks = len({node.rack for node in nodes}) > 1
         self.hosts_matter = hosts_matter(nodes)
-        self.failed = [
-            name for name, node in self.nodes.items() if node.is_away and node.has_failed
-        ]
+        self.failed = [name for name, node in self.nodes.items() if node.is_away and node.has_failed]
         self.new = {*new, *(group for group, names in placement.items() if not names)}
         self.groups = {group: list(placement[group]) for group in sorted(placement)}
         self.hosted: dict[str, dict[GroupId, None]] = {name: {} for name in self.nodes}
@@ -313,9 +309,7 @@ def plan_replicas(
     return {g: names for g, names in planned.items() if list(names) != sorted(placement[g])}
 
 
-def awaited_nodes(
-    nodes: Sequence[NodeState], placement: Placement, factor: int
-) -> dict[GroupId, list[str]]:
+def awaited_nodes(nodes: Sequence[NodeState], placement: Placement, factor: int) -> dict[GroupId, list[str]]:
     """The failed nodes that each group waits for, because the free nodes would give a host its majority."""
     layout = _PlacementDraft(nodes, placement)
     for group in layout.groups:

@@ -36,9 +36,7 @@ class Quorum(NamedTuple):
         link.
         """
         able = {
-            replica
-            for replica, node in self.nodes.items()
-            if replica not in self.obstacles and node not in without
+            replica for replica, node in self.nodes.items() if replica not in self.obstacles and node not in without
         }
         if not (self.neighbours and without and able):
             return able
@@ -66,9 +64,7 @@ class Quorum(NamedTuple):
         return f"group {self.group} has no quorum: {causes}"
 
 
-def reached_from(
-    neighbours: Mapping[str, Collection[str]], start: str, without: Collection[str]
-) -> list[str]:
+def reached_from(neighbours: Mapping[str, Collection[str]], start: str, without: Collection[str]) -> list[str]:
     """The nodes that `start` reaches over any number of hops, and itself."""
     reached = [start]
     for node in reached:

@@ -45,9 +45,7 @@ class Ring:
         assert virtual_nodes >= 1
         self.groups = tuple(sorted(groups))
         placed = sorted(
-            (_point(b"group", group, number), group)
-            for group in self.groups
-            for number in range(virtual_nodes)
+            (_point(b"group", group, number), group) for group in self.groups for number in range(virtual_nodes)
         )
         self._points = [point for point, _ in placed]
         self._owners = [group for _, group in placed]
@@ -65,14 +63,7 @@ class Ring:
                 if len(met) == len(self.groups):
                     return
 
-    def place(
-        self,
-        queue: QueueId,
-        partition: Partition,
-        load: Mapping[GroupId, int],
-        *,
-        even: bool = True,
-    ) -> GroupId:
+    def place(self, queue: QueueId, partition: Partition, load: Mapping[GroupId, int], *, even: bool = True) -> GroupId:
         """The proposed group for a new partition.
 
         `load` is each group's number of partitions. Missing groups count as 0, and groups outside

@@ -33,17 +33,14 @@ def choose_nodes(group: GroupId, candidates: Sequence[Candidate], count: int) ->
     Raises: InvalidArgument if there are too few candidates.
     """
     assert count >= 1
-    assert len({candidate.node for candidate in candidates}) == len(candidates), (
-        "duplicate candidate"
-    )
+    assert len({candidate.node for candidate in candidates}) == len(candidates), "duplicate candidate"
     if len(candidates) < count:
         raise InvalidArgument(
             f"group {group} cannot have {count} replicas on {len(candidates)} nodes; "
             "add nodes, or ask for fewer replicas"
         )
     by_preference = sorted(
-        candidates,
-        key=lambda candidate: (candidate.load, _weight(group, candidate.node), candidate.node),
+        candidates, key=lambda candidate: (candidate.load, _weight(group, candidate.node), candidate.node)
     )
     in_rack = dict.fromkeys((candidate.rack for candidate in by_preference), 0)
     chosen: list[str] = []

@@ -84,9 +84,7 @@ class TrialResults:
             key=lambda faults: len(faults.others),
         )
 
-    def _always_failing(
-        self, *, is_target: bool, least: int, aside: frozenset[str] = frozenset()
-    ) -> frozenset[str]:
+    def _always_failing(self, *, is_target: bool, least: int, aside: frozenset[str] = frozenset()) -> frozenset[str]:
         """The targets, or callers, of at least `least` connections that all failed, apart from the nodes `aside`."""
         reasons: dict[str, list[str | None]] = {}
         for (caller, target), reason in self.connections.items():
@@ -95,9 +93,7 @@ class TrialResults:
         return frozenset(node for node, each in reasons.items() if len(each) >= least and all(each))
 
     def _failures_without(self, nodes: frozenset[str]) -> list[FailedConnection]:
-        return [
-            each for each in self.failed_connections if nodes.isdisjoint((each.caller, each.target))
-        ]
+        return [each for each in self.failed_connections if nodes.isdisjoint((each.caller, each.target))]
 
     @cached_property
     def failed(self) -> frozenset[str]:
@@ -116,18 +112,10 @@ class TrialResults:
 
     def applied_to(self, quorum: Quorum) -> Quorum:
         """The group as it can be counted on after a failure."""
-        failed = {
-            replica: _FAILED
-            for replica, node in quorum.nodes.items()
-            if node not in self.dependable
-        }
-        return quorum._replace(
-            obstacles=failed | quorum.obstacles, neighbours=self._neighbours(quorum.neighbours)
-        )
+        failed = {replica: _FAILED for replica, node in quorum.nodes.items() if node not in self.dependable}
+        return quorum._replace(obstacles=failed | quorum.obstacles, neighbours=self._neighbours(quorum.neighbours))
 
-    def _neighbours(
-        self, linked: Mapping[str, Collection[str]] | None
-    ) -> dict[str, list[str]] | None:
+    def _neighbours(self, linked: Mapping[str, Collection[str]] | None) -> dict[str, list[str]] | None:
         """The dependable nodes that each could connect to again, among those that it is `linked` to now.
 
         As in `Quorum.neighbours`, None means that no link is cut.
@@ -140,18 +128,13 @@ class TrialResults:
             node: [
                 other
                 for other in nodes
-                if frozenset((node, other)) not in cut
-                and (not linked or other in linked.get(node, ()))
+                if frozenset((node, other)) not in cut and (not linked or other in linked.get(node, ()))
             ]
             for node in nodes
         }
 
     def most_connected(
-        self,
-        voters: Collection[str],
-        *,
-        without: Collection[str],
-        linked: Mapping[str, Collection[str]] | None,
+        self, voters: Collection[str], *, without: Collection[str], linked: Mapping[str, Collection[str]] | None
     ) -> int:
         """How many of the voters could be counted on to work together if the nodes `without` stopped."""
         able = self.dependable.intersection(voters).difference(without)

@@ -44,10 +44,7 @@ class PendingConnections(Generic[Connection]):
     def add(self, connection: Connection, address: object, stage: Stage = Stage.SILENT) -> None:
         """`address` is the remote host, or a socket address."""
         self.discard(connection)
-        key = self._keys[connection] = (
-            str(address[0] if isinstance(address, tuple) else address),
-            stage,
-        )
+        key = self._keys[connection] = (str(address[0] if isinstance(address, tuple) else address), stage)
         self._groups.setdefault(key, {})[connection] = None
 
     def advance(self, connection: Connection, stage: Stage) -> None:

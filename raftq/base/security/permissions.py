@@ -85,9 +85,7 @@ class User:
     name: str | None
     grants: tuple[Grant, ...] = ()
 
-    def may(
-        self, permission: str, queue: str | None = None, subscription: str | None = None
-    ) -> bool:
+    def may(self, permission: str, queue: str | None = None, subscription: str | None = None) -> bool:
         """Whether the user has `permission`; send, receive and manage refer to `queue`.
 
         With `subscription`, a grant on that subscription is enough.
@@ -105,9 +103,7 @@ class User:
 
     def sees(self, queue: str) -> bool:
         """Whether the user may list and describe `queue`."""
-        return self.may("audit") or any(
-            may_in_part(self, each, queue) for each in QUEUE_PERMISSIONS
-        )
+        return self.may("audit") or any(may_in_part(self, each, queue) for each in QUEUE_PERMISSIONS)
 
 
 def may_in_part(user: User, permission: str, queue: str) -> bool:
@@ -115,8 +111,7 @@ def may_in_part(user: User, permission: str, queue: str) -> bool:
     if queue in SYSTEM_QUEUES or ADMIN in user.grants:
         return user.may(permission, queue)
     return any(
-        granted == permission and fnmatchcase(queue, split_pattern(pattern).queues)
-        for granted, pattern in user.grants
+        granted == permission and fnmatchcase(queue, split_pattern(pattern).queues) for granted, pattern in user.grants
     )
 
 
@@ -150,9 +145,7 @@ def make_grants(permissions: Iterable[str], queues: str) -> list[Grant]:
     grants = [Grant(permission, queues) for permission in permissions]
     for permission, _ in grants:
         if permission not in PERMISSIONS:
-            raise InvalidArgument(
-                f"{permission!r:.100} is not a permission; choose from {', '.join(PERMISSIONS)}"
-            )
+            raise InvalidArgument(f"{permission!r:.100} is not a permission; choose from {', '.join(PERMISSIONS)}")
         if permission in CLUSTER_PERMISSIONS and queues != "*":
             raise InvalidArgument(f"{permission} applies to the whole cluster; name no queues")
         if subscriptions is not None and permission not in SUBSCRIPTION_PERMISSIONS:
@@ -185,8 +178,7 @@ def check_revocable(user: User, revoked: list[Grant]) -> None:
     kept = [held for held in user.grants if not any(covers(each, held) for each in revoked)]
     if revoked and ADMIN in kept:
         raise InvalidArgument(
-            f"user {user.name!r} has admin, which includes every permission; nothing was revoked. "
-            "Revoke admin first"
+            f"user {user.name!r} has admin, which includes every permission; nothing was revoked. Revoke admin first"
         )
     for held in kept:
         for each in revoked:

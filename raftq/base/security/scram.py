@@ -48,9 +48,7 @@ _CHALLENGE: Final = re.compile(
 """RFC 5802's `server-first-message`, without the mandatory extension that a client must refuse."""
 
 _KEY: Final = "([A-Za-z0-9+/]{43}=)"
-_VERIFIER: Final = re.compile(
-    rf"{MECHANISM}\$([0-9]{{4,7}}):([A-Za-z0-9+/]{{22}}==)\${_KEY}:{_KEY}"
-)
+_VERIFIER: Final = re.compile(rf"{MECHANISM}\$([0-9]{{4,7}}):([A-Za-z0-9+/]{{22}}==)\${_KEY}:{_KEY}")
 
 
 class _Scramp:
@@ -82,9 +80,7 @@ def make_verifier(secret: str, salt: bytes, iterations: int = PASSWORD_ITERATION
     """Hash a secret. This is slow, so call it off the event loop. Raises: InvalidArgument."""
     if not isinstance(secret, str) or not 1 <= len(secret) <= MAX_PASSWORD:
         raise InvalidArgument(f"a password is a string of 1 to {MAX_PASSWORD} characters")
-    invalid = InvalidArgument(
-        "the password has a character that SCRAM forbids, such as a line break or an emoji"
-    )
+    invalid = InvalidArgument("the password has a character that SCRAM forbids, such as a line break or an emoji")
     with _Scramp(invalid) as scramp:
         return _format(*scramp.ScramMechanism(MECHANISM).make_auth_info(secret, iterations, salt))
 
@@ -113,9 +109,7 @@ def parse_verifier(verifier: str) -> tuple[bytes, bytes, bytes, int]:
 
 
 def wrong_credentials() -> AuthenticationFailed:
-    return AuthenticationFailed(
-        "authentication failed: wrong user name or password, or a revoked or expired token"
-    )
+    return AuthenticationFailed("authentication failed: wrong user name or password, or a revoked or expired token")
 
 
 def _prepared(text: str) -> str:

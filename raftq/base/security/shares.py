@@ -24,6 +24,4 @@ def share_used_up(
 ) -> Throttled:
     """The error for `exceeds_share`."""
     limit = f"its quota of {quota}" if quota else "its default share, half of what others leave"
-    return Throttled(
-        f"{who} has {held} {what}, and more would exceed {limit}; {advice}", retry_after=retry_after
-    )
+    return Throttled(f"{who} has {held} {what}, and more would exceed {limit}; {advice}", retry_after=retry_after)

@@ -26,8 +26,7 @@ def reused_offsets(event: Event, *, are_versions_void: bool) -> str:
     )
     if are_versions_void:
         text += (
-            f"; versions and offsets handed out before this {event} are void, so restart the programs "
-            "that keep them"
+            f"; versions and offsets handed out before this {event} are void, so restart the programs that keep them"
         )
     return text
 

@@ -80,17 +80,12 @@ def parse_duration(value: object, name: str) -> float:
             parts = _QUANTITY.findall(value)
         _refuse_comma(value, name)
         if any(unit == "M" for _, unit in parts):
-            raise InvalidArgument(
-                f"{name} {value!r} is ambiguous: M could mean minutes or months; use m or d"
-            )
+            raise InvalidArgument(f"{name} {value!r} is ambiguous: M could mean minutes or months; use m or d")
         is_known = all(unit.lower() in UNIT_SECONDS for _, unit in parts)
         if parts and is_known and not _QUANTITY.sub("", value).strip():
-            return float(
-                sum(Decimal(number) * UNIT_SECONDS[unit.lower()] for number, unit in parts)
-            )
+            return float(sum(Decimal(number) * UNIT_SECONDS[unit.lower()] for number, unit in parts))
     raise InvalidArgument(
-        f"{name} is a number of seconds or a value like 500ms, 30s, 5m, 1h30m or 7d, "
-        f"not {value!r:.100}"
+        f"{name} is a number of seconds or a value like 500ms, 30s, 5m, 1h30m or 7d, not {value!r:.100}"
     )
 
 
@@ -114,12 +109,9 @@ def parse_size(value: object, name: str) -> int:
             if f"{unit}b" in _BYTES:
                 stem = number + unit.upper()
                 raise InvalidArgument(
-                    f"{name} {value!r} is ambiguous: use {stem}B (powers of 1000) "
-                    f"or {stem}iB (powers of 1024)"
+                    f"{name} {value!r} is ambiguous: use {stem}B (powers of 1000) or {stem}iB (powers of 1024)"
                 )
-    raise InvalidArgument(
-        f"{name} is a number of bytes or a value like 64KiB, 10MB or 1GiB, not {value!r:.100}"
-    )
+    raise InvalidArgument(f"{name} is a number of bytes or a value like 64KiB, 10MB or 1GiB, not {value!r:.100}")
 
 
 def exact_duration(seconds: float) -> str:
@@ -188,18 +180,14 @@ def parse_local_timestamp(text: str) -> datetime:
             f"since 1970; {advice}, or in seconds since 1970"
         )
     if re.match(r"\d\d?([/.-])\d\d?\1\d\d", text):
-        raise InvalidArgument(
-            f"{text!r:.100} is ambiguous: the order of day and month varies by country; {advice}"
-        )
+        raise InvalidArgument(f"{text!r:.100} is ambiguous: the order of day and month varies by country; {advice}")
     try:
         try:
             return datetime.fromtimestamp(float(text), UTC)
         except ValueError:
             found = datetime.fromisoformat(re.sub(r" ?(UTC|GMT)$", "Z", text.upper()))
     except (ValueError, OverflowError, OSError) as error:
-        raise InvalidArgument(
-            f"{text!r:.100} is not a timestamp; {advice}, or in seconds since 1970"
-        ) from error
+        raise InvalidArgument(f"{text!r:.100} is not a timestamp; {advice}, or in seconds since 1970") from error
     return found
 
 
@@ -242,9 +230,7 @@ def decode_text(data: bytes, name: str) -> str:
             f"line {line} of {name} is not valid {error.encoding.upper()}; save the file as UTF-8"
         ) from None
     if "\0" in text:
-        raise InvalidArgument(
-            f"{name} is binary, or UTF-16 without a byte order mark; save the file as UTF-8"
-        )
+        raise InvalidArgument(f"{name} is binary, or UTF-16 without a byte order mark; save the file as UTF-8")
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
@@ -253,9 +239,7 @@ def duration_us(seconds: Duration, name: str, *, high_us: int = DELAY_MICROS_MAX
     seconds = parse_duration(seconds, name)
     # Check the range first: infinities and huge numbers cannot be converted.
     if not 0 <= seconds <= high_us // SECOND:
-        raise InvalidArgument(
-            f"{name} must be 0 to {high_us // SECOND} seconds, not {shown(seconds)}"
-        )
+        raise InvalidArgument(f"{name} must be 0 to {high_us // SECOND} seconds, not {shown(seconds)}")
     return round(seconds * SECOND)
 
 

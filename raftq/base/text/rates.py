@@ -39,14 +39,10 @@ def parse_rate(value: object, name: str) -> Fraction:
     if isinstance(value, str) and (found := _RATE.fullmatch(value.strip())):
         count, periods, unit = found[1], found[2] or "1", found[3] or "s"
         if unit == "M":
-            raise InvalidArgument(
-                f"{name} {value!r} is ambiguous: M could mean minutes or months; use m or d"
-            )
+            raise InvalidArgument(f"{name} {value!r} is ambiguous: M could mean minutes or months; use m or d")
         if seconds := Fraction(periods) * Fraction(UNIT_SECONDS.get(unit.lower(), 0)):
             return _rounded(Fraction(count) / seconds)
-    raise InvalidArgument(
-        f"{name} is a number per second or a value like 10/s, 600/m or 100/10s, not {value!r:.100}"
-    )
+    raise InvalidArgument(f"{name} is a number per second or a value like 10/s, 600/m or 100/10s, not {value!r:.100}")
 
 
 def _rounded(rate: Fraction) -> Fraction:

@@ -59,9 +59,7 @@ def _check_numbers(values: Any) -> None:
             _check_numbers(each)
 
 
-def decode(
-    data: Buffer, *, max_bytes: int = MAX_CBOR_BYTES, max_depth: int = MAX_CBOR_DEPTH
-) -> dict[str, Any]:
+def decode(data: Buffer, *, max_bytes: int = MAX_CBOR_BYTES, max_depth: int = MAX_CBOR_DEPTH) -> dict[str, Any]:
     """Decode a map.
 
     Raises: ProtocolError.

@@ -95,9 +95,7 @@ class FrameKind:
     TUNNEL: Final = 76
 
 
-KIND_NAMES: Final[dict[int, str]] = {
-    value: name for name, value in vars(FrameKind).items() if name.isupper()
-}
+KIND_NAMES: Final[dict[int, str]] = {value: name for name, value in vars(FrameKind).items() if name.isupper()}
 
 
 class Frame(NamedTuple):
@@ -236,9 +234,7 @@ class FrameReader:
             if not _COUNTED <= length <= limit - _LENGTH_BYTES:
                 raise _bad_length(length, limit)
             if version != PROTOCOL_VERSION:
-                raise UnsupportedVersion(
-                    f"a frame of protocol version {version}; this side speaks {PROTOCOL_VERSION}"
-                )
+                raise UnsupportedVersion(f"a frame of protocol version {version}; this side speaks {PROTOCOL_VERSION}")
             if flags & ~self._flags:
                 raise ProtocolError(f"a frame has unknown flags 0x{flags:04x}")
             stop = start + _LENGTH_BYTES + length

@@ -27,12 +27,7 @@ from struct import Struct
 from typing import Any, Final, NamedTuple
 
 from raftq.base.ids import ClusterId, NodeIncarnation
-from raftq.base.limits import (
-    MAX_FRAME_BYTES,
-    MAX_FRAME_BYTES_BEFORE_AUTH,
-    MAX_NODE_NAME,
-    MAX_STREAMS,
-)
+from raftq.base.limits import MAX_FRAME_BYTES, MAX_FRAME_BYTES_BEFORE_AUTH, MAX_NODE_NAME, MAX_STREAMS
 from raftq.base.wire import cbor
 from raftq.base.wire.frames import PROTOCOL_VERSION
 from raftq.errors import ProtocolError, UnsupportedVersion
@@ -192,9 +187,7 @@ def choose_version(theirs: Sequence[int]) -> int:
     """
     common = [version for version in VERSIONS if version in theirs]
     if not common:
-        raise UnsupportedVersion(
-            f"the other side speaks protocol versions {list(theirs)}, this one {list(VERSIONS)}"
-        )
+        raise UnsupportedVersion(f"the other side speaks protocol versions {list(theirs)}, this one {list(VERSIONS)}")
     return max(common)
 
 
@@ -338,9 +331,7 @@ def _lineage(fields: "_HandshakeFields") -> DirectoryLineage | None:
     if "run" not in values:
         return None
     expects = values.get("expects")
-    if expects is not None and (
-        type(expects) is not list or list(map(type, expects)) != [str, str, int, int]
-    ):
+    if expects is not None and (type(expects) is not list or list(map(type, expects)) != [str, str, int, int]):
         raise ProtocolError("`expects` of a handshake must be a name, host, port and incarnation")
     return DirectoryLineage(
         fields.number("run"),
@@ -407,9 +398,7 @@ class _HandshakeFields:
     def version(self) -> int:
         version = self.number("version")
         if version not in VERSIONS:
-            raise UnsupportedVersion(
-                f"the other side chose protocol version {version}, which was not offered"
-            )
+            raise UnsupportedVersion(f"the other side chose protocol version {version}, which was not offered")
         return version
 
     def versions(self) -> tuple[int, ...]:

@@ -37,9 +37,7 @@ class LeaseHandle(NamedTuple):
 
 def sign(handle: LeaseHandle, subscription: str, key: bytes) -> bytes:
     fields = _FIELDS.pack(*handle)
-    return (
-        fields + blake2b(fields + subscription.encode(), key=key, digest_size=_TAG_BYTES).digest()
-    )
+    return fields + blake2b(fields + subscription.encode(), key=key, digest_size=_TAG_BYTES).digest()
 
 
 def read(data: bytes) -> LeaseHandle:

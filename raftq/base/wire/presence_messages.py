@@ -85,9 +85,7 @@ _FIELDS: Final[dict[str, tuple[Fields, ...]]] = {
         {"term": _is_number, "commit_index": _is_number, "serialized": _is_chunk},
     ),
     "next_node_idx": ({"next_node_idx": _is_number, "reset": _is_flag, "success": _is_flag},),
-    "request_vote": (
-        {"term": _is_number, "last_log_index": _is_number, "last_log_term": _is_number},
-    ),
+    "request_vote": ({"term": _is_number, "last_log_index": _is_number, "last_log_term": _is_number},),
     "response_vote": ({"term": _is_number},),
     REPORT: ({"facts": _is_map},),
 }
@@ -106,15 +104,11 @@ def decode(body: memoryview | bytes) -> dict[str, Any]:
     message = cbor.decode(body, max_bytes=PRESENCE_BYTES_MAX)
     kind = message.pop("type", None)
     for fields in _FIELDS.get(kind, ()) if type(kind) is str else ():
-        if fields.keys() == message.keys() and all(
-            is_valid(message[name]) for name, is_valid in fields.items()
-        ):
+        if fields.keys() == message.keys() and all(is_valid(message[name]) for name, is_valid in fields.items()):
             if "entries" in message:
                 message["entries"] = _in_order(message["prevLogIdx"], message["entries"])
             return {"type": kind, **message}
-    raise ProtocolError(
-        f"a presence message of type {str(kind)[:40]!r} with fields that do not fit"
-    )
+    raise ProtocolError(f"a presence message of type {str(kind)[:40]!r} with fields that do not fit")
 
 
 def _in_order(previous: int | None, entries: list[list[Any]]) -> list[tuple[Any, ...]]:

@@ -64,9 +64,7 @@ class LazyBatches(Sequence[StoredBatch]):
         return len(self.fields)
 
     def __getitem__(self, at: int | slice) -> Any:
-        return (
-            LazyBatches(self.fields[at]) if isinstance(at, slice) else StoredBatch(*self.fields[at])
-        )
+        return LazyBatches(self.fields[at]) if isinstance(at, slice) else StoredBatch(*self.fields[at])
 
     def __iter__(self) -> Iterator[StoredBatch]:
         return map(tuple.__new__, repeat(StoredBatch), self.fields)

@@ -263,9 +263,7 @@ def decode_publish(body: memoryview) -> Publish:
         raise ProtocolError("a PUBLISH without a batch")
     acks, flags, zeros, timeout_ms = _PUBLISH.unpack_from(body)
     if acks > ACKS_QUEUE or flags > _HAS_GAP or zeros:
-        raise ProtocolError(
-            f"a PUBLISH asks for unknown acks {acks}, or has its reserved bytes set"
-        )
+        raise ProtocolError(f"a PUBLISH asks for unknown acks {acks}, or has its reserved bytes set")
     if not flags:
         return tuple.__new__(Publish, (acks, timeout_ms, body[_PUBLISH.size :], 0))
     batch_start = _PUBLISH.size + _GAP.size
@@ -279,19 +277,12 @@ def decode_publish(body: memoryview) -> Publish:
 
 def encode_published(reply: Published) -> list[Buffer]:
     group, partition, base_offset, count, acks, duplicate, term, index, chain, repeated = reply
-    fixed = _PUBLISHED.pack(
-        group, partition, base_offset, count, acks, duplicate, 0, term, index, chain, len(repeated)
-    )
+    fixed = _PUBLISHED.pack(group, partition, base_offset, count, acks, duplicate, 0, term, index, chain, len(repeated))
     return [b"".join([fixed, *(_REPEATED.pack(*each) for each in repeated)]) if repeated else fixed]
 
 
 def encode_published_frame(
-    stream: int,
-    group: GroupId,
-    partition: Partition,
-    base_offset: Offset,
-    count: int,
-    entry: tuple[Index, Term, bytes],
+    stream: int, group: GroupId, partition: Partition, base_offset: Offset, count: int, entry: tuple[Index, Term, bytes]
 ) -> bytes:
     """A whole PUBLISHED frame for the common case: quorum acks, and no duplicates.
 
@@ -308,17 +299,15 @@ def encode_published_frame(
 def decode_published(body: memoryview) -> Published:
     if len(body) < _PUBLISHED.size:
         raise ProtocolError(f"a PUBLISHED has at least {_PUBLISHED.size} bytes, not {len(body)}")
-    group, partition, base_offset, count, acks, duplicate, zeros, term, index, chain, repeats = (
-        _PUBLISHED.unpack_from(body)
+    group, partition, base_offset, count, acks, duplicate, zeros, term, index, chain, repeats = _PUBLISHED.unpack_from(
+        body
     )
     if acks > ACKS_QUORUM or duplicate > 1 or zeros:
         raise ProtocolError("a PUBLISHED has invalid values")
     if len(body) != _PUBLISHED.size + repeats * _REPEATED.size:
         raise ProtocolError(f"a PUBLISHED of {len(body)} bytes claims {repeats} repeated messages")
     repeated = tuple(_REPEATED.iter_unpack(body[_PUBLISHED.size :])) if repeats else ()
-    return Published(
-        group, partition, base_offset, count, acks, bool(duplicate), term, index, chain, repeated
-    )
+    return Published(group, partition, base_offset, count, acks, bool(duplicate), term, index, chain, repeated)
 
 
 # --- Receive -------------------------------------------------------------------------------------
@@ -370,9 +359,7 @@ def encode_delivered(reply: Delivered, *, with_failures: bool = True) -> list[Bu
         parts.append(_DELIVERY.pack(partition, delivery, deadline, len(ranges) | flag))
         parts += [
             _RANGE.pack(start, stop, count & _COUNT_MAX | suspicion << _SUSPICION_SHIFT)
-            for (start, stop, count), suspicion in zip(
-                ranges, suspicions or repeat(0), strict=False
-            )
+            for (start, stop, count), suspicion in zip(ranges, suspicions or repeat(0), strict=False)
         ]
         if flag:
             parts += map(_COUNT.pack, failures)
@@ -399,9 +386,7 @@ def decode_delivered(body: memoryview) -> Delivered:
         end = position + ranges * _RANGE.size
         if end + failure_bytes > len(body):
             raise ProtocolError(f"a delivery claims {ranges} ranges in {len(body)} bytes")
-        delivered_ranges = tuple(
-            map(tuple.__new__, repeat(DeliveredRange), _RANGE.iter_unpack(body[position:end]))
-        )
+        delivered_ranges = tuple(map(tuple.__new__, repeat(DeliveredRange), _RANGE.iter_unpack(body[position:end])))
         has_suspect = False
         for start, stop, field in delivered_ranges:
             if start >= stop:
@@ -411,13 +396,10 @@ def decode_delivered(body: memoryview) -> Delivered:
         if has_suspect:
             suspicions = tuple(each.delivery_count >> _SUSPICION_SHIFT for each in delivered_ranges)
             delivered_ranges = tuple(
-                DeliveredRange(start, stop, field & _COUNT_MAX)
-                for start, stop, field in delivered_ranges
+                DeliveredRange(start, stop, field & _COUNT_MAX) for start, stop, field in delivered_ranges
             )
         failures = Struct(f"<{ranges}I").unpack_from(body, end) if failure_bytes else ()
-        deliveries.append(
-            Delivery(partition, delivery, deadline, delivered_ranges, suspicions, failures)
-        )
+        deliveries.append(Delivery(partition, delivery, deadline, delivered_ranges, suspicions, failures))
         position = end + failure_bytes
     return Delivered(tuple(deliveries), decode_rows(body, position, batches))
 

@@ -17,19 +17,9 @@ from struct import Struct
 from struct import error as StructError  # noqa: N812 - it is a class, only named like a module.
 from typing import Any, Final, NamedTuple
 
-from raftq.base.batch.conditions import (
-    MAX_EXPECTED,
-    AppendCondition,
-    decode_conditions,
-    encode_conditions,
-)
+from raftq.base.batch.conditions import MAX_EXPECTED, AppendCondition, decode_conditions, encode_conditions
 from raftq.base.ids import GroupId, Index, Offset, Partition, QueueId, SessionId, Term
-from raftq.base.limits import (
-    MAX_ACK_RANGES,
-    MAX_QUEUE_NAME,
-    MAX_TRANSACTION_BATCHES,
-    MAX_TRANSACTION_BYTES,
-)
+from raftq.base.limits import MAX_ACK_RANGES, MAX_QUEUE_NAME, MAX_TRANSACTION_BATCHES, MAX_TRANSACTION_BYTES
 from raftq.base.wire.reading import Buffer
 from raftq.base.wire.requests import SettleItem, pack_items, read_text, unpack_items
 from raftq.errors import MessageTooLarge, ProtocolError
@@ -97,11 +87,7 @@ def too_large(request: Commit) -> str | None:
         keys += len(condition.versions)
     if max(keys, len(request.conditions)) > MAX_EXPECTED:
         return f"a transaction expects at most {MAX_EXPECTED} versions, in as many appends"
-    if (
-        batches <= MAX_TRANSACTION_BATCHES
-        and items <= MAX_ACK_RANGES
-        and size <= MAX_TRANSACTION_BYTES
-    ):
+    if batches <= MAX_TRANSACTION_BATCHES and items <= MAX_ACK_RANGES and size <= MAX_TRANSACTION_BYTES:
         return None
     return (
         f"a transaction of {size} bytes, in {batches} batches and {items} acknowledged ranges; at most "
@@ -138,9 +124,7 @@ def decode_commit(body: memoryview) -> Commit:
         begin = position + _ACKS.size + length
         subscription = read_text(body[position + _ACKS.size : begin], MAX_QUEUE_NAME)
         position = begin + items * _ITEM_BYTES
-        acks.append(
-            SubscriptionAcks(queue, subscription, unpack_items(body[:position], begin, items))
-        )
+        acks.append(SubscriptionAcks(queue, subscription, unpack_items(body[:position], begin, items)))
     end = position + 4 * count
     if end > len(body):
         raise ProtocolError(f"a COMMIT claims {count} batches in {len(body)} bytes")
@@ -151,9 +135,7 @@ def decode_commit(body: memoryview) -> Commit:
     if end > len(body):
         raise ProtocolError("the batches of a COMMIT do not add up to its length")
     conditions = decode_conditions(body[end:])
-    request = Commit(
-        group, session, attachment, number, wanted, tuple(acks), tuple(batches), conditions
-    )
+    request = Commit(group, session, attachment, number, wanted, tuple(acks), tuple(batches), conditions)
     problem = too_large(request)
     if problem is not None:
         raise ProtocolError(problem)

@@ -42,10 +42,7 @@ async def measure(nodes: Raftq, directory: Path, plan: ApplicationBenchPlan) -> 
         ours = stack.enter_context(await asyncio.to_thread(application, env=settings))
         variants = [Variant(OURS, partial(_turn, ours, nodes.process_ids()), nodes.version)]
         if plan.has_peers:
-            settings = {
-                "PERSISTENCE_MODULE": "eventsourcing.sqlite",
-                "SQLITE_DBNAME": str(directory / "events.sqlite"),
-            }
+            settings = {"PERSISTENCE_MODULE": "eventsourcing.sqlite", "SQLITE_DBNAME": str(directory / "events.sqlite")}
             theirs = stack.enter_context(application(env=settings))
             variants.append(Variant("sqlite", partial(_turn, theirs, ()), sqlite3.sqlite_version))
         await take_turns(CASE, variants, plan)

@@ -167,10 +167,7 @@ class _SqsLoad:
         with closing(SqsConnection(self._port)) as sqs:
             while len(self.deleted) < self._messages:
                 reply = await sqs.call(
-                    "ReceiveMessage",
-                    QueueUrl=self._url,
-                    WaitTimeSeconds=_POLL_SECONDS,
-                    AttributeNames=["All"],
+                    "ReceiveMessage", QueueUrl=self._url, WaitTimeSeconds=_POLL_SECONDS, AttributeNames=["All"]
                 )
                 for message in reply.get("Messages", ()):
                     handle = message["ReceiptHandle"]

@@ -60,9 +60,7 @@ class ApplicationBenchPlan:
         self.add({"case": case, "variant": variant, "not_measured": reason})
 
 
-async def metered(
-    work: Callable[[], Awaitable[object]], messages: int, servers: Sequence[int]
-) -> TurnCosts:
+async def metered(work: Callable[[], Awaitable[object]], messages: int, servers: Sequence[int]) -> TurnCosts:
     """Do the work, and measure this process, and the `servers` with their child processes.
 
     Raises: RaftqError if it does not end, as when a message is lost.
@@ -91,8 +89,7 @@ def check_each_once(bodies: Iterable[str | bytes], messages: int) -> None:
     if sorted(numbers) != list(range(messages)):
         missing = len(set(range(messages)).difference(numbers))
         raise RaftqError(
-            f"the result is wrong: {len(numbers)} messages arrived in place of {messages}, "
-            f"and {missing} are missing"
+            f"the result is wrong: {len(numbers)} messages arrived in place of {messages}, and {missing} are missing"
         )
 
 

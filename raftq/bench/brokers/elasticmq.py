@@ -15,8 +15,7 @@ from raftq.bench.brokers.sqs_client import serves_sqs
 
 _JARS: Final = Jars("elasticmq", "1.7.1")
 _JAVA: Final = (
-    "java -server -Xms1G -Xmx1G -XX:+AlwaysPreTouch -XX:+UseParallelGC "
-    "-XX:-UseDynamicNumberOfCompilerThreads"
+    "java -server -Xms1G -Xmx1G -XX:+AlwaysPreTouch -XX:+UseParallelGC -XX:-UseDynamicNumberOfCompilerThreads"
 )
 """The collector is the one for throughput. Compiler threads are kept, so that their CPU time can be read."""
 

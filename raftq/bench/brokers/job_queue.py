@@ -87,9 +87,7 @@ class JobQueue(Protocol):
 
     def sender(self) -> AbstractAsyncContextManager[JobSender]: ...
 
-    async def work(
-        self, number: int, handle: Callable[[bytes], None], ready: Callable[[], None]
-    ) -> None:
+    async def work(self, number: int, handle: Callable[[bytes], None], ready: Callable[[], None]) -> None:
         """Run worker `number` on its own connection, and ack each job, until cancelled."""
 
     async def drain(self, check: DeliveryCheck, failure: Failure | None = None) -> None:

@@ -12,13 +12,7 @@ from typing import Any, ClassVar, Final
 
 from raftq.bench.brokers.driver import NotMeasured, ProcessDriver, WorkloadParameters
 from raftq.bench.brokers.generators import reported_rate
-from raftq.bench.brokers.kafka_client import (
-    KafkaConsumer,
-    KafkaPublisher,
-    KafkaReader,
-    call,
-    client_settings,
-)
+from raftq.bench.brokers.kafka_client import KafkaConsumer, KafkaPublisher, KafkaReader, call, client_settings
 from raftq.bench.brokers.links import HOST, TIMEOUT_SECONDS
 from raftq.bench.brokers.maven import Jars
 from raftq.bench.brokers.processes import BrokerProcesses, free_ports, thread_seconds
@@ -122,9 +116,7 @@ class Kafka(ProcessDriver):
         self._made += 1
         self._topics = [f"bench{self._made}-{queue}" for queue in range(queues)]
         new = library("confluent_kafka.admin").NewTopic
-        changes |= self._admin.create_topics(
-            [new(name, 1, len(self.nodes)) for name in self._topics]
-        )
+        changes |= self._admin.create_topics([new(name, 1, len(self.nodes)) for name in self._topics])
         for change in changes.values():
             await call(change.result, TIMEOUT_SECONDS)
         await call(self._prime)
@@ -152,9 +144,7 @@ class Kafka(ProcessDriver):
         return await self.publisher(WorkloadParameters(message_bytes, 1, in_flight=1), queue)
 
     async def publisher(self, work: WorkloadParameters, queue: int = 0) -> KafkaPublisher:
-        link = KafkaPublisher(
-            self.servers, self._topics[queue], work.message_bytes, in_flight=work.in_flight or 1
-        )
+        link = KafkaPublisher(self.servers, self._topics[queue], work.message_bytes, in_flight=work.in_flight or 1)
         await link.open()
         return link
 
@@ -183,16 +173,8 @@ class Kafka(ProcessDriver):
 
         def tool(name: str, options: str) -> list[str]:
             where = f"--bootstrap-server {self.servers} --topic {self._topics[0]}"
-            words = (
-                f"{where} --num-records {_GENERATED_MESSAGES} --reporting-interval 500 {options}"
-            )
-            return [
-                "java",
-                "-cp",
-                _JARS.classpath(),
-                f"org.apache.kafka.tools.{name}",
-                *words.split(),
-            ]
+            words = f"{where} --num-records {_GENERATED_MESSAGES} --reporting-interval 500 {options}"
+            return ["java", "-cp", _JARS.classpath(), f"org.apache.kafka.tools.{name}", *words.split()]
 
         # Without a file it would spend most of its time on random bodies.
         with tempfile.NamedTemporaryFile(buffering=0) as payload:

@@ -12,14 +12,7 @@ from typing import Any, ClassVar, Final, TypeVar
 
 from raftq.bench.brokers.driver import SHAPES, ProcessDriver, QueueCatalogLink, program, queue_name
 from raftq.bench.brokers.links import HOST
-from raftq.bench.brokers.nats_client import (
-    CONSUMER,
-    NatsAppender,
-    NatsConsumer,
-    NatsLink,
-    NatsPublisher,
-    NatsReader,
-)
+from raftq.bench.brokers.nats_client import CONSUMER, NatsAppender, NatsConsumer, NatsLink, NatsPublisher, NatsReader
 from raftq.bench.brokers.processes import BrokerProcesses, free_ports
 from raftq.errors import ConnectionFailed
 

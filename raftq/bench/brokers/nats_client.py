@@ -113,9 +113,7 @@ class NatsPublisher(NatsLink):
     def _add(self, count: int, body: bytes, operation: int) -> None:
         stream, batch, first = self._stream, self._batch, self._sent + 1
         self._sent += count
-        self._outgoing += [
-            (stream, body, f"{batch}.{n}.{operation}.$FI") for n in range(first, first + count)
-        ]
+        self._outgoing += [(stream, body, f"{batch}.{n}.{operation}.$FI") for n in range(first, first + count)]
         self._has_output.set()
 
     async def _on_message(self, message: Any) -> None:
@@ -193,9 +191,7 @@ class NatsConsumer(NatsLink):
 
     def _pull_more(self, count: int) -> None:
         before, self._settled = self._settled, self._settled + count
-        self._outgoing += [self._pull] * (
-            self._settled // _PULL_MESSAGES - before // _PULL_MESSAGES
-        )
+        self._outgoing += [self._pull] * (self._settled // _PULL_MESSAGES - before // _PULL_MESSAGES)
         self._has_output.set()
 
     async def settled(self) -> None:

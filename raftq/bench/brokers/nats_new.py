@@ -37,9 +37,7 @@ class NewNats(Nats):
     async def generate_load(self, message_bytes: int, seconds: float) -> tuple[int, float, float]:
         tool = Path(self.server()).with_name("nats")
         if not tool.exists():
-            raise NotMeasured(
-                f"the nats command is missing; run: {shlex.join(self.install_command())}"
-            )
+            raise NotMeasured(f"the nats command is missing; run: {shlex.join(self.install_command())}")
         messages, stream = int(2 * seconds * self.drained_per_second), queue_name(0)
 
         async def bench(node: str, options: str) -> float:

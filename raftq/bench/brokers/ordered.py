@@ -39,9 +39,7 @@ class OrderedLink(SocketLink, Generic[Reply]):
         self._waiting: list[bytes] = []
         """Single sends that are not written yet."""
 
-    def write(
-        self, requests: bytes, callback: Callable[[Reply], None] = _ignore, *, count: int = 1
-    ) -> None:
+    def write(self, requests: bytes, callback: Callable[[Reply], None] = _ignore, *, count: int = 1) -> None:
         """Write `count` requests; `callback` gets the reply to the last one."""
         self._callbacks.extend(repeat(_ignore, count - 1))
         self._callbacks.append(callback)

@@ -134,9 +134,7 @@ class RaftqAppender(RaftqPublisher):
 
     async def _send_one(self, body: bytes) -> None:
         key, version = self._idle.popitem() if self._idle else (next(self._new_keys), None)
-        receipts = await self._client.append(
-            self._queue, [body], keys=key, expected_versions={key: version}
-        )
+        receipts = await self._client.append(self._queue, [body], keys=key, expected_versions={key: version})
         self._idle[key] = receipts[0].offset
 
 
@@ -157,10 +155,7 @@ class RaftqConsumer(RaftqLink):
         while True:
             if capacity := RECEIVE_MESSAGES - len(self._unsettled):
                 found = await self._client.receive(
-                    self._queue,
-                    subscription=self._subscription,
-                    max_messages=capacity,
-                    wait=_RECEIVE_SECONDS,
+                    self._queue, subscription=self._subscription, max_messages=capacity, wait=_RECEIVE_SECONDS
                 )
                 self._unsettled += found
                 if found:
@@ -363,9 +358,7 @@ class Raftq(Driver):
 
             first = due = (await grow() // SNAPSHOT_EVERY_ENTRIES + 1) * SNAPSHOT_EVERY_ENTRIES
             deadline = math.inf
-            while not all(
-                sizes := [self._snapshot_bytes(name, first) for name in self.nodes.names]
-            ):
+            while not all(sizes := [self._snapshot_bytes(name, first) for name in self.nodes.names]):
                 if time.monotonic() > deadline:
                     raise NotMeasured(f"it took no snapshot within {WAIT_SECONDS:g} s")
                 if due < first + _SNAPSHOT_INTERVALS * SNAPSHOT_EVERY_ENTRIES:

@@ -20,10 +20,7 @@ BATCH_MESSAGES: Final = {100: 10_000, 1_024: 2_000, 16_384: 125}
 """Messages per `send_many`, by their size in bytes."""
 _RECEIVE_MESSAGES: Final = 1_000
 _DEDUP_SECONDS: Final = 3_600
-_NACKS: Final[dict[Failure, dict[str, Any]]] = {
-    "retry": {"delay": RETRY_SECONDS},
-    "reject": {"reject": True},
-}
+_NACKS: Final[dict[Failure, dict[str, Any]]] = {"retry": {"delay": RETRY_SECONDS}, "reject": {"reject": True}}
 _REASON: Final = "OperationalError: the database is not accepting connections"
 
 
@@ -73,9 +70,7 @@ class RaftqQueue(NamedTuple):
         finally:
             await client.close(flush=False)
 
-    async def work(
-        self, _number: int, handle: Callable[[bytes], None], ready: Callable[[], None]
-    ) -> None:
+    async def work(self, _number: int, handle: Callable[[bytes], None], ready: Callable[[], None]) -> None:
         async with AsyncClient(self.url) as client, client.consumer(self.name) as consumer:
             ready()
             async for message in consumer:
@@ -85,9 +80,7 @@ class RaftqQueue(NamedTuple):
     async def drain(self, check: DeliveryCheck, failure: Failure | None = None) -> None:
         async with self._client() as client:
             while check.missing:
-                batch = await client.receive(
-                    self.name, max_messages=_RECEIVE_MESSAGES, wait=WAIT_SECONDS
-                )
+                batch = await client.receive(self.name, max_messages=_RECEIVE_MESSAGES, wait=WAIT_SECONDS)
                 if not batch:
                     raise Timeout(f"only {check}")
                 numbers = job_numbers([message.body for message in batch])

@@ -78,11 +78,7 @@ class WireLink(SocketLink):
             )
         else:
             data = batch.encode(
-                bodies,
-                queue=self._queue,
-                partition=Partition(0),
-                producer=self._producer,
-                sequence=self._sequence,
+                bodies, queue=self._queue, partition=Partition(0), producer=self._producer, sequence=self._sequence
             )
         self._sequence += len(bodies)
         self._stream = self._stream % 0xFFFF_FFFF + 1

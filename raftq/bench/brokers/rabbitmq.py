@@ -90,9 +90,7 @@ class RabbitMQ(ProcessDriver):
         self.children = children = BrokerProcesses(directory)
         common = _common_environment(directory, mapper, self.nodes)
         common["PATH"] = os.pathsep.join([*map(str, self.directories()), *os.get_exec_path()])
-        children.start(
-            "epmd", [self._program("epmd"), "-address", HOST, "-port", str(mapper)], common
-        )
+        children.start("epmd", [self._program("epmd"), "-address", HOST, "-port", str(mapper)], common)
         for name, port, peers in zip(self.nodes, self._ports, peer_ports, strict=True):
             own = {
                 "RABBITMQ_NODENAME": f"{name}@localhost",
@@ -212,8 +210,7 @@ def _common_environment(directory: Path, mapper: int, nodes: Sequence[str]) -> d
     (directory / "enabled_plugins").write_text("[].\n", "ascii")
     lines = ["cluster_formation.peer_discovery_backend = classic_config"]
     lines += [
-        f"cluster_formation.classic_config.nodes.{number} = {name}@localhost"
-        for number, name in enumerate(nodes, 1)
+        f"cluster_formation.classic_config.nodes.{number} = {name}@localhost" for number, name in enumerate(nodes, 1)
     ]
     (directory / "rabbitmq.conf").write_text("\n".join(lines) + "\n", "ascii")
     return {

@@ -89,9 +89,7 @@ class RabbitLink(NodeLink):
         await self._call(self._channel.queue_delete, self._queue)
 
     async def declare(self, arguments: dict[str, str | int]) -> None:
-        await self._call(
-            self._channel.queue_declare, self._queue, durable=True, arguments=arguments
-        )
+        await self._call(self._channel.queue_declare, self._queue, durable=True, arguments=arguments)
 
     def publish(self, count: int) -> None:
         self.send([self._body] * count)
@@ -110,9 +108,7 @@ class RabbitLink(NodeLink):
 
     async def start(self, arguments: dict[str, str] | None = None) -> None:
         await self.settled()
-        await self._call(
-            self._channel.basic_consume, self._queue, self._on_message, arguments=arguments
-        )
+        await self._call(self._channel.basic_consume, self._queue, self._on_message, arguments=arguments)
 
     def _on_message(self, _channel: object, _method: object, _fields: object, body: bytes) -> None:
         if not self._arrived:
@@ -157,9 +153,7 @@ class RabbitCatalog(RabbitLink):
         """AMQP cannot list queues."""
 
 
-def consume_blocking(
-    port: int, queue: str, prefetch: int, messages: int, seconds: float
-) -> Measurement:
+def consume_blocking(port: int, queue: str, prefetch: int, messages: int, seconds: float) -> Measurement:
     """Acknowledge messages one by one through a `BlockingConnection`.
 
     Raises: ConnectionFailed.

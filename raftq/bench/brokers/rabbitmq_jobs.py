@@ -128,9 +128,7 @@ class RabbitQueue(NamedTuple):
                 continue
             retry = _dead_letters_to(name) | {"x-message-ttl": RETRY_SECONDS * 1_000}
             found.append((port, name, _dead_letters_to(name + FAILED)))
-            found.append(
-                (port, name + FAILED, retry if self.features.failure == "retry" else QUORUM)
-            )
+            found.append((port, name + FAILED, retry if self.features.failure == "retry" else QUORUM))
         return found
 
     def batch_messages(self, _message_bytes: int) -> int:
@@ -140,14 +138,11 @@ class RabbitQueue(NamedTuple):
     async def sender(self) -> AsyncIterator[JobSender]:
         async with AsyncExitStack() as stack:
             links = [
-                await stack.enter_async_context(await _JobLink(name).connect(port))
-                for port, name in self._partitions()
+                await stack.enter_async_context(await _JobLink(name).connect(port)) for port, name in self._partitions()
             ]
             yield _RabbitSender(links, self.features.priorities)
 
-    async def work(
-        self, number: int, handle: Callable[[bytes], None], ready: Callable[[], None]
-    ) -> None:
+    async def work(self, number: int, handle: Callable[[bytes], None], ready: Callable[[], None]) -> None:
         partitions = self._partitions()
         port, own = partitions[number % len(partitions)]
         async with await _JobLink(own).connect(port) as link:
@@ -174,9 +169,7 @@ class RabbitQueue(NamedTuple):
             await link.start()
             while missing := check.missing:
                 either = [complete, link.ended]
-                await asyncio.wait(
-                    either, timeout=WAIT_SECONDS, return_when=asyncio.FIRST_COMPLETED
-                )
+                await asyncio.wait(either, timeout=WAIT_SECONDS, return_when=asyncio.FIRST_COMPLETED)
                 if link.ended.done():
                     link.ended.result()
                 if check.missing == missing:

@@ -162,9 +162,7 @@ class Redis(OrderedDriver):
             own = {"port": str(port), "dir": str(directory / name)}
             if port != self._port:
                 own["replicaof"] = f"{HOST} {self._port}"
-            settings = [
-                word for key, value in (_SETTINGS | own).items() for word in (f"--{key}", value)
-            ]
+            settings = [word for key, value in (_SETTINGS | own).items() for word in (f"--{key}", value)]
             children.start(name, [program("redis-server"), *settings], {})
         await children.until(self._serves)
 

@@ -19,24 +19,11 @@ from raftq.errors import InvalidArgument
 
 PEERS: Final[dict[str, type[Driver]]] = {
     broker.name: broker
-    for broker in (
-        RabbitMQ,
-        NewRabbitMQ,
-        Nats,
-        NewNats,
-        SyncedNats,
-        Redis,
-        Kafka,
-        SyncedKafka,
-        PySyncObj,
-        WireRaftq,
-    )
+    for broker in (RabbitMQ, NewRabbitMQ, Nats, NewNats, SyncedNats, Redis, Kafka, SyncedKafka, PySyncObj, WireRaftq)
 }
 
 
-def provide(
-    peers: Sequence[type[Driver | ElasticMQ]], *, install: bool, announce: Callable[[str], None]
-) -> None:
+def provide(peers: Sequence[type[Driver | ElasticMQ]], *, install: bool, announce: Callable[[str], None]) -> None:
     """Check that the brokers are installed. With `install`, run the commands that install them.
 
     Raises: InvalidArgument if one is missing, with those commands.

@@ -122,9 +122,7 @@ class PySyncObj(OrderedDriver):
             await link.call(request("clear"))
 
     async def connect(self, message_bytes: int, queue: int = 0) -> SyncObjLink:
-        return await SyncObjLink(str(queue), message_bytes).connect(
-            self._ports[await self._leader()]
-        )
+        return await SyncObjLink(str(queue), message_bytes).connect(self._ports[await self._leader()])
 
     async def consume(self) -> SyncObjConsumer:
         return SyncObjConsumer(await self.connect(0), "0")

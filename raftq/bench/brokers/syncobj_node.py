@@ -76,9 +76,7 @@ async def handle(queues: ReplicatedQueues, name: str, arguments: list[Any]) -> A
     return await commit(getattr(queues, name), *arguments)
 
 
-async def wait_for_messages(
-    queues: ReplicatedQueues, queue: str, client: asyncio.StreamReader
-) -> None:
+async def wait_for_messages(queues: ReplicatedQueues, queue: str, client: asyncio.StreamReader) -> None:
     """Wait until the queue has a batch. Raises: EOFError if the client has gone, which would lose it."""
     while queues.is_empty(queue):
         if client.at_eof():

@@ -98,9 +98,7 @@ class _KeptFiles:
 
 
 @asynccontextmanager
-async def _in_child(
-    load: clients.Load, counted: str, nodes: Processes, _client: AsyncClient
-) -> AsyncIterator[Meter]:
+async def _in_child(load: clients.Load, counted: str, nodes: Processes, _client: AsyncClient) -> AsyncIterator[Meter]:
     async def meter() -> dict[str, int]:
         return {counted: process.progress.value}
 
@@ -124,9 +122,7 @@ async def _compaction(nodes: Processes, client: AsyncClient) -> AsyncIterator[Me
     async def meter() -> dict[str, int]:
         return kept.counters()
 
-    await client.create_queue(
-        "discarded", partitions=1, audit_retention=0, max_messages=64, overflow="drop_oldest"
-    )
+    await client.create_queue("discarded", partitions=1, audit_retention=0, max_messages=64, overflow="drop_oldest")
     kept = _KeptFiles(nodes)
     await kept.fill_until_copying(fill)
     yield meter
@@ -213,12 +209,8 @@ NEIGHBOURS: Final = {
         message_bytes=100,
     ),
     "compaction": Neighbour(_compaction, QueueOptions(retain="log", audit_retention=0)),
-    "keep-last": Neighbour(
-        _keep_last, QueueOptions(index_keys=True, keep_last=1, audit_retention=0), has_phases=True
-    ),
-    "erasure": Neighbour(
-        _erasure, QueueOptions(retain="log", index_keys=True, audit_retention=0), erase_within=12
-    ),
+    "keep-last": Neighbour(_keep_last, QueueOptions(index_keys=True, keep_last=1, audit_retention=0), has_phases=True),
+    "erasure": Neighbour(_erasure, QueueOptions(retain="log", index_keys=True, audit_retention=0), erase_within=12),
     "backup": Neighbour(_backup, QueueOptions(), messages=100_000),
     "catch-up": Neighbour(_catch_up, QueueOptions()),
 }

@@ -86,9 +86,7 @@ class NeighbourSample:
     def is_complete(self) -> bool:
         return self.seconds >= self.wanted_seconds and all(self.work.values())
 
-    async def add_episode(
-        self, meter: Meter, run_slice: Callable[[], Awaitable[list[JobTimes]]]
-    ) -> None:
+    async def add_episode(self, meter: Meter, run_slice: Callable[[], Awaitable[list[JobTimes]]]) -> None:
         """Time slices until the sample is complete or the episode ends.
 
         Raises: RaftqError if the neighbour does nothing, or leaves out a part of its work.
@@ -118,9 +116,7 @@ class NeighbourSample:
             raise self._not_at_work()
 
     def _not_at_work(self) -> RaftqError:
-        return RaftqError(
-            f"the neighbour was not at work ({describe_work(self.work)}); try an idle machine"
-        )
+        return RaftqError(f"the neighbour was not at work ({describe_work(self.work)}); try an idle machine")
 
 
 def describe_work(work: dict[str, int]) -> str:

@@ -26,9 +26,7 @@ UNSCHEDULED: Final = float("-inf")
 class Bodies:
     """Makes bodies of `size` bytes."""
 
-    def __init__(
-        self, size: int, *, payload: bytes | None, random_share: float, body_pool: int | None = None
-    ) -> None:
+    def __init__(self, size: int, *, payload: bytes | None, random_share: float, body_pool: int | None = None) -> None:
         length = size - STAMP_BYTES
         if payload is None:
             count = min(max(_POOL_BYTES // size, 1), body_pool or _POOL_BODIES_MAX)

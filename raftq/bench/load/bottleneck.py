@@ -67,9 +67,7 @@ def _long_sync_micros(usage: ops.NodeUsage, latency: float) -> int:
     return sum(micros * count for micros, count in usage["syncs"] if micros >= longest_harmless)
 
 
-def find_bottleneck(
-    nodes: Sequence[NodeStrain], *, generator_share: float, is_generator_limit: bool
-) -> Bottleneck:
+def find_bottleneck(nodes: Sequence[NodeStrain], *, generator_share: float, is_generator_limit: bool) -> Bottleneck:
     """Judge a trial that failed. Cores come before disks, as a busy node notices a sync's end late."""
     if is_generator_limit:
         return _generator(generator_share)

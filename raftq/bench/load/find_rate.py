@@ -50,9 +50,7 @@ class RateGoal:
         if self.p99 is not None and self.p99 <= 0:
             raise InvalidArgument("--p99 must be above 0, like 20ms")
         if self.p99 is not None and workload.consumers and workload.hold_seconds >= self.p99:
-            raise InvalidArgument(
-                f"the queue holds each message for {workload.hold_seconds:g} s; raise --p99"
-            )
+            raise InvalidArgument(f"the queue holds each message for {workload.hold_seconds:g} s; raise --p99")
 
 
 class Trial(NamedTuple):
@@ -101,9 +99,7 @@ def verdict_of(report: Report, p99: float | None) -> Verdict:
     return "too slow" if p99 is not None and measured_ms > p99 * 1_000 else "held"
 
 
-async def find_rate(
-    goal: RateGoal, target: Target, run: RunLoad, on_trial: Callable[[Trial], None]
-) -> FoundRate:
+async def find_rate(goal: RateGoal, target: Target, run: RunLoad, on_trial: Callable[[Trial], None]) -> FoundRate:
     """Search until the rate is known, or a message is lost. Raises: the errors of `run`."""
     first = max(round(goal.workload.rate or rate_search.FIRST_RATE), rate_search.LOWEST_RATE)
     trials: list[Trial] = []
@@ -129,9 +125,7 @@ def _conclude(goal: RateGoal, trials: list[Trial]) -> FoundRate:
     held = rate_search.highest_held(_attempts(trials))
     failed = last_at_rate[rate_search.lowest_failed(_attempts(trials))]
     bottleneck = find_bottleneck(
-        failed.nodes,
-        generator_share=failed.report.generator_share,
-        is_generator_limit=failed.report.is_generator_limit,
+        failed.nodes, generator_share=failed.report.generator_share, is_generator_limit=failed.report.is_generator_limit
     )
     return FoundRate(goal, held, last_at_rate.get(held, failed).report, bottleneck, trials)
 

@@ -48,13 +48,9 @@ class SequenceSet:
 class Ledger:
     """What was acknowledged to producers and delivered to consumers."""
 
-    acknowledged: defaultdict[int, SequenceSet] = field(
-        default_factory=lambda: defaultdict(SequenceSet)
-    )
+    acknowledged: defaultdict[int, SequenceSet] = field(default_factory=lambda: defaultdict(SequenceSet))
     """By producer."""
-    delivered: defaultdict[tuple[int, int], SequenceSet] = field(
-        default_factory=lambda: defaultdict(SequenceSet)
-    )
+    delivered: defaultdict[tuple[int, int], SequenceSet] = field(default_factory=lambda: defaultdict(SequenceSet))
     """By subscription and producer."""
     deliveries: int = 0
     reordered: int = 0

@@ -21,9 +21,7 @@ def subscription_name(number: int) -> str:
     return f"subscription-{number + 1}" if number else DEFAULT_SUBSCRIPTION
 
 
-async def receive(
-    consumer: Consumer[Any], subscription: int, workload: Workload, meter: Meter
-) -> None:
+async def receive(consumer: Consumer[Any], subscription: int, workload: Workload, meter: Meter) -> None:
     """Consume until cancelled. Raises: RaftqError."""
     options = workload.create_options()
     is_by_key = options.get("ordering") == "key" or any(map(options.get, _BY_KEY))

@@ -104,9 +104,7 @@ class Report:
     def is_generator_limit(self) -> bool:
         """Whether a generator was always busy, or its own delays explain half of the p99 latency."""
         latency_ms = self.acknowledge.percentile_ms(99)
-        is_late = latency_ms is not None and self.generator_delay_ms >= max(
-            latency_ms / 2, _NOTICEABLE_DELAY_MS
-        )
+        is_late = latency_ms is not None and self.generator_delay_ms >= max(latency_ms / 2, _NOTICEABLE_DELAY_MS)
         return is_late or self.generator_share >= _BUSY_SHARE
 
     @property

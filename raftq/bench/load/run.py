@@ -13,18 +13,7 @@ from typing import Any, Final, NamedTuple
 from raftq.bench.load.ledger import Ledger
 from raftq.bench.load.meter import Tally
 from raftq.bench.load.processes import local_processes
-from raftq.bench.load.protocol import (
-    Channel,
-    Collect,
-    Launcher,
-    Outcome,
-    Poll,
-    Progress,
-    Share,
-    Start,
-    Stop,
-    Target,
-)
+from raftq.bench.load.protocol import Channel, Collect, Launcher, Outcome, Poll, Progress, Share, Start, Stop, Target
 from raftq.bench.load.queues import count_messages, own_queues
 from raftq.bench.load.report import Report, Second, second_of
 from raftq.bench.load.workload import Workload
@@ -60,10 +49,7 @@ async def run_load(
     Raises: RaftqError if the cluster refuses the load, or if a generator fails.
     """
     count = min(generators or default_generators(), workload.all_producers + workload.all_consumers)
-    async with (
-        target.client() as client,
-        nullcontext(prepared) if prepared else own_queues(client, workload) as queues,
-    ):
+    async with target.client() as client, nullcontext(prepared) if prepared else own_queues(client, workload) as queues:
         if workload.queue_options.get("encrypted"):
             keys = dict.fromkeys(queues, secrets.token_bytes(_KEY_BYTES))
             target = replace(target, options={**target.options, "encryption_keys": keys})
@@ -111,11 +97,7 @@ class _Timeline:
         now, tally = time.monotonic(), self._current
         if even_if_idle or tally.sent.messages or tally.received.messages or tally.failed:
             second = second_of(
-                tally,
-                second=now - self._origin,
-                phase=self._phase(),
-                seconds=now - self._began,
-                backlog=self.backlog,
+                tally, second=now - self._origin, phase=self._phase(), seconds=now - self._began, backlog=self.backlog
             )
             self.seconds.append(second)
             self._on_second(second)
@@ -140,9 +122,7 @@ class _Found(NamedTuple):
 class _Coordinator:
     """Leads the generators through one run."""
 
-    def __init__(
-        self, share: Share, client: AsyncClient, channels: Sequence[Channel], timeline: _Timeline
-    ) -> None:
+    def __init__(self, share: Share, client: AsyncClient, channels: Sequence[Channel], timeline: _Timeline) -> None:
         self._workload = share.workload
         self._queues = share.queues
         self._timeout = share.target.timeout

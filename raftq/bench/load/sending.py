@@ -29,9 +29,7 @@ _ALL_IN_FLIGHT_BYTES: Final = 1_024 * MIB
 class Sender:
     """The producer with this `number` among all of the load's."""
 
-    def __init__(
-        self, producer: Producer, number: int, workload: Workload, bodies: Bodies, meter: Meter
-    ) -> None:
+    def __init__(self, producer: Producer, number: int, workload: Workload, bodies: Bodies, meter: Meter) -> None:
         self._producer = producer
         self._number = number
         self._workload = workload

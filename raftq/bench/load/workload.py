@@ -177,13 +177,9 @@ def _check_clients(workload: Workload) -> None:
             "possible; --producers counts for each queue, and --consumers for each subscription"
         )
     if workload.queues * workload.partitions > _ALL_PARTITIONS_MAX:
-        raise InvalidArgument(
-            f"--queues times --partitions must be at most {_ALL_PARTITIONS_MAX:,}"
-        )
+        raise InvalidArgument(f"--queues times --partitions must be at most {_ALL_PARTITIONS_MAX:,}")
     if workload.batch > workload.in_flight:
-        raise InvalidArgument(
-            f"--batch {workload.batch} exceeds --in-flight {workload.in_flight}; raise --in-flight"
-        )
+        raise InvalidArgument(f"--batch {workload.batch} exceeds --in-flight {workload.in_flight}; raise --in-flight")
     if workload.batch * workload.message_size > _BATCH_BYTES_MAX:
         raise InvalidArgument(f"a batch exceeds {_BATCH_BYTES_MAX // MIB} MiB; lower --batch")
 
@@ -199,8 +195,7 @@ def _check_queue_options(workload: Workload) -> None:
     if isinstance(largest, int) and workload.stored_size > largest:
         encrypted = " with its encryption" if options.get("encrypted") else ""
         raise InvalidArgument(
-            f"--message-size {workload.message_size}{encrypted} exceeds the queue's "
-            f"max_message_bytes, {largest}"
+            f"--message-size {workload.message_size}{encrypted} exceeds the queue's max_message_bytes, {largest}"
         )
 
 

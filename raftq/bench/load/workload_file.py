@@ -61,9 +61,7 @@ class _Entry(NamedTuple):
     text: str
 
 
-def read_workload(
-    path: Path, given: Mapping[str, Any], *, seeks_rate: bool = False
-) -> FileWorkload:
+def read_workload(path: Path, given: Mapping[str, Any], *, seeks_rate: bool = False) -> FileWorkload:
     """Return the file's workload, overridden by the arguments of `Workload` that are `given`.
 
     Raises: InvalidArgument, which names the key; OSError.
@@ -112,9 +110,7 @@ class _File:
     def whole(self, key: str, low: float, high: float) -> int:
         return int(self._within(key, int, f"a whole number from {low:,} to {high:,}", low, high))
 
-    def _within(
-        self, key: str, parse: Callable[[str], float], wanted: str, low: float, high: float
-    ) -> float:
+    def _within(self, key: str, parse: Callable[[str], float], wanted: str, low: float, high: float) -> float:
         try:
             value = parse(self.text(key))
         except ValueError:

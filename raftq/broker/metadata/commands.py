@@ -17,24 +17,9 @@ import msgspec
 from msgspec import Meta, Struct
 
 from raftq.base import levels
-from raftq.base.ids import (
-    MAX_GENERATION,
-    GroupId,
-    Index,
-    NodeIncarnation,
-    Partition,
-    QueueId,
-    ReplicaId,
-)
+from raftq.base.ids import MAX_GENERATION, GroupId, Index, NodeIncarnation, Partition, QueueId, ReplicaId
 from raftq.base.limits import MAX_CBOR_BYTES, MAX_NODE_NAME, MAX_PARTITIONS, MAX_REASON_BYTES
-from raftq.base.placement.federation import (
-    ClusterName,
-    ClusterRecord,
-    Destination,
-    Layout,
-    PublicUrl,
-    QueueRecord,
-)
+from raftq.base.placement.federation import ClusterName, ClusterRecord, Destination, Layout, PublicUrl, QueueRecord
 from raftq.base.placement.shards import ClusterHex, ShardMap
 from raftq.base.queue_options import needed_level
 from raftq.base.security.permissions import names_subscription

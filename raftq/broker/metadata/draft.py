@@ -27,9 +27,7 @@ class DraftTables:
     def __init__(self, tables: Tables, execute: Callable[[Tables, bytes], object]) -> None:
         self._tables = _copied(tables)
         self._execute = execute
-        self._overlays = [
-            each for each in vars(self._tables).values() if type(each) is CopyOnWriteDict
-        ]
+        self._overlays = [each for each in vars(self._tables).values() if type(each) is CopyOnWriteDict]
 
     @property
     def level(self) -> int:
@@ -46,8 +44,7 @@ class DraftTables:
         security: object = after.security_state
         # Some commands raise the version even when they store what is already there.
         is_change = after.version != self._tables.version and (
-            _contents(after) != before
-            or any(each.has_changed() for each in written if each is not security)
+            _contents(after) != before or any(each.has_changed() for each in written if each is not security)
         )
         for overlay in written:
             if is_change:

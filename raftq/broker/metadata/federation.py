@@ -9,13 +9,7 @@ is sharded over several clusters, each changes only the records that `route` ass
 
 from typing import NamedTuple
 
-from raftq.base.placement.federation import (
-    MAX_CLUSTERS,
-    MAX_QUEUES,
-    ClusterRecord,
-    QueueRecord,
-    unknown_cluster,
-)
+from raftq.base.placement.federation import MAX_CLUSTERS, MAX_QUEUES, ClusterRecord, QueueRecord, unknown_cluster
 from raftq.broker.metadata import commands, shard_map, shares
 from raftq.broker.metadata.tables import Tables
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument

@@ -33,11 +33,7 @@ def missing_on_source(user: User, source: str, forwarder: Forwarder) -> str | No
 def remember_source(tables: Tables, source: Queue) -> None:
     """Record that `source` stops forwarding. Its target may still store messages encrypted with its key."""
     target = tables.queue_named(target_of(source))
-    if (
-        not levels.FORWARDING_USERS.at(tables.level)
-        or target is None
-        or not target.config.get("encrypted")
-    ):
+    if not levels.FORWARDING_USERS.at(tables.level) or target is None or not target.config.get("encrypted"):
         return
     added = DeadLetterSource(source.name, source.forwarder)
     former = [each for each in target.former_sources if each != added]
@@ -52,9 +48,7 @@ def _user_of(source: DeadLetterSource) -> int:
 
 
 def sources_of(
-    target: Queue,
-    forwarding_to: Callable[[str], Iterable[Queue]],
-    is_allowed: Callable[[DeadLetterSource], bool],
+    target: Queue, forwarding_to: Callable[[str], Iterable[Queue]], is_allowed: Callable[[DeadLetterSource], bool]
 ) -> set[str]:
     """The queues whose dead letters reach or have reached `target`, directly or through others."""
     found: set[str] = set()

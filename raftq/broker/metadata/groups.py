@@ -87,12 +87,7 @@ def dedicated(tables: Tables, count: int, avoid: AvoidList) -> tuple[GroupId, ..
 
 
 def _spread(
-    tables: Tables,
-    count: int,
-    replicas: int,
-    *,
-    is_dedicated: bool = False,
-    down: Sequence[str] = (),
+    tables: Tables, count: int, replicas: int, *, is_dedicated: bool = False, down: Sequence[str] = ()
 ) -> list[GroupId]:
     """Create groups on the members that host the fewest replicas."""
     members = [node for node in tables.nodes.values() if node.is_staying]
@@ -104,9 +99,7 @@ def _spread(
             hosted[replica.node] += 1
     numbers = []
     for _ in range(count):
-        candidates = [
-            Candidate(node.name, node.labels.get("rack", ""), hosted[node.name]) for node in members
-        ]
+        candidates = [Candidate(node.name, node.labels.get("rack", ""), hosted[node.name]) for node in members]
         chosen = choose_nodes(tables.next_group, candidates, min(replicas, len(candidates)))
         numbers.append(_allocate(tables, chosen, is_dedicated=is_dedicated).group)
         for name in chosen:
@@ -118,9 +111,7 @@ def created(tables: Tables, command: ReplicaCreated) -> GroupReply:
     """Record that a node has created a replica's directory. Raises: InvalidArgument, ClusterMismatch."""
     group, replica = _reported(tables, command)
     if replica.state == "lost":
-        raise InvalidArgument(
-            f"replica {replica.replica} of group {group.group} was lost and cannot come back"
-        )
+        raise InvalidArgument(f"replica {replica.replica} of group {group.group} was lost and cannot come back")
     if replica.state == "pending":
         group = put(tables, _with(group, replace(replica, state="created")))
     return reply(tables, group)
@@ -130,9 +121,7 @@ def lost(tables: Tables, command: ReplicaLost) -> GroupReply:
     """Record that a node has lost a replica's directory. Raises: InvalidArgument, ClusterMismatch."""
     group, replica = _reported(tables, command)
     if replica.state == "pending":
-        raise InvalidArgument(
-            f"replica {replica.replica} of group {group.group} has not been created yet; create it"
-        )
+        raise InvalidArgument(f"replica {replica.replica} of group {group.group} has not been created yet; create it")
     if replica.state == "created":
         group = put(tables, _with(group, replace(replica, state="lost")))
     return reply(tables, group)
@@ -167,12 +156,7 @@ def _check_group_limit(tables: Tables, more: int) -> None:
 def new_replicas(tables: Tables, nodes: Sequence[str]) -> tuple[Replica, ...]:
     """Allocate a pending replica on each node."""
     replicas = tuple(
-        Replica(
-            ReplicaId(tables.next_replica + position),
-            name,
-            tables.nodes[name].incarnation,
-            "pending",
-        )
+        Replica(ReplicaId(tables.next_replica + position), name, tables.nodes[name].incarnation, "pending")
         for position, name in enumerate(nodes)
     )
     tables.next_replica = ReplicaId(tables.next_replica + len(replicas))

@@ -10,16 +10,7 @@ from typing import Any, Final, cast
 from xxhash import xxh3_128
 
 from raftq.base import levels
-from raftq.base.ids import (
-    ClusterId,
-    GroupId,
-    Index,
-    Micros,
-    NodeIncarnation,
-    Partition,
-    QueueId,
-    ReplicaId,
-)
+from raftq.base.ids import ClusterId, GroupId, Index, Micros, NodeIncarnation, Partition, QueueId, ReplicaId
 from raftq.base.placement.federation import ClusterRecord, QueueRecord
 from raftq.base.security.records import SecurityTables
 from raftq.broker.metadata import (
@@ -224,9 +215,7 @@ class MetadataAdmission:
 class MetadataMachine:
     """The metadata state machine, starting from the initial members that bootstrap agreed on."""
 
-    def __init__(
-        self, cluster: ClusterId, initial_members: Sequence[tuple[str, NodeIncarnation]]
-    ) -> None:
+    def __init__(self, cluster: ClusterId, initial_members: Sequence[tuple[str, NodeIncarnation]]) -> None:
         self._tables = Tables(cluster, initial_members)
         self._index = QueueIndex()
         self.registry_index = RegistryIndex((), 0)  # The federated queues, by revision and by name.

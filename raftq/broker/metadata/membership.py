@@ -10,13 +10,7 @@ from raftq.base.ids import METADATA_GROUP
 from raftq.base.limits import MAX_NODES
 from raftq.base.text.commands import raftq_command
 from raftq.broker.metadata import groups, rebalance, shard_map
-from raftq.broker.metadata.commands import (
-    ConfigureCluster,
-    DrainNode,
-    JoinNode,
-    RelocateCluster,
-    RemoveNode,
-)
+from raftq.broker.metadata.commands import ConfigureCluster, DrainNode, JoinNode, RelocateCluster, RemoveNode
 from raftq.broker.metadata.records import Node, Relocation
 from raftq.broker.metadata.replies import Changed, NodeReply
 from raftq.broker.metadata.tables import Tables

@@ -47,9 +47,7 @@ def replace_node(tables: Tables, command: ReplaceNode) -> NodeReply:
     if known.incarnation == command.successor:
         return NodeReply(known.name, tables.version)
     if known.incarnation != command.incarnation:
-        raise ClusterMismatch(
-            f"node {command.name!r} has been replaced meanwhile; see `raftq cluster status`"
-        )
+        raise ClusterMismatch(f"node {command.name!r} has been replaced meanwhile; see `raftq cluster status`")
     # The client address is unknown until the new incarnation registers.
     tables.put_node(replace(known, incarnation=command.successor, host="", port=0))
     groups.lose_replicas_of(tables, command.name, command.incarnation)

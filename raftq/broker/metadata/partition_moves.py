@@ -14,14 +14,7 @@ from msgspec.structs import replace
 
 from raftq.base.ids import GroupId, Index, Partition, QueueId
 from raftq.broker.metadata import backups, departures
-from raftq.broker.metadata.commands import (
-    DeleteQueue,
-    EndMove,
-    ExportQueue,
-    ImportQueue,
-    MoveFollowed,
-    MovePartition,
-)
+from raftq.broker.metadata.commands import DeleteQueue, EndMove, ExportQueue, ImportQueue, MoveFollowed, MovePartition
 from raftq.broker.metadata.records import OUTSIDE, MovedPart, PartitionMove, Queue, QueueHistory
 from raftq.broker.metadata.replies import MoveReply
 from raftq.broker.metadata.tables import Tables
@@ -40,13 +33,9 @@ def move(tables: Tables, command: MovePartition) -> MoveReply:
         raise InvalidArgument(f"queue {queue.name!r} has {len(queue.groups)} partitions")
     source, target = queue.groups[number], tables.groups.get(command.target)
     if target is not None and target.is_dedicated:
-        raise InvalidArgument(
-            f"group {command.target} belongs to a dedicated queue; choose another"
-        )
+        raise InvalidArgument(f"group {command.target} belongs to a dedicated queue; choose another")
     if target is None or not target.is_on_ring:
-        raise InvalidArgument(
-            f"group {command.target} is not a queue group; `raftq cluster status` lists them"
-        )
+        raise InvalidArgument(f"group {command.target} is not a queue group; `raftq cluster status` lists them")
     if tables.groups[source].is_dedicated:
         raise InvalidArgument(f"queue {queue.name!r} has dedicated groups, which it cannot leave")
     for row in unfinished(tables, queue.queue):
@@ -74,16 +63,12 @@ def move(tables: Tables, command: MovePartition) -> MoveReply:
 def colocated(tables: Tables, queue: Queue, number: Partition) -> list[Queue]:
     """The queue and those that `colocate_with` ties to it in this partition, by id."""
     neighbours = [
-        each
-        for each in tables.tied_by_name(queue)
-        if each.groups[number : number + 1] == (queue.groups[number],)
+        each for each in tables.tied_by_name(queue) if each.groups[number : number + 1] == (queue.groups[number],)
     ]
     found: dict[QueueId, Queue] = {}
     names = {queue.name}
     while linked := [
-        each
-        for each in neighbours
-        if each.queue not in found and (each.name in names or _base(each) in names)
+        each for each in neighbours if each.queue not in found and (each.name in names or _base(each) in names)
     ]:
         for each in linked:
             found[each.queue] = each
@@ -116,9 +101,7 @@ def export(tables: Tables, command: ExportQueue | ImportQueue) -> MoveReply:
         raise Busy(f"queue {queue.name!r} is growing; retry", retry_after=_RETRY_SECONDS)
     check_idle(tables, queue, None)
     parts = [
-        MovedPart(
-            queue.queue, Partition(number), *((group, OUTSIDE) if is_export else (OUTSIDE, group))
-        )
+        MovedPart(queue.queue, Partition(number), *((group, OUTSIDE) if is_export else (OUTSIDE, group)))
         for number, group in enumerate(queue.groups)
     ]
     started = _start(tables, command.at_least, parts, command.note).move
@@ -236,9 +219,7 @@ def place(tables: Tables, key: QueueId, number: Partition, group: GroupId) -> No
     """Assign a partition of the queue with the id `key` to `group`."""
     queue = tables.queues[key]
     groups = (*queue.groups[:number], group, *queue.groups[number + 1 :])
-    tables.put_queue(
-        replace(queue, groups=groups, placement=queue.placement + 1, first_groups=queue.homes)
-    )
+    tables.put_queue(replace(queue, groups=groups, placement=queue.placement + 1, first_groups=queue.homes))
 
 
 def inherit(tables: Tables, number: GroupId, generation: int) -> None:

@@ -16,14 +16,7 @@ from raftq.base.ids import GroupId, Partition, QueueId
 from raftq.base.limits import DEFAULT_MESSAGE_BYTES, KIB, MAX_PARTITIONS, MAX_QUEUE_NAME
 from raftq.base.placement import Ring
 from raftq.base.security.permissions import SYSTEM_QUEUES
-from raftq.broker.metadata import (
-    departures,
-    forwarding,
-    partition_moves,
-    plain,
-    shares,
-    transactions,
-)
+from raftq.broker.metadata import departures, forwarding, partition_moves, plain, shares, transactions
 from raftq.broker.metadata.commands import (
     MAX_ID,
     AvoidList,
@@ -42,14 +35,7 @@ from raftq.broker.metadata.groups import dedicated
 from raftq.broker.metadata.records import DeleteRefusal, Forwarder, Queue
 from raftq.broker.metadata.replies import QueueReply
 from raftq.broker.metadata.tables import Tables
-from raftq.errors import (
-    Busy,
-    InvalidArgument,
-    InvalidQueueName,
-    QueueExists,
-    QueueInStandby,
-    QueueNotFound,
-)
+from raftq.errors import Busy, InvalidArgument, InvalidQueueName, QueueExists, QueueInStandby, QueueNotFound
 
 MAX_QUEUES: Final = 100_000
 MAX_ALL_PARTITIONS: Final = 1_000_000
@@ -123,9 +109,7 @@ def create(tables: Tables, command: CreateQueue) -> QueueReply:
     tables.put_queue(queue)
     # A restored queue keeps the record of its use in transactions, so that moves do not split those.
     if (ties := command.ties) is not None and ties.reach:
-        transactions.record(
-            tables, RecordTransaction((queue.queue, QueueId(ties.used_with)), ties.reach)
-        )
+        transactions.record(tables, RecordTransaction((queue.queue, QueueId(ties.used_with)), ties.reach))
     return _reply(tables, queue)
 
 
@@ -157,8 +141,7 @@ def change(tables: Tables, queue: Queue, command: UpdateQueue | GrowQueue) -> Qu
         return _reply(tables, queue)
     if queue.version != command.expected_version:
         raise Busy(
-            f"queue {queue.name!r} was changed meanwhile; read it again and retry",
-            retry_after=RETRY_AFTER_SECONDS,
+            f"queue {queue.name!r} was changed meanwhile; read it again and retry", retry_after=RETRY_AFTER_SECONDS
         )
     partitions = _checked_partitions(command.config)
     _check_not_growing(queue)
@@ -175,8 +158,7 @@ def change(tables: Tables, queue: Queue, command: UpdateQueue | GrowQueue) -> Qu
         )
     if _placement(command.config) != _placement(queue.config):
         raise InvalidArgument(
-            f"queue {queue.name!r} cannot be moved: colocate_with and dedicated can only be set when "
-            "a queue is created"
+            f"queue {queue.name!r} cannot be moved: colocate_with and dedicated can only be set when a queue is created"
         )
     added_bytes = len(plain.encode(command.config)) - len(plain.encode(queue.config))
     if added_bytes > 0:
@@ -226,10 +208,7 @@ def _with_new_partitions(queue: Queue) -> Queue:
 
 def _check_not_growing(queue: Queue) -> None:
     if queue.adding:
-        raise Busy(
-            f"partitions are being added to queue {queue.name!r}; retry",
-            retry_after=RETRY_AFTER_SECONDS,
-        )
+        raise Busy(f"partitions are being added to queue {queue.name!r}; retry", retry_after=RETRY_AFTER_SECONDS)
 
 
 def _check_can_grow(tables: Tables, queue: Queue, more: int, ignored: frozenset[QueueId]) -> None:
@@ -253,9 +232,7 @@ def _check_capacity(tables: Tables, creator: str, config: dict[str, Any], more: 
     free = limit - sum(tables.load.values())
     if more > free:
         raise _full("partitions", limit, MAX_ALL_PARTITIONS)
-    shares.check_partitions(
-        tables, creator, more, free=free, is_dedicated=bool(_placement(config)[1])
-    )
+    shares.check_partitions(tables, creator, more, free=free, is_dedicated=bool(_placement(config)[1]))
 
 
 def _check_config_bytes(tables: Tables, creator: str, more: int) -> None:
@@ -274,9 +251,7 @@ def _limit(tables: Tables, highest: int, former: int) -> int:
 def _full(what: str, limit: int, highest: int) -> Busy:
     text = f"a cluster has at most {limit} {what}; delete queues"
     if limit < highest:
-        text += (
-            f", or upgrade every node: feature level {levels.MANY_QUEUES.level} allows {highest}"
-        )
+        text += f", or upgrade every node: feature level {levels.MANY_QUEUES.level} allows {highest}"
     return Busy(text, retry_after=_FULL_RETRY_SECONDS)
 
 
@@ -427,9 +402,7 @@ def _record_report(tables: Tables, queue: Queue, partition: Partition) -> QueueR
     return _reply(tables, queue)
 
 
-def _next(
-    queue: Queue, state: str, *, force: bool = False, refusal: DeleteRefusal | None = None
-) -> Queue:
+def _next(queue: Queue, state: str, *, force: bool = False, refusal: DeleteRefusal | None = None) -> Queue:
     return replace(queue, version=queue.version + 1, state=state, force=force, refusal=refusal)
 
 
@@ -440,9 +413,7 @@ def _named(tables: Tables, name: str) -> Queue:
     return queue
 
 
-def _reported(
-    tables: Tables, command: PartitionReady | PartitionRefused | PartitionDropped
-) -> Queue | None:
+def _reported(tables: Tables, command: PartitionReady | PartitionRefused | PartitionDropped) -> Queue | None:
     """The queue that a report refers to; None if it has been deleted."""
     queue = tables.queues.get(command.queue)
     if queue is None:
@@ -457,10 +428,7 @@ def _reported(
 def _check_not_deleting(queue: Queue, *, may_be_hidden: bool = False) -> None:
     if queue.state in {"sealing", "deleting"}:
         shown = queue.queue if may_be_hidden else queue.name
-        raise Busy(
-            f"queue {shown!r} is being deleted; retry when it is gone",
-            retry_after=RETRY_AFTER_SECONDS,
-        )
+        raise Busy(f"queue {shown!r} is being deleted; retry when it is gone", retry_after=RETRY_AFTER_SECONDS)
 
 
 def _declared(config: dict[str, Any]) -> dict[str, Any]:
@@ -478,15 +446,8 @@ def _same(one: dict[str, Any], other: dict[str, Any]) -> bool:
 
 def _differing(one: dict[str, Any], other: dict[str, Any]) -> list[str]:
     """The options that differ, by their public names, which lack the `_us` suffix."""
-    first, second = (
-        {name: plain.encode({name: value}) for name, value in config.items()}
-        for config in (one, other)
-    )
-    return [
-        name.removesuffix("_us")
-        for name in sorted(first | second)
-        if first.get(name) != second.get(name)
-    ]
+    first, second = ({name: plain.encode({name: value}) for name, value in config.items()} for config in (one, other))
+    return [name.removesuffix("_us") for name in sorted(first | second) if first.get(name) != second.get(name)]
 
 
 def _checked_partitions(config: dict[str, Any]) -> int:
@@ -512,15 +473,11 @@ def _placement(config: dict[str, Any]) -> tuple[object, object]:
     return config.get("colocate_with") or "", config.get("dedicated", False)
 
 
-def _colocated_groups(
-    tables: Tables, name: object, partitions: int, avoid: AvoidList
-) -> tuple[GroupId, ...]:
+def _colocated_groups(tables: Tables, name: object, partitions: int, avoid: AvoidList) -> tuple[GroupId, ...]:
     """The groups of the queue `name`, for a new queue that is colocated with it."""
     other = tables.queue_named(name) if isinstance(name, str) else None
     if other is None:
-        raise InvalidArgument(
-            f"colocate_with={name!r:.100}: there is no such queue; create it first"
-        )
+        raise InvalidArgument(f"colocate_with={name!r:.100}: there is no such queue; create it first")
     _check_not_deleting(other)
     _check_not_growing(other)
     partition_moves.check_not_copying(tables, other, only_external=False)

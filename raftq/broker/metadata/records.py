@@ -8,16 +8,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import Struct
 
-from raftq.base.ids import (
-    NOBODY,
-    GroupId,
-    Index,
-    Micros,
-    NodeIncarnation,
-    Partition,
-    QueueId,
-    ReplicaId,
-)
+from raftq.base.ids import NOBODY, GroupId, Index, Micros, NodeIncarnation, Partition, QueueId, ReplicaId
 from raftq.base.limits import SECOND
 from raftq.base.placement.federation import Destination
 from raftq.base.placement.shards import ShardMap
@@ -277,9 +268,7 @@ class Queue(Struct, frozen=True, array_like=True):
         if not first:
             return self.groups
         shared = dict(zip(self.groups, first, strict=False))
-        added = (
-            each if each in first else shared.get(each, each) for each in self.groups[len(first) :]
-        )
+        added = (each if each in first else shared.get(each, each) for each in self.groups[len(first) :])
         return (*first, *added)
 
 

@@ -54,13 +54,10 @@ def recovered(tables: Tables, command: GroupRecovered) -> GroupReply:
     node = tables.nodes.get(command.node)
     if node is None or node.incarnation != command.incarnation:
         raise ClusterMismatch(
-            f"group {group.group} was recovered in another data directory than that of node "
-            f"{command.node!r}"
+            f"group {group.group} was recovered in another data directory than that of node {command.node!r}"
         )
     own = group.replica_on(command.node) or group.departing_from(command.node)
-    if own is None and (
-        not levels.WIDE_RECOVERIES.at(tables.level) or group.group == METADATA_GROUP
-    ):
+    if own is None and (not levels.WIDE_RECOVERIES.at(tables.level) or group.group == METADATA_GROUP):
         raise InvalidArgument(f"group {group.group} has no replica on node {command.node!r}")
     if own is not None and own.replica == command.replica:
         return groups.reply(tables, group)
@@ -94,9 +91,7 @@ def recovered(tables: Tables, command: GroupRecovered) -> GroupReply:
 def _alone(group: Group, own: Replica | None, command: GroupRecovered) -> Group:
     """The group with the recovered replica, and with all others lost."""
     chosen = Replica(command.replica, command.node, command.incarnation, "created")
-    replicas = tuple(
-        chosen if replica is own else replace(replica, state="lost") for replica in group.replicas
-    )
+    replicas = tuple(chosen if replica is own else replace(replica, state="lost") for replica in group.replicas)
     if own not in group.replicas:
         replicas += (chosen,)
     gone = [each for each in group.leaving if each is not own] + ([own] if own else [])

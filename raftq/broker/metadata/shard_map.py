@@ -23,9 +23,7 @@ from raftq.errors import Busy, ClusterMismatch, InvalidArgument, QueueNotEmpty
 def create(tables: Tables, command: commands.CreateShardMap) -> None:
     check_home(tables)
     if (role := tables.shard_role) is None:
-        first = ShardMap(
-            command.home, command.home_url, token=command.token, verifier=command.verifier
-        )
+        first = ShardMap(command.home, command.home_url, token=command.token, verifier=command.verifier)
         publish(tables, ShardRole(command.home, first), first)
     elif role.map.home_url != command.home_url:
         publish(tables, role, replace(role.map, home_url=command.home_url))
@@ -127,9 +125,7 @@ def _check_idle(current: ShardMap) -> None:
 
 def _check_rebuilt(current: ShardMap) -> None:
     if current.unrebuilt:
-        raise InvalidArgument(
-            "a lost shard is not rebuilt yet; repeat `raftq federation shard remove NAME --force`"
-        )
+        raise InvalidArgument("a lost shard is not rebuilt yet; repeat `raftq federation shard remove NAME --force`")
 
 
 def _home_role(tables: Tables) -> ShardRole:
@@ -152,9 +148,7 @@ def _registered(tables: Tables, name: str) -> ClusterRecord:
 def check_home(tables: Tables) -> None:
     """Raise InvalidArgument if this cluster is a shard of another home cluster."""
     if (role := tables.shard_role) and not role.is_home:
-        raise InvalidArgument(
-            f"only the home cluster at {role.map.home_url:.400} changes the clusters and the shards"
-        )
+        raise InvalidArgument(f"only the home cluster at {role.map.home_url:.400} changes the clusters and the shards")
 
 
 # --- In every cluster that has the map ------------------------------------------------------------
@@ -195,9 +189,7 @@ def _is_free(tables: Tables, known: ShardRole, command: commands.InstallShardMap
     if known.is_home:
         return False
     is_copy = known.own != command.to == tables.relocation
-    has_left = (
-        known.own == command.to and known.own not in known.map.holders and not tables.handovers
-    )
+    has_left = known.own == command.to and known.own not in known.map.holders and not tables.handovers
     return is_copy or (has_left and known.map.home != command.map.home)
 
 
@@ -248,9 +240,7 @@ def _adopt(tables: Tables, old: ShardRole, new: ShardRole) -> None:
 def check_unused(tables: Tables, cluster: str) -> None:
     """Raise QueueNotEmpty if a registry record in this cluster involves the member named `cluster`."""
     if held := tables.federated_on.get(cluster):
-        raise QueueNotEmpty(
-            f"cluster {cluster!r} holds {held} of the federation's queues; drain it first"
-        )
+        raise QueueNotEmpty(f"cluster {cluster!r} holds {held} of the federation's queues; drain it first")
 
 
 def put_cluster_row(tables: Tables, name: str, record: ClusterRecord | None) -> bool:

@@ -45,9 +45,7 @@ def jobs(tables: Tables) -> list[ShardJob]:
     ]
 
 
-def install_command(
-    role: ShardRole, clusters: Mapping[str, ClusterRecord], to: str
-) -> commands.InstallShardMap:
+def install_command(role: ShardRole, clusters: Mapping[str, ClusterRecord], to: str) -> commands.InstallShardMap:
     return commands.InstallShardMap(to, role.map, tuple(row for _, row in sorted(clusters.items())))
 
 

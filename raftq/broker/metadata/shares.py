@@ -25,14 +25,10 @@ def check_queue(tables: Tables, creator: str, *, free: int) -> None:
         held = tables.queues_by_creator.get(creator, 0)
         row = tables.quotas.get(f"user:{creator}")
         advice = "delete some, or ask an administrator for `raftq quota set --queues`"
-        _check(
-            tables, creator, "queues", advice, held=held, free=free, quota=row.queues if row else 0
-        )
+        _check(tables, creator, "queues", advice, held=held, free=free, quota=row.queues if row else 0)
 
 
-def check_partitions(
-    tables: Tables, creator: str, adding: int, *, free: int, is_dedicated: bool
-) -> None:
+def check_partitions(tables: Tables, creator: str, adding: int, *, free: int, is_dedicated: bool) -> None:
     """Check that the user's queues may have more partitions. Raises: AccessDenied, Throttled."""
     if not creator:
         return
@@ -41,12 +37,10 @@ def check_partitions(
     _check(tables, creator, "partitions", advice, held=held, free=free, adding=adding)
     if is_dedicated:
         held = sum(
-            group.is_dedicated and (creator, group.group) in tables.load_by_creator
-            for group in tables.groups.values()
+            group.is_dedicated and (creator, group.group) in tables.load_by_creator for group in tables.groups.values()
         )
         free = MAX_GROUPS - sum(
-            not group.is_dedicated or bool(tables.load.get(group.group))
-            for group in tables.groups.values()
+            not group.is_dedicated or bool(tables.load.get(group.group)) for group in tables.groups.values()
         )
         _check(tables, creator, "dedicated groups", advice, held=held, free=free, adding=adding)
 
@@ -91,15 +85,7 @@ def forget_creator(tables: Tables, user: str) -> bool:
 
 
 def _check(
-    tables: Tables,
-    user: str,
-    what: str,
-    advice: str,
-    *,
-    held: int,
-    free: int,
-    quota: int = 0,
-    adding: int = 1,
+    tables: Tables, user: str, what: str, advice: str, *, held: int, free: int, quota: int = 0, adding: int = 1
 ) -> None:
     if user not in tables.accounts:
         raise AccessDenied(f"user {user!r} has been deleted")

@@ -13,14 +13,7 @@ from raftq.broker.metadata import commands, partition_moves, queues
 from raftq.broker.metadata.records import OUTSIDE, MovedPart, PartitionMove, Standby
 from raftq.broker.metadata.replies import QueueReply
 from raftq.broker.metadata.tables import Tables
-from raftq.errors import (
-    RETRY_SOON_SECONDS,
-    Busy,
-    InvalidArgument,
-    ProducerFenced,
-    QueueExists,
-    QueueNotFound,
-)
+from raftq.errors import RETRY_SOON_SECONDS, Busy, InvalidArgument, ProducerFenced, QueueExists, QueueNotFound
 
 
 def create(tables: Tables, command: commands.CreateStandby) -> QueueReply:
@@ -75,20 +68,12 @@ def promote(tables: Tables, command: commands.PromoteStandbys) -> None:
         if not row.generation and not command.force:
             raise InvalidArgument(f"queue {queue.queue} has no complete copy")
         if queue.adding or not all(queue.reported):
-            raise Busy(
-                f"queue {queue.queue} is opening its partitions; retry",
-                retry_after=RETRY_SOON_SECONDS,
-            )
+            raise Busy(f"queue {queue.queue} is opening its partitions; retry", retry_after=RETRY_SOON_SECONDS)
     if waiting:
         partition_moves.forget_finished(tables)
     number = max(command.at_least, max(tables.partition_moves, default=0) + 1)
     for move, (row, queue) in enumerate(waiting, number):
-        parts = tuple(
-            MovedPart(queue.queue, Partition(at), OUTSIDE, group)
-            for at, group in enumerate(queue.groups)
-        )
-        tables.put_partition_move(
-            PartitionMove(move, parts, "copying", (), f"cluster {row.source}")
-        )
+        parts = tuple(MovedPart(queue.queue, Partition(at), OUTSIDE, group) for at, group in enumerate(queue.groups))
+        tables.put_partition_move(PartitionMove(move, parts, "copying", (), f"cluster {row.source}"))
         partition_moves.end(tables, commands.EndMove(move, switch=True))
         tables.put_standby(replace(row, move=move))

@@ -24,14 +24,7 @@ from raftq.base.ids import METADATA_GROUP, ClusterId, GroupId, NodeIncarnation, 
 from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.placement import Ring
 from raftq.base.placement.federation import ClusterRecord, QueueRecord
-from raftq.base.security.records import (
-    AccessKeyRow,
-    Account,
-    CreatorRow,
-    QuotaRow,
-    SecurityState,
-    TokenRow,
-)
+from raftq.base.security.records import AccessKeyRow, Account, CreatorRow, QuotaRow, SecurityState, TokenRow
 from raftq.broker.metadata import plain
 from raftq.broker.metadata.records import (
     Backup,
@@ -55,12 +48,7 @@ from raftq.broker.metadata.records import (
 )
 from raftq.broker.metadata.registry_index import RegistryChange
 from raftq.broker.metadata.watched import WatchedDict
-from raftq.errors import (
-    ClusterMismatch,
-    Corrupted,
-    QueueInStandby,
-    UnsupportedVersion,
-)
+from raftq.errors import ClusterMismatch, Corrupted, QueueInStandby, UnsupportedVersion
 
 _LENGTH: Final = Layout("<I")
 _SECTION_ROWS: Final = 32
@@ -107,9 +95,7 @@ QueueChange = tuple[Queue | None, Queue | None]
 class Tables:
     """The metadata rows by key. Change nodes, groups and queues only through the methods."""
 
-    def __init__(
-        self, cluster: ClusterId, initial_members: Sequence[tuple[str, NodeIncarnation]]
-    ) -> None:
+    def __init__(self, cluster: ClusterId, initial_members: Sequence[tuple[str, NodeIncarnation]]) -> None:
         assert initial_members, "a cluster has a node"
         ordered = sorted(initial_members)
         assert len({name for name, _ in ordered}) == len(ordered), "duplicate initial member"
@@ -119,9 +105,7 @@ class Tables:
         self.next_group = GroupId(1)
         self.next_replica = ReplicaId(len(ordered) + 1)
         self.next_queue = QueueId(1)
-        self.nodes = {
-            name: Node(name, incarnation, is_founder=True) for name, incarnation in ordered
-        }
+        self.nodes = {name: Node(name, incarnation, is_founder=True) for name, incarnation in ordered}
         replicas = tuple(
             Replica(ReplicaId(number), name, incarnation, "created")
             for number, (name, incarnation) in enumerate(ordered, 1)
@@ -361,8 +345,7 @@ class Tables:
         """Raise QueueInStandby if the queue is a standby that has not been promoted."""
         if queue.queue in self.standbys and not self.standbys[queue.queue].move:
             raise QueueInStandby(
-                f"queue {queue.queue} is a standby copy; change it on the primary, or run "
-                "`raftq queue promote` first"
+                f"queue {queue.queue} is a standby copy; change it on the primary, or run `raftq queue promote` first"
             )
 
     def queue_named(self, name: str) -> Queue | None:
@@ -372,11 +355,7 @@ class Tables:
     def ring(self) -> Ring | None:
         """The active groups that host partitions, as a hash ring; None if there is none."""
         if self._ring is None:
-            active = [
-                group.group
-                for group in self.groups.values()
-                if group.is_on_ring and group.state == "active"
-            ]
+            active = [group.group for group in self.groups.values() if group.is_on_ring and group.state == "active"]
             self._ring = Ring(active) if active else None
         return self._ring
 
@@ -529,9 +508,7 @@ def _items(slices: Iterable[bytes]) -> Iterator[Any]:
         raise Corrupted("a metadata snapshot is cut short")
 
 
-def _table(
-    items: Iterator[Any], count: object, kind: type[_Row]
-) -> Generator[None, None, dict[Any, _Row]]:
+def _table(items: Iterator[Any], count: object, kind: type[_Row]) -> Generator[None, None, dict[Any, _Row]]:
     """The next `count` rows, by their first field."""
     if type(count) is not int or count < 0:
         raise Corrupted("a metadata snapshot has an invalid row count")

@@ -22,9 +22,7 @@ ANY_NUMBERS: Final = 3
 """The transaction combined partitions of any numbers."""
 
 
-def is_recorded(
-    rows: Mapping[QueueId, TransactionUse], queues: Collection[QueueId], reach: int
-) -> bool:
+def is_recorded(rows: Mapping[QueueId, TransactionUse], queues: Collection[QueueId], reach: int) -> bool:
     """Whether recording such a transaction would change nothing."""
     first, *others = (rows.get(queue) for queue in queues)
     if first is None or first.reach < reach:

@@ -5,14 +5,7 @@ from hashlib import sha256
 from msgspec.structs import replace
 
 from raftq.base.limits import MAX_CREDENTIALS, MAX_CREDENTIALS_PER_USER, MAX_GRANTS, MAX_USERS
-from raftq.base.security.permissions import (
-    ADMIN,
-    Grant,
-    check_user_name,
-    covers,
-    make_grants,
-    names_subscription,
-)
+from raftq.base.security.permissions import ADMIN, Grant, check_user_name, covers, make_grants, names_subscription
 from raftq.base.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
 from raftq.broker.metadata import commands, shares
 from raftq.broker.metadata.replies import Unfinished
@@ -113,9 +106,7 @@ def create_token(tables: Tables, command: commands.CreateToken) -> None:
     _check_credential_limits([row.user for row in valid.values()], command.user, "tokens")
     for key in [key for key in tables.tokens if key not in valid]:
         del tables.tokens[key]
-    tables.tokens[command.id] = TokenRow(
-        command.id, command.user, command.verifier, command.expires_at
-    )
+    tables.tokens[command.id] = TokenRow(command.id, command.user, command.verifier, command.expires_at)
     tables.security_changed()
 
 
@@ -125,9 +116,7 @@ def create_access_key(tables: Tables, command: commands.CreateAccessKey) -> None
         if known.user != command.user:
             raise InvalidArgument(f"access key {command.id} exists")
         return
-    _check_credential_limits(
-        [row.user for row in tables.access_keys.values()], command.user, "access keys"
-    )
+    _check_credential_limits([row.user for row in tables.access_keys.values()], command.user, "access keys")
     row = AccessKeyRow(command.id, command.user, command.master, tables.security.revision)
     tables.access_keys[row.id] = row
     tables.security_changed()
@@ -146,8 +135,7 @@ def set_quota(tables: Tables, command: commands.SetQuota) -> None:
         _account(tables, command.name)
     elif any(command.holdings):
         raise InvalidArgument(
-            "queues, stored_bytes, producers and sessions limit a user; to limit the size of a "
-            "queue, set its max_bytes"
+            "queues, stored_bytes, producers and sessions limit a user; to limit the size of a queue, set its max_bytes"
         )
     elif tables.queue_named(command.name) is None and subject not in tables.quotas:
         raise QueueNotFound(f"no queue is called {command.name!r}; create it first")
@@ -202,14 +190,12 @@ def _check_other_admin(tables: Tables, account: Account) -> None:
     admins = [each for each in tables.accounts.values() if ADMIN in each.grants and each.verifier]
     if tables.security.seed and admins == [account]:
         raise InvalidArgument(
-            f"{account.name!r} is the last administrator with a password; grant admin to another "
-            "user first"
+            f"{account.name!r} is the last administrator with a password; grant admin to another user first"
         )
 
 
 def _check_credential_limits(owners: list[str], user: str, what: str) -> None:
     if len(owners) >= MAX_CREDENTIALS or owners.count(user) >= MAX_CREDENTIALS_PER_USER:
         raise InvalidArgument(
-            f"a user has at most {MAX_CREDENTIALS_PER_USER} {what} and a cluster "
-            f"{MAX_CREDENTIALS}; remove unused ones"
+            f"a user has at most {MAX_CREDENTIALS_PER_USER} {what} and a cluster {MAX_CREDENTIALS}; remove unused ones"
         )

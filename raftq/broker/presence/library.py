@@ -249,9 +249,7 @@ def _private_copy(
         random=SimpleNamespace(random=lambda: random_below(_RANDOM_STEPS) / _RANDOM_STEPS),
         Serializer=lambda *_: snapshots,
         createPoller=lambda _: SimpleNamespace(poll=lambda _: None),
-        globalDnsResolver=lambda: SimpleNamespace(
-            setTimeouts=lambda *_: None, setPreferredAddrFamily=lambda _: None
-        ),
+        globalDnsResolver=lambda: SimpleNamespace(setTimeouts=lambda *_: None, setPreferredAddrFamily=lambda _: None),
         PIPE_NOTIFIER_ENABLED=False,
         logger=silent,
         os=None,

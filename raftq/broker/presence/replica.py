@@ -145,11 +145,7 @@ class StatusReplica:
     def _changes(self) -> Mapping[str, Any]:
         shown = self._table.row(self._me).facts
         old = frozenset(self._table.older_than(self._me, REFRESH_MICROS))
-        changes = {
-            key: value
-            for key, value in self._facts.items()
-            if key in old or shown.get(key) != value
-        }
+        changes = {key: value for key, value in self._facts.items() if key in old or shown.get(key) != value}
         changes |= {key: None for key in shown if key not in self._facts}
         if not changes and LOAD in self._table.older_than(self._me, LOAD_REFRESH_MICROS):
             changes = {LOAD: self._facts[LOAD]}

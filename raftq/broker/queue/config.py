@@ -135,8 +135,7 @@ class QueueConfig:
         if any(0 < count < self.partitions for count in counts):
             lowered = "partitions" if 0 < counts[0] < self.partitions else "max_partitions"
             raise InvalidArgument(
-                f"{lowered} cannot be changed to fewer than the present {self.partitions}; "
-                "create another queue"
+                f"{lowered} cannot be changed to fewer than the present {self.partitions}; create another queue"
             )
         if max(counts) > self.partitions:
             changed["partitions"] = counts[0] or counts[1]
@@ -147,14 +146,11 @@ class QueueConfig:
         for name in ORDER_OPTIONS:
             if name in changed and changed[name] != getattr(self, name):
                 raise InvalidArgument(
-                    f"{name} cannot be changed: it determines the order of stored messages; "
-                    "create another queue"
+                    f"{name} cannot be changed: it determines the order of stored messages; create another queue"
                 )
         for name in ENCODING_OPTIONS:
             if name in changed and changed[name] != getattr(self, name):
-                raise InvalidArgument(
-                    f"{name} cannot be changed after a queue is created; create another queue"
-                )
+                raise InvalidArgument(f"{name} cannot be changed after a queue is created; create another queue")
         window = changed.get("reorder_window_us", self.reorder_window_us)
         if self.ordering == BY_TIME and (window or DEFAULT_REORDER_MICROS) < self.reorder_window_us:
             raise InvalidArgument(
@@ -291,10 +287,7 @@ _DEFAULT_DELIVERY_OPTIONS: Final = _delivery_options(QueueConfig())
 _LOG_BOUNDS: Final = ("retain_seconds_us", "retain_bytes")
 _SHARED_LIMITS: Final = ("max_messages", "max_bytes", "retain_bytes")
 _SHARED_DELIVERY_LIMITS: Final = ("max_in_flight", "delivery_burst")
-_BURSTS: Final = {
-    "delivery_rate": "delivery_burst",
-    "delivery_rate_per_key": "delivery_burst_per_key",
-}
+_BURSTS: Final = {"delivery_rate": "delivery_burst", "delivery_rate_per_key": "delivery_burst_per_key"}
 _DAY_SECONDS: Final = 86_400
 
 
@@ -358,17 +351,14 @@ def _consistent(config: QueueConfig) -> QueueConfig:
     if config.dedicated and config.colocate_with:
         raise InvalidArgument("give colocate_with or dedicated, not both")
     if config.encrypted and config.compression != "none":
-        raise InvalidArgument(
-            "compression cannot be combined with encrypted=True: encrypted data cannot be compressed"
-        )
+        raise InvalidArgument("compression cannot be combined with encrypted=True: encrypted data cannot be compressed")
     config = _consistent_order(_consistent_partitions(config))
     _check_delivery_limits(config)
     for name in _SHARED_LIMITS + _SHARED_DELIVERY_LIMITS:
         limit = getattr(config, name)
         if limit and limit < config.partitions:
             raise InvalidArgument(
-                f"{name} is split over the partitions: {limit} is less than the "
-                f"{config.partitions} partitions"
+                f"{name} is split over the partitions: {limit} is less than the {config.partitions} partitions"
             )
     return config
 
@@ -379,8 +369,7 @@ def _check_key_removal(config: QueueConfig) -> None:
         raise InvalidArgument(f"{name} needs a queue that was created with index_keys=True")
     if config.keep_last and not config.is_log:
         raise InvalidArgument(
-            f"keep_last applies to a log and cannot be combined with retain={config.retain!r}; "
-            "remove one of them"
+            f"keep_last applies to a log and cannot be combined with retain={config.retain!r}; remove one of them"
         )
 
 
@@ -388,9 +377,7 @@ def _check_delivery_limits(config: QueueConfig) -> None:
     for name in [name for name in KEY_OPTIONS if getattr(config, name)]:
         if config.priorities > 1 or config.ordering == BY_TIME:
             other = "priorities" if config.priorities > 1 else "ordering='timestamp'"
-            raise InvalidArgument(
-                f"{name} cannot be combined with {other}: both decide which message is next"
-            )
+            raise InvalidArgument(f"{name} cannot be combined with {other}: both decide which message is next")
         if config.is_sqs_fifo:
             raise InvalidArgument(
                 f"{name} cannot be combined with an SQS FIFO queue: SQS serves its message groups "
@@ -420,13 +407,9 @@ def _consistent_partitions(config: QueueConfig) -> QueueConfig:
             f"max_partitions={most} sets the partition count: leave partitions out, or give the same value"
         )
     if least > most:
-        raise InvalidArgument(
-            f"min_partitions={least} is more than max_partitions, which is {most}"
-        )
+        raise InvalidArgument(f"min_partitions={least} is more than max_partitions, which is {most}")
     if least == most:
-        return replace(
-            config, partitions=most, min_partitions=0, max_partitions=0, partition_size=0
-        )
+        return replace(config, partitions=most, min_partitions=0, max_partitions=0, partition_size=0)
     for name in (*_SHARED_LIMITS, "max_in_flight", "delivery_rate"):
         if getattr(config, name):
             raise InvalidArgument(
@@ -465,9 +448,7 @@ def _microseconds(option: Option, value: object) -> int:
     try:
         return round(value * SECOND)  # type: ignore[call-overload, no-any-return]
     except (ValueError, OverflowError) as error:
-        raise InvalidArgument(
-            f"{option.name} must be {_seconds_range(option.values)}, not {value!r}"
-        ) from error
+        raise InvalidArgument(f"{option.name} must be {_seconds_range(option.values)}, not {value!r}") from error
 
 
 def _seconds_range(allowed: AllowedValues) -> str:
@@ -529,7 +510,6 @@ def _checked_labels(labels: object) -> dict[str, str]:
         for text in (name, value):
             if not isinstance(text, str) or len(text) > MAX_LABEL_CHARACTERS:
                 raise InvalidArgument(
-                    f"a label's name and value must be text of at most {MAX_LABEL_CHARACTERS} "
-                    f"characters, not {text!r}"
+                    f"a label's name and value must be text of at most {MAX_LABEL_CHARACTERS} characters, not {text!r}"
                 )
     return dict(labels)

@@ -85,6 +85,5 @@ def check_active(state: QueueGroupState, kind: int) -> None:
     required = layout.NEEDS.get(kind, levels.BASE).level
     if required > state.level:
         raise UnsupportedVersion(
-            f"this request needs feature level {required} and level {state.level} is active; "
-            "upgrade every node"
+            f"this request needs feature level {required} and level {state.level} is active; upgrade every node"
         )

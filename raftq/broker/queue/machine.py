@@ -41,14 +41,7 @@ from raftq.broker.queue.commands.reader import decode
 from raftq.broker.queue.commands.removal import encode_set_erasure
 from raftq.broker.queue.commands.retention import encode_expire, encode_release_history
 from raftq.broker.queue.config import REJECT
-from raftq.broker.queue.consuming import (
-    lease_changes,
-    leases,
-    receive_limit,
-    session_commands,
-    settle,
-    transactions,
-)
+from raftq.broker.queue.consuming import lease_changes, leases, receive_limit, session_commands, settle, transactions
 from raftq.broker.queue.consuming.deliver import deliver, deliveries_in_flight
 from raftq.broker.queue.consuming.numbering import begin_command
 from raftq.broker.queue.effects import Effect, Result
@@ -322,9 +315,7 @@ class QueueMachine:
 
     def digest_steps(self) -> Generator[None, None, bytes]:
         state, level = self._state, self._state.level
-        digest = IncrementalDigest[StateItem](
-            state.items(), lambda item: encoding.capture(item, level).digest()
-        )
+        digest = IncrementalDigest[StateItem](state.items(), lambda item: encoding.capture(item, level).digest())
         state.open_snapshots.append(ref(digest, state.open_snapshots.remove))
         return digest.steps()
 
@@ -355,9 +346,7 @@ class QueueMachine:
     def kept_of(self, queue: QueueId, partition: Partition) -> PartitionRetention | None:
         return retention.kept_of(self._state, queue, partition)
 
-    def first_needed(
-        self, queue: QueueId, partition: Partition, start: Offset, stop: Offset
-    ) -> Offset | None:
+    def first_needed(self, queue: QueueId, partition: Partition, start: Offset, stop: Offset) -> Offset | None:
         return retention.first_needed(self._state, (queue, partition), start, stop)
 
     def kept(self) -> Iterator[PartitionRetention]:
@@ -376,9 +365,7 @@ class QueueMachine:
     def moved(self) -> tuple[PartitionArrival, ...]:
         return retention.moved(self._state)
 
-    def settled(
-        self, queue: QueueId, partition: Partition, start: Offset, stop: Offset
-    ) -> list[tuple[int, int]]:
+    def settled(self, queue: QueueId, partition: Partition, start: Offset, stop: Offset) -> list[tuple[int, int]]:
         """Return the parts of [start, stop) whose bodies storage may delete."""
         return retention.settled(self._state, queue, partition, start, stop)
 
@@ -386,9 +373,7 @@ class QueueMachine:
         """Whether `settled` covers the whole range, ignoring mirrors' retention holds."""
         return retention.is_settled(self._state, queue, partition, start, stop)
 
-    def release_command(
-        self, through: Index, chain: bytes, bounds: tuple[RetentionBound, ...]
-    ) -> bytes:
+    def release_command(self, through: Index, chain: bytes, bounds: tuple[RetentionBound, ...]) -> bytes:
         """Build the command that truncates the log up to `through`.
 
         It stays valid until one of these partitions is truncated again or loses a subscription.
@@ -402,9 +387,7 @@ class QueueMachine:
         """Return a feature whose feature level the leader should activate of its own accord, if there is one."""
         return needed_level.needed_rule(self._state)
 
-    def release_past_command(
-        self, through: Index, chain: bytes, bounds: tuple[TruncationBound, ...]
-    ) -> bytes:
+    def release_past_command(self, through: Index, chain: bytes, bounds: tuple[TruncationBound, ...]) -> bytes:
         return encode_release_history(retention.past_summary(self._state, through, chain, bounds))
 
     def expire_command(self, bounds: tuple[RetentionBound, ...]) -> bytes:
@@ -428,9 +411,7 @@ class QueueMachine:
         found = self._state.partitions.get((queue, partition))
         return None if found is None else queries.describe_partition(found)
 
-    def standings(
-        self, queue: QueueId, partition: Partition, start: Offset, stop: Offset
-    ) -> dict[str, list[Standing]]:
+    def standings(self, queue: QueueId, partition: Partition, start: Offset, stop: Offset) -> dict[str, list[Standing]]:
         """The state of each message in [start, stop), by subscription."""
         found = self._state.partitions.get((queue, partition))
         return {} if found is None else queries.standings(found, start, stop)
@@ -463,13 +444,7 @@ class QueueMachine:
     def active_queues(self) -> list[QueueId]:
         """Return the queues with a partition here that is not idle, or is moving or has left."""
         state = self._state
-        return list(
-            {
-                each.queue: None
-                for some in (state.activity.active, state.transits)
-                for each in some.values()
-            }
-        )
+        return list({each.queue: None for some in (state.activity.active, state.transits) for each in some.values()})
 
     def queues(self) -> KeysView[QueueId]:
         """Return a live view of the queues that have a partition in service here."""
@@ -595,16 +570,12 @@ class QueueMachine:
         found = self._state.partitions.get((queue, partition))
         return None if found is None else found.next_offset
 
-    def unsettled(
-        self, queue: QueueId, partition: Partition, start: int
-    ) -> dict[str, object] | None:
+    def unsettled(self, queue: QueueId, partition: Partition, start: int) -> dict[str, object] | None:
         """The offsets from `start` on that a subscription needs; None if the partition is not here."""
         found = self._state.partitions.get((queue, partition))
         return None if found is None else unsettled(found, start, self._state.shared)
 
-    def undelivered(
-        self, queue: QueueId, partition: Partition, start: int
-    ) -> dict[str, object] | None:
+    def undelivered(self, queue: QueueId, partition: Partition, start: int) -> dict[str, object] | None:
         """The offsets from `start` on that no consumer gets; None if the partition is not here."""
         found = self._state.partitions.get((queue, partition))
         return None if found is None else undelivered(found, start)
@@ -620,13 +591,7 @@ class QueueMachine:
         return found is not None and number in found.replies
 
     def dead_letters(
-        self,
-        queue: QueueId,
-        partition: Partition,
-        subscription: str,
-        *,
-        after_offset: int = -1,
-        limit: int = 100,
+        self, queue: QueueId, partition: Partition, subscription: str, *, after_offset: int = -1, limit: int = 100
     ) -> list[DeadLetter]:
         """Up to `limit` dead letters above `after_offset`, lowest first."""
         found = self._state.partitions.get((queue, partition))
@@ -643,9 +608,7 @@ class QueueMachine:
     def _of_queues(self, queues: Iterable[QueueId]) -> list[PartitionState]:
         return [each for queue in queues for each in self._state.queues.get(queue, ())]
 
-    def with_outgoing(
-        self, queues: Iterable[QueueId] | None = None
-    ) -> tuple[tuple[QueueId, Partition, str], ...]:
+    def with_outgoing(self, queues: Iterable[QueueId] | None = None) -> tuple[tuple[QueueId, Partition, str], ...]:
         """(queue, partition, subscription) of each subscription with dead letters to forward."""
         active = self._state.activity.active.values()
         return tuple(
@@ -655,9 +618,7 @@ class QueueMachine:
             if each.dead.shipment or (each.dead.messages and partition.config.dead_letter_queue)
         )
 
-    def sqs_targets(
-        self, queues: Iterable[QueueId] | None
-    ) -> list[tuple[QueueId, Partition, str, str]]:
+    def sqs_targets(self, queues: Iterable[QueueId] | None) -> list[tuple[QueueId, Partition, str, str]]:
         """List the SQS partitions that have a dead-letter queue or have recorded a missing one, with both names."""
         partitions = self._state.partitions.values() if queues is None else self._of_queues(queues)
         return [
@@ -674,11 +635,7 @@ class QueueMachine:
     def is_emptying(self, queue: QueueId, partition: Partition) -> bool:
         """Whether the partition is sealed for deletion and still has dead letters to forward."""
         found = self._state.partitions.get((queue, partition))
-        return (
-            found is not None
-            and found.sealed
-            and any(each.dead.messages for each in found.subscriptions.values())
-        )
+        return found is not None and found.sealed and any(each.dead.messages for each in found.subscriptions.values())
 
     def cursors(self, queue: QueueId, partition: Partition) -> dict[str, int]:
         """The offsets of the partition's cursors, by name."""
@@ -688,8 +645,7 @@ class QueueMachine:
     def partitions(self) -> tuple[tuple[QueueId, Partition, int], ...]:
         """(queue, partition, configuration version) of each partition in this group."""
         return tuple(
-            (partition.queue, partition.number, partition.version)
-            for partition in self._state.partitions.values()
+            (partition.queue, partition.number, partition.version) for partition in self._state.partitions.values()
         )
 
     def sessions(self) -> int:

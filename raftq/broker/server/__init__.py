@@ -58,13 +58,4 @@ from raftq.log.host import Member
 from raftq.log.host.roster import is_removal
 from raftq.log.host.tuning import read_tuning
 
-__all__ = [
-    "SEED_SECONDS",
-    "Address",
-    "Member",
-    "Node",
-    "NodeConfig",
-    "is_removal",
-    "read_buffer_memory",
-    "read_tuning",
-]
+__all__ = ["SEED_SECONDS", "Address", "Member", "Node", "NodeConfig", "is_removal", "read_buffer_memory", "read_tuning"]

@@ -17,11 +17,7 @@ from typing import Final, NamedTuple
 from raftq.base.ids import Micros, Offset, QueueId
 from raftq.base.ids import Partition as PartitionNumber
 from raftq.base.wire import operations as ops
-from raftq.broker.queue.administration.leftovers import (
-    has_dead_letter,
-    has_dead_letter_of_deleted_key,
-    next_leftovers,
-)
+from raftq.broker.queue.administration.leftovers import has_dead_letter, has_dead_letter_of_deleted_key, next_leftovers
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.server.context import machine_of
 from raftq.errors import Corrupted
@@ -128,9 +124,7 @@ def _reasons_to_keep(group: Group, partition: Partition) -> Iterator[ops.Deleted
     leftovers = next_leftovers(partition, partition.bounds.needed_from, end)
     ranges = [(offset, offset + 1) for offset in leftovers.offsets]
     found_dead_letter = any(has_dead_letter(partition, start, stop) for start, stop in ranges)
-    ranges += islice(
-        partition.bounds.deleted_in_use.covered(leftovers.stop, end), _EXAMINED_RANGES_MAX
-    )
+    ranges += islice(partition.bounds.deleted_in_use.covered(leftovers.stop, end), _EXAMINED_RANGES_MAX)
     if found_dead_letter or has_dead_letter_of_deleted_key(partition):
         yield _reason("dead_letters")
     elif not all(partition.is_gone(start, stop) for start, stop in ranges):

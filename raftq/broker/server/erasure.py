@@ -147,9 +147,7 @@ class ErasureDriver:
         replica = self._replicas.get(group.group)
         if replica is None or replica.group is not group:
             disk = self._context.environment.disk
-            replica = _ErasingReplica(
-                group, Eraser(group, machine_of(group), disk, self._context.now())
-            )
+            replica = _ErasingReplica(group, Eraser(group, machine_of(group), disk, self._context.now()))
             self._replicas[group.group] = replica
         return replica
 
@@ -224,9 +222,7 @@ class ErasureDriver:
             replica.is_sending = True
             self._calls.spawn(self._send(replica, report, begins_round=begins_round))
 
-    async def _send(
-        self, replica: _ErasingReplica, report: ErasureReport, *, begins_round: bool
-    ) -> None:
+    async def _send(self, replica: _ErasingReplica, report: ErasureReport, *, begins_round: bool) -> None:
         group = replica.group
         asked_at = self._context.now()
         request = ops.ERASURE_REPORT(
@@ -276,10 +272,7 @@ class ErasureDriver:
         obsolete = set()
         for transit in _departed(group):
             queue = view.machine.queue_by_id(transit.queue)
-            if (
-                queue is None
-                or QueueConfig.from_map(queue.config).audit_retention_us < transit.audit_us
-            ):
+            if queue is None or QueueConfig.from_map(queue.config).audit_retention_us < transit.audit_us:
                 obsolete.add((transit.queue, transit.number))
         return obsolete
 
@@ -303,12 +296,7 @@ class ErasureDriver:
         if fields["begins_round"]:
             await call.read()  # Rule 2.
             replica.due_times.note_round(Micros(cutoff - lead_micros))
-        return {
-            "cutoff": cutoff,
-            "lead_us": lead_micros,
-            "last_index": group.raft.last_index,
-            "term": group.raft.term,
-        }
+        return {"cutoff": cutoff, "lead_us": lead_micros, "last_index": group.raft.last_index, "term": group.raft.term}
 
     def _serve_reports(self, replica: _ErasingReplica) -> None:
         group = replica.group

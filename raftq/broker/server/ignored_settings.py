@@ -85,10 +85,7 @@ def _groups(compared: Comparison) -> Iterator[str]:
             f"{_configure(cluster, steps)} --groups {wanted}"
         )
     else:
-        yield (
-            f"{text}; joining nodes add groups, and groups cannot be removed, "
-            "so start it without --groups"
-        )
+        yield (f"{text}; joining nodes add groups, and groups cannot be removed, so start it without --groups")
 
 
 def _nodes_to_add(cluster: MetadataMachine, factor: int) -> list[str]:
@@ -184,9 +181,7 @@ A function yields a warning if the cluster has another value than the one given.
 class IgnoredSettings:
     """Keeps comparing a node's settings with its cluster's, and logs each difference when it arises."""
 
-    def __init__(
-        self, context: NodeContext, calls: NodeCalls, confirmation: MetadataConfirmation
-    ) -> None:
+    def __init__(self, context: NodeContext, calls: NodeCalls, confirmation: MetadataConfirmation) -> None:
         self._context = context
         self._calls = calls
         self._confirmation = confirmation

@@ -18,9 +18,7 @@ from functools import partial
 from typing import Final, cast
 
 from raftq.base.env import Buffer, Listener, Transport
-from raftq.base.limits import (
-    MAX_CONNECTIONS,
-)
+from raftq.base.limits import MAX_CONNECTIONS
 from raftq.base.observability.logs import logger
 from raftq.base.observability.repeats import LogRateLimiter
 from raftq.base.security.pending_connections import PendingConnections, Stage
@@ -85,10 +83,7 @@ class ConnectionRegistry:
     """State shared by all client connections: their table, pending flushes and refusal counts."""
 
     def __init__(
-        self,
-        context: NodeContext,
-        slowness: Callable[[], tuple[str, ...]],
-        routes_checksum: Callable[[], int],
+        self, context: NodeContext, slowness: Callable[[], tuple[str, ...]], routes_checksum: Callable[[], int]
     ) -> None:
         self.slowness = slowness
         """What is slow in the cluster, as far as this node knows."""
@@ -109,9 +104,7 @@ class ConnectionRegistry:
     def limit(self) -> int:
         """The number of client connections this node accepts."""
         host, open_files = self._context.host, self._context.config.open_files
-        return connection_limit(
-            open_files, groups=len(host.groups), members=len(host.identity.members)
-        )
+        return connection_limit(open_files, groups=len(host.groups), members=len(host.identity.members))
 
     def register(self, connection: "ClientConnection") -> int:
         number = self._next
@@ -167,12 +160,7 @@ class ClientListener:
             host,
             port,
             lambda: ClientConnection(
-                self._context,
-                self._router,
-                self._coalescer,
-                self._disconnect_handler,
-                self._registry,
-                self._access,
+                self._context, self._router, self._coalescer, self._disconnect_handler, self._registry, self._access
             ),
         )
         return self._listener.address
@@ -357,9 +345,7 @@ class ClientConnection(BufferedProtocol):
         request = self._wire.unfinished_request()
         if request is not None and not is_exempt(request.kind, request.body_bytes):
             occupied = min(self._wire.reader.chunk_bytes, request.body_bytes)
-            self._context.buffers.requests.upload_advanced(
-                self._upload, length=request.body_bytes, occupied=occupied
-            )
+            self._context.buffers.requests.upload_advanced(self._upload, length=request.body_bytes, occupied=occupied)
 
     def _refuse_upload(self, error: Busy) -> None:
         request = self._wire.discard_request()
@@ -421,9 +407,7 @@ class ClientConnection(BufferedProtocol):
             except RaftqError as error:
                 self.fail(frame.stream, frame.kind, error)
                 return
-        if frame.kind != FrameKind.PUBLISH or not self._coalescer.try_coalesce(
-            self, frame.stream, frame.body
-        ):
+        if frame.kind != FrameKind.PUBLISH or not self._coalescer.try_coalesce(self, frame.stream, frame.body):
             self._request(frame)
 
     def _park(self, frame: Frame) -> None:
@@ -456,11 +440,7 @@ class ClientConnection(BufferedProtocol):
         if self._wire.state != OPEN or self._access.policy.is_open:
             return
         now = self._context.now()
-        if (
-            self._guard.review()
-            or self._guard.is_revoked
-            or now >= self._access.confirmation.confirmed_until
-        ):
+        if self._guard.review() or self._guard.is_revoked or now >= self._access.confirmation.confirmed_until:
             for request in list(self._requests.values()):
                 if request.may_wait:
                     request.cancel()
@@ -577,11 +557,7 @@ class ClientConnection(BufferedProtocol):
             if session_operation is not None and kind == FrameKind.CONTROLLED:
                 self.sessions.attached(session_operation, parts)
             if self._transport is not None and not self._transport.is_closing():
-                flags = (
-                    FORWARDED_REPLY
-                    if request.is_forwarded and self._client.takes_forwarded_flag
-                    else 0
-                )
+                flags = FORWARDED_REPLY if request.is_forwarded and self._client.takes_forwarded_flag else 0
                 # The partition has no gap from the promotion of a standby queue.
                 if request.has_nothing_skipped and self._client.takes_skipped_flag:
                     flags |= NOTHING_SKIPPED
@@ -591,10 +567,7 @@ class ClientConnection(BufferedProtocol):
                 self._writer.send(vectors, is_bulk=request.may_return_bulk)
                 if kind == FrameKind.DELIVERED and len(parts) > 1:  # It has messages.
                     self._registry.flusher.hurry(self._writer)
-                if (
-                    kind == FrameKind.ERROR
-                    and self._context.host.bootstrap_state.problem is not None
-                ):
+                if kind == FrameKind.ERROR and self._context.host.bootstrap_state.problem is not None:
                     # The cluster rejects this node, so make the client try another one.
                     self._context.loop.call_soon(self._transport.close)
 

@@ -114,9 +114,7 @@ class _Tombstone:
 class LogLeases:
     """One node's log leases."""
 
-    def __init__(
-        self, host: Host, environment: Environment, loop: AbstractEventLoop, sizes: Sizes
-    ) -> None:
+    def __init__(self, host: Host, environment: Environment, loop: AbstractEventLoop, sizes: Sizes) -> None:
         self._host = host
         self._disk = environment.disk
         self._now = environment.clock.monotonic
@@ -141,9 +139,7 @@ class LogLeases:
 
     # --- Readers --------------------------------------------------------------------------------
 
-    def set(
-        self, key: LogLeaseKey, fields: ops.SetLease, user: User, revision: int
-    ) -> ops.LeaseReply:
+    def set(self, key: LogLeaseKey, fields: ops.SetLease, user: User, revision: int) -> ops.LeaseReply:
         """Take, replace or end a log lease for `user`, who may audit at this `revision` of the users."""
         if not fields["ttl_us"]:
             self._leases.pop(key, None)
@@ -209,9 +205,7 @@ class LogLeases:
         used_at = {
             key: lease.used_at
             for key, lease in self._leases.items()
-            if key.user_id == user_id
-            and lease.holder == ops.SPARK_HOLDER
-            and lease.used_at <= idle_since
+            if key.user_id == user_id and lease.holder == ops.SPARK_HOLDER and lease.used_at <= idle_since
         }
         return min(used_at, key=used_at.__getitem__, default=None)
 
@@ -313,10 +307,7 @@ class LogLeases:
                 for key, lease in self._leases.items()
                 if lease.hold_others
             ],
-            "ended": [
-                [key.user_id, key.number, tombstone.ttl_us]
-                for key, tombstone in self._tombstones.items()
-            ],
+            "ended": [[key.user_id, key.number, tombstone.ttl_us] for key, tombstone in self._tombstones.items()],
         }
 
     def _save(self) -> None:

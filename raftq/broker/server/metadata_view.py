@@ -216,9 +216,7 @@ class MetadataView:
         found = self._machine.group(group) if self._machine is not None else None
         return list(found.nodes.values()) if found is not None else []
 
-    def name_queues(
-        self, text: str, sees: Callable[[str], bool] = bool, error: object = None
-    ) -> str:
+    def name_queues(self, text: str, sees: Callable[[str], bool] = bool, error: object = None) -> str:
         """Replace queue ids in an error text with names; queue groups know only ids ("queue 7").
 
         An error may quote the request, so only queues that the user may see are named. If the

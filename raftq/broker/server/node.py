@@ -23,15 +23,7 @@ from raftq.base.ids import METADATA_GROUP
 from raftq.base.observability.logs import logger
 from raftq.base.security.permissions import SYSTEM_QUEUES
 from raftq.broker.metadata.replies import Changed
-from raftq.broker.queue.effects import (
-    Available,
-    DeadLettered,
-    Effect,
-    Ended,
-    Expired,
-    Fenced,
-    Opened,
-)
+from raftq.broker.queue.effects import Available, DeadLettered, Effect, Ended, Expired, Fenced, Opened
 from raftq.broker.server.access.control import AccessControl
 from raftq.broker.server.access.forwarding import ForwardingAccess
 from raftq.broker.server.admin import (
@@ -232,9 +224,7 @@ class Node:
         self._stored_metadata_index = 0
         """The last index of the metadata log when it was opened."""
         self.metadata = MetadataView()
-        self.context = NodeContext(
-            config, environment, self.loop, self.host, self.metadata, config.listen, self.events
-        )
+        self.context = NodeContext(config, environment, self.loop, self.host, self.metadata, config.listen, self.events)
         self.peer_address: Address | None = None
         self._build_components(self.context)
         self._build_registry(self.context, dial)
@@ -249,9 +239,7 @@ class Node:
         add(LeaderAnnouncements(context, calls))
         stats = self.stats = NodeStats(context, router.leaders.announced)
         self.health = GroupHealth(context, router, calls)  # Finds the groups without a quorum.
-        self.replicas = ReplicaStore(
-            context, observer=self, is_led=self.health.is_led_elsewhere, fail=self._fail
-        )
+        self.replicas = ReplicaStore(context, observer=self, is_led=self.health.is_led_elsewhere, fail=self._fail)
 
         coalescer, relay = (
             PublishCoalescer(context, router, stats),
@@ -261,9 +249,7 @@ class Node:
         admission = add(WriteAdmission(context, router))
         publishes = PublishHandler(context, router, stats, coalescer, admission)
         self._neighbours = publishes.neighbours
-        self.receive_handler = ReceiveHandler(
-            context, router, calls, stats, relay, publishes.arriving_bytes
-        )
+        self.receive_handler = ReceiveHandler(context, router, calls, stats, relay, publishes.arriving_bytes)
         self.awaited = AwaitedMessages(context)  # The messages that clients wait to see finished.
         add(message_status.AwaitOperation(self.awaited))
         SettleHandler(router, stats, relay, self.awaited)
@@ -289,49 +275,26 @@ class Node:
         add(PassLettersOperation(stats, receives.is_delivering, leases.is_leasing))
         self.access = AccessControl(context, router, self.dispatcher, calls)
         rights = add(ForwardingAccess(self.access.services))
-        self.dead_letter_forwarder = DeadLetterForwarder(
-            context, calls, self.health, rights, stats.deaths
-        )
+        self.dead_letter_forwarder = DeadLetterForwarder(context, calls, self.health, rights, stats.deaths)
 
         self._build_control_plane(context, router, calls)
         status = self._build_status(context, router, calls)
         self.listener = ClientListener(
-            context,
-            router,
-            coalescer,
-            disconnects,
-            self.access.services,
-            stats.slow_texts,
-            status.routes_checksum,
+            context, router, coalescer, disconnects, self.access.services, stats.slow_texts, status.routes_checksum
         )
         self.shutdown = GracefulShutdown(context, router, self.listener)
 
-    def _build_status(
-        self, context: NodeContext, router: Router, calls: NodeCalls
-    ) -> StatusOperations:
+    def _build_status(self, context: NodeContext, router: Router, calls: NodeCalls) -> StatusOperations:
         add = self.dispatcher.add
         logins = self.access.services.authenticator.recent
         facts = add(
             FactsOperation(
-                context,
-                self.health,
-                self._controller,
-                self.access.exposed_addresses,
-                logins.rows,
-                self._system_clock,
+                context, self.health, self._controller, self.access.exposed_addresses, logins.rows, self._system_clock
             )
         )
         ignored = IgnoredSettings(context, calls, self.dispatcher.confirmation)
         return add(
-            StatusOperations(
-                context,
-                router,
-                self.stats,
-                self.replicas,
-                self.health,
-                facts.of_node,
-                ignored.warnings,
-            )
+            StatusOperations(context, router, self.stats, self.replicas, self.health, facts.of_node, ignored.warnings)
         )
 
     def _build_control_plane(self, context: NodeContext, router: Router, calls: NodeCalls) -> None:
@@ -347,9 +310,7 @@ class Node:
         # Offers the replicas of a forced recovery to group 0.
         offers = add(RecoveryOffers(context, calls, replicas, search))
         restarts = GroupRestarts(context, calls, search)
-        self.reconciler = Reconciler(
-            context, router, calls, replicas, members, controller, offers, restarts
-        )
+        self.reconciler = Reconciler(context, router, calls, replicas, members, controller, offers, restarts)
         add(QueueHistoryController(context, router, calls))
         GroupCleanup(context)
         NeededLevels(context)
@@ -370,11 +331,7 @@ class Node:
         add(MessageDetailsOperation(stats))
         add(
             GroupDescription(
-                stats,
-                self.receive_handler,
-                self.dead_letter_forwarder,
-                self.erasure,
-                context.metadata.name_of,
+                stats, self.receive_handler, self.dead_letter_forwarder, self.erasure, context.metadata.name_of
             )
         )
         add(QueueStatsOperation(stats))

@@ -76,10 +76,7 @@ class GracefulShutdown:
             group
             for group in self._context.host.groups.values()
             if not group.quarantined
-            and (
-                group.raft.role is Role.CANDIDATE
-                or group.leadership.transfer.begin(reachable=linked)
-            )
+            and (group.raft.role is Role.CANDIDATE or group.leadership.transfer.begin(reachable=linked))
         ]
         if not self._transferring:
             return bool(linked)
@@ -90,9 +87,7 @@ class GracefulShutdown:
                 await self._transferred.wait()
         except TimeoutError:
             if remaining := [group.group for group in self._transferring if group.leading]:
-                _log.warning(
-                    "leadership transfer timed out, shutting down anyway", groups=remaining
-                )
+                _log.warning("leadership transfer timed out, shutting down anyway", groups=remaining)
         return True
 
     def led(self, group: Group) -> None:

@@ -41,9 +41,7 @@ class StandbyReports:
         """Store a report in place of its mirror's earlier one. Raises: StorageFull; it is then only in memory."""
         followed = set(report["followed"])
         reports = [
-            each
-            for each in self._reports
-            if followed.isdisjoint(each["followed"]) and _has_standby(metadata, each)
+            each for each in self._reports if followed.isdisjoint(each["followed"]) and _has_standby(metadata, each)
         ]
         if followed and (report["missing"] or report["split"]):
             reports.append(report)
@@ -64,9 +62,7 @@ class StandbyReports:
         waiting = {row.queue for row in metadata.standbys.values() if not row.move}
         return list(self.missing_beside(metadata, waiting))
 
-    def missing_beside(
-        self, metadata: MetadataMachine, standbys: Collection[QueueId]
-    ) -> dict[str, str]:
+    def missing_beside(self, metadata: MetadataMachine, standbys: Collection[QueueId]) -> dict[str, str]:
         """The queues that the mirrors of these standbys should copy too, and that still have no standby.
 
         Returns the id of each one's cluster, by the queue's name.

@@ -47,21 +47,13 @@ def archive(
     follow: Annotated[bool, typer.Option("--follow", help="Keep copying until stopped.")] = False,
     keep_for: Annotated[
         str | None,
-        typer.Option(
-            metavar="DURATION", help="Delete history older than this, such as 90d. Default: never."
-        ),
+        typer.Option(metavar="DURATION", help="Delete history older than this, such as 90d. Default: never."),
     ] = None,
     dry_run: Annotated[
-        bool,
-        typer.Option(
-            "--dry-run", help="Only show what --keep-for would delete, and change nothing."
-        ),
+        bool, typer.Option("--dry-run", help="Only show what --keep-for would delete, and change nothing.")
     ] = False,
     yes: Annotated[
-        bool,
-        typer.Option(
-            "--yes", "-y", help="Do not ask before --keep-for deletes most of the archive."
-        ),
+        bool, typer.Option("--yes", "-y", help="Do not ask before --keep-for deletes most of the archive.")
     ] = False,
     accept_relocation: Annotated[
         bool,
@@ -133,9 +125,7 @@ def _show_result(store: Store, stats: ArchiveStats, *, as_json: bool) -> None:
     text += f", up to {until}" if until else ""
     # An interval, the unit of pruning, is a snapshot and the entries after it.
     text += f"; pruned {counted(stats.pruned, 'interval', grouped=True)}" if stats.pruned else ""
-    counts = {
-        name: getattr(stats, name) for name in ("groups", "entries", "bytes", "gaps", "pruned")
-    }
+    counts = {name: getattr(stats, name) for name in ("groups", "entries", "bytes", "gaps", "pruned")}
     print_result(as_json, text, archive=str(store), until=until, **counts)
 
 

@@ -21,13 +21,7 @@ from raftq.cli.backup.passphrases import PassphraseOption, new_passphrase, possi
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import App
 from raftq.cli.framework.next_steps import print_next_steps, step_maps
-from raftq.cli.framework.options import (
-    DEFAULT_SERVERS,
-    JsonOption,
-    ServerOptions,
-    TimeoutOption,
-    ToOption,
-)
+from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions, TimeoutOption, ToOption
 from raftq.cli.framework.output import iso, print_json, print_result, print_text, print_warning
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
@@ -48,16 +42,10 @@ from raftq.errors import Corrupted
 app = App(help="Back up a running cluster, and restore queues into one.")
 
 Destination = Annotated[
-    str,
-    typer.Argument(
-        metavar="DEST", help="A directory, or s3://BUCKET/PREFIX with the AWS_* variables."
-    ),
+    str, typer.Argument(metavar="DEST", help="A directory, or s3://BUCKET/PREFIX with the AWS_* variables.")
 ]
 BackupOption = Annotated[
-    str | None,
-    typer.Option(
-        "--backup", metavar="ID", help="One from `raftq backup list`; default: the newest."
-    ),
+    str | None, typer.Option("--backup", metavar="ID", help="One from `raftq backup list`; default: the newest.")
 ]
 KeepDeadLetterQueueOption = Annotated[
     bool,
@@ -74,14 +62,10 @@ KeepDueTimesOption = Annotated[
     ),
 ]
 AcceptLossOption = Annotated[
-    bool,
-    typer.Option(
-        "--accept-loss", help="Give up what damaged files have lost, list it, and restore the rest."
-    ),
+    bool, typer.Option("--accept-loss", help="Give up what damaged files have lost, list it, and restore the rest.")
 ]
 StrictOption = Annotated[
-    bool,
-    typer.Option("--strict", help="Fail if any queue is incomplete, not only if all of them are."),
+    bool, typer.Option("--strict", help="Fail if any queue is incomplete, not only if all of them are.")
 ]
 
 
@@ -101,9 +85,7 @@ def _locking(repository: BackupRepository, *, as_json: bool) -> Iterator[None]:
             print_warning(warning, as_json=as_json)
 
 
-def _shown(
-    bar: ProgressBar, written: Callable[[], int] = lambda: 0
-) -> Callable[[str, int, int], None]:
+def _shown(bar: ProgressBar, written: Callable[[], int] = lambda: 0) -> Callable[[str, int, int], None]:
     """Return a progress callback that shows each phase on `bar`, in percent."""
     current = ""
 
@@ -146,9 +128,7 @@ def _summary(manifest: Manifest) -> str:
 @app.command()
 def create(
     destination: Destination,
-    full: Annotated[
-        bool, typer.Option("--full", help="Copy all messages again, which repairs damaged files.")
-    ] = False,
+    full: Annotated[bool, typer.Option("--full", help="Copy all messages again, which repairs damaged files.")] = False,
     passphrase_file: PassphraseOption = None,
     users: Annotated[bool, typer.Option(help="Back up the users, with their credentials.")] = True,
     strict: StrictOption = False,
@@ -192,9 +172,7 @@ def create(
         manifest, written = with_client(servers, work), repository.written_bytes
     _warn_of_incomplete(manifest, as_json=as_json)
     text = f"created backup {manifest.name}: {_summary(manifest)}; wrote {_mib(written)}"
-    print_result(
-        as_json, text, **_facts(manifest), written_bytes=written, damaged_files=repository.marked
-    )
+    print_result(as_json, text, **_facts(manifest), written_bytes=written, damaged_files=repository.marked)
 
 
 @app.command("list")
@@ -290,19 +268,14 @@ def restore(
     destination: Destination,
     url: ToOption = DEFAULT_SERVERS.url,
     backup: BackupOption = None,
-    queue: Annotated[
-        list[str] | None, typer.Option(help="Restore only this queue; may be repeated.")
-    ] = None,
+    queue: Annotated[list[str] | None, typer.Option(help="Restore only this queue; may be repeated.")] = None,
     new_names: Annotated[
-        list[str] | None,
-        typer.Option("--as", metavar="NAME", help="The new name of each --queue, in order."),
+        list[str] | None, typer.Option("--as", metavar="NAME", help="The new name of each --queue, in order.")
     ] = None,
     users: Annotated[
         bool, typer.Option(help="Restore quotas and, without --queue, the users that do not exist.")
     ] = True,
-    skip_existing: Annotated[
-        bool, typer.Option("--skip-existing", help="Leave out the queues that exist.")
-    ] = False,
+    skip_existing: Annotated[bool, typer.Option("--skip-existing", help="Leave out the queues that exist.")] = False,
     keep_dead_letter_queue: KeepDeadLetterQueueOption = False,
     keep_due_times: KeepDueTimesOption = False,
     accept_loss: AcceptLossOption = False,
@@ -335,14 +308,7 @@ def restore(
         set_threads(THREADS)
         begun = None if backup else await interrupted_backup(client, repository, names)
         manifest, passed_over = await offload(
-            partial(
-                _backup_to_restore,
-                repository,
-                backup,
-                begun,
-                accept_loss=accept_loss,
-                as_json=as_json,
-            )
+            partial(_backup_to_restore, repository, backup, begun, accept_loss=accept_loss, as_json=as_json)
         )
         with ProgressBar() as bar:
             result = await restoring.restore(
@@ -376,20 +342,14 @@ def _restored_names(queues: list[str], new_names: list[str] | None) -> dict[str,
 
 
 def _backup_to_restore(
-    repository: BackupRepository,
-    name: str | None,
-    begun: Manifest | None,
-    *,
-    accept_loss: bool,
-    as_json: bool,
+    repository: BackupRepository, name: str | None, begun: Manifest | None, *, accept_loss: bool, as_json: bool
 ) -> tuple[Manifest, list[str]]:
     """As `choose_backup`, but an unfinished restore continues with the backup that it has `begun` with."""
     if begun is None:
         return choose_backup(repository, name, accept_loss=accept_loss)
     if begun.name != repository.backups()[-1]:
         print_warning(
-            f"continuing the unfinished restore from backup {begun.name}, which is not the newest",
-            as_json=as_json,
+            f"continuing the unfinished restore from backup {begun.name}, which is not the newest", as_json=as_json
         )
     return begun, []
 

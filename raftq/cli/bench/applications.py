@@ -35,17 +35,11 @@ _MEASURE: Final = {
 
 
 def applications(
-    messages: Annotated[
-        int, typer.Option(min=64, max=1_000_000, help="Messages in each turn.")
-    ] = 2_560,
+    messages: Annotated[int, typer.Option(min=64, max=1_000_000, help="Messages in each turn.")] = 2_560,
     rounds: Annotated[int, typer.Option(min=1, max=1_000, help="Rounds of each workload.")] = 5,
-    only: Annotated[
-        list[Workload] | None, typer.Option(help="Run only this workload. Repeat for more.")
-    ] = None,
+    only: Annotated[list[Workload] | None, typer.Option(help="Run only this workload. Repeat for more.")] = None,
     peers: Annotated[bool, typer.Option(help="Also measure ElasticMQ and SQLite.")] = True,
-    install: Annotated[
-        bool, typer.Option(help="Fetch ElasticMQ with Maven if it is missing.")
-    ] = False,
+    install: Annotated[bool, typer.Option(help="Fetch ElasticMQ with Maven if it is missing.")] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Measure the CPU of a message through SQS, in a transaction, and in an event store.
@@ -66,11 +60,7 @@ def applications(
     pairs = [workload for workload in chosen if peers or workload is Workload.TRANSACTIONS]
     with reporting((len(chosen) + len(pairs)) * rounds, as_json=as_json) as reporter:
         plan = ApplicationBenchPlan(
-            messages=messages,
-            rounds=rounds,
-            has_peers=peers,
-            begin=reporter.begin,
-            add=reporter.add,
+            messages=messages, rounds=rounds, has_peers=peers, begin=reporter.begin, add=reporter.add
         )
         loop.run(_measure(chosen, plan))
 

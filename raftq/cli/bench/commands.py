@@ -48,26 +48,18 @@ Messages = Annotated[
         "and replay-singles (default 50,000, and at most that many for each of --seconds).",
     ),
 ]
-ResultsFile = Annotated[
-    Path | None, typer.Option(**FILE, help="Append one JSON line per case and round to this file.")
-]
+ResultsFile = Annotated[Path | None, typer.Option(**FILE, help="Append one JSON line per case and round to this file.")]
 LedgerFile = Annotated[
-    Path | None,
-    typer.Option(
-        **FILE, help="Record the batches of the publish-* cases, for `raftq audit --ledger`."
-    ),
+    Path | None, typer.Option(**FILE, help="Record the batches of the publish-* cases, for `raftq audit --ledger`.")
 ]
 KeptData = Annotated[
-    Path | None,
-    typer.Option(**DIRECTORY, help="Keep the nodes' data in this new or empty directory."),
+    Path | None, typer.Option(**DIRECTORY, help="Keep the nodes' data in this new or empty directory.")
 ]
 Secure = Annotated[bool, typer.Option("--secure", help="Start the nodes with TLS and users.")]
 Recorded = Annotated[
     list[str] | None,
     typer.Option(
-        "--replay",
-        metavar="SOURCE",
-        help=f"Replay a recorded log instead of running cases. {spark_jobs.SOURCE_HELP}",
+        "--replay", metavar="SOURCE", help=f"Replay a recorded log instead of running cases. {spark_jobs.SOURCE_HELP}"
     ),
 ]
 Consumers = Annotated[
@@ -84,8 +76,7 @@ Consumers = Annotated[
 def run(
     workload: Cases = None,
     url: Annotated[
-        str | None,
-        typer.Option(help="A running cluster. By default, three temporary nodes are started."),
+        str | None, typer.Option(help="A running cluster. By default, three temporary nodes are started.")
     ] = None,
     seconds: Seconds = 5.0,
     rounds: Annotated[int, typer.Option(help="Number of rounds; each runs every case once.")] = 1,
@@ -122,9 +113,7 @@ def run(
     names = choose(workload or SHARED, (*SHARED, *_LOCAL), "unknown case")
     cases, local = ([name for name in names if name in each] for each in (SHARED, _LOCAL))
     if local and (url or keep or ledger or secure):
-        raise typer.BadParameter(
-            f"{local[0]} starts its own nodes; leave out --url, --keep, --ledger and --secure"
-        )
+        raise typer.BadParameter(f"{local[0]} starts its own nodes; leave out --url, --keep, --ledger and --secure")
     check_length(seconds, rounds)
     if keep is not None and not is_empty(keep):
         raise typer.BadParameter(f"--keep {keep}: the directory is not empty")
@@ -157,13 +146,7 @@ class _ReplayOptions(NamedTuple):
 
 
 def _replay(
-    reporter: BenchReporter,
-    options: _ReplayOptions,
-    rounds: int,
-    *,
-    url: str | None,
-    keep: Path | None,
-    master: str,
+    reporter: BenchReporter, options: _ReplayOptions, rounds: int, *, url: str | None, keep: Path | None, master: str
 ) -> None:
     """Benchmark the replay of a recorded log, `rounds` times."""
 
@@ -210,9 +193,7 @@ def _replay(
 def features(
     workload: Annotated[
         list[str] | None,
-        typer.Argument(
-            metavar="[CASE]...", help=f"Cases to run: {', '.join(WORKLOADS)}. Default: all."
-        ),
+        typer.Argument(metavar="[CASE]...", help=f"Cases to run: {', '.join(WORKLOADS)}. Default: all."),
     ] = None,
     messages: Annotated[int, typer.Option(min=1, help="Messages in each backlog.")] = 200_000,
     seconds: Seconds = 3.0,

@@ -44,38 +44,23 @@ RowsPath = Annotated[
     ),
 ]
 PeerMessages = Annotated[
-    int,
-    typer.Option(
-        min=1,
-        help="Limit those backlogs to this size for the other brokers, except those of singles.",
-    ),
+    int, typer.Option(min=1, help="Limit those backlogs to this size for the other brokers, except those of singles.")
 ]
 Install = Annotated[bool, typer.Option(help="Install missing brokers. Debian packages need root.")]
 
 
 def compare(
-    peers: Annotated[
-        str, typer.Option(help=f"Other brokers, comma-separated: {', '.join(PEERS)}.")
-    ] = "rabbitmq,nats",
+    peers: Annotated[str, typer.Option(help=f"Other brokers, comma-separated: {', '.join(PEERS)}.")] = "rabbitmq,nats",
     workloads: Annotated[
         str, typer.Option(help="Workloads to run, comma-separated. NAME:N gives one N rounds.")
     ] = ",".join(CASES),
-    rounds: Annotated[
-        int,
-        typer.Option(help="Rounds of each workload; in a round, each broker runs it once."),
-    ] = 3,
-    seconds: Annotated[
-        float, typer.Option(**DURATION, help="How long a broker runs in each round.")
-    ] = 5.0,
+    rounds: Annotated[int, typer.Option(help="Rounds of each workload; in a round, each broker runs it once.")] = 3,
+    seconds: Annotated[float, typer.Option(**DURATION, help="How long a broker runs in each round.")] = 5.0,
     messages: Messages = None,
     peer_messages: PeerMessages = 100_000,
     rows_path: RowsPath = None,
-    plots: Annotated[
-        Path | None, typer.Option(**DIRECTORY, help="Write plots to this directory.")
-    ] = None,
-    audit: Annotated[
-        bool, typer.Option(help="Verify the logs of raftq's nodes when they stop.")
-    ] = True,
+    plots: Annotated[Path | None, typer.Option(**DIRECTORY, help="Write plots to this directory.")] = None,
+    audit: Annotated[bool, typer.Option(help="Verify the logs of raftq's nodes when they stop.")] = True,
     install: Install = False,
 ) -> None:
     """Benchmark raftq against other brokers, with the same workloads on this machine.
@@ -116,26 +101,17 @@ def compare(
 
 
 def queues(
-    counts: Annotated[
-        str, typer.Option(help="Numbers of queues, comma-separated.")
-    ] = "1000,10000,100000",
+    counts: Annotated[str, typer.Option(help="Numbers of queues, comma-separated.")] = "1000,10000,100000",
     peers: Annotated[
         str | None, typer.Option(help=f"Other brokers, comma-separated: {', '.join(_QUEUE_PEERS)}.")
     ] = None,
-    users: Annotated[
-        bool, typer.Option(help="Also measure raftq with users, who create the queues.")
-    ] = True,
+    users: Annotated[bool, typer.Option(help="Also measure raftq with users, who create the queues.")] = True,
     time_limit: Annotated[
         float, typer.Option(**DURATION, help="How long a broker may take to create one count.")
     ] = 3600.0,
-    seconds: Annotated[
-        float, typer.Option(**DURATION, help="How long each timed measurement runs.")
-    ] = 5.0,
+    seconds: Annotated[float, typer.Option(**DURATION, help="How long each timed measurement runs.")] = 5.0,
     shards: Annotated[
-        int,
-        typer.Option(
-            min=0, max=8, help="Also measure how this many registry shards share the lookups."
-        ),
+        int, typer.Option(min=0, max=8, help="Also measure how this many registry shards share the lookups.")
     ] = 0,
     install: Install = False,
     as_json: JsonOption = False,

@@ -60,15 +60,11 @@ _WORKLOAD_FLAGS: Final = {
     "keys": _option(int, "Give the messages this many different keys. Default: none."),
     "key_choice": _option(str, "How keys are chosen. Default: round-robin.", **choice(KEY_CHOICES)),
     "backlog": _option(int, "Messages to store before the consumers start."),
-    "in_flight": _option(
-        int, "Most unacknowledged messages of a producer. 1 waits for each. Default: 1000."
-    ),
+    "in_flight": _option(int, "Most unacknowledged messages of a producer. 1 waits for each. Default: 1000."),
     "batch": _option(int, "Messages in each call of a producer. Default: 1."),
     "prefetch": _option(int, "Most unacknowledged messages of a consumer. Default: automatic."),
     "random_share": _option(
-        float,
-        "The part of each body that is random; the rest is zeros. Default: 1.",
-        metavar="SHARE",
+        float, "The part of each body that is random; the rest is zeros. Default: 1.", metavar="SHARE"
     ),
     "warm_up": _option(float, "Run the load this long before measuring.", **DURATION),
     "seconds": _option(float, "How long to measure. Default: 10 seconds.", **DURATION),
@@ -87,19 +83,15 @@ Generators = Annotated[
     ),
 ]
 Plots = Annotated[
-    Path | None,
-    typer.Option(**DIRECTORY, help="Write charts to this directory. Needs the extra `bench`."),
+    Path | None, typer.Option(**DIRECTORY, help="Write charts to this directory. Needs the extra `bench`.")
 ]
-Secure = Annotated[
-    bool, typer.Option("--secure", help="Start the temporary nodes with TLS and users.")
-]
+Secure = Annotated[bool, typer.Option("--secure", help="Start the temporary nodes with TLS and users.")]
 WorkloadFile = Annotated[
     Path | None,
     typer.Option(
         "--workload",
         **FILE,
-        help="A workload file of the OpenMessaging Benchmark, which options override. "
-        "Needs the extra `bench`.",
+        help="A workload file of the OpenMessaging Benchmark, which options override. Needs the extra `bench`.",
     ),
 ]
 FindRate = Annotated[
@@ -111,8 +103,7 @@ FindRate = Annotated[
     ),
 ]
 P99 = Annotated[
-    float | None,
-    typer.Option("--p99", **DURATION, help="With --find-rate: the latency to hold, like 20ms."),
+    float | None, typer.Option("--p99", **DURATION, help="With --find-rate: the latency to hold, like 20ms.")
 ]
 
 

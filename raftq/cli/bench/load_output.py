@@ -12,10 +12,7 @@ from raftq.client.transport.url import parse_url
 from raftq.errors import RaftqError
 
 _SECOND_LINE: Final = "{:>6}  {:<7} {:>10} {:>10} {:>10} {:>11} {:>15}"
-_SECOND_HEADINGS: Final = (
-    *("second", "phase", "sent/s", "received/s", "backlog"),
-    *("ack p99 ms", "receive p99 ms"),
-)
+_SECOND_HEADINGS: Final = (*("second", "phase", "sent/s", "received/s", "backlog"), *("ack p99 ms", "receive p99 ms"))
 _LATENCY_LINE: Final = "{:<20}" + " {:>9}" * len(PERCENTILES)
 
 
@@ -84,9 +81,7 @@ def fail_on_loss(report: Report) -> None:
     if not report.lost:
         return
     acks = report.workload.queue_options.get("acks", "quorum")
-    lost = counted(
-        report.lost, "acknowledged message was", "acknowledged messages were", grouped=True
-    )
+    lost = counted(report.lost, "acknowledged message was", "acknowledged messages were", grouped=True)
     hint = "" if acks == "quorum" else f"; --acks {acks} can cause that"
     raise RaftqError(f"{lost} lost{hint}")
 
@@ -96,10 +91,7 @@ def milliseconds(value: float | None) -> str:
 
 
 def _counts(report: Report) -> Iterator[str]:
-    flows = {
-        "sent": (report.sent, report.sent_per_second),
-        "received": (report.received, report.received_per_second),
-    }
+    flows = {"sent": (report.sent, report.sent_per_second), "received": (report.received, report.received_per_second)}
     for name, (messages, rate) in flows.items():
         megabytes = rate * report.workload.message_size / 1e6
         speed = f"  {rate:,.0f} per second, {megabytes:,.1f} MB/s" if rate else ""

@@ -15,9 +15,7 @@ from raftq.cli.framework.options import JsonOption
 def neighbours(
     kind: Annotated[
         list[str] | None,
-        typer.Argument(
-            metavar="[KIND]...", help=f"Neighbours to run: {', '.join(NEIGHBOURS)}. Default: all."
-        ),
+        typer.Argument(metavar="[KIND]...", help=f"Neighbours to run: {', '.join(NEIGHBOURS)}. Default: all."),
     ] = None,
     seconds: Seconds = 5.0,
     results: ResultsFile = None,

@@ -52,9 +52,7 @@ def print_found(found: FoundRate, url: str | None, *, as_json: bool) -> None:
         return
     load_output.print_figures(found.report)
     if found.rate is not None:
-        print_text(
-            f"Highest rate with {_condition(found.goal)}: {found.rate:,} messages per second."
-        )
+        print_text(f"Highest rate with {_condition(found.goal)}: {found.rate:,} messages per second.")
     if limit is not None:
         print_text(f"Limited by {limit.text}.")
 

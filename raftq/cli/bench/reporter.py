@@ -45,27 +45,17 @@ class BenchReporter:
         if self._as_json:
             print_json(row)
 
-    def run(
-        self,
-        cases: Sequence[str],
-        rounds: int,
-        measure: Callable[[str], Row | Coroutine[Any, Any, Row]],
-    ) -> None:
+    def run(self, cases: Sequence[str], rounds: int, measure: Callable[[str], Row | Coroutine[Any, Any, Row]]) -> None:
         """Measure each case once a round. A coroutine gets an event loop of its own."""
         for number in range(rounds):
             for case in cases:
                 self.begin(f"round {number + 1}: {case}")
                 row = measure(case)
-                self.add(
-                    {"case": case, "round": number}
-                    | (row if isinstance(row, dict) else loop.run(row))
-                )
+                self.add({"case": case, "round": number} | (row if isinstance(row, dict) else loop.run(row)))
 
 
 @contextmanager
-def reporting(
-    total: int, *, as_json: bool, path: Path | None = None, is_local: bool = True
-) -> Iterator[BenchReporter]:
+def reporting(total: int, *, as_json: bool, path: Path | None = None, is_local: bool = True) -> Iterator[BenchReporter]:
     """Report `total` rows. Without `as_json`, their tables are printed at the end of the block."""
     if path is not None:
         path.touch()  # Fail now, not after minutes.
@@ -84,8 +74,7 @@ def _note_local_nodes(*, as_json: bool) -> None:
     """Say that the figures are not those of the user's cluster."""
     if os.environ.get(URL_VARIABLE):
         print_warning(
-            f"measuring temporary local nodes, not the cluster at {URL_VARIABLE}; "
-            "`raftq bench load` measures that one",
+            f"measuring temporary local nodes, not the cluster at {URL_VARIABLE}; `raftq bench load` measures that one",
             as_json=as_json,
         )
     elif not as_json:

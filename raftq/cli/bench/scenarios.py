@@ -108,16 +108,11 @@ class FairPart(StrEnum):
 def fair(
     messages: Annotated[int, typer.Option(min=100, help="Messages in a backlog.")] = 1_000_000,
     keys: Annotated[
-        int | None,
-        typer.Option(min=1, help="Keys in that backlog.", show_default="a tenth of --messages"),
+        int | None, typer.Option(min=1, help="Keys in that backlog.", show_default="a tenth of --messages")
     ] = None,
     rate: Annotated[int, typer.Option(min=1, max=100_000, help="Deliveries per second.")] = 500,
-    seconds: Annotated[
-        int, typer.Option(min=1, max=3_600, help="How long the rate is measured.")
-    ] = 15,
-    only: Annotated[
-        list[FairPart] | None, typer.Option(help="Run only this measurement. Repeat for more.")
-    ] = None,
+    seconds: Annotated[int, typer.Option(min=1, max=3_600, help="How long the rate is measured.")] = 15,
+    only: Annotated[list[FairPart] | None, typer.Option(help="Run only this measurement. Repeat for more.")] = None,
     as_json: JsonOption = False,
 ) -> None:
     """Measure fair queues and delivery rates on three local nodes.
@@ -160,15 +155,9 @@ class AgeingPart(StrEnum):
 
 def ageing(
     jobs: Annotated[int, typer.Option(min=100, help="Jobs at the first measurement.")] = 120_000,
-    messages: Annotated[
-        int, typer.Option(min=100, help="Messages in the log at the first measurement.")
-    ] = 1_000_000,
-    only: Annotated[
-        list[AgeingPart] | None, typer.Option(help="Run only this measurement. Repeat for more.")
-    ] = None,
-    plot: Annotated[
-        Path | None, typer.Option(dir_okay=False, help="Write a chart to this PNG file.")
-    ] = None,
+    messages: Annotated[int, typer.Option(min=100, help="Messages in the log at the first measurement.")] = 1_000_000,
+    only: Annotated[list[AgeingPart] | None, typer.Option(help="Run only this measurement. Repeat for more.")] = None,
+    plot: Annotated[Path | None, typer.Option(dir_okay=False, help="Write a chart to this PNG file.")] = None,
     as_json: JsonOption = False,
     keys: Annotated[int, typer.Option(min=1, help="Keys in the log with keep_last.")] = 100_000,
     value_size: Annotated[int, typer.Option(**SIZE, help="Bytes per value of a key.")] = 1_000,
@@ -195,11 +184,7 @@ def ageing(
     """
     if not 1 <= value_size <= DEFAULT_MESSAGE_BYTES:
         raise typer.BadParameter(f"--value-size is 1 to {DEFAULT_MESSAGE_BYTES} bytes")
-    keyed: dict[str, Any] = {
-        "keys": keys,
-        "value_bytes": value_size,
-        "audit_retention": audit_retention,
-    }
+    keyed: dict[str, Any] = {"keys": keys, "value_bytes": value_size, "audit_retention": audit_retention}
     parts: dict[AgeingPart, tuple[Callable[..., Coroutine[Any, Any, Row]], int]] = {
         AgeingPart.JOBS: (aged.old_messages, jobs),
         AgeingPart.LOG: (aged.long_log, messages),

@@ -209,14 +209,9 @@ def _print_comparison(rows: Sequence[Row]) -> None:
     table: list[list[str]] = []
     in_order = sorted(summarise(rows).items(), key=lambda item: list(CASES).index(item[0]))
     for case, brokers in in_order:
-        table += [
-            [case, each.title, *_cells(CASES[case], each, brokers[0]), each.durability]
-            for each in brokers
-        ]
+        table += [[case, each.title, *_cells(CASES[case], each, brokers[0]), each.durability] for each in brokers]
     print_table(_COMPARISON, table)
-    _print_hint(
-        "Ratios are taken within each round. `client` is the client's CPU use, as a share of one core."
-    )
+    _print_hint("Ratios are taken within each round. `client` is the client's CPU use, as a share of one core.")
     if any(row.get("storage") for row in rows):
         print_text("The data of raftq's nodes passed its audit.")
 

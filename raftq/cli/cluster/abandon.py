@@ -15,20 +15,14 @@ from raftq.errors import InvalidArgument
 
 def abandon(
     groups: Annotated[
-        list[int] | None,
-        typer.Argument(min=0, metavar="[GROUP]...", help="The groups to abandon."),
+        list[int] | None, typer.Argument(min=0, metavar="[GROUP]...", help="The groups to abandon.")
     ] = None,
     *,
-    all_lost: Annotated[
-        bool, typer.Option("--all-lost", help="Every group that has no surviving replica.")
-    ] = False,
+    all_lost: Annotated[bool, typer.Option("--all-lost", help="Every group that has no surviving replica.")] = False,
     lost: Annotated[
-        list[str] | None,
-        typer.Option(metavar="NODE", help="Declare this node's copies lost; may be repeated."),
+        list[str] | None, typer.Option(metavar="NODE", help="Declare this node's copies lost; may be repeated.")
     ] = None,
-    dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="List what would be lost, and change nothing.")
-    ] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="List what would be lost, and change nothing.")] = False,
     yes: YesOption = False,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
@@ -50,9 +44,7 @@ def abandon(
     def run(numbers: list[int], *, dry_run: bool) -> ops.Abandoned:
         return with_client(
             servers,
-            lambda client: client.cluster.abandon(
-                *numbers, all_lost=not numbers, lost=lost or (), dry_run=dry_run
-            ),
+            lambda client: client.cluster.abandon(*numbers, all_lost=not numbers, lost=lost or (), dry_run=dry_run),
         )
 
     result = run(groups or [], dry_run=dry_run or not yes)
@@ -79,9 +71,7 @@ def _show(result: ops.Abandoned) -> None:
         for each in group["partitions"]
     ]
     if rows:
-        print_text(
-            "The messages, dead letters, cursors and key versions of these partitions are lost:"
-        )
+        print_text("The messages, dead letters, cursors and key versions of these partitions are lost:")
         print_table(("group", "queue", "partition", "next offset"), rows)
     for group in result["groups"]:
         if not group["partitions"]:

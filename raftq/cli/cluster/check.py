@@ -11,13 +11,7 @@ from raftq.checks.gather import gather
 from raftq.checks.remedies import Remedies
 from raftq.checks.report import FitnessReport
 from raftq.cli.framework.connect import with_client
-from raftq.cli.framework.options import (
-    DEFAULT_SERVERS,
-    DURATION,
-    JsonOption,
-    ServerOptions,
-    choice,
-)
+from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, JsonOption, ServerOptions, choice
 from raftq.cli.framework.output import print_json, print_text
 from raftq.cli.framework.suggestions import connection_options
 from raftq.client.client import AsyncClient
@@ -27,14 +21,10 @@ _POLL_SECONDS: Final = 1.0
 IgnoreOption = Annotated[
     list[str] | None,
     typer.Option(
-        parser=choice(RULES)["parser"],
-        metavar="NAME",
-        help="Accept the risks with this name. Can be repeated.",
+        parser=choice(RULES)["parser"], metavar="NAME", help="Accept the risks with this name. Can be repeated."
     ),
 ]
-WaitOption = Annotated[
-    float, typer.Option(**DURATION, help="Check again for this long, until there is no risk.")
-]
+WaitOption = Annotated[float, typer.Option(**DURATION, help="Check again for this long, until there is no risk.")]
 
 
 def check(

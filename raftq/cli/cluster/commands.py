@@ -26,9 +26,7 @@ from raftq.cli.queues.moves import show_moves
 from raftq.client.client import AsyncClient
 from raftq.errors import ConnectionFailed, NoQuorum, Timeout
 
-app = App(
-    help="Show status and risks; rebalance; drain, remove or replace a node; recover from quorum loss."
-)
+app = App(help="Show status and risks; rebalance; drain, remove or replace a node; recover from quorum loss.")
 app.command()(check)
 app.command()(recover)
 app.command()(abandon)
@@ -45,10 +43,7 @@ _STATUS_RETRY_SECONDS = 0.25
 
 
 @app.command()
-def status(
-    servers: ServerOptions = DEFAULT_SERVERS,
-    as_json: JsonOption = False,
-) -> None:
+def status(servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False) -> None:
     """Show nodes, their load, groups and leaders, as the responding node sees them.
 
     Exit status: 0 if every group has a majority and a leader, otherwise 1. With --json, the reasons
@@ -147,14 +142,7 @@ def _show_status(found: ops.Status) -> None:
     print_table(
         ("node", "clients", "peers", "up", "state", "rack"),
         [
-            (
-                node["name"],
-                node["client"],
-                node["peer"],
-                node["up"],
-                node.get("state"),
-                node.get("rack"),
-            )
+            (node["name"], node["client"], node["peer"], node["up"], node.get("state"), node.get("rack"))
             for node in found["nodes"]
         ],
     )
@@ -212,8 +200,7 @@ def replace(
         print_json({"node": node, "groups": groups})
         return
     print_text(
-        f"node {node} is being replaced, in {counted(len(groups), 'group')}; `raftq cluster status` "
-        "shows the progress"
+        f"node {node} is being replaced, in {counted(len(groups), 'group')}; `raftq cluster status` shows the progress"
     )
 
 

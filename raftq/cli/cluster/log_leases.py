@@ -62,9 +62,7 @@ def end_log_lease(
     raftq cluster end-log-lease --owner auditor --json
     ```
     """
-    result = with_client(
-        servers, lambda client: client.cluster.end_log_leases(lease_id, owner=owner)
-    )
+    result = with_client(servers, lambda client: client.cluster.end_log_leases(lease_id, owner=owner))
     if as_json:
         print_json(result)
     else:

@@ -67,18 +67,13 @@ _SINGLE: Final = (
 )
 
 DataOption = Annotated[
-    Path,
-    typer.Option(
-        "--data", **DIRECTORY, help="Data directory of the surviving node, which must be stopped."
-    ),
+    Path, typer.Option("--data", **DIRECTORY, help="Data directory of the surviving node, which must be stopped.")
 ]
 GroupsOption = Annotated[
-    list[int] | None,
-    typer.Option("--group", min=1, help="A group that lost its majority; may be repeated."),
+    list[int] | None, typer.Option("--group", min=1, help="A group that lost its majority; may be repeated.")
 ]
 SkipOption = Annotated[
-    list[int] | None,
-    typer.Option(min=1, help="With --all or --rejoin: leave this group out; may be repeated."),
+    list[int] | None, typer.Option(min=1, help="With --all or --rejoin: leave this group out; may be repeated.")
 ]
 SurvivorsOption = Annotated[
     Path | None,
@@ -89,30 +84,19 @@ SurvivorsOption = Annotated[
     ),
 ]
 RejoinOption = Annotated[
-    bool,
-    typer.Option(
-        "--rejoin", help="Become this node's replacement, and bring its queue groups along."
-    ),
+    bool, typer.Option("--rejoin", help="Become this node's replacement, and bring its queue groups along.")
 ]
 UndoOption = Annotated[
-    bool,
-    typer.Option(
-        "--undo-rejoin", help="Restore the replicas of a node that still waits to be replaced."
-    ),
+    bool, typer.Option("--undo-rejoin", help="Restore the replicas of a node that still waits to be replaced.")
 ]
 AcceptLossOption = Annotated[
-    bool,
-    typer.Option("--accept-loss", help="Give up the messages and entries that are listed as lost."),
+    bool, typer.Option("--accept-loss", help="Give up the messages and entries that are listed as lost.")
 ]
 FromOption = Annotated[
-    str | None,
-    typer.Option(
-        "--from", metavar="NAME", help="With one --group: use this `group-N.forgot-*` directory."
-    ),
+    str | None, typer.Option("--from", metavar="NAME", help="With one --group: use this `group-N.forgot-*` directory.")
 ]
 ProcessOption = Annotated[
-    int | None,
-    typer.Option(min=1, help="Of a node with --processes, only this one.  [default: all]"),
+    int | None, typer.Option(min=1, help="Of a node with --processes, only this one.  [default: all]")
 ]
 
 
@@ -187,9 +171,7 @@ def recover(
         recoveries = [locks.enter_context(QuorumRecovery(each)) for each in directories]
         if pending := [(each, found) for each in recoveries if (found := each.pending())]:
             for recovery, decision in pending:
-                _finish_first(
-                    recovery, decision, dry_run=dry_run, as_json=as_json, accepts_loss=accept_loss
-                )
+                _finish_first(recovery, decision, dry_run=dry_run, as_json=as_json, accepts_loss=accept_loss)
             return
         nodes = [_InspectedNode(recovery, *recovery.inspect()) for recovery in recoveries]
         if undo_rejoin:
@@ -204,8 +186,7 @@ def recover(
             plans = _plan_from_survivors(nodes, survivors)
         elif everything or (rejoin and not named):
             plans = [
-                _plan_all_groups(node.replicas, skipped, rejoins=rejoin, accepts_loss=accept_loss)
-                for node in nodes
+                _plan_all_groups(node.replicas, skipped, rejoins=rejoin, accepts_loss=accept_loss) for node in nodes
             ]
         else:
             plans = _plan_named_groups(nodes, named, rejoins=rejoin)
@@ -221,9 +202,7 @@ def recover(
         _report(planned, {} if dry_run else _carry_out(changing), as_json=as_json)
 
 
-def _check_plans(
-    changing: list[tuple[_InspectedNode, _RecoveryPlan]], *, accepts_loss: bool
-) -> None:
+def _check_plans(changing: list[tuple[_InspectedNode, _RecoveryPlan]], *, accepts_loss: bool) -> None:
     """Check all directories before any is changed, so that a refused command can be repeated."""
     # The processes of a node usually share one disk.
     needed_bytes = sum(node.recovery.needed_bytes(plan.groups) for node, plan in changing)
@@ -241,10 +220,7 @@ def _carry_out(changing: list[tuple[_InspectedNode, _RecoveryPlan]]) -> dict[str
 
 
 def _report(
-    planned: list[tuple[_InspectedNode, _RecoveryPlan]],
-    decisions: Mapping[str, RecoveryDecision],
-    *,
-    as_json: bool,
+    planned: list[tuple[_InspectedNode, _RecoveryPlan]], decisions: Mapping[str, RecoveryDecision], *, as_json: bool
 ) -> None:
     _warn_of_positions(decisions.values(), as_json=as_json)
     for node, plan in planned:
@@ -281,18 +257,14 @@ def _advice(decision: RecoveryDecision | None) -> dict[str, Any]:
     }
 
 
-def _plan_named_groups(
-    nodes: list[_InspectedNode], named: list[GroupId], *, rejoins: bool
-) -> list[_RecoveryPlan]:
+def _plan_named_groups(nodes: list[_InspectedNode], named: list[GroupId], *, rejoins: bool) -> list[_RecoveryPlan]:
     """Plan the recovery of each named group by the processes that have a replica of it.
 
     Groups that no process has are assigned to the first process, whose check then refuses them.
     """
     assigned = [{replica.group for replica in node.replicas} for node in nodes]
     assigned[0] |= set(named).difference(*assigned)
-    return [
-        _RecoveryPlan([each for each in named if each in own], rejoins=rejoins) for own in assigned
-    ]
+    return [_RecoveryPlan([each for each in named if each in own], rejoins=rejoins) for own in assigned]
 
 
 def _check_once_each(nodes: list[_InspectedNode], plans: list[_RecoveryPlan]) -> None:
@@ -325,11 +297,7 @@ def _check_options(options: Mapping[str, object], groups: int) -> None:
 
 
 def _plan_all_groups(
-    replicas: list[ReplicaReport],
-    skipped: list[GroupId],
-    *,
-    rejoins: bool,
-    accepts_loss: bool = False,
+    replicas: list[ReplicaReport], skipped: list[GroupId], *, rejoins: bool, accepts_loss: bool = False
 ) -> _RecoveryPlan:
     """Plan the recovery of every group that has a replica in one directory, except the `skipped` ones."""
     if absent := sorted(set(skipped) - {held.group for held in replicas}):
@@ -393,8 +361,7 @@ def _read_survivors(path: Path) -> list[SurvivorReport]:
         raise InvalidArgument(f"cannot read {path}: {error.strerror}") from error
     except msgspec.DecodeError as error:
         raise InvalidArgument(
-            f"{path} must hold the output of `raftq cluster recover --data DIR --json` for each "
-            f"survivor: {error}"
+            f"{path} must hold the output of `raftq cluster recover --data DIR --json` for each survivor: {error}"
         ) from error
     return [_survivor_of(report) for report in reports]
 
@@ -411,12 +378,7 @@ def _survivor_of(report: _SurvivorReport) -> SurvivorReport:
 
 
 def _finish_first(
-    recovery: QuorumRecovery,
-    pending: RecoveryDecision,
-    *,
-    dry_run: bool,
-    as_json: bool,
-    accepts_loss: bool,
+    recovery: QuorumRecovery, pending: RecoveryDecision, *, dry_run: bool, as_json: bool, accepts_loss: bool
 ) -> None:
     """Finish a recovery that was interrupted, in place of starting a new one."""
     groups = [row.group for row in pending.rows]
@@ -548,10 +510,7 @@ def _print_recovered(name: str, decision: RecoveryDecision) -> None:
 
 
 def _result(
-    own: SurvivorReport,
-    replicas: list[ReplicaReport],
-    plan: _RecoveryPlan,
-    decision: RecoveryDecision | None,
+    own: SurvivorReport, replicas: list[ReplicaReport], plan: _RecoveryPlan, decision: RecoveryDecision | None
 ) -> dict[str, Any]:
     return {
         "node": own.node,

@@ -22,9 +22,7 @@ from raftq.errors import InvalidArgument
 
 
 def relocate(
-    data: Annotated[
-        Path, typer.Option("--data", **DIRECTORY, help="Data directory of a stopped node.")
-    ],
+    data: Annotated[Path, typer.Option("--data", **DIRECTORY, help="Data directory of a stopped node.")],
     cluster: Annotated[
         str,
         typer.Option(
@@ -33,9 +31,7 @@ def relocate(
             help="The new peer address of every member; the same list for every directory.",
         ),
     ],
-    dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Show the new addresses, and change nothing.")
-    ] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the new addresses, and change nothing.")] = False,
     yes: YesOption = False,
     as_json: JsonOption = False,
 ) -> None:
@@ -70,9 +66,7 @@ def _with_processes(given: dict[str, str], stored: dict[str, Address]) -> dict[s
     return implied | given
 
 
-def _relocate(
-    data: Path, members: dict[str, str], *, dry_run: bool, yes: bool, as_json: bool
-) -> None:
+def _relocate(data: Path, members: dict[str, str], *, dry_run: bool, yes: bool, as_json: bool) -> None:
     def approve(before: Identity, after: Identity) -> bool:
         if not as_json:
             old, new = _addresses(before), _addresses(after)
@@ -110,9 +104,7 @@ def _addresses(identity: Identity) -> dict[str, str]:
 
 def _confirm(name: str, *, as_json: bool) -> None:
     if as_json or not sys.stdin.isatty():
-        raise InvalidArgument(
-            f"node {name!r} could never rejoin its present cluster; confirm with --yes"
-        )
+        raise InvalidArgument(f"node {name!r} could never rejoin its present cluster; confirm with --yes")
     question = f"Node {name} can never rejoin its present cluster. Relocate it?"
     if not typer.confirm(question, err=True):
         raise InvalidArgument("not confirmed; nothing was changed")

@@ -25,12 +25,8 @@ DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Show the plan and
 def rebalance(
     wait: WaitOption = False,
     dry_run: DryRunOption = False,
-    force: Annotated[
-        bool, typer.Option("--force", help="Also separate partitions that transactions span.")
-    ] = False,
-    cancel: Annotated[
-        bool, typer.Option("--cancel", help="Start no further partition move.")
-    ] = False,
+    force: Annotated[bool, typer.Option("--force", help="Also separate partitions that transactions span.")] = False,
+    cancel: Annotated[bool, typer.Option("--cancel", help="Start no further partition move.")] = False,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
@@ -155,9 +151,7 @@ def what_if(
             print_text(text)
         lost = [str(g["group"] or "0 (metadata)") for g in found["groups"] if not g["quorum"]]
         verdict = f"these groups would lose quorum: {', '.join(lost)}"
-        print_text(
-            f"without {_names(names)}, {verdict if lost else 'every group keeps its quorum'}"
-        )
+        print_text(f"without {_names(names)}, {verdict if lost else 'every group keeps its quorum'}")
         if found["queues"]:
             print_text(f"affected queues: {_names(found['queues'])}")
     if not found["safe"]:
@@ -165,23 +159,13 @@ def what_if(
 
 
 def configure(
-    replication_factor: Annotated[
-        int | None, typer.Option(help="Replicas of each queue group: 1, 3 or 5.")
-    ] = None,
+    replication_factor: Annotated[int | None, typer.Option(help="Replicas of each queue group: 1, 3 or 5.")] = None,
     down_timeout: Annotated[
-        float | None,
-        typer.Option(
-            help="Rebuild a node's replicas elsewhere once it is down this long.", **DURATION
-        ),
+        float | None, typer.Option(help="Rebuild a node's replicas elsewhere once it is down this long.", **DURATION)
     ] = None,
-    max_moves: Annotated[
-        int | None, typer.Option(min=1, help="Groups or partitions moved at a time.")
-    ] = None,
+    max_moves: Annotated[int | None, typer.Option(min=1, help="Groups or partitions moved at a time.")] = None,
     auto_rebalance: Annotated[
-        bool | None,
-        typer.Option(
-            help="Rebalance replicas and leaders without being asked.", show_default=False
-        ),
+        bool | None, typer.Option(help="Rebalance replicas and leaders without being asked.", show_default=False)
     ] = None,
     groups: Annotated[int | None, typer.Option(min=1, help="Raise the number of groups.")] = None,
     wait: WaitOption = False,
@@ -222,12 +206,7 @@ class _ClusterChange:
         self._dry_run = dry_run
         self._as_json = as_json
 
-    def run(
-        self,
-        start: Callable[[ClusterAdmin], Awaitable[ops.Plan]],
-        done: str,
-        node: str | None = None,
-    ) -> None:
+    def run(self, start: Callable[[ClusterAdmin], Awaitable[ops.Plan]], done: str, node: str | None = None) -> None:
         async def work(client: AsyncClient) -> ops.Plan:
             result = await start(client.cluster)
             if not self._as_json:
@@ -240,9 +219,7 @@ class _ClusterChange:
         if self._as_json:
             print_json({**result, "dry_run": self._dry_run, "waited": self._wait})
         elif self._dry_run:
-            print_text(
-                f"dry run: {counted(len(result['steps']), 'step')} planned, nothing was changed"
-            )
+            print_text(f"dry run: {counted(len(result['steps']), 'step')} planned, nothing was changed")
         elif self._wait or not (result["steps"] or node):
             is_limited = result.get("notes") or (result.get("problems") and not self._wait)
             print_text(f"{done}, except as noted above" if is_limited else done)
@@ -259,10 +236,7 @@ def _show_plan(result: ops.Plan) -> None:
         settings["down_timeout"] = f"{settings.pop('down_timeout_us') / 1e6:.0f} s"
         print_table(("setting", "value"), [(k.replace("_", "-"), v) for k, v in settings.items()])
     if steps := [step for step in result["steps"] if step["action"] != "partition"]:
-        rows = [
-            (s["group"], s["action"], _names(s["before"]), _names(s["after"]), s["blocked"])
-            for s in steps
-        ]
+        rows = [(s["group"], s["action"], _names(s["before"]), _names(s["after"]), s["blocked"]) for s in steps]
         print_table(("group", "step", "from", "to", "blocked by"), rows)
     if moves := [_move_row(step) for step in result["steps"] if step["action"] == "partition"]:
         print_table(("queue", "partition", "from group", "to group", "size"), moves)

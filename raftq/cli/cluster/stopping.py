@@ -51,9 +51,7 @@ class _StoppingMachine(NamedTuple):
         return cls(names, [each for each in hosts if each not in {*names, *implied}])
 
 
-def wait_to_stop(
-    name: NodeArgument, servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False
-) -> None:
+def wait_to_stop(name: NodeArgument, servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False) -> None:
     """Wait until a node can stop without taking a group's quorum away. It stops nothing.
 
     For a node with --processes, this covers all of them, because they stop together.
@@ -98,9 +96,7 @@ async def until_spared(
             for is_leaving in (False, True):
                 stops = await _announce(client, machine.names, is_leaving=is_leaving)
                 impact = await client.cluster.what_if(*machine.names)
-                if groups := _groups_that_need(
-                    machine, impact, stops["leaving"], trial, direct_links(status)
-                ):
+                if groups := _groups_that_need(machine, impact, stops["leaving"], trial, direct_links(status)):
                     break
             else:
                 if trial.untried:
@@ -135,10 +131,7 @@ def _reasons(
     name: str, machine: _StoppingMachine, groups: list[int], trial: TrialResults, status: ops.Status
 ) -> list[str]:
     """Say why the node has to wait."""
-    reasons = [
-        f"waiting: group(s) {', '.join(map(str, groups))} need node {name}",
-        *failures(trial, status),
-    ]
+    reasons = [f"waiting: group(s) {', '.join(map(str, groups))} need node {name}", *failures(trial, status)]
     if trial.pending:
         reasons.append(f"The trial has no result yet from {', '.join(sorted(trial.pending))}.")
     # If only this node has failed, it waits for one that is down or leaving, and that wait will end.

@@ -24,9 +24,7 @@ def run_audit(data: Path, ledger: Path, progress: ProgressBar) -> AuditOutcome:
     from raftq.spark.session import SparkQueryError  # noqa: PLC0415
 
     try:
-        report = audit(
-            [data], ledger=ledger, ledger_is_complete=True, engine="spark", progress=progress.step
-        )
+        report = audit([data], ledger=ledger, ledger_is_complete=True, engine="spark", progress=progress.step)
     except SparkUnavailableError as error:
         return AuditOutcome(f"not run: {error}")
     except SparkQueryError as error:
@@ -38,10 +36,7 @@ def run_audit(data: Path, ledger: Path, progress: ProgressBar) -> AuditOutcome:
         report.coverage.conflicts
         + report.coverage.missing
         + tuple(
-            f"{each.name}: {finding}"
-            for each in report.audits
-            for finding in each.findings
-            if not finding.is_note
+            f"{each.name}: {finding}" for each in report.audits for finding in each.findings if not finding.is_note
         ),
         engine=report.engine,
     )

@@ -44,19 +44,13 @@ LEDGER_NAME: Final = "ledger.jsonl"
 def demo(
     given: Annotated[
         Path | None,
-        typer.Option(
-            "--input", **FILE, help="A directory or file instead of Python's own standard library."
-        ),
+        typer.Option("--input", **FILE, help="A directory or file instead of Python's own standard library."),
     ] = None,
     keep: Annotated[
         Path | None,
-        typer.Option(
-            "--keep", **DIRECTORY, help="Keep data, logs and ledger in this new or empty directory."
-        ),
+        typer.Option("--keep", **DIRECTORY, help="Keep data, logs and ledger in this new or empty directory."),
     ] = None,
-    audit: Annotated[
-        bool, typer.Option("--audit/--no-audit", help="End with an audit and a replay on Spark.")
-    ] = True,
+    audit: Annotated[bool, typer.Option("--audit/--no-audit", help="End with an audit and a replay on Spark.")] = True,
     as_json: JsonOption = False,
 ) -> None:
     """Send real files through a local cluster, kill a leader halfway, and verify the result.
@@ -126,9 +120,7 @@ def _print_verdict(verdict: DemoVerdict, *, as_json: bool) -> None:
 class _Demo:
     """One run of the demo, up to the comparison of the replicas."""
 
-    def __init__(
-        self, directory: Path, files: list[inputs.SourceFile], progress: ProgressBar
-    ) -> None:
+    def __init__(self, directory: Path, files: list[inputs.SourceFile], progress: ProgressBar) -> None:
         self._directory = directory
         self._files = files
         self._progress = progress

@@ -44,9 +44,7 @@ class FileManifest(NamedTuple):
 
 def decode_manifest(body: bytes) -> FileManifest:
     fields = json.loads(body)
-    return FileManifest(
-        os.fsencode(fields["path"]), fields["lines"], fields["size"], fields["sha256"]
-    )
+    return FileManifest(os.fsencode(fields["path"]), fields["lines"], fields["size"], fields["sha256"])
 
 
 def find_files(given: Path | None) -> list[SourceFile]:
@@ -63,11 +61,7 @@ def find_files(given: Path | None) -> list[SourceFile]:
         root, paths = given, list(given.rglob("*"))
     else:
         raise InvalidArgument(f"--input {given}: there is no such file or directory")
-    files = [
-        SourceFile(os.fsencode(path.relative_to(root).as_posix()), path)
-        for path in paths
-        if path.is_file()
-    ]
+    files = [SourceFile(os.fsencode(path.relative_to(root).as_posix()), path) for path in paths if path.is_file()]
     if not files:
         raise InvalidArgument(f"--input {root}: there are no files")
     return sorted(files)
@@ -78,11 +72,7 @@ def split_lines(content: bytes) -> list[bytes]:
     lines = content.splitlines(keepends=True)
     if max(map(len, lines), default=0) <= LINE_BYTES_MAX:
         return lines
-    return [
-        line[start : start + LINE_BYTES_MAX]
-        for line in lines
-        for start in range(0, len(line), LINE_BYTES_MAX)
-    ]
+    return [line[start : start + LINE_BYTES_MAX] for line in lines for start in range(0, len(line), LINE_BYTES_MAX)]
 
 
 def line_headers(count: int) -> list[dict[str, Any]]:
@@ -110,9 +100,7 @@ def chunks(files: list[SourceFile], messages: int) -> Iterator[MessageChunk]:
     for file in files:
         content = file.path.read_bytes()
         lines = split_lines(content)
-        manifest = FileManifest(
-            file.name, len(lines), len(content), hashlib.sha256(content).hexdigest()
-        )
+        manifest = FileManifest(file.name, len(lines), len(content), hashlib.sha256(content).hexdigest())
         headers = line_headers(len(lines))
         start = 0
         while start < len(lines):

@@ -20,9 +20,7 @@ COMPARE_SECONDS: Final = 30.0
 _POLL_SECONDS: Final = 0.1
 
 
-async def kill_leader(
-    processes: Processes, client: AsyncClient, queue: str, partition: int
-) -> tuple[str, float]:
+async def kill_leader(processes: Processes, client: AsyncClient, queue: str, partition: int) -> tuple[str, float]:
     """Kill the partition's leader. Returns its name and the time, in monotonic seconds."""
     while True:
         found = await client.describe_queue(queue)
@@ -46,8 +44,7 @@ class ReplicaDigests:
     def __init__(self, processes: Processes) -> None:
         outside = real_outside()
         self._routers = {
-            name: Router(outside, parse_url(processes.url_of(name)), "raftq-demo")
-            for name in processes.names
+            name: Router(outside, parse_url(processes.url_of(name)), "raftq-demo") for name in processes.names
         }
 
     async def are_equal(self) -> bool:
@@ -74,7 +71,6 @@ class ReplicaDigests:
 
     async def _agree(self, group: int) -> bool:
         found = [
-            await router.call(ops.DIGEST(group=GroupId(group)), COMPARE_SECONDS)
-            for router in self._routers.values()
+            await router.call(ops.DIGEST(group=GroupId(group)), COMPARE_SECONDS) for router in self._routers.values()
         ]
         return all(each == found[0] for each in found[1:])

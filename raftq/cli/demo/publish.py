@@ -78,9 +78,7 @@ class DemoPublisher:
 
     async def _send(self, producer: Producer, chunk: MessageChunk) -> None:
         try:
-            receipts = await producer.send_many(
-                chunk.bodies, keys=chunk.keys, headers=chunk.headers
-            )
+            receipts = await producer.send_many(chunk.bodies, keys=chunk.keys, headers=chunk.headers)
         except RaftqError as error:
             self.failures.append(error)
             return
@@ -96,9 +94,7 @@ class DemoPublisher:
             partition, offset = receipt.partition, receipt.offset
             note(partition, offset, digest(bodies[position]))
             if position and (
-                partition != previous.partition
-                or offset != previous.offset + 1
-                or receipt.index != previous.index
+                partition != previous.partition or offset != previous.offset + 1 or receipt.index != previous.index
             ):
                 self._add_row(receipts[first], bodies[first:position], now)
                 first = position

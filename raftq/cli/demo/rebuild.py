@@ -91,9 +91,7 @@ class RebuiltFiles:
     def identical(self, originals: Mapping[bytes, FileManifest]) -> int:
         """How many files are identical to the originals."""
         return sum(
-            1
-            for name, original in originals.items()
-            if name in self.files and self.files[name].is_identical(original)
+            1 for name, original in originals.items() if name in self.files and self.files[name].is_identical(original)
         )
 
     def out_of_order(self) -> int:

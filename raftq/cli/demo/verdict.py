@@ -53,9 +53,7 @@ class DemoVerdict:
     def add_replay(self, replayed: ReplayOutcome) -> None:
         self.replay, self.replayed, self.replay_per_second = replayed
         if self.replay == "verified" and self.replayed != self.messages:
-            self.replay = (
-                f"failed: {self.replayed} of {counted(self.messages, 'message')} were replayed"
-            )
+            self.replay = f"failed: {self.replayed} of {counted(self.messages, 'message')} were replayed"
 
     def faults(self) -> list[str]:
         """A description of each failed check."""
@@ -71,9 +69,7 @@ class DemoVerdict:
         if self.consumed != self.messages:
             found.append(f"{self.consumed} of {counted(self.messages, 'message')} were consumed")
         if self.files_identical != self.files:
-            found.append(
-                f"{counted(self.files - self.files_identical, 'file is', 'files are')} not identical"
-            )
+            found.append(f"{counted(self.files - self.files_identical, 'file is', 'files are')} not identical")
         if not self.replicas_identical:
             found.append("the replicas are not identical, or could not be compared")
         if self.failover_ms is None:
@@ -108,15 +104,9 @@ class DemoVerdict:
             ("out of order", f"{self.out_of_order:,}"),
             ("redelivered", f"{self.redelivered:,}"),
             ("files identical", f"{self.files_identical:,} of {self.files:,}"),
-            (
-                "replicas identical",
-                {True: "yes", False: "no", None: "not known"}[self.replicas_identical],
-            ),
+            ("replicas identical", {True: "yes", False: "no", None: "not known"}[self.replicas_identical]),
             ("leader killed", f"{self.killed}; longest gap {self.failover_ms} ms"),
-            (
-                "published",
-                f"{self.publish_per_second:,} messages/s in {self.publish_seconds:.1f} s",
-            ),
+            ("published", f"{self.publish_per_second:,} messages/s in {self.publish_seconds:.1f} s"),
             ("drained after", f"{self.drain_seconds:.1f} s more"),
             ("audit", self._audit_text()),
             ("replay", self._replay_text()),

@@ -46,9 +46,7 @@ def cluster_logins() -> dict[str, dict[str, str]]:
     for position, entry in enumerate(entries, 1):
         name, _, login = map(str.strip, entry.partition("="))
         if not name or not login:
-            raise InvalidArgument(
-                f"entry {position} of {LOGINS_VARIABLE} is not NAME=USER:PASSWORD or NAME=TOKEN"
-            )
+            raise InvalidArgument(f"entry {position} of {LOGINS_VARIABLE} is not NAME=USER:PASSWORD or NAME=TOKEN")
         user, colon, password = map(unquote, login.partition(":"))
         if login.startswith("/"):
             logins[name] = {"token_file": login}

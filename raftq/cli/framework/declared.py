@@ -115,9 +115,7 @@ def _is_url(parameter: Parameter) -> bool:
 
 def optional(kind: Any, panel: str, text: str, *names: str, **settings: Any) -> Any:
     """An option that defaults to None, listed under the help heading `panel`."""
-    option = typer.Option(
-        *names, help=text, rich_help_panel=panel or None, callback=_check_length, **settings
-    )
+    option = typer.Option(*names, help=text, rich_help_panel=panel or None, callback=_check_length, **settings)
     return Annotated[kind | None, option]
 
 

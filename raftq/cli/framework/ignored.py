@@ -36,10 +36,7 @@ _CLUSTER: Final = "--url --timeout"
 _NO_WAIT: Final = (NoEffect("--wait", having="--dry-run"),)
 
 RULES: Final[dict[str, tuple[NoEffect, ...]]] = {
-    "send": (
-        NoEffect("--raw", having="BODIES"),
-        NoEffect("--raw", having="--file", unless="--lines --from-json"),
-    ),
+    "send": (NoEffect("--raw", having="BODIES"), NoEffect("--raw", having="--file", unless="--lines --from-json")),
     "top": (NoEffect("--interval", having="--once"),),
     "queue at": (NoEffect(_CLUSTER, having="--data"), NoEffect("--limit", having="--json")),
     "queue history": (NoEffect(_CLUSTER, having="--data"),),
@@ -51,10 +48,7 @@ RULES: Final[dict[str, tuple[NoEffect, ...]]] = {
     "cluster configure": _NO_WAIT,
     "federation drain": (NoEffect("--redrive", having="--cancel"),),
     "federation move": (NoEffect("--from --redrive", having="--cancel"),),
-    "mirror": (
-        NoEffect("--master", unless="--audit"),
-        NoEffect("--metrics --allow-gaps", having="--audit --remove"),
-    ),
+    "mirror": (NoEffect("--master", unless="--audit"), NoEffect("--metrics --allow-gaps", having="--audit --remove")),
     "log inspect": (NoEffect("--from --limit", unless="--entries"),),
     "audit": (NoEffect("--complete", unless="--ledger"),),
     "analyze": (NoEffect("--url", having="SOURCE"),),
@@ -89,10 +83,7 @@ def _name(context: Any) -> str:
 
 def flags(command: Any) -> dict[str, Any]:
     """A command's parameters, by the names that rules use."""
-    return {
-        each.name.upper() if each.param_type_name == "argument" else each.opts[0]: each
-        for each in command.params
-    }
+    return {each.name.upper() if each.param_type_name == "argument" else each.opts[0]: each for each in command.params}
 
 
 @contextmanager
@@ -109,9 +100,7 @@ def warnings(context: Any) -> Iterator[None]:
         return is_waiting
 
     counts = context.meta[_REPEATED]
-    given = {
-        flag: each for flag, each in flags(context.command).items() if _is_given(context, each)
-    }
+    given = {flag: each for flag, each in flags(context.command).items() if _is_given(context, each)}
     for flag, each in given.items():
         if each.param_type_name == "option":
             for text in _repetitions(flag, each, counts[each], context.params.get(each.name)):

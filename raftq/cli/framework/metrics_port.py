@@ -17,9 +17,7 @@ from raftq.embedded.address import parse_address
 if TYPE_CHECKING:
     from prometheus_client.registry import Collector
 
-MetricsOption = Annotated[
-    str | None, typer.Option(metavar="HOST:PORT", help="Serve Prometheus metrics here.")
-]
+MetricsOption = Annotated[str | None, typer.Option(metavar="HOST:PORT", help="Serve Prometheus metrics here.")]
 
 
 @asynccontextmanager
@@ -32,9 +30,7 @@ async def serving_metrics(listen: str, collector: "Collector") -> AsyncIterator[
     registry, address = CollectorRegistry(), parse_address(listen)
     registry.register(collector)
     registry.register(DroppedLinesCollector(dropped_lines))
-    pages = dict.fromkeys(
-        ("/metrics", "/"), lambda: HttpResponse(200, METRICS_TYPE, generate_latest(registry))
-    )
+    pages = dict.fromkeys(("/metrics", "/"), lambda: HttpResponse(200, METRICS_TYPE, generate_latest(registry)))
     port = AdminPort(pages, small_port_limit(open_file_limit()))
     listener = await RealNetwork().listen(address.host, address.port, port)
     print_note(f"metrics at http://{address._replace(port=listener.address[1])}/metrics")

@@ -126,22 +126,16 @@ def _exported(callback: Callable[..., None], text: str) -> Any:
 
     The option is eager, so that it is processed before the check of --url, which depends on it.
     """
-    return typer.Option(
-        metavar="FILE", help=text, callback=callback, expose_value=False, is_eager=True
-    )
+    return typer.Option(metavar="FILE", help=text, callback=callback, expose_value=False, is_eager=True)
 
 
 TlsCaOption = Annotated[
-    str | None,
-    _exported(
-        _export_ca, f"CA file for a raftqs:// URL. By default {CA_VARIABLE}, or the system's CAs."
-    ),
+    str | None, _exported(_export_ca, f"CA file for a raftqs:// URL. By default {CA_VARIABLE}, or the system's CAs.")
 ]
 TokenFileOption = Annotated[
     str | None,
     _exported(
-        _export_token_file,
-        f"Log in with the token in this file, read at each login. By default {TOKEN_FILE_VARIABLE}.",
+        _export_token_file, f"Log in with the token in this file, read at each login. By default {TOKEN_FILE_VARIABLE}."
     ),
 ]
 UrlOption = Annotated[
@@ -181,19 +175,11 @@ ToOption = Annotated[
 TimeoutOption = Annotated[
     float,
     typer.Option(
-        "--timeout",
-        envvar="RAFTQ_TIMEOUT",
-        help="How long to retry a request: seconds, or like 30s or 5m.",
-        **DURATION,
+        "--timeout", envvar="RAFTQ_TIMEOUT", help="How long to retry a request: seconds, or like 30s or 5m.", **DURATION
     ),
 ]
 JsonOption = Annotated[
-    bool,
-    typer.Option(
-        "--json",
-        help="Print JSON: one object, or one per line for lists.",
-        callback=note_json,
-    ),
+    bool, typer.Option("--json", help="Print JSON: one object, or one per line for lists.", callback=note_json)
 ]
 YesOption = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
 QueueArgument = Annotated[str, typer.Argument(metavar="QUEUE", help="The queue's name.")]
@@ -208,9 +194,7 @@ FilterOption = Annotated[
         ),
     ),
 ]
-SubscriptionOption = Annotated[
-    str, typer.Option("--subscription", "-s", help="Name of the subscription.")
-]
+SubscriptionOption = Annotated[str, typer.Option("--subscription", "-s", help="Name of the subscription.")]
 
 
 def given_directory(text: str) -> Path:

@@ -28,9 +28,7 @@ if TYPE_CHECKING:
 _JSON: Final = "raftq.json"
 _DIM, _YELLOW, _BOLD_RED = "2", "33", "1;31"
 
-_CONTROLS: Final = re.compile(
-    "[\\x00-\\x1f\\x7f-\\x9f\\u2028-\\u202e\\u2066-\\u2069\\ud800-\\udfff]"
-)
+_CONTROLS: Final = re.compile("[\\x00-\\x1f\\x7f-\\x9f\\u2028-\\u202e\\u2066-\\u2069\\ud800-\\udfff]")
 """Line breaks, terminal control codes, bidirectional overrides and lone surrogates."""
 
 
@@ -47,9 +45,7 @@ def wants_json(context: typer.Context) -> bool:
 
 def escape_controls(text: str, *, keep: str = "") -> str:
     """Replace control characters, other than those in `keep`, with backslash escapes."""
-    return _CONTROLS.sub(
-        lambda found: found[0] if found[0] in keep else ascii(found[0])[1:-1], text
-    )
+    return _CONTROLS.sub(lambda found: found[0] if found[0] in keep else ascii(found[0])[1:-1], text)
 
 
 def print_body(body: bytes) -> None:
@@ -108,9 +104,7 @@ def print_warning(text: str, *, as_json: bool) -> None:
     if as_json:
         sys.stderr.write(json.dumps({"warning": text}) + "\n")
     else:
-        _print_line(
-            sys.stderr, with_priority(f"warning: {escape_controls(text)}", logging.WARNING), _YELLOW
-        )
+        _print_line(sys.stderr, with_priority(f"warning: {escape_controls(text)}", logging.WARNING), _YELLOW)
 
 
 @contextmanager
@@ -137,12 +131,7 @@ def print_error(name: str, message: str) -> None:
 
 
 def print_failure(
-    error: RaftqError | OSError,
-    *,
-    as_json: bool,
-    sent: int = 0,
-    line: int | None = None,
-    is_partial: bool = False,
+    error: RaftqError | OSError, *, as_json: bool, sent: int = 0, line: int | None = None, is_partial: bool = False
 ) -> None:
     """Print an error, with the outcome of the request that failed.
 
@@ -188,9 +177,7 @@ def bytes_fields(name: str, value: bytes | None) -> dict[str, str | None]:
 def headers_map(headers: Mapping[str, "HeaderValue"]) -> dict[str, Any]:
     """Headers as JSON. A bytes value becomes an object, so that it cannot be mistaken for text."""
     return {
-        name: {"base64": base64.b64encode(value).decode("ascii")}
-        if isinstance(value, bytes)
-        else value
+        name: {"base64": base64.b64encode(value).decode("ascii")} if isinstance(value, bytes) else value
         for name, value in headers.items()
     }
 

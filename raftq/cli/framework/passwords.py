@@ -31,9 +31,7 @@ def read_password(path: str | Path) -> str:
 def new_password(path: Path | None) -> str:
     """Read a new password from a file, a pipe or a prompt, in that order."""
     if path is None and sys.stdin.isatty():
-        return str(
-            typer.prompt("New password", hide_input=True, confirmation_prompt=True, err=True)
-        )
+        return str(typer.prompt("New password", hide_input=True, confirmation_prompt=True, err=True))
     return read_password(path or "-")
 
 

@@ -4,14 +4,7 @@ import sys
 from types import TracebackType
 from typing import Self
 
-from rich.progress import (
-    BarColumn,
-    MofNCompleteColumn,
-    ProgressColumn,
-    SpinnerColumn,
-    TextColumn,
-    TimeElapsedColumn,
-)
+from rich.progress import BarColumn, MofNCompleteColumn, ProgressColumn, SpinnerColumn, TextColumn, TimeElapsedColumn
 from rich.progress import Progress as Bars
 
 from raftq.cli.framework.output import escape_controls, print_note
@@ -67,9 +60,7 @@ class ProgressBar:
         if self._bars is None:
             print_note(text)
         else:
-            self._bars.console.print(
-                escape_controls(text), style="dim", highlight=False, markup=False
-            )
+            self._bars.console.print(escape_controls(text), style="dim", highlight=False, markup=False)
 
     def stop(self) -> None:
         if self._bars is not None:
@@ -81,9 +72,6 @@ class ProgressBar:
         return self
 
     def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.stop()

@@ -15,36 +15,25 @@ if TYPE_CHECKING:
 
 DEFAULT_MASTER: Final = "local[*,3]"
 SOURCE_HELP: Final = (
-    "Data directories (or their parent), a log archive, an export, a backup, "
-    "or a cluster's raftq:// URL."
+    "Data directories (or their parent), a log archive, an export, a backup, or a cluster's raftq:// URL."
 )
 
 MasterOption = Annotated[
     str, typer.Option(help="Spark master: local[CORES,ATTEMPTS], or a URL like spark://HOST:7077.")
 ]
 QueuesOption = Annotated[
-    list[str] | None,
-    typer.Option("--queue", "-q", help="Only this queue; may be repeated. Default: every queue."),
+    list[str] | None, typer.Option("--queue", "-q", help="Only this queue; may be repeated. Default: every queue.")
 ]
 BackupOption = Annotated[
-    str | None,
-    typer.Option(
-        "--backup", metavar="ID", help="Which backup to read in a DEST; default: the newest."
-    ),
+    str | None, typer.Option("--backup", metavar="ID", help="Which backup to read in a DEST; default: the newest.")
 ]
 SinceOption = Annotated[
     str | None,
-    typer.Option(
-        metavar="TIME",
-        help="For a log archive: begin at this log time, or this long ago, like 24h.",
-    ),
+    typer.Option(metavar="TIME", help="For a log archive: begin at this log time, or this long ago, like 24h."),
 ]
-UntilOption = Annotated[
-    str | None, typer.Option(metavar="TIME", help="For a log archive: end before this log time.")
-]
+UntilOption = Annotated[str | None, typer.Option(metavar="TIME", help="For a log archive: end before this log time.")]
 AllowGapsOption = Annotated[
-    bool,
-    typer.Option("--allow-gaps", help="Continue past offsets that are missing from the source."),
+    bool, typer.Option("--allow-gaps", help="Continue past offsets that are missing from the source.")
 ]
 
 

@@ -8,9 +8,7 @@ from raftq.cli.framework.options import DEFAULT_URL, ServerOptions, given_files
 from raftq.client.transport.url import parse_url
 
 
-def suggested(
-    servers: ServerOptions, command: str, *names: str, options: Iterable[str] = ()
-) -> str:
+def suggested(servers: ServerOptions, command: str, *names: str, options: Iterable[str] = ()) -> str:
     """Return a command for the same cluster, quoted for a shell. `names` are its positional arguments."""
     return raftq_command(command, *names, options=[*options, *connection_options(servers.url)])
 

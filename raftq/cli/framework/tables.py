@@ -27,9 +27,7 @@ def error_console() -> Console:
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Print a table, with numbers aligned right."""
     body = [[_cell(value) for value in row] for row in rows]
-    numbers = [
-        bool(body) and all(_is_figure(row[at]) for row in body) for at in range(len(columns))
-    ]
+    numbers = [bool(body) and all(_is_figure(row[at]) for row in body) for at in range(len(columns))]
     if len(body) > _FOLDED_ROWS_MAX:
         _print_unfolded([list(columns), *body], numbers)
         return

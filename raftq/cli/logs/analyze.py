@@ -49,15 +49,11 @@ SourceArgument = Annotated[
 SinceOption = Annotated[
     str | None,
     typer.Option(
-        metavar="TIME",
-        help="Begin at this time: ISO 8601 (UTC), seconds since 1970, or a duration before now.",
+        metavar="TIME", help="Begin at this time: ISO 8601 (UTC), seconds since 1970, or a duration before now."
     ),
 ]
 UntilOption = Annotated[str | None, typer.Option(metavar="TIME", help="End before this time.")]
-SloOption = Annotated[
-    float,
-    typer.Option(**DURATION, help="The longest acceptable wait, from due to delivered."),
-]
+SloOption = Annotated[float, typer.Option(**DURATION, help="The longest acceptable wait, from due to delivered.")]
 HtmlOption = Annotated[Path | None, typer.Option(**FILE, help="Also write a report with charts.")]
 ToOption = Annotated[
     str | None,
@@ -74,10 +70,7 @@ TablesOption = Annotated[
     ),
 ]
 UrlOption = Annotated[
-    str,
-    typer.Option(
-        "--url", envvar="RAFTQ_URL", metavar="URL", help="The cluster, if no SOURCE is given."
-    ),
+    str, typer.Option("--url", envvar="RAFTQ_URL", metavar="URL", help="The cluster, if no SOURCE is given.")
 ]
 
 
@@ -173,9 +166,7 @@ def show(report: "AnalysisReport") -> None:
     _print_rest(len(report.findings) - _FINDINGS_MAX)
     if report.gaps:
         print_text("")
-        print_text(
-            f"INCOMPLETE: the source has {figures.counted(len(report.gaps), 'gap')}. {GAP_NOTE}"
-        )
+        print_text(f"INCOMPLETE: the source has {figures.counted(len(report.gaps), 'gap')}. {GAP_NOTE}")
         for gap in report.gaps[:_GAPS_MAX]:
             print_text(f"- {gap}")
         _print_rest(len(report.gaps) - _GAPS_MAX)

@@ -26,18 +26,15 @@ FAILED = 1
 _ACTIVITY_ROWS = 20
 NOTHING = "-"
 INCOMPLETE = (
-    "evidence is missing, so data may be lost; include every node, or pass --allow-partial to "
-    "check only what is there"
+    "evidence is missing, so data may be lost; include every node, or pass --allow-partial to check only what is there"
 )
 _INCOMPLETE_COPY = "not everything could be checked; pass --allow-partial to accept that"
 _INCOMPLETE_ARCHIVE = (
-    "evidence is missing; to accept an old gap and still notice a new one, pass --since with a "
-    "time after it"
+    "evidence is missing; to accept an old gap and still notice a new one, pass --since with a time after it"
 )
 
 AllowPartialOption = Annotated[
-    bool,
-    typer.Option("--allow-partial", help="Pass even if nodes, replicas or segments are missing."),
+    bool, typer.Option("--allow-partial", help="Pass even if nodes, replicas or segments are missing.")
 ]
 
 
@@ -52,9 +49,7 @@ DirectoriesArgument = Annotated[
 UrlOption = Annotated[
     str | None,
     typer.Option(
-        "--url",
-        metavar="URL",
-        help="Fetch the logs from a running cluster. Without DIR, the default is RAFTQ_URL.",
+        "--url", metavar="URL", help="Fetch the logs from a running cluster. Without DIR, the default is RAFTQ_URL."
     ),
 ]
 LedgerOption = Annotated[
@@ -66,20 +61,13 @@ LedgerOption = Annotated[
     ),
 ]
 CompleteOption = Annotated[
-    bool,
-    typer.Option(
-        "--complete", help="The ledgers list all that their producers sent: fail on extra messages."
-    ),
+    bool, typer.Option("--complete", help="The ledgers list all that their producers sent: fail on extra messages.")
 ]
 BeforeCutOption = Annotated[
-    bool,
-    typer.Option(
-        "--before-cut", help="The ledgers are older than the backup: fail on any row that it lacks."
-    ),
+    bool, typer.Option("--before-cut", help="The ledgers are older than the backup: fail on any row that it lacks.")
 ]
 OnlyOption = Annotated[
-    list[str] | None,
-    typer.Option("--only", help="Run only this audit, such as replicas; may be repeated."),
+    list[str] | None, typer.Option("--only", help="Run only this audit, such as replicas; may be repeated.")
 ]
 EngineOption = Annotated[
     str,
@@ -89,13 +77,10 @@ EngineOption = Annotated[
     ),
 ]
 MasterOption = Annotated[
-    str,
-    typer.Option(help="Spark's master: local[CORES], or a cluster's URL, which implies Spark."),
+    str, typer.Option(help="Spark's master: local[CORES], or a cluster's URL, which implies Spark.")
 ]
 HtmlOption = Annotated[Path | None, typer.Option(**FILE, help="Also write a report with plots.")]
-FullOption = Annotated[
-    bool, typer.Option("--full", help="Read all of a log archive again, ignoring saved results.")
-]
+FullOption = Annotated[bool, typer.Option("--full", help="Read all of a log archive again, ignoring saved results.")]
 SinceOption = Annotated[
     str | None,
     typer.Option(
@@ -107,12 +92,10 @@ SinceOption = Annotated[
     ),
 ]
 UntilOption = Annotated[
-    str | None,
-    typer.Option(metavar="TIME", help="Audit a log archive up to this time, which it must reach."),
+    str | None, typer.Option(metavar="TIME", help="Audit a log archive up to this time, which it must reach.")
 ]
 MaxAgeOption = Annotated[
-    float | None,
-    typer.Option(**DURATION, help="Fail if the log archive ends longer ago than this, such as 1h."),
+    float | None, typer.Option(**DURATION, help="Fail if the log archive ends longer ago than this, such as 1h.")
 ]
 ExtendsOption = Annotated[
     str | None,
@@ -210,9 +193,7 @@ def _exit_unless_passed(report: "AuditReport") -> None:
         for_copy = _INCOMPLETE_COPY if report.backup else _INCOMPLETE_ARCHIVE
         print_error("AuditIncomplete", for_copy if report.backup or report.archive else INCOMPLETE)
     elif report.verdict == "failed":
-        print_error(
-            "AuditFailed", f"{counted(report.violations, 'violation was', 'violations were')} found"
-        )
+        print_error("AuditFailed", f"{counted(report.violations, 'violation was', 'violations were')} found")
     if report.verdict != "passed":
         raise typer.Exit(FAILED)
 
@@ -247,9 +228,7 @@ def _show(report: "AuditReport") -> None:
                 each.skipped or f"{each.checked:,} {each.unit}",
                 NOTHING if each.skipped else each.violations,
                 each.notes or NOTHING,
-                NOTHING
-                if each.skipped or report.backup or report.archive
-                else f"{each.seconds:.1f}",
+                NOTHING if each.skipped or report.backup or report.archive else f"{each.seconds:.1f}",
                 each.question,
             )
             for each in report.audits

@@ -14,14 +14,10 @@ from raftq.cli.framework.tables import print_table
 
 def export(
     to: Annotated[
-        str,
-        typer.Option(
-            metavar="DEST", help="A new directory or s3://BUCKET/PREFIX, or an earlier export."
-        ),
+        str, typer.Option(metavar="DEST", help="A new directory or s3://BUCKET/PREFIX, or an earlier export.")
     ],
     source: Annotated[
-        list[str] | None,
-        typer.Argument(metavar="[SOURCE]...", help=f"{spark_jobs.SOURCE_HELP} Default: --url."),
+        list[str] | None, typer.Argument(metavar="[SOURCE]...", help=f"{spark_jobs.SOURCE_HELP} Default: --url.")
     ] = None,
     queues: spark_jobs.QueuesOption = None,
     backup: spark_jobs.BackupOption = None,
@@ -30,10 +26,7 @@ def export(
     allow_gaps: spark_jobs.AllowGapsOption = False,
     master: spark_jobs.MasterOption = spark_jobs.DEFAULT_MASTER,
     url: Annotated[
-        str,
-        typer.Option(
-            "--url", envvar="RAFTQ_URL", metavar="URL", help="The cluster, if no SOURCE is given."
-        ),
+        str, typer.Option("--url", envvar="RAFTQ_URL", metavar="URL", help="The cluster, if no SOURCE is given.")
     ] = DEFAULT_URL,
     timeout: TimeoutOption = DEFAULT_TIMEOUT,
     as_json: JsonOption = False,
@@ -71,16 +64,9 @@ def export(
         return
     print_table(
         ("queue", "new messages", "new files", "new bytes", "total messages"),
-        [
-            (row.name, row.messages, row.files, row.bytes, row.total_messages)
-            for row in report.queues
-        ],
+        [(row.name, row.messages, row.files, row.bytes, row.total_messages) for row in report.queues],
     )
-    print_text(
-        f"exported {counted(report.messages, 'message', grouped=True)} to {report.directory}"
-    )
+    print_text(f"exported {counted(report.messages, 'message', grouped=True)} to {report.directory}")
     if report.skipped:
         where = "no longer in the source" if since is None else "before --since, or missing"
-        print_note(
-            f"{counted(report.skipped, 'message was', 'messages were', grouped=True)} {where}"
-        )
+        print_note(f"{counted(report.skipped, 'message was', 'messages were', grouped=True)} {where}")

@@ -48,15 +48,10 @@ PathsArgument = Annotated[
 @app.command()
 def inspect(
     paths: PathsArgument,
-    entries: Annotated[
-        bool, typer.Option("--entries", help="Show each entry, not only a summary.")
-    ] = False,
+    entries: Annotated[bool, typer.Option("--entries", help="Show each entry, not only a summary.")] = False,
     start: Annotated[int, typer.Option("--from", min=0, help="First index to show.")] = 0,
     limit: Annotated[
-        int,
-        typer.Option(
-            "--limit", "-n", min=0, help="Maximum number of entries per replica; 0 shows all."
-        ),
+        int, typer.Option("--limit", "-n", min=0, help="Maximum number of entries per replica; 0 shows all.")
     ] = 0,
     as_json: JsonOption = False,
 ) -> None:
@@ -133,12 +128,8 @@ def _truncation_notes(directory: Directory) -> list[str]:
     found, replica = [], directory.replica
     base = replica.base  # The last entry before the stored log.
     if base.index:
-        how = (
-            "were truncated" if replica.released else "are in the snapshot that the log began with"
-        )
-        found.append(
-            f"history begins at entry {replica.first_index}: entries up to {base.index} {how}"
-        )
+        how = "were truncated" if replica.released else "are in the snapshot that the log began with"
+        found.append(f"history begins at entry {replica.first_index}: entries up to {base.index} {how}")
     if count := directory.kept.messages:
         found.append(f"{count} older messages are in kept files")
     if count := _not_whole(replica):
@@ -190,9 +181,7 @@ def replica_map(directory: Directory) -> dict[str, Any]:
             }
             for live in patches_of(replica)
         ],
-        "snapshots": [
-            {"index": snapshot.index, "problem": snapshot.problem} for snapshot in replica.snapshots
-        ],
+        "snapshots": [{"index": snapshot.index, "problem": snapshot.problem} for snapshot in replica.snapshots],
         "problems": list(replica.problems),
         "repaired": list(replica.repaired),
     }
@@ -203,12 +192,7 @@ def _moves_in(directory: Directory, found: FoundEntry) -> list[dict[str, Any]]:
     if directory.group.partition(".")[0] == str(METADATA_GROUP) or not found.proved:
         return []
     return [
-        {
-            "move": step.move,
-            "action": ACTIONS[step.action],
-            "queue": step.queue,
-            "partition": step.partition,
-        }
+        {"move": step.move, "action": ACTIONS[step.action], "queue": step.queue, "partition": step.partition}
         for step, _, _ in steps_in(found.entry)
     ]
 
@@ -245,11 +229,7 @@ def _show_entries(directory: Directory, start: int, limit: int, *, as_json: bool
             remark = "" if is_whole(entry) else f"  {fields['bodies_released']} bodies removed"
             remark += "" if found.proved else "  NOT PROVED"
             for step in moves:
-                remark += (
-                    "  move {move} of queue {queue}, partition {partition}: {action}".format_map(
-                        step
-                    )
-                )
+                remark += "  move {move} of queue {queue}, partition {partition}: {action}".format_map(step)
             if recovered:
                 remark += (
                     f"  RECOVERED on {recovered['node']}: replica {recovered['was']} "
@@ -268,9 +248,7 @@ def _show_entries(directory: Directory, start: int, limit: int, *, as_json: bool
 
 
 @app.command()
-def verify(
-    paths: PathsArgument, as_json: JsonOption = False, allow_partial: AllowPartialOption = False
-) -> None:
+def verify(paths: PathsArgument, as_json: JsonOption = False, allow_partial: AllowPartialOption = False) -> None:
     """Verify every entry and snapshot, compare replicas, and check that none is missing.
 
     A replica directory checks that replica, and one data directory checks that node. Several data
@@ -316,25 +294,13 @@ def _show_verification(result: Verification, verdict: str, *, as_json: bool) -> 
             for each in checked
         ]
         print_json(
-            {
-                "sound": is_sound,
-                "replicas": rows,
-                "differences": differences,
-                "verdict": verdict,
-                **coverage.to_map(),
-            }
+            {"sound": is_sound, "replicas": rows, "differences": differences, "verdict": verdict, **coverage.to_map()}
         )
     else:
         print_table(
             ("replica", "entries", "bytes", "commit mark", "problems"),
             [
-                (
-                    each.directory.path,
-                    each.entries,
-                    each.size,
-                    each.directory.replica.commit_index,
-                    len(each.problems),
-                )
+                (each.directory.path, each.entries, each.size, each.directory.replica.commit_index, len(each.problems))
                 for each in checked
             ],
         )
@@ -351,6 +317,4 @@ def _show_verification(result: Verification, verdict: str, *, as_json: bool) -> 
             extent = " (partial)" if coverage.missing else ""
             print_text(f"sound{extent}: every chain verifies, and equal indexes have equal chains")
         else:
-            print_text(
-                f"{verdict}: {counted(len(checked), 'replica was', 'replicas were')} checked"
-            )
+            print_text(f"{verdict}: {counted(len(checked), 'replica was', 'replicas were')} checked")

@@ -27,9 +27,7 @@ Timing = Annotated[
         help="Pace by when the source appended each message, or by the producer's timestamp.",
     ),
 ]
-Tasks = Annotated[
-    int | None, typer.Option(min=1, help="Most Spark tasks. Default: one for each executor core.")
-]
+Tasks = Annotated[int | None, typer.Option(min=1, help="Most Spark tasks. Default: one for each executor core.")]
 Consumers = Annotated[
     list[str] | None,
     typer.Option(
@@ -59,22 +57,14 @@ KeysInTurn = Annotated[
         help="With --consumers: take a key's messages one at a time, as a worker does. Default: as recorded.",
     ),
 ]
-Prefix = Annotated[
-    str,
-    typer.Option(help="Put this before each queue's name. {run} in it stands for a new random id."),
-]
-Plot = Annotated[
-    Path | None,
-    typer.Option(**FILE, help="Plot the measurements to a .png, .svg or .pdf file."),
-]
+Prefix = Annotated[str, typer.Option(help="Put this before each queue's name. {run} in it stands for a new random id.")]
+Plot = Annotated[Path | None, typer.Option(**FILE, help="Plot the measurements to a .png, .svg or .pdf file.")]
 
 
 def replay(
     source: Annotated[list[str], typer.Argument(metavar="SOURCE...", help=spark_jobs.SOURCE_HELP)],
     to: Annotated[str, typer.Option(metavar="URL", help="The cluster to publish to.")],
-    speed: Annotated[
-        str, typer.Option(metavar="FACTOR|max", help="1 is the recorded pace; max does not wait.")
-    ] = "1",
+    speed: Annotated[str, typer.Option(metavar="FACTOR|max", help="1 is the recorded pace; max does not wait.")] = "1",
     consumers: Consumers = None,
     recorded_consumers: RecordedConsumers = None,
     backlog: Backlog = False,
@@ -188,36 +178,22 @@ def _show(report: "ReplayReport", since: str | None) -> None:
         return "  ".join(shown).replace("p999", "p99.9") or "-"
 
     rows = [
-        (
-            f"queue {name}",
-            f"{counted(count, 'message', grouped=True)}{' (created)' * (name in report.created)}",
-        )
+        (f"queue {name}", f"{counted(count, 'message', grouped=True)}{' (created)' * (name in report.created)}")
         for name, count in report.queues.items()
     ]
     rate = f"{report.messages_per_second:,.0f} messages/s, {report.megabytes_per_second:,.1f} MB/s"
     rows += [
-        (
-            "replayed",
-            f"{counted(report.messages, 'message', grouped=True)} in {report.seconds:,.2f} s",
-        ),
+        ("replayed", f"{counted(report.messages, 'message', grouped=True)} in {report.seconds:,.2f} s"),
         ("throughput", rate),
         ("latency (ms)", percentiles(report.latency_ms)),
         ("behind schedule (ms)", percentiles(report.lag_ms)),
     ]
     if report.skipped:
         where = "no longer in the source" if since is None else "before --since, or missing"
-        rows.append(
-            (
-                "skipped",
-                f"{counted(report.skipped, 'message was', 'messages were', grouped=True)} {where}",
-            )
-        )
+        rows.append(("skipped", f"{counted(report.skipped, 'message was', 'messages were', grouped=True)} {where}"))
     if report.resumed:
         rows.append(
-            (
-                "not measured",
-                f"{counted(report.resumed, 'message', grouped=True)} of task attempts that failed",
-            )
+            ("not measured", f"{counted(report.resumed, 'message', grouped=True)} of task attempts that failed")
         )
     verdicts = {
         True: "yes, the target holds what the source held, and consumers can get it",
@@ -242,10 +218,7 @@ def _show_subscriptions(report: "ReplayReport") -> None:
         print_text(f"queue {subscription.queue}, subscription {subscription.subscription}")
         print_table(
             ("", "slots", "attempts", "dead", "wait p50 (s)", "p99", "max", "largest backlog"),
-            [
-                ["recorded", *cells(subscription.recorded)],
-                ["replayed", *cells(subscription.replayed)],
-            ],
+            [["recorded", *cells(subscription.recorded)], ["replayed", *cells(subscription.replayed)]],
         )
         if subscription.left_waiting and (waits := subscription.replayed_all_wait_seconds):
             print_text(
@@ -266,6 +239,4 @@ def _show_subscriptions(report: "ReplayReport") -> None:
     estimates = "the recorded slots, and the time in a prefetch buffer, are estimates"
     if report.recorded_consumers is not None:
         estimates = "the recorded time in a prefetch buffer is an estimate"
-    print_note(
-        f"a wait lasts until a handler has the message, so it includes prefetching; {estimates}"
-    )
+    print_note(f"a wait lasts until a handler has the message, so it includes prefetching; {estimates}")

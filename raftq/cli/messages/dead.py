@@ -12,13 +12,7 @@ from raftq.base.text.parsing import normalize_choice
 from raftq.base.text.plurals import counted
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import App
-from raftq.cli.framework.message_names import (
-    NAMES_HELP,
-    MessageArgument,
-    find_messages,
-    message_or_offset,
-    read_names,
-)
+from raftq.cli.framework.message_names import NAMES_HELP, MessageArgument, find_messages, message_or_offset, read_names
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
     DEFAULT_SUBSCRIPTION,
@@ -27,14 +21,7 @@ from raftq.cli.framework.options import (
     ServerOptions,
     SubscriptionOption,
 )
-from raftq.cli.framework.output import (
-    bytes_fields,
-    headers_map,
-    iso,
-    print_json,
-    print_result,
-    print_text,
-)
+from raftq.cli.framework.output import bytes_fields, headers_map, iso, print_json, print_result, print_text
 from raftq.cli.framework.tables import print_table
 from raftq.cli.messages.dead_forwarded import ForwardingAdvice, find_forwarding, return_letters
 from raftq.cli.messages.flow_advice import flow_fields, print_flows
@@ -52,9 +39,7 @@ from raftq.jobs.calls.seen import arguments_text, cause_of_letter, job_id_of
 
 app = App(help="Inspect, redrive and purge dead letters.")
 
-LimitOption = Annotated[
-    int, typer.Option("--limit", "-n", min=1, max=1_000, help="Maximum number to show.")
-]
+LimitOption = Annotated[int, typer.Option("--limit", "-n", min=1, max=1_000, help="Maximum number to show.")]
 ReasonOption = Annotated[
     str | None,
     typer.Option(
@@ -63,9 +48,7 @@ ReasonOption = Annotated[
         help="Only this reason: delivery_limit, rejected, expired, overflow, late or queue_deleted.",
     ),
 ]
-PartitionOption = Annotated[
-    int | None, typer.Option("--partition", "-p", min=0, help="Only this partition.")
-]
+PartitionOption = Annotated[int | None, typer.Option("--partition", "-p", min=0, help="Only this partition.")]
 
 
 @app.command("list")
@@ -92,9 +75,7 @@ def list_dead_letters(
         )
         if found or as_json:
             return await with_member_errors(client, name, found), None
-        return found, await find_forwarding(
-            client, servers, DeadLetterOrigin(name, subscription, reason)
-        )
+        return found, await find_forwarding(client, servers, DeadLetterOrigin(name, subscription, reason))
 
     letters, forwarding = with_client(servers, read)
     if as_json:
@@ -107,9 +88,7 @@ def list_dead_letters(
             forwarding.show()
         return
     rows = [_dead_letter_map(letter, with_body=False) for letter in letters]
-    spent = [
-        row for row in rows if row["reason"] == REJECTED and row.get("cause") == ATTEMPTS_SPENT
-    ]
+    spent = [row for row in rows if row["reason"] == REJECTED and row.get("cause") == ATTEMPTS_SPENT]
     for row in spent:
         row["reason"] = f"rejected ({ATTEMPTS_SPENT})"
     task = ["task"] if any("task" in row for row in rows) else []
@@ -134,11 +113,7 @@ def peek(
     partition: PartitionOption = None,
     offset: Annotated[
         str | None,
-        typer.Option(
-            "--offset",
-            metavar="OFFSET",
-            help="Start at this offset of --partition, or at this message.",
-        ),
+        typer.Option("--offset", metavar="OFFSET", help="Start at this offset of --partition, or at this message."),
     ] = None,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
@@ -186,8 +161,7 @@ def peek(
 def redrive(
     name: QueueArgument,
     positions: Annotated[
-        list[str] | None,
-        typer.Argument(metavar="[MESSAGE]...", help=f"Only these: {NAMES_HELP}  [default: all]"),
+        list[str] | None, typer.Argument(metavar="[MESSAGE]...", help=f"Only these: {NAMES_HELP}  [default: all]")
     ] = None,
     subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
     reason: ReasonOption = None,
@@ -219,12 +193,7 @@ def redrive(
         if not dry_run:
             members = await flows_of_dead(client, origin, partition=partition, positions=chosen)
         redriven = await client.redrive(
-            name,
-            subscription=subscription,
-            reason=reason,
-            partition=partition,
-            offsets=offsets,
-            dry_run=dry_run,
+            name, subscription=subscription, reason=reason, partition=partition, offsets=offsets, dry_run=dry_run
         )
         flows.extend(await advise_on_flows(client, members))
         return redriven, await find_forwarding(client, servers, origin)
@@ -245,10 +214,7 @@ def redrive(
         return
     reasons = ", ".join(f"{why}: {count}" for why, count in sorted(done.by_reason.items()))
     verb = "would redrive" if dry_run else "redrove"
-    print_text(
-        f"{verb} {counted(done.count, 'dead letter')} of {name}"
-        + (f" ({reasons})" if reasons else "")
-    )
+    print_text(f"{verb} {counted(done.count, 'dead letter')} of {name}" + (f" ({reasons})" if reasons else ""))
     print_flows(flows, servers)
     if forwarding:
         forwarding.show()
@@ -270,10 +236,7 @@ def purge(
     raftq dead purge orders -s billing
     ```
     """
-    purged = with_client(
-        servers,
-        lambda client: client.purge_dead(name, subscription=subscription),
-    )
+    purged = with_client(servers, lambda client: client.purge_dead(name, subscription=subscription))
     text = f"purged {counted(purged, 'dead letter')} of {name}"
     print_result(as_json, text, name=name, subscription=subscription, purged=purged)
 

@@ -61,29 +61,19 @@ async def find_forwarding(
     words = ["-s", origin.subscription]
     if origin.reason:
         words += ["--reason", origin.reason]
-    return (
-        ForwardingAdvice(holder, suggested(servers, "dead return", origin.queue, options=words))
-        if holder
-        else None
-    )
+    return ForwardingAdvice(holder, suggested(servers, "dead return", origin.queue, options=words)) if holder else None
 
 
 def return_letters(
     name: QueueArgument,
     subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
     holder: Annotated[
-        str | None,
-        typer.Option(
-            "--from", metavar="QUEUE", help="Take them from this former dead-letter queue."
-        ),
+        str | None, typer.Option("--from", metavar="QUEUE", help="Take them from this former dead-letter queue.")
     ] = None,
     reason: Annotated[
-        str | None,
-        typer.Option("--reason", help="Only this reason.", **choice(DEAD_LETTER_REASONS)),
+        str | None, typer.Option("--reason", help="Only this reason.", **choice(DEAD_LETTER_REASONS))
     ] = None,
-    dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Count the dead letters and change nothing.")
-    ] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Count the dead letters and change nothing.")] = False,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
@@ -131,8 +121,7 @@ def _dead_letter_queue(queue: QueueDescription, subscription: str, servers: Serv
         return str(holder)
     redrive = suggested(servers, "dead redrive", queue.name, options=["-s", subscription])
     raise InvalidArgument(
-        f"queue {queue.name!r} has no dead-letter queue; use `{redrive}`, "
-        "or name a former one with --from"
+        f"queue {queue.name!r} has no dead-letter queue; use `{redrive}`, or name a former one with --from"
     )
 
 
@@ -177,9 +166,7 @@ def _print_result(done: SubscriptionReturn) -> None:
     for reason, count in done.kept.items():
         print_text(f"left {counted(count, 'letter')} dead in {done.holder}: {reason}")
     if done.in_flight:
-        print_text(
-            f"left {counted(done.in_flight, 'letter')} that a consumer of {done.holder} holds"
-        )
+        print_text(f"left {counted(done.in_flight, 'letter')} that a consumer of {done.holder} holds")
 
 
 def _result_map(done: SubscriptionReturn) -> dict[str, object]:

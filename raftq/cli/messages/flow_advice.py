@@ -17,9 +17,7 @@ def print_flows(flows: Sequence[FlowAdvice], servers: ServerOptions) -> None:
         command = suggested(servers, "job retry", each.flow)
         print_text(f"{each}: `{command}`" if each.needs_retry else str(each))
     if others := len(flows[_FLOWS_SHOWN:]):
-        print_text(
-            f"{counted(others, 'more flow')} may need a retry; `raftq job list` shows dead ones"
-        )
+        print_text(f"{counted(others, 'more flow')} may need a retry; `raftq job list` shows dead ones")
 
 
 def flow_fields(flows: Sequence[FlowAdvice]) -> dict[str, object]:

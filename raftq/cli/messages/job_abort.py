@@ -21,16 +21,12 @@ from raftq.jobs.calls.situation import why_still_running
 
 
 def abort(
-    ids: Annotated[
-        list[str], typer.Argument(metavar="ID...", help="The jobs, as for `raftq job show`.")
-    ],
+    ids: Annotated[list[str], typer.Argument(metavar="ID...", help="The jobs, as for `raftq job show`.")],
     queue: QueueOption = None,
     wait: Annotated[
         str | None,
         typer.Option(
-            "--wait",
-            metavar="DURATION",
-            help="Wait this long for the jobs to stop, and exit with 1 if one has not.",
+            "--wait", metavar="DURATION", help="Wait this long for the jobs to stop, and exit with 1 if one has not."
         ),
     ] = None,
     servers: ServerOptions = DEFAULT_SERVERS,

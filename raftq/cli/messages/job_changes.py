@@ -9,22 +9,11 @@ import typer
 
 from raftq.base.text.plurals import counted
 from raftq.cli.framework.connect import with_client
-from raftq.cli.framework.options import (
-    DEFAULT_SERVERS,
-    JsonOption,
-    ServerOptions,
-    choice,
-)
+from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions, choice
 from raftq.cli.framework.output import print_json, print_text, print_warning
 from raftq.cli.framework.suggestions import suggested
 from raftq.cli.messages.flow_advice import flow_fields, print_flows
-from raftq.cli.messages.job_options import (
-    DryRunOption,
-    IdsArgument,
-    QueueOption,
-    TaskOption,
-    suggest_task,
-)
+from raftq.cli.messages.job_options import DryRunOption, IdsArgument, QueueOption, TaskOption, suggest_task
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
 from raftq.jobs.calls.flows.advice import FlowAdvice, advise_on_flows
@@ -59,9 +48,7 @@ def cancel(
     ids: IdsArgument = None,
     queue: QueueOption = None,
     task: TaskOption = None,
-    state: Annotated[
-        str | None, typer.Option("--state", help="Only this state.", **choice(WAITING))
-    ] = None,
+    state: Annotated[str | None, typer.Option("--state", help="Only this state.", **choice(WAITING))] = None,
     dry_run: DryRunOption = False,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
@@ -76,9 +63,7 @@ def cancel(
     selection = _selection(ids, queue, task, state, "cancel")
     if selection is not None and task is None and state is None:
         # An empty list of ids from a script must not empty the queue.
-        raise typer.BadParameter(
-            "give --task or --state too; `raftq queue purge` discards all jobs"
-        )
+        raise typer.BadParameter("give --task or --state too; `raftq queue purge` discards all jobs")
     _change_jobs(servers, "cancel", selection or ids or [], queue, dry_run=dry_run, as_json=as_json)
 
 
@@ -163,10 +148,7 @@ def _change_jobs(
 
 
 def _run_command(
-    servers: ServerOptions,
-    chosen: JobSelection | list[str],
-    skipped: dict[str, str],
-    dead_jobs: int,
+    servers: ServerOptions, chosen: JobSelection | list[str], skipped: dict[str, str], dead_jobs: int
 ) -> str | None:
     """Return a `raftq job run` to suggest, or None if there is no reason to.
 
@@ -198,9 +180,7 @@ def _print_result(changer: RetryOrCancel, skipped: dict[str, str], new_ids: dict
     if action == "cancel" and changer.kept:
         print_text("`raftq job abort` stops a flow together with its jobs")
     if action == "cancel" and "dead" in skipped.values():
-        print_text(
-            "a dead job does not run again; `raftq dead purge` discards all those of a queue"
-        )
+        print_text("a dead job does not run again; `raftq dead purge` discards all those of a queue")
 
 
 def _summary(changer: RetryOrCancel) -> str:

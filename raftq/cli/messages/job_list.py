@@ -16,13 +16,7 @@ from raftq.base.limits import MIB
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions, choice
 from raftq.cli.framework.output import iso, print_json, print_text, print_warning
-from raftq.cli.messages.job_options import (
-    AnyQueueArgument,
-    QueueOption,
-    TaskOption,
-    chosen_queues,
-    suggest_task,
-)
+from raftq.cli.messages.job_options import AnyQueueArgument, QueueOption, TaskOption, chosen_queues, suggest_task
 from raftq.cli.messages.job_output import no_worker_text
 from raftq.cli.messages.job_rows import JobRow, RowMaker, read_arguments
 from raftq.cli.messages.job_schedules import find_schedules, print_schedules
@@ -53,15 +47,9 @@ def list_jobs(
     task: TaskOption = None,
     state: Annotated[
         str | None,
-        typer.Option(
-            "--state",
-            help="Only this state.",
-            **choice((*LISTED_STATES, *JOB_STATES_BY_MESSAGE_STATE)),
-        ),
+        typer.Option("--state", help="Only this state.", **choice((*LISTED_STATES, *JOB_STATES_BY_MESSAGE_STATE))),
     ] = None,
-    limit: Annotated[
-        int, typer.Option("--limit", "-n", min=0, help="Maximum number to show; 0 shows all.")
-    ] = 1_000,
+    limit: Annotated[int, typer.Option("--limit", "-n", min=0, help="Maximum number to show; 0 shows all.")] = 1_000,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
@@ -147,9 +135,7 @@ class _JobList:
             if self.limit is not None and len(self.jobs) > 2 * self.limit:
                 self._keep_first()
         self._keep_first()
-        self.warnings += [
-            f"the dead jobs in {each} need the receive permission" for each in scan.denied
-        ]
+        self.warnings += [f"the dead jobs in {each} need the receive permission" for each in scan.denied]
         if self.has_more:
             self.warnings.append(f"these are the first {len(self.jobs)}; --limit 0 lists all")
 
@@ -169,9 +155,7 @@ class _JobList:
         elif not self.name:
             # A job in a dead-letter queue is found through both of its queues.
             distinct = {job.id: job for job in self.jobs}
-            self.jobs = sorted(
-                distinct.values(), key=lambda job: job.state not in {"dead", "retrying"}
-            )
+            self.jobs = sorted(distinct.values(), key=lambda job: job.state not in {"dead", "retrying"})
         if self.limit is not None and len(self.jobs) > self.limit:
             self.has_more = True
             del self.jobs[self.limit :]
@@ -188,9 +172,7 @@ class _JobList:
         selection = JobSelection(queue.name, self.task, (self.state,) if self.state else STATES)
         listing = JobListing(max_bytes=_PAGE_BYTES, foreign_max=self._foreign_max)
         unordered_max = min(self.limit or _UNORDERED_MAX, _UNORDERED_MAX)
-        legs = await scan.legs(
-            queue.name, selection.states, stats=queue, unordered_max=unordered_max
-        )
+        legs = await scan.legs(queue.name, selection.states, stats=queue, unordered_max=unordered_max)
         rows: dict[JobId, JobRow] = {}  # A job that changes its state can be on two pages.
         while True:
             await scan.fill(listing, legs, selection, self.limit and self.limit - len(rows))
@@ -223,9 +205,7 @@ class _JobList:
         elif not search.is_complete:
             self._warn_of_foreign(queue.name)
         if search.unknown:
-            self.warnings.append(
-                f"{queue.name} does not know the outcome of {search.unknown} of its jobs"
-            )
+            self.warnings.append(f"{queue.name} does not know the outcome of {search.unknown} of its jobs")
         return search.seen_tasks
 
     def _warn_of_foreign(self, queue: str) -> None:
@@ -239,13 +219,9 @@ class _JobList:
         Raises: AccessDenied if none could.
         """
         if unreadable and not readable:
-            raise AccessDenied(
-                "no message can be decrypted or decoded; give the queue's key with encryption_keys"
-            )
+            raise AccessDenied("no message can be decrypted or decoded; give the queue's key with encryption_keys")
         if unreadable:
-            self.warnings.append(
-                f"{unreadable} of the messages cannot be decrypted or decoded in {queue}"
-            )
+            self.warnings.append(f"{unreadable} of the messages cannot be decrypted or decoded in {queue}")
 
 
 def _print_search_range(found: SuccessList[JobRow], shown: list[JobRow], *, as_json: bool) -> None:

@@ -15,28 +15,19 @@ from raftq.jobs.calls.job_queues import may_have_jobs
 _SIMILARITY_MIN: Final = 0.9
 """It is high, because the tasks of one module share much of their names."""
 
-IdsArgument = Annotated[
-    list[str] | None, typer.Argument(metavar="[ID]...", help="The jobs, as for `raftq job show`.")
-]
+IdsArgument = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="The jobs, as for `raftq job show`.")]
 AnyQueueArgument = Annotated[
     str | None,
-    typer.Argument(
-        metavar="[QUEUE]", help="The queue's name. The default is all that you may receive from."
-    ),
+    typer.Argument(metavar="[QUEUE]", help="The queue's name. The default is all that you may receive from."),
 ]
 QueueOption = Annotated[
-    str | None,
-    typer.Option("--queue", "-q", help="The queue's name, with the application's prefix."),
+    str | None, typer.Option("--queue", "-q", help="The queue's name, with the application's prefix.")
 ]
-TaskOption = Annotated[
-    str | None, typer.Option("--task", help="Only this task, by its full name, like shop.charge.")
-]
+TaskOption = Annotated[str | None, typer.Option("--task", help="Only this task, by its full name, like shop.charge.")]
 DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Count the jobs and change nothing.")]
 
 
-async def chosen_queues(
-    client: AsyncClient, name: str | None, warnings: list[str]
-) -> list[QueueStats]:
+async def chosen_queues(client: AsyncClient, name: str | None, warnings: list[str]) -> list[QueueStats]:
     """Return the named queue, or else all queues whose jobs can be read. Those left out are added to `warnings`.
 
     Raises: RaftqError.

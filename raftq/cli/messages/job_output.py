@@ -7,11 +7,7 @@ from raftq.jobs.calls.decoding import TOO_LARGE
 from raftq.jobs.calls.flow_queues import holds_flows
 from raftq.jobs.calls.job_queues import NO_WORKER_FOR_FLOWS
 from raftq.jobs.calls.reading import with_all_arguments
-from raftq.jobs.calls.seen import (
-    SeenJob,
-    argument_names,
-    is_printable,
-)
+from raftq.jobs.calls.seen import SeenJob, argument_names, is_printable
 
 _CELL_LENGTH: Final = 100
 
@@ -28,11 +24,7 @@ def no_worker_text(queue: str) -> str:
 
 def arguments_map(job: SeenJob) -> dict[str, Any]:
     call = with_all_arguments(job.call, job.held.message.body)
-    return {
-        "args": strict_json(call.args),
-        "kwargs": strict_json(call.kwargs),
-        "argument_names": argument_names(call),
-    }
+    return {"args": strict_json(call.args), "kwargs": strict_json(call.kwargs), "argument_names": argument_names(call)}
 
 
 def job_map(job: SeenJob, arguments: dict[str, Any] | None = None) -> dict[str, Any]:

@@ -68,11 +68,7 @@ async def read_arguments(finder: JobFinder, row: JobRow) -> dict[str, Any] | Non
 def _line_of(job: SeenJob) -> str:
     """Return a job's line. A table would fold the ids on a terminal, so that they could not be copied."""
     # Its sender chose the last part of the id, and users paste it into commands.
-    parts = [
-        quoted(str(job.id)),
-        f"{job.state:9}",
-        f"{job.call.task}({shortened(listed_arguments(job))})",
-    ]
+    parts = [quoted(str(job.id)), f"{job.state:9}", f"{job.call.task}({shortened(listed_arguments(job))})"]
     if job.due:
         parts.append(f"due {iso(job.due)}")
     if job.state == "succeeded":

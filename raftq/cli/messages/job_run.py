@@ -13,13 +13,7 @@ from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptio
 from raftq.cli.framework.output import print_json, print_text, print_warning
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.suggestions import suggested
-from raftq.cli.messages.job_options import (
-    DryRunOption,
-    IdsArgument,
-    QueueOption,
-    TaskOption,
-    suggest_task,
-)
+from raftq.cli.messages.job_options import DryRunOption, IdsArgument, QueueOption, TaskOption, suggest_task
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
 from raftq.jobs.calls.resolving import find_job

@@ -19,9 +19,7 @@ from raftq.jobs.calls.schedules import NO_WORKER, REMOVED, UNKNOWN, ScheduleSear
 
 
 def schedules(
-    name: AnyQueueArgument = None,
-    servers: ServerOptions = DEFAULT_SERVERS,
-    as_json: JsonOption = False,
+    name: AnyQueueArgument = None, servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False
 ) -> None:
     """Show each scheduled task's last tick with its outcome, and its next tick.
 
@@ -47,9 +45,7 @@ def schedules(
         print_warning(text, as_json=as_json)
 
 
-async def find_schedules(
-    client: AsyncClient, queues: list[QueueStats], warnings: list[str]
-) -> list[SeenSchedule]:
+async def find_schedules(client: AsyncClient, queues: list[QueueStats], warnings: list[str]) -> list[SeenSchedule]:
     """Return the schedules of these queues, and add to `warnings`. Raises: RaftqError."""
     summaries = await client.list_queues()
     if is_possibly_incomplete(summaries) and POSSIBLY_INCOMPLETE not in warnings:
@@ -57,9 +53,7 @@ async def find_schedules(
     takes_ticks = {each.name for each in summaries if each.config.get("dedup_window_us")}
     search = ScheduleSearch(client)
     await search.read_notes({each.name: each for each in queues}, summaries)
-    await search.read_newest_ticks(
-        each.name for each in queues if each.published and each.name in takes_ticks
-    )
+    await search.read_newest_ticks(each.name for each in queues if each.published and each.name in takes_ticks)
     warnings += search.problems
     return search.schedules
 
@@ -68,9 +62,7 @@ def print_schedules(found: list[SeenSchedule]) -> None:
     for schedule in found:
         note = schedule.note
         task = "" if note.task == note.name else f" of {note.task}"
-        print_text(
-            f"schedule {note.name}{task} in {note.queue}: {schedule.timing_text or 'unknown times'}"
-        )
+        print_text(f"schedule {note.name}{task} in {note.queue}: {schedule.timing_text or 'unknown times'}")
         print_text(f"  last tick: {_last_text(schedule)}")
         print_text(f"  next tick: {_next_text(schedule)}")
 

@@ -13,17 +13,11 @@ import typer
 
 from raftq.base.text.commands import quoted, raftq_command
 from raftq.cli.framework.connect import with_client
-from raftq.cli.framework.options import (
-    DEFAULT_SERVERS,
-    JsonOption,
-    ServerOptions,
-)
+from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.output import iso, print_json, print_text, print_warning
 from raftq.cli.framework.suggestions import suggested
 from raftq.cli.framework.tables import print_table
-from raftq.cli.messages.job_options import (
-    QueueOption,
-)
+from raftq.cli.messages.job_options import QueueOption
 from raftq.cli.messages.job_output import job_map, shortened, strict_json
 from raftq.client.client import AsyncClient
 from raftq.jobs.calls.finding import JobDetails
@@ -34,12 +28,7 @@ from raftq.jobs.calls.job_queues import NO_WORKER_FOR_FLOWS
 from raftq.jobs.calls.progress import Progress
 from raftq.jobs.calls.reading import with_all_arguments
 from raftq.jobs.calls.resolving import find_job
-from raftq.jobs.calls.seen import (
-    argument_names,
-    arguments_text,
-    labeled_arguments,
-    value_text,
-)
+from raftq.jobs.calls.seen import argument_names, arguments_text, labeled_arguments, value_text
 from raftq.jobs.calls.situation import JobSituation, read_situation
 
 _SAME_TIME_SECONDS: Final = 5
@@ -50,8 +39,7 @@ def show(
     job_id: Annotated[
         str,
         typer.Argument(
-            metavar="ID",
-            help="The id of a job or of a Django task's result. With --queue, any name of a message.",
+            metavar="ID", help="The id of a job or of a Django task's result. With --queue, any name of a message."
         ),
     ],
     queue: QueueOption = None,
@@ -100,9 +88,7 @@ def _progress_map(progress: Progress) -> dict[str, Any]:
 def _named_arguments(found: JobDetails) -> dict[str, str]:
     if found.call is None or not argument_names(found.call):
         return {}
-    return {
-        f"  {name}": shortened(value_text(value)) for name, value in labeled_arguments(found.call)
-    }
+    return {f"  {name}": shortened(value_text(value)) for name, value in labeled_arguments(found.call)}
 
 
 def _next_attempt_text(due: float | None) -> str:
@@ -189,8 +175,7 @@ def _print_job(found: JobDetails, situation: JobSituation, servers: ServerOption
     if job is not None and job.detail.attempts:
         print_text("")
         rows = [
-            (number, iso(each.handed_out_at), outcome, each.error)
-            for number, outcome, each in job.numbered_attempts()
+            (number, iso(each.handed_out_at), outcome, each.error) for number, outcome, each in job.numbered_attempts()
         ]
         print_table(("attempt", "started", "outcome", "error"), rows)
     elif job is not None and found.state in {"succeeded", "dead"} and situation.flow is None:

@@ -44,34 +44,23 @@ RECEIVE_MESSAGES = 1_000
 """The most messages per request, so that printed messages are acknowledged promptly."""
 
 CursorOption = Annotated[
-    str | None,
-    typer.Option(
-        help="Resume from this named cursor. A new cursor begins at --start.", metavar="NAME"
-    ),
+    str | None, typer.Option(help="Resume from this named cursor. A new cursor begins at --start.", metavar="NAME")
 ]
 
 
 def receive(
     queue: QueueArgument,
-    max_messages: Annotated[
-        int, typer.Option("--max", "-n", min=1, help="Stop after this many messages.")
-    ] = 1,
+    max_messages: Annotated[int, typer.Option("--max", "-n", min=1, help="Stop after this many messages.")] = 1,
     wait: Annotated[
-        float,
-        typer.Option("--wait", "-w", **DURATION, help="How long to wait when there is no message."),
+        float, typer.Option("--wait", "-w", **DURATION, help="How long to wait when there is no message.")
     ] = 0.0,
     subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
     filters: FilterOption = None,
     acknowledge: Annotated[
-        bool,
-        typer.Option(
-            "--ack/--no-ack",
-            help="Acknowledge printed messages. Otherwise they are requeued at once.",
-        ),
+        bool, typer.Option("--ack/--no-ack", help="Acknowledge printed messages. Otherwise they are requeued at once.")
     ] = True,
     visibility_timeout: Annotated[
-        float | None,
-        typer.Option(**DURATION, help="Time until an unacknowledged message is redelivered."),
+        float | None, typer.Option(**DURATION, help="Time until an unacknowledged message is redelivered.")
     ] = None,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
@@ -153,8 +142,7 @@ async def _prepare_subscription(
 def tail(
     queue: QueueArgument,
     partition: Annotated[
-        int | None,
-        typer.Option("--partition", "-p", min=0, help="Only this partition.  [default: all]"),
+        int | None, typer.Option("--partition", "-p", min=0, help="Only this partition.  [default: all]")
     ] = None,
     start: Annotated[
         str | None,
@@ -164,23 +152,14 @@ def tail(
             "[default: latest; with --key, earliest]",
         ),
     ] = None,
-    key: Annotated[
-        str | None,
-        typer.Option("--key", "-k", help="Only this key, in a queue with --index-keys."),
-    ] = None,
+    key: Annotated[str | None, typer.Option("--key", "-k", help="Only this key, in a queue with --index-keys.")] = None,
     cursor: CursorOption = None,
-    follow: Annotated[
-        bool, typer.Option("--follow/--no-follow", help="Wait for new messages.")
-    ] = True,
+    follow: Annotated[bool, typer.Option("--follow/--no-follow", help="Wait for new messages.")] = True,
     skip_duplicates: Annotated[
         bool, typer.Option("--skip-duplicates", help="Leave out what deduplication dropped.")
     ] = False,
-    reconnect: Annotated[
-        bool, typer.Option("--reconnect", help="Wait through an outage instead of failing.")
-    ] = False,
-    max_messages: Annotated[
-        int, typer.Option("--max", "-n", min=0, help="Stop after this many; 0: no limit.")
-    ] = 0,
+    reconnect: Annotated[bool, typer.Option("--reconnect", help="Wait through an outage instead of failing.")] = False,
+    max_messages: Annotated[int, typer.Option("--max", "-n", min=0, help="Stop after this many; 0: no limit.")] = 0,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
@@ -222,9 +201,7 @@ def tail(
             skip_duplicates=skip_duplicates,
             reconnect=reconnect,
         )
-        await _print_all(
-            await reader.open(), max_messages, commits=cursor is not None, as_json=as_json
-        )
+        await _print_all(await reader.open(), max_messages, commits=cursor is not None, as_json=as_json)
 
     with_client(servers, work)
 

@@ -16,14 +16,7 @@ from raftq.base.env.clock import RealClock
 from raftq.base.text.parsing import parse_timestamp
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import optional, takes
-from raftq.cli.framework.options import (
-    DEFAULT_SERVERS,
-    DURATION,
-    FILE,
-    JsonOption,
-    QueueArgument,
-    ServerOptions,
-)
+from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, FILE, JsonOption, QueueArgument, ServerOptions
 from raftq.cli.framework.output import print_note, print_warning, printing_client_warnings
 from raftq.cli.messages.send_input import InputChunk, read_lines, read_messages, read_whole
 from raftq.cli.messages.send_json import MessageParser
@@ -34,25 +27,12 @@ from raftq.client.producing.encoding import checked_headers, checked_key
 from raftq.errors import InvalidArgument
 
 OPTIONS: Final[dict[str, Any]] = {
-    "key": optional(
-        str, "", "Messages with the same key go to the same partition, in order.", "--key", "-k"
-    ),
-    "header": optional(
-        list[str], "", "A message header. Repeatable.", "--header", "-H", metavar="NAME=VALUE"
-    ),
+    "key": optional(str, "", "Messages with the same key go to the same partition, in order.", "--key", "-k"),
+    "header": optional(list[str], "", "A message header. Repeatable.", "--header", "-H", metavar="NAME=VALUE"),
     "delay": optional(float, "", "Seconds until delivery.", **DURATION),
-    "at": optional(
-        str, "", "Delivery time: ISO 8601 (UTC), or seconds since 1970.", metavar="TIME"
-    ),
-    "ttl": optional(
-        float,
-        "",
-        "Seconds until the message expires, unless it is settled.",
-        **DURATION,
-    ),
-    "priority": optional(
-        int, "", "Higher values are delivered first. Needs a queue with --priorities.", min=0
-    ),
+    "at": optional(str, "", "Delivery time: ISO 8601 (UTC), or seconds since 1970.", metavar="TIME"),
+    "ttl": optional(float, "", "Seconds until the message expires, unless it is settled.", **DURATION),
+    "priority": optional(int, "", "Higher values are delivered first. Needs a queue with --priorities.", min=0),
     "dedup_id": optional(
         str,
         "",
@@ -62,9 +42,7 @@ OPTIONS: Final[dict[str, Any]] = {
     ),
 }
 
-LinesOption = Annotated[
-    bool, typer.Option("--lines", help="With --file, send one message per line.")
-]
+LinesOption = Annotated[bool, typer.Option("--lines", help="With --file, send one message per line.")]
 FromJsonOption = Annotated[
     bool,
     typer.Option(
@@ -76,10 +54,7 @@ FromJsonOption = Annotated[
     ),
 ]
 SkipEmptyOption = Annotated[
-    bool,
-    typer.Option(
-        "--skip-empty", help="Skip empty lines. By default each is sent as an empty message."
-    ),
+    bool, typer.Option("--skip-empty", help="Skip empty lines. By default each is sent as an empty message.")
 ]
 RawOption = Annotated[
     bool,
@@ -107,15 +82,11 @@ def send(
     bodies: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="[BODY]...",
-            help="Message bodies. By default they are read from --file or standard input.",
+            metavar="[BODY]...", help="Message bodies. By default they are read from --file or standard input."
         ),
     ] = None,
     file: Annotated[
-        Path | None,
-        typer.Option(
-            "--file", "-f", **FILE, help="Send this file as one message; - is standard input."
-        ),
+        Path | None, typer.Option("--file", "-f", **FILE, help="Send this file as one message; - is standard input.")
     ] = None,
     lines: LinesOption = False,
     from_json: FromJsonOption = False,
@@ -149,10 +120,7 @@ def send(
     first_line = start_line or 1
     dedup_id, shared = options.pop("dedup_id"), _shared(**options)
     progress = SendProgress(
-        queue,
-        first_line=first_line if is_lines else None,
-        as_json=as_json,
-        has_ids=dedup_id is not None,
+        queue, first_line=first_line if is_lines else None, as_json=as_json, has_ids=dedup_id is not None
     )
 
     async def work(client: AsyncClient, chunks: AsyncIterator[InputChunk]) -> None:
@@ -183,9 +151,7 @@ def send(
         progress.print_cancel_hint()
 
 
-def _check_input(
-    bodies: list[str] | None, file: Path | None, *, lines: bool, from_json: bool, raw: bool
-) -> None:
+def _check_input(bodies: list[str] | None, file: Path | None, *, lines: bool, from_json: bool, raw: bool) -> None:
     if bodies and file is not None:
         raise typer.BadParameter("give bodies or --file, not both")
     if from_json and (bodies or raw):
@@ -194,9 +160,7 @@ def _check_input(
         raise typer.BadParameter("--lines goes with --file or standard input")
 
 
-def _shared(
-    *, key: str | None, header: list[str] | None, at: str | None, **others: Any
-) -> dict[str, Any]:
+def _shared(*, key: str | None, header: list[str] | None, at: str | None, **others: Any) -> dict[str, Any]:
     """Return the options that apply to all messages. They are checked here, so that no error blames an input
     line.
 
@@ -230,9 +194,7 @@ def _open(file: Path | None) -> AbstractContextManager[Any]:
         ) from error
 
 
-async def _whole_messages(
-    arguments: list[str] | None, stream: Any, *, skip_empty: bool
-) -> AsyncIterator[InputChunk]:
+async def _whole_messages(arguments: list[str] | None, stream: Any, *, skip_empty: bool) -> AsyncIterator[InputChunk]:
     """The arguments, or else the whole stream as one message."""
     if arguments:
         bodies = [each.encode("utf-8", "surrogateescape") for each in arguments]

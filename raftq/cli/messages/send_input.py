@@ -82,9 +82,7 @@ async def read_lines(
         ordinal += len(lines)
 
 
-async def read_messages(
-    stream: Any, parser: MessageParser, *, first_line: int = 1
-) -> AsyncIterator[InputChunk]:
+async def read_messages(stream: Any, parser: MessageParser, *, first_line: int = 1) -> AsyncIterator[InputChunk]:
     """Like `read_lines`, for messages as JSON. Blank lines are skipped."""
 
     def has_text(line: bytes) -> bytes:
@@ -102,9 +100,7 @@ async def read_messages(
         yield chunk._replace(messages=messages)
 
 
-async def _split(
-    stream: Any, *, raw: bool, first_line: int, limit: int
-) -> AsyncIterator[list[bytes]]:
+async def _split(stream: Any, *, raw: bool, first_line: int, limit: int) -> AsyncIterator[list[bytes]]:
     """Split a stream into lines, which end in LF or CRLF, or in CR if the input has no LF at all.
 
     With `raw` only LF ends a line, and nothing is converted.
@@ -140,9 +136,7 @@ async def _as_utf8(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     encoding = detect_encoding(start)
     if encoding is None or start.startswith(codecs.BOM_UTF8):
         if _UNMARKED_UTF16.match(start):
-            raise InvalidArgument(
-                f"the input looks like UTF-16 without a byte order mark; {_RAW_ADVICE}"
-            )
+            raise InvalidArgument(f"the input looks like UTF-16 without a byte order mark; {_RAW_ADVICE}")
         yield start.removeprefix(codecs.BOM_UTF8)
         async for chunk in chunks:
             yield chunk
@@ -156,9 +150,7 @@ async def _as_utf8(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
                 yield text
         decoder.decode(b"", final=True)
     except UnicodeError as error:
-        raise InvalidArgument(
-            f"the input starts like {encoding} but is not valid {encoding}; {_RAW_ADVICE}"
-        ) from error
+        raise InvalidArgument(f"the input starts like {encoding} but is not valid {encoding}; {_RAW_ADVICE}") from error
 
 
 def _decode(decoder: codecs.IncrementalDecoder, chunk: bytes) -> Iterator[bytes]:

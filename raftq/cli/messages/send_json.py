@@ -17,11 +17,7 @@ WARNINGS_MAX: Final = 20
 
 _OPTIONS: Final = ("delay", "deliver_at", "ttl", "priority", "dedup_id", "timestamp", "acks")
 _FIELDS: Final = ("body", "body_base64", "key", "key_base64", "headers", *_OPTIONS)
-_NAMES: Final = {
-    **{name.replace("_", ""): name for name in _FIELDS},
-    "at": "deliver_at",
-    "header": "headers",
-}
+_NAMES: Final = {**{name.replace("_", ""): name for name in _FIELDS}, "at": "deliver_at", "header": "headers"}
 _POSITION: Final = ("queue", "partition", "offset", "timestamp", "delivery_count", "duplicate")
 _RECEIVED: Final = frozenset({*_POSITION, "reason", "error", "died_at", "history"})
 """What `receive`, `tail` and `dead peek` write about the stored copy of a message."""
@@ -136,14 +132,10 @@ def _message(line: bytes, fields: dict[str, tuple[str, Any]]) -> JsonMessage:
 
     body = content("body", (_JsonObject, list), "a string, an object or an array")
     if body is None:
-        raise ValueError(
-            "its body is missing or null; to send each line as it is, leave out --from-json"
-        )
+        raise ValueError("its body is missing or null; to send each line as it is, leave out --from-json")
     key = content("key", (int, float), "a string or a number")
     headers = _headers(fields["headers"][1]) if "headers" in fields else {}
-    options = {
-        name: _option(name, value) for name, (_, value) in fields.items() if name in _OPTIONS
-    }
+    options = {name: _option(name, value) for name, (_, value) in fields.items() if name in _OPTIONS}
     if "dedup_id" in options:
         options["dedup_id"] = content("dedup_id", (int, float), "a string or a number")
     return JsonMessage(body, key, headers, options)

@@ -96,10 +96,7 @@ class SendProgress:
     def _how_to_resume(self, error: RaftqError) -> str:
         line = self.next_line
         first = "correct that line and " if isinstance(error, _BAD_MESSAGE) else ""
-        text = (
-            f"everything before line {line} was sent: "
-            f"{first}repeat the command with --start-line {line}"
-        )
+        text = f"everything before line {line} was sent: {first}repeat the command with --start-line {line}"
         if self._stored_later and not self._has_ids:
             text += f", after removing the later lines that were sent too ({_ranges(self._stored_later)})"
         return text
@@ -222,9 +219,7 @@ class InputSender:
         if start < len(messages):
             yield start, len(messages)
 
-    async def _send_all(
-        self, bodies: list[bytes], numbers: Sequence[int], shared: dict[str, Any]
-    ) -> None:
+    async def _send_all(self, bodies: list[bytes], numbers: Sequence[int], shared: dict[str, Any]) -> None:
         """Send plain bodies in one call. This is the fast path, which builds no receipt for each message."""
         try:
             receipts = await self._client.send_many(self._progress.queue, bodies, **shared)

@@ -14,12 +14,7 @@ from raftq.base.env.service_output import buffer_output
 from raftq.base.env.signals import survive_hangup
 from raftq.base.filters.text import parse_filter_flags
 from raftq.base.journal import prioritize_unhandled
-from raftq.cli.framework.connect import (
-    advised,
-    client_options,
-    cluster_logins,
-    note_default_cluster,
-)
+from raftq.cli.framework.connect import advised, client_options, cluster_logins, note_default_cluster
 from raftq.cli.framework.ignored import is_on_command_line
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
@@ -61,14 +56,11 @@ QueueOption = Annotated[
         "--queue",
         "-q",
         help=(
-            "The queue to consume. For several, repeat it or use commas. With --app, "
-            "the default is those of all tasks."
+            "The queue to consume. For several, repeat it or use commas. With --app, the default is those of all tasks."
         ),
     ),
 ]
-BurstOption = Annotated[
-    bool, typer.Option("--burst", help="Exit once nothing in the queues is ready or running.")
-]
+BurstOption = Annotated[bool, typer.Option("--burst", help="Exit once nothing in the queues is ready or running.")]
 CheckOption = Annotated[
     bool,
     typer.Option(
@@ -76,56 +68,34 @@ CheckOption = Annotated[
         help="With --app: only tell whether the code fits the cluster and its waiting jobs. Exit status 1 if not.",
     ),
 ]
-ReloadOption = Annotated[
-    bool, typer.Option("--reload", help="For development: restart when a Python file changes.")
-]
+ReloadOption = Annotated[bool, typer.Option("--reload", help="For development: restart when a Python file changes.")]
 ProcessesOption = Annotated[
     int | None,
-    typer.Option(
-        help="Run the handlers in this many child processes, and restart those that die. Default: none."
-    ),
+    typer.Option(help="Run the handlers in this many child processes, and restart those that die. Default: none."),
 ]
-MaxTasksOption = Annotated[
-    int | None,
-    typer.Option(help="With --processes: replace a process after this many jobs."),
-]
+MaxTasksOption = Annotated[int | None, typer.Option(help="With --processes: replace a process after this many jobs.")]
 MaxMemoryOption = Annotated[
     int | None,
-    typer.Option(
-        help="With --processes: replace a process that uses more memory after a job, such as 500MB.",
-        **SIZE,
-    ),
+    typer.Option(help="With --processes: replace a process that uses more memory after a job, such as 500MB.", **SIZE),
 ]
 ConcurrencyOption = Annotated[
-    int,
-    typer.Option(
-        "--concurrency", "-c", help="Handlers that run at once in each process (1 to 1000)."
-    ),
+    int, typer.Option("--concurrency", "-c", help="Handlers that run at once in each process (1 to 1000).")
 ]
 BackoffOption = Annotated[
     float | None,
-    typer.Option(
-        help="Delay before the first retry; it doubles. Default: the queue's backoff, or 1s.",
-        **DURATION,
-    ),
+    typer.Option(help="Delay before the first retry; it doubles. Default: the queue's backoff, or 1s.", **DURATION),
 ]
 MaxBackoffOption = Annotated[float, typer.Option(help="Longest delay before a retry.", **DURATION)]
-ShutdownOption = Annotated[
-    float, typer.Option(help="Time that running handlers get after SIGTERM.", **DURATION)
-]
+ShutdownOption = Annotated[float, typer.Option(help="Time that running handlers get after SIGTERM.", **DURATION)]
 HandlingOption = Annotated[
     float | None,
     typer.Option(
-        help="Nack a message whose handler takes longer; with --processes, kill it. Default: the queue's.",
-        **DURATION,
+        help="Nack a message whose handler takes longer; with --processes, kill it. Default: the queue's.", **DURATION
     ),
 ]
 VisibilityOption = Annotated[
     float | None,
-    typer.Option(
-        help="Time until an unreachable worker's messages are redelivered. Default: the queue's.",
-        **DURATION,
-    ),
+    typer.Option(help="Time until an unreachable worker's messages are redelivered. Default: the queue's.", **DURATION),
 ]
 PrefetchOption = Annotated[
     int | None,
@@ -134,8 +104,7 @@ PrefetchOption = Annotated[
     ),
 ]
 FederationOption = Annotated[
-    bool,
-    typer.Option("--federation", help="Consume from the federation whose home cluster is --url."),
+    bool, typer.Option("--federation", help="Consume from the federation whose home cluster is --url.")
 ]
 MiddlewareOption = Annotated[
     list[str] | None,
@@ -148,12 +117,10 @@ MiddlewareOption = Annotated[
     ),
 ]
 OnStartOption = Annotated[
-    str | None,
-    typer.Option(metavar="MODULE:NAME", help="Call this in each process before its first handler."),
+    str | None, typer.Option(metavar="MODULE:NAME", help="Call this in each process before its first handler.")
 ]
 OnStopOption = Annotated[
-    str | None,
-    typer.Option(metavar="MODULE:NAME", help="Call this in each process after its last handler."),
+    str | None, typer.Option(metavar="MODULE:NAME", help="Call this in each process after its last handler.")
 ]
 ScheduleOption = Annotated[
     list[str] | None,
@@ -167,12 +134,10 @@ ScheduleOption = Annotated[
     ),
 ]
 LogJsonOption = Annotated[
-    bool,
-    typer.Option("--log-json", help="Log JSON lines, unless the application configures logging."),
+    bool, typer.Option("--log-json", help="Log JSON lines, unless the application configures logging.")
 ]
 AdminOption = Annotated[
-    str | None,
-    typer.Option(metavar="HOST:PORT", help="Serve /health and /metrics here. Off by default."),
+    str | None, typer.Option(metavar="HOST:PORT", help="Serve /health and /metrics here. Off by default.")
 ]
 
 
@@ -300,9 +265,7 @@ def _prepare_output(*, log_json: bool) -> None:
         choose_json()
 
 
-def _check_work(
-    handler: str | None, app: str | None, queues: list[str], *, check: bool, reload: bool
-) -> None:
+def _check_work(handler: str | None, app: str | None, queues: list[str], *, check: bool, reload: bool) -> None:
     """Check that the options name either a function and its queues, or an application.
 
     Raises: typer.BadParameter.
@@ -314,9 +277,7 @@ def _check_work(
     if (handler is None) == (app is None):
         raise typer.BadParameter("give either MODULE:FUNCTION and --queue, or --app MODULE:NAME")
     if app is None and not queues:
-        raise typer.BadParameter(
-            "a function needs the option '--queue'; for the tasks of a raftq.jobs.Jobs, use --app"
-        )
+        raise typer.BadParameter("a function needs the option '--queue'; for the tasks of a raftq.jobs.Jobs, use --app")
 
 
 def _load_app(name: str, servers: ServerOptions, context: typer.Context) -> Any:
@@ -330,9 +291,7 @@ def _load_app(name: str, servers: ServerOptions, context: typer.Context) -> Any:
 
     given, _, attribute = name.rpartition(":") if ":" in name else (name, "", "")
     if not given.strip():
-        raise typer.BadParameter(
-            f"--app is MODULE or MODULE:NAME, such as tasks:jobs, not {name!r}"
-        )
+        raise typer.BadParameter(f"--app is MODULE or MODULE:NAME, such as tasks:jobs, not {name!r}")
     module = _as_imported(given.strip())
     jobs: Any = NamedHandler(module, attribute.strip() or _only_app(module, Jobs)).load()
     if not isinstance(jobs, Jobs):
@@ -352,9 +311,7 @@ def _only_app(module: str, kind: type) -> str:
     members = vars(import_named(module)).items()
     names = [*{id(each): name for name, each in members if issubclass(type(each), kind)}.values()]
     if not names:
-        raise InvalidArgument(
-            f"the module {module!r} has no raftq.jobs.Jobs; give --app the one with `jobs = Jobs()`"
-        )
+        raise InvalidArgument(f"the module {module!r} has no raftq.jobs.Jobs; give --app the one with `jobs = Jobs()`")
     if len(names) > 1:
         choices = " or ".join(f"--app {module}:{name}" for name in names)
         raise InvalidArgument(f"the module {module!r} has several Jobs; use {choices}")

@@ -70,10 +70,7 @@ app.command()(standby.promote)
 @app.command()
 @takes(CREATE_FLAGS)  # Declares these flags in place of `**options`.
 def create(
-    name: QueueArgument,
-    servers: ServerOptions = DEFAULT_SERVERS,
-    as_json: JsonOption = False,
-    **options: Any,
+    name: QueueArgument, servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False, **options: Any
 ) -> None:
     """Create a queue. This succeeds if it already exists with the same configuration.
 
@@ -101,10 +98,7 @@ def create(
 @app.command()
 @takes(UPDATE_FLAGS)
 def update(
-    name: QueueArgument,
-    servers: ServerOptions = DEFAULT_SERVERS,
-    as_json: JsonOption = False,
-    **options: Any,
+    name: QueueArgument, servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False, **options: Any
 ) -> None:
     """Change the given options of a queue and keep the others.
 
@@ -121,10 +115,7 @@ def update(
 
 
 @app.command("list")
-def list_queues(
-    servers: ServerOptions = DEFAULT_SERVERS,
-    as_json: JsonOption = False,
-) -> None:
+def list_queues(servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False) -> None:
     """List queues with their depths. With --json, one line per queue.
 
     The depth counts the unacknowledged messages of the subscription that is furthest behind. If a
@@ -177,10 +168,7 @@ def describe(
     raftq queue describe orders --json | jq .depth
     ```
     """
-    found = with_client(
-        servers,
-        lambda client: client.describe_queue(name, subscription=subscription),
-    )
+    found = with_client(servers, lambda client: client.describe_queue(name, subscription=subscription))
     if as_json:
         print_json(description_map(found))
         return
@@ -192,9 +180,7 @@ def describe(
             "it serves no client until `raftq queue promote`"
         )
     if found.config.get("paused"):
-        print_text(
-            f"{found.name} is paused; to deliver again: {queue_command('resume', found.name)}"
-        )
+        print_text(f"{found.name} is paused; to deliver again: {queue_command('resume', found.name)}")
     _show_counts(found)
     if target := found.config.get("dead_letter_queue"):
         print_text(f"  forwarded dead letters are counted in `{queue_command('describe', target)}`")
@@ -208,8 +194,7 @@ def describe(
     if found.key_count is not None:
         most_keys = max(partition.keys or 0 for partition in found.partitions)
         print_text(
-            f"  {counted(found.key_count, 'key')}; the fullest partition has {most_keys}, "
-            f"and takes {MAX_INDEXED_KEYS}"
+            f"  {counted(found.key_count, 'key')}; the fullest partition has {most_keys}, and takes {MAX_INDEXED_KEYS}"
         )
     if found.open_partitions < len(found.partitions):
         print_text(f"  messages without a key go to {found.open_partitions} of its partitions now")
@@ -226,10 +211,7 @@ def describe(
             print_text(f"  {_setting(option, value)}")
     print_table(
         ("partition", "group", "leader", "truncated below", "first offset", "next offset"),
-        [
-            (p.partition, p.group, p.leader, p.released, p.first_offset, p.next_offset)
-            for p in found.partitions
-        ],
+        [(p.partition, p.group, p.leader, p.released, p.first_offset, p.next_offset) for p in found.partitions],
     )
 
 
@@ -340,8 +322,7 @@ def delete(
     force: Annotated[
         bool,
         typer.Option(
-            "--force",
-            help="Delete it even if it holds messages. They go to its dead-letter queue, or are lost.",
+            "--force", help="Delete it even if it holds messages. They go to its dead-letter queue, or are lost."
         ),
     ] = False,
     yes: YesOption = False,
@@ -368,8 +349,7 @@ def delete(
             if not (backlogs := deletion.backlogs(await client.describe_queue(name))):
                 raise QueueNotEmpty(f"{error}: {forced}") from error
             raise QueueNotEmpty(
-                f"queue {name!r} still holds messages: {backlogs}; receive or purge them, or delete it "
-                f"anyway: {forced}"
+                f"queue {name!r} still holds messages: {backlogs}; receive or purge them, or delete it anyway: {forced}"
             ) from error
 
     with_client(servers, work)
@@ -389,9 +369,7 @@ def purge(
     raftq queue purge orders
     ```
     """
-    purged = with_client(
-        servers, lambda client: client.purge_queue(name, subscription=subscription)
-    )
+    purged = with_client(servers, lambda client: client.purge_queue(name, subscription=subscription))
     text = f"purged {counted(purged, 'message')} of {name}"
     print_result(as_json, text, name=name, subscription=subscription, purged=purged)
 
@@ -401,9 +379,7 @@ def trim(
     name: QueueArgument,
     before: Annotated[int, typer.Option(min=0, help="The first offset to keep.")],
     partition: Annotated[int, typer.Option(min=0, help="The partition to trim.")] = 0,
-    force: Annotated[
-        bool, typer.Option("--force", help="Pass cursors, subscriptions and mirrors too.")
-    ] = False,
+    force: Annotated[bool, typer.Option("--force", help="Pass cursors, subscriptions and mirrors too.")] = False,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
@@ -414,9 +390,7 @@ def trim(
     ```
     """
     try:
-        with_client(
-            servers, lambda client: client.trim(name, before, partition=partition, force=force)
-        )
+        with_client(servers, lambda client: client.trim(name, before, partition=partition, force=force))
     except QueueNotEmpty as error:
         raise QueueNotEmpty(str(error).replace("force=True", "--force")) from error
     text = f"trimmed partition {partition} of {name} before offset {before}"
@@ -431,10 +405,7 @@ def delete_key(
         int | None, typer.Option(min=0, help="The first offset to keep; by default none is kept.")
     ] = None,
     dead_letters: Annotated[
-        bool,
-        typer.Option(
-            "--dead-letters", help="Also purge the key's dead letters, in every subscription."
-        ),
+        bool, typer.Option("--dead-letters", help="Also purge the key's dead letters, in every subscription.")
     ] = False,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
@@ -452,9 +423,7 @@ def delete_key(
 
     with printing_client_warnings(as_json=as_json):
         removed = with_client(servers, work)
-    print_result(
-        as_json, f"removed {counted(removed, 'message')} of {name}", name=name, removed=removed
-    )
+    print_result(as_json, f"removed {counted(removed, 'message')} of {name}", name=name, removed=removed)
 
 
 def _show_filters(found: QueueDescription) -> None:
@@ -518,9 +487,7 @@ def description_map(found: QueueDescription) -> dict[str, Any]:
                 "erased_before": partition.erased_before,
                 "erasure_blocker": partition.erasure_blocker,
                 "not_forwarded": dict(partition.not_forwarded),
-                "subscriptions": {
-                    name: _counts_map(counts) for name, counts in partition.subscriptions.items()
-                },
+                "subscriptions": {name: _counts_map(counts) for name, counts in partition.subscriptions.items()},
             }
             for partition in found.partitions
         ],
@@ -531,11 +498,7 @@ def _filters_map(found: QueueDescription) -> Mapping[str, object]:
     if not found.filters and not found.unmatched:
         return {}
     filters = {name: filter_as_json(wanted) for name, wanted in found.filters.items()}
-    return {
-        "filter": filters.get(found.subscription),
-        "filters": filters,
-        "unmatched": found.unmatched,
-    }
+    return {"filter": filters.get(found.subscription), "filters": filters, "unmatched": found.unmatched}
 
 
 def _keys_map(partition: PartitionDescription) -> Mapping[str, int | None]:

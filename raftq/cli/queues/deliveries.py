@@ -23,9 +23,7 @@ _SHOWN_MAX: Final = 60
 """The most characters of a key in the table. JSON has the whole key."""
 
 
-def pause(
-    name: QueueArgument, servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False
-) -> None:
+def pause(name: QueueArgument, servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False) -> None:
     """Stop a queue's deliveries. Sends go on, and delivered messages can still be settled.
 
     ```
@@ -37,9 +35,7 @@ def pause(
     print_result(as_json, text, name=name, paused=True)
 
 
-def resume(
-    name: QueueArgument, servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False
-) -> None:
+def resume(name: QueueArgument, servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False) -> None:
     """Let a paused queue deliver again.
 
     ```
@@ -53,9 +49,7 @@ def resume(
 def keys(
     name: QueueArgument,
     subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
-    limit: Annotated[
-        int, typer.Option(min=1, max=MAX_LISTED_KEYS, help="The most keys to show.")
-    ] = 10,
+    limit: Annotated[int, typer.Option(min=1, max=MAX_LISTED_KEYS, help="The most keys to show.")] = 10,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
@@ -66,9 +60,7 @@ def keys(
     raftq queue keys orders --limit 1 --json | jq -r .key
     ```
     """
-    found = with_client(
-        servers, lambda client: client.largest_keys(name, subscription=subscription, limit=limit)
-    )
+    found = with_client(servers, lambda client: client.largest_keys(name, subscription=subscription, limit=limit))
     if as_json:
         for each in found:
             counts = {"ready": each.ready, "in_flight": each.in_flight}

@@ -39,9 +39,7 @@ class QueueDepth(NamedTuple):
         return "" if figure is None else f"{'>=' * self.is_partial}{figure}"
 
 
-async def fetch(
-    client: AsyncClient, queues: Sequence[QueueSummary], seconds: float
-) -> list[QueueDepth]:
+async def fetch(client: AsyncClient, queues: Sequence[QueueSummary], seconds: float) -> list[QueueDepth]:
     """The depth of each queue, as far as it can be read in about `seconds`."""
     found: dict[str, QueueDepth] = {}
     idle_up_to = 0
@@ -53,16 +51,12 @@ async def fetch(
     elif queues:
         await _read(client, {}, found, seconds)
     return [
-        found.get(
-            each.name, QueueDepth(0 if each.id <= idle_up_to and each.state == "active" else None)
-        )
+        found.get(each.name, QueueDepth(0 if each.id <= idle_up_to and each.state == "active" else None))
         for each in queues
     ]
 
 
-async def _read(
-    client: AsyncClient, fields: ops.GetStats, found: dict[str, QueueDepth], seconds: float
-) -> int | None:
+async def _read(client: AsyncClient, fields: ops.GetStats, found: dict[str, QueueDepth], seconds: float) -> int | None:
     """Add pages of depths to `found`. Return the id of the last queue that was covered, or None if all were."""
     after: int | None = 0
     with suppress(RaftqError, TimeoutError):

@@ -30,9 +30,7 @@ def update_subscription(
             help="The whole new filter. Repeat it for more headers or alternatives, or give one JSON object.",
         ),
     ],
-    dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Only check and show the change.")
-    ] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only check and show the change.")] = False,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
@@ -50,10 +48,7 @@ def update_subscription(
     assert wanted is not None, "the option is required"
     with printing_client_warnings(as_json=as_json):
         update = with_client(
-            servers,
-            lambda client: client.update_subscription(
-                name, subscription, filter=wanted, dry_run=dry_run
-            ),
+            servers, lambda client: client.update_subscription(name, subscription, filter=wanted, dry_run=dry_run)
         )
     if update.changed:
         text = (

@@ -5,13 +5,7 @@ from dataclasses import asdict
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.message_names import MessagesArgument, find_messages, read_names
-from raftq.cli.framework.options import (
-    DEFAULT_SERVERS,
-    JsonOption,
-    QueueArgument,
-    ServerOptions,
-    SubscriptionOption,
-)
+from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgument, ServerOptions, SubscriptionOption
 from raftq.cli.framework.output import print_json
 from raftq.cli.framework.tables import print_table
 from raftq.client.administration.positions import NamedMessage

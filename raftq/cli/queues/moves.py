@@ -22,9 +22,7 @@ def move(
         int | None, typer.Option(min=1, help="Its new group; `raftq cluster status` lists them.")
     ] = None,
     wait: Annotated[bool, typer.Option(help="Show progress until it has finished.")] = True,
-    force: Annotated[
-        bool, typer.Option("--force", help="Move it even if that breaks transactions.")
-    ] = False,
+    force: Annotated[bool, typer.Option("--force", help="Move it even if that breaks transactions.")] = False,
     cancel: Annotated[bool, typer.Option("--cancel", help="Cancel its move instead.")] = False,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
@@ -51,12 +49,7 @@ def move(
     async def work(client: AsyncClient) -> ops.MoveStatus | None:
         with ProgressBar() as bar:
             return await client.cluster.move_partition(
-                name,
-                partition,
-                to_group,
-                force=force,
-                wait=wait,
-                on_progress=_MoveProgress(bar).show,
+                name, partition, to_group, force=force, wait=wait, on_progress=_MoveProgress(bar).show
             )
 
     found = with_client(servers, work)
@@ -96,8 +89,7 @@ def show_moves(found: Sequence[ops.MoveStatus]) -> None:
         (
             each["move"],
             _subject(each),
-            each["parts"][0]["source"]
-            or ("a backup" if ops.restored_backup(each["note"]) else "another cluster"),
+            each["parts"][0]["source"] or ("a backup" if ops.restored_backup(each["note"]) else "another cluster"),
             each["parts"][0]["target"] or "another cluster",
             _state(each),
             _copied(each),

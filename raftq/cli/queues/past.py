@@ -14,13 +14,7 @@ from raftq.base.env import loop
 from raftq.base.text.parsing import parse_timestamp
 from raftq.cli.framework.connect import advised, connected, with_client
 from raftq.cli.framework.message_names import MessageArgument, message_or_offset, read_name
-from raftq.cli.framework.options import (
-    DEFAULT_SERVERS,
-    JsonOption,
-    QueueArgument,
-    ServerOptions,
-    given_source,
-)
+from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgument, ServerOptions, given_source
 from raftq.cli.framework.output import print_json, print_text
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
@@ -65,16 +59,12 @@ def _stored(paths: list[str]) -> Source:
     if found := find_archive(paths):
         return Archive(found.store)
     if any("://" in str(each) for each in paths):
-        raise typer.BadParameter(
-            "the URL after --data is not a log archive; for a cluster use --url"
-        )
+        raise typer.BadParameter("the URL after --data is not a log archive; for a cluster use --url")
     return Files(*paths)
 
 
 def _query(
-    servers: ServerOptions,
-    data: list[str] | None,
-    query: Callable[[Source, Told], Awaitable[Result]],
+    servers: ServerOptions, data: list[str] | None, query: Callable[[Source, Told], Awaitable[Result]]
 ) -> Result:
     """Run a query against a cluster or data directories. A long replay shows its progress."""
 
@@ -90,9 +80,7 @@ def _query(
 
             if data:
                 return await query(_stored(data), told)
-            async with connected(
-                servers, lambda to: Cluster(to.url, timeout=to.timeout)
-            ) as cluster:
+            async with connected(servers, lambda to: Cluster(to.url, timeout=to.timeout)) as cluster:
                 return await query(cluster, told)
 
     with advised():
@@ -101,27 +89,17 @@ def _query(
 
 def at(
     name: QueueArgument,
-    index: Annotated[
-        int | None,
-        typer.Option("--index", help="After this log entry of the queue's group."),
-    ] = None,
+    index: Annotated[int | None, typer.Option("--index", help="After this log entry of the queue's group.")] = None,
     time: Annotated[
-        str | None,
-        typer.Option("--time", help="At this time: ISO 8601 (UTC), or seconds since 1970."),
+        str | None, typer.Option("--time", help="At this time: ISO 8601 (UTC), or seconds since 1970.")
     ] = None,
     partition: PartitionOption = None,
     group: Annotated[
-        int | None,
-        typer.Option(
-            "--group", min=1, help="The group of --index. Default: the partition's current group."
-        ),
+        int | None, typer.Option("--group", min=1, help="The group of --index. Default: the partition's current group.")
     ] = None,
     subscription: OneSubscriptionOption = None,
     limit: Annotated[
-        int,
-        typer.Option(
-            "--limit", "-n", min=0, help="Maximum number of offset ranges to show; 0 shows all."
-        ),
+        int, typer.Option("--limit", "-n", min=0, help="Maximum number of offset ranges to show; 0 shows all.")
     ] = LIMIT,
     data: DataOption = None,
     servers: ServerOptions = DEFAULT_SERVERS,
@@ -232,8 +210,7 @@ def history(
     name: QueueArgument,
     message: MessageArgument = None,
     offset: Annotated[
-        str | None,
-        typer.Option("--offset", metavar="OFFSET", help="The message, in place of the argument."),
+        str | None, typer.Option("--offset", metavar="OFFSET", help="The message, in place of the argument.")
     ] = None,
     partition: PartitionOption = None,
     subscription: OneSubscriptionOption = None,
@@ -256,9 +233,7 @@ def history(
         raise typer.BadParameter("name a message, such as 0/17, or give its --offset")
     partition, number = _position(name, read_name(text, partition), None if data else servers)
     events = _query(
-        servers,
-        data,
-        lambda source, told: read_history(source, name, number, partition=partition, told=told),
+        servers, data, lambda source, told: read_history(source, name, number, partition=partition, told=told)
     )
     if subscription is not None:
         events = [each for each in events if each.subscription in {None, subscription}]

@@ -11,11 +11,7 @@ from raftq.cli.framework.options import DURATION, SIZE
 from raftq.errors import InvalidArgument
 
 _TYPES: Final = {"duration": float, "size": int, "count": int}
-_SETTINGS: Final[dict[str, dict[str, Any]]] = {
-    "duration": DURATION,
-    "size": SIZE,
-    "rate": {"metavar": "RATE"},
-}
+_SETTINGS: Final[dict[str, dict[str, Any]]] = {"duration": DURATION, "size": SIZE, "rate": {"metavar": "RATE"}}
 _OPPOSITES: Final = {"dedicated": "shared", "encrypted": "readable", "protected": "unprotected"}
 _NOTES: Final = {"encrypted": "Set RAFTQ_ENCRYPTION_KEYS to NAME=KEY, with a key of 64 hex digits."}
 
@@ -31,26 +27,17 @@ def _flag(option: Option) -> Any:
         return optional(int, option.group, text, "--partitions", "-p", min=1)
     word = name.replace("_", "-")
     if kind == "flag":
-        return optional(
-            bool, option.group, text, f"--{word}/--{_OPPOSITES.get(name, f'no-{word}')}"
-        )
+        return optional(bool, option.group, text, f"--{word}/--{_OPPOSITES.get(name, f'no-{word}')}")
     return optional(_TYPES.get(kind, str), option.group, text, **_SETTINGS.get(kind, {}))
 
 
-_LABEL: Final = optional(
-    list[str], "Other", "A label for your own use. Repeatable.", "--label", metavar="NAME=VALUE"
-)
+_LABEL: Final = optional(list[str], "Other", "A label for your own use. Repeatable.", "--label", metavar="NAME=VALUE")
 _EXIST_OK: Final = optional(
-    bool,
-    "",
-    "Accept an existing queue as it is, and warn of the given options that differ.",
-    "--exist-ok",
+    bool, "", "Accept an existing queue as it is, and warn of the given options that differ.", "--exist-ok"
 )
 _FLAGS: Final = {each.name: _flag(each) for each in BY_GROUP} | {"label": _LABEL}
 CREATE_FLAGS: Final = {"exist_ok": _EXIST_OK} | _FLAGS
-UPDATE_FLAGS: Final = {
-    name: flag for name, flag in _FLAGS.items() if name == "label" or not OPTIONS[name].fixed
-}
+UPDATE_FLAGS: Final = {name: flag for name, flag in _FLAGS.items() if name == "label" or not OPTIONS[name].fixed}
 
 
 def given(options: dict[str, Any]) -> Any:

@@ -17,14 +17,7 @@ from raftq.base.text.plurals import abridged, counted
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.next_steps import print_next_steps, step_maps
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
-from raftq.cli.framework.output import (
-    iso,
-    print_failure,
-    print_json,
-    print_note,
-    print_result,
-    print_warning,
-)
+from raftq.cli.framework.output import iso, print_failure, print_json, print_note, print_result, print_warning
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.client.administration import standbys
@@ -45,13 +38,10 @@ _NAMES_SHOWN: Final = 10
 
 def promote(
     names: Annotated[
-        list[str] | None,
-        typer.Argument(metavar="QUEUE...", help="Names or patterns, such as 'orders.*'."),
+        list[str] | None, typer.Argument(metavar="QUEUE...", help="Names or patterns, such as 'orders.*'.")
     ] = None,
     everything: Annotated[bool, typer.Option("--all", help="All standby queues.")] = False,
-    force: Annotated[
-        bool, typer.Option("--force", help="Open queues empty if they have no complete copy.")
-    ] = False,
+    force: Annotated[bool, typer.Option("--force", help="Open queues empty if they have no complete copy.")] = False,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:

@@ -19,13 +19,7 @@ from raftq.cli.framework.options import (
     ServerOptions,
     read_start,
 )
-from raftq.cli.framework.output import (
-    print_json,
-    print_result,
-    print_text,
-    print_warning,
-    printing_client_warnings,
-)
+from raftq.cli.framework.output import print_json, print_result, print_text, print_warning, printing_client_warnings
 from raftq.cli.framework.tables import print_table
 from raftq.client.administration.filter_changes import changed_filter
 from raftq.client.client import AsyncClient
@@ -33,9 +27,7 @@ from raftq.client.results import SubscriptionCounts
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs.calls.job_actions import refuse_plans
 
-SubscriptionArgument = Annotated[
-    str, typer.Argument(metavar="SUBSCRIPTION", help="The subscription's name.")
-]
+SubscriptionArgument = Annotated[str, typer.Argument(metavar="SUBSCRIPTION", help="The subscription's name.")]
 
 
 def subscribe(
@@ -51,8 +43,7 @@ def subscribe(
         ),
     ] = None,
     expires_after: Annotated[
-        float | None,
-        typer.Option(help="Delete the subscription after this long without use.", **DURATION),
+        float | None, typer.Option(help="Delete the subscription after this long without use.", **DURATION)
     ] = None,
     filters: FilterOption = None,
     servers: ServerOptions = DEFAULT_SERVERS,
@@ -79,9 +70,7 @@ def subscribe(
         if has_options and subscription in (await client.describe_queue(name)).subscriptions:
             text = f"{subscription} exists already, so --start and --expires-after are ignored"
             print_warning(f"{text}; unsubscribe it first to change them", as_json=as_json)
-        await client.subscribe(
-            name, subscription, start=first, expires_after=expires_after, filter=wanted
-        )
+        await client.subscribe(name, subscription, start=first, expires_after=expires_after, filter=wanted)
         return wanted and await _present_filter(client, name, subscription, wanted)
 
     with printing_client_warnings(as_json=as_json):
@@ -94,18 +83,14 @@ def subscribe(
     print_result(as_json, text, **fields)
 
 
-async def _present_filter(
-    client: AsyncClient, name: str, subscription: str, declared: Filter
-) -> Filter:
+async def _present_filter(client: AsyncClient, name: str, subscription: str, declared: Filter) -> Filter:
     """Return the subscription's current filter, or `declared` if it cannot be read.
 
     The two can differ, because subscribing also accepts a filter that the subscription had earlier.
     """
     router = client._router  # noqa: SLF001
     with suppress(RaftqError):
-        if found := await changed_filter(
-            router, name, subscription, partition=0, seconds=router.allow(2.0)
-        ):
+        if found := await changed_filter(router, name, subscription, partition=0, seconds=router.allow(2.0)):
             return decode_filter(found["filter"])
     return declared
 
@@ -115,9 +100,7 @@ def unsubscribe(
     subscription: SubscriptionArgument,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
-    dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Only count what it would drop.")
-    ] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count what it would drop.")] = False,
 ) -> None:
     """Delete a subscription with its messages and dead letters, and count them.
 
@@ -158,12 +141,7 @@ def unsubscribe(
 
 
 def _counts_by_state(counts: SubscriptionCounts) -> dict[str, int]:
-    return {
-        "ready": counts.ready,
-        "delayed": counts.delayed,
-        "in_flight": counts.in_flight,
-        "dead": counts.dead,
-    }
+    return {"ready": counts.ready, "delayed": counts.delayed, "in_flight": counts.in_flight, "dead": counts.dead}
 
 
 def _describe_counts(counts: SubscriptionCounts) -> str:
@@ -183,10 +161,7 @@ def cancel(
     as_json: JsonOption = False,
     ready: Annotated[
         bool,
-        typer.Option(
-            "--ready",
-            help="Also cancel messages that are ready or wait for a retry. Needs feature level 6.",
-        ),
+        typer.Option("--ready", help="Also cancel messages that are ready or wait for a retry. Needs feature level 6."),
     ] = False,
 ) -> None:
     """Cancel scheduled messages, or with --ready all that are waiting. Messages in flight are not affected.

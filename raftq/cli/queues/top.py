@@ -30,9 +30,7 @@ INTERVAL_SECONDS_MIN: Final = 0.1
 
 
 def _highest(field: str) -> Callable[[QueueStats], float]:
-    return lambda queue: max(
-        (getattr(each, field) for each in queue.subscriptions.values()), default=0
-    )
+    return lambda queue: max((getattr(each, field) for each in queue.subscriptions.values()), default=0)
 
 
 _SORT_KEYS: Final[dict[str, Callable[[QueueStats], float]]] = {
@@ -68,9 +66,7 @@ def _snapshot_map(snapshot: ClusterSnapshot) -> dict[str, object]:
 def top(
     pattern: Annotated[str, typer.Argument(help="Show only matching queues, like 'mail.*'.")] = "*",
     sort: Annotated[str, typer.Option(help="The order of queues.", **choice(_SORT_KEYS))] = "depth",
-    interval: Annotated[
-        float | None, typer.Option(help="Time between updates; 2s on a terminal.", **DURATION)
-    ] = None,
+    interval: Annotated[float | None, typer.Option(help="Time between updates; 2s on a terminal.", **DURATION)] = None,
     once: Annotated[bool, typer.Option("--once", help="Print all queues once and exit.")] = False,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
@@ -136,19 +132,14 @@ def render(snapshot: ClusterSnapshot, problem: str = "", height: int | None = No
         problem = problem or f"Unavailable partitions: {missing}. Rows marked ! are incomplete."
     rows = [row for queue in snapshot.queues for row in _queue_rows(queue)]
     headers = "QUEUE,DEPTH,IN FLIGHT,DELAYED,DEAD,OLDEST,IN/S,ACK/S,CONS"
-    if any(
-        each.retained_messages is not None for each in snapshot.queues if not each.restoring_from
-    ):
+    if any(each.retained_messages is not None for each in snapshot.queues if not each.restoring_from):
         headers += ",RETAINED,LAG"
     footer = "" if rows else "No queues to show."
     if height is not None:
         nodes = nodes[: height // 3]
         rows_max = max(height - len(nodes) - 6, 1)
         if len(rows) > rows_max:
-            rows, footer = (
-                rows[:rows_max],
-                f"{len(rows) - rows_max} more; give a pattern, or use --once",
-            )
+            rows, footer = (rows[:rows_max], f"{len(rows) - rows_max} more; give a pattern, or use --once")
     return Group(
         Text(title, style="bold"),
         Text(escape_controls(problem), style="bold red", no_wrap=True),

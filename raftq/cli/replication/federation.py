@@ -14,14 +14,7 @@ from raftq.base.env.service_output import buffer_output
 from raftq.base.text.plurals import counted
 from raftq.cli.framework.connect import LOGINS_VARIABLE, client_options, cluster_logins, connected
 from raftq.cli.framework.declared import App, takes
-from raftq.cli.framework.options import (
-    DEFAULT_SERVERS,
-    JsonOption,
-    QueueArgument,
-    ServerOptions,
-    YesOption,
-    choice,
-)
+from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgument, ServerOptions, YesOption, choice
 from raftq.cli.framework.output import print_json, print_note, print_result, print_text
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.spark_jobs import steps
@@ -42,21 +35,17 @@ app = App(
     --url names the home cluster, which keeps the registry, or any of its shards. Its credentials are used
     on every cluster, except those in RAFTQ_CLUSTER_LOGINS: `NAME=USER:PASSWORD`, `NAME=TOKEN` or `NAME=/PATH` of a
     token file, separated by commas.
-    """,
+    """
 )
 
 shard = App(help="Spread the registry over member clusters, by consistent hashing.")
 app.add_typer(shard, name="shard")
 
 _Name = Annotated[str, typer.Argument(metavar="NAME", help="The cluster's name.")]
-_Redrive = Annotated[
-    bool, typer.Option("--redrive", help="If messages are published again, include dead letters.")
-]
+_Redrive = Annotated[bool, typer.Option("--redrive", help="If messages are published again, include dead letters.")]
 
 
-def _run(
-    servers: ServerOptions, work: Callable[[AsyncFederatedClient], Awaitable[Result]]
-) -> Result:
+def _run(servers: ServerOptions, work: Callable[[AsyncFederatedClient], Awaitable[Result]]) -> Result:
     def connect(to: ServerOptions) -> AsyncFederatedClient:
         return AsyncFederatedClient(cluster_options=cluster_logins(), **client_options(to))
 
@@ -84,17 +73,8 @@ def add(
     ```
     """
     found: list[Adoption] = []  # The cluster's existing queues that the registry takes in.
-    added = _run(
-        servers, lambda client: client.add_cluster(name, cluster_url, adopted=found.append)
-    )
-    print_result(
-        as_json,
-        f"added cluster {name} ({added.id})",
-        name=name,
-        id=added.id,
-        url=added.url,
-        **found[0],
-    )
+    added = _run(servers, lambda client: client.add_cluster(name, cluster_url, adopted=found.append))
+    print_result(as_json, f"added cluster {name} ({added.id})", name=name, id=added.id, url=added.url, **found[0])
     if not as_json:
         _print_adoption(found[0])
     if parse_url(cluster_url).user and not as_json:
@@ -128,10 +108,7 @@ def remove(
 
 
 @app.command()
-def status(
-    servers: ServerOptions = DEFAULT_SERVERS,
-    as_json: JsonOption = False,
-) -> None:
+def status(servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False) -> None:
     """Show each cluster's health and utilization, each shard and its share, and where the queues are.
 
     Exits with 1 if the queues cannot be listed, because a shard is unavailable.
@@ -156,10 +133,7 @@ def _print_status(found: FederationStatus) -> None:
         return
     print_table(
         ("cluster", "state", *numbers),
-        [
-            (c["name"], c["state"] + ", draining" * c["draining"], *map(c.get, numbers))
-            for c in clusters
-        ],
+        [(c["name"], c["state"] + ", draining" * c["draining"], *map(c.get, numbers)) for c in clusters],
     )
     for cluster in clusters:
         if cluster["state"] == "denied":
@@ -175,8 +149,7 @@ def _print_status(found: FederationStatus) -> None:
         print_note(conflict_text(conflict))
     moving = "{source} to {target}: {phase}".format_map
     rows = [
-        (q["name"], ", ".join(q["clusters"]), q["prefer"], q["move"] and moving(q["move"]))
-        for q in found["queues"]
+        (q["name"], ", ".join(q["clusters"]), q["prefer"], q["move"] and moving(q["move"])) for q in found["queues"]
     ]
     if rows:
         print_text("")
@@ -198,10 +171,7 @@ def add_shard(
     name: _Name,
     home_url: Annotated[
         str | None,
-        typer.Option(
-            metavar="URL",
-            help="Where shards reach the home cluster. Default: unchanged, or at first --url.",
-        ),
+        typer.Option(metavar="URL", help="Where shards reach the home cluster. Default: unchanged, or at first --url."),
     ] = None,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
@@ -232,8 +202,7 @@ def add_shard(
 def remove_shard(
     name: _Name,
     force: Annotated[
-        bool,
-        typer.Option("--force", help="If it is unreachable, give it up and rebuild its records."),
+        bool, typer.Option("--force", help="If it is unreachable, give it up and rebuild its records.")
     ] = False,
     unnoted: Annotated[
         str,
@@ -262,9 +231,7 @@ def remove_shard(
     if rebuilt and not as_json:
         rows = [(q["name"], ", ".join(q["clusters"]), ", ".join(q["skipped"])) for q in rebuilt]
         print_table(("queue", "rebuilt on", "skipped on"), rows)
-    print_result(
-        as_json, f"removed shard {name}", name=name, removed=True, shards=shards, rebuilt=rebuilt
-    )
+    print_result(as_json, f"removed shard {name}", name=name, removed=True, shards=shards, rebuilt=rebuilt)
     if shards and not as_json:
         _print_shards(shards)
 
@@ -294,9 +261,7 @@ def drain(
 def move(
     queue: QueueArgument,
     to: Annotated[str | None, typer.Option(metavar="NAME", help="The target cluster.")] = None,
-    source: Annotated[
-        str | None, typer.Option("--from", metavar="NAME", help="Only the part on this cluster.")
-    ] = None,
+    source: Annotated[str | None, typer.Option("--from", metavar="NAME", help="Only the part on this cluster.")] = None,
     cancel: Annotated[bool, typer.Option("--cancel", help="Abandon an interrupted move.")] = False,
     redrive: _Redrive = False,
     servers: ServerOptions = DEFAULT_SERVERS,
@@ -332,14 +297,12 @@ def move(
 def create(
     name: QueueArgument,
     cluster: Annotated[
-        list[str] | None,
-        typer.Option(metavar="NAME", help="Repeat to split it. Default: the least utilized one."),
+        list[str] | None, typer.Option(metavar="NAME", help="Repeat to split it. Default: the least utilized one.")
     ] = None,
     prefer: Annotated[
         str,
         typer.Option(
-            **choice(("order", "availability")),
-            help="Whether the keys of a lost cluster wait for it or use another.",
+            **choice(("order", "availability")), help="Whether the keys of a lost cluster wait for it or use another."
         ),
     ] = "order",
     servers: ServerOptions = DEFAULT_SERVERS,

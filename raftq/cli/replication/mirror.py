@@ -22,13 +22,7 @@ from raftq.cli.framework import spark_jobs
 from raftq.cli.framework.connect import cluster_logins
 from raftq.cli.framework.metrics_port import MetricsOption, serving_metrics
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgument, ServerOptions
-from raftq.cli.framework.output import (
-    print_json,
-    print_note,
-    print_result,
-    print_text,
-    print_warning,
-)
+from raftq.cli.framework.output import print_json, print_note, print_result, print_text, print_warning
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.cli.queues.standby import follow
@@ -45,25 +39,12 @@ if TYPE_CHECKING:
 _SHUTDOWN_SECONDS: Final = 10.0
 _REPORT_SECONDS: Final = 1.0
 
-_Target = Annotated[
-    str | None, typer.Option(metavar="CLUSTER", help="A URL, or a name in the federation at --url.")
-]
-_Source = Annotated[
-    str | None, typer.Option("--from", metavar="CLUSTER", help="Like --to. Default: --url itself.")
-]
-_TargetQueue = Annotated[
-    str | None, typer.Option(metavar="NAME", help="The name of the copy. Default: QUEUE.")
-]
-_Hold = Annotated[
-    str | None, typer.Option(metavar="NAME", help="With --remove: a hold's name, instead of --to.")
-]
-_Standby = Annotated[
-    bool, typer.Option("--standby", help="Follow acks too, and deliver nothing until promoted.")
-]
-_Resend = Annotated[
-    bool,
-    typer.Option("--resend", help="After a failover, send what the promoted queues never got."),
-]
+_Target = Annotated[str | None, typer.Option(metavar="CLUSTER", help="A URL, or a name in the federation at --url.")]
+_Source = Annotated[str | None, typer.Option("--from", metavar="CLUSTER", help="Like --to. Default: --url itself.")]
+_TargetQueue = Annotated[str | None, typer.Option(metavar="NAME", help="The name of the copy. Default: QUEUE.")]
+_Hold = Annotated[str | None, typer.Option(metavar="NAME", help="With --remove: a hold's name, instead of --to.")]
+_Standby = Annotated[bool, typer.Option("--standby", help="Follow acks too, and deliver nothing until promoted.")]
+_Resend = Annotated[bool, typer.Option("--resend", help="After a failover, send what the promoted queues never got.")]
 
 
 class _MirrorSide(NamedTuple):
@@ -91,9 +72,7 @@ async def _resolve(cluster: str | None, servers: ServerOptions) -> _MirrorSide:
     async with registry.home:
         record = await registry.registered(cluster)
     options = registry.options_for(cluster, record.url)
-    return _MirrorSide(
-        {"url": record.url, **{k: v for k, v in options.items() if v is not None}}, record.id
-    )
+    return _MirrorSide({"url": record.url, **{k: v for k, v in options.items() if v is not None}}, record.id)
 
 
 async def _resolve_if_known(cluster: str | None, servers: ServerOptions) -> _MirrorSide | None:
@@ -180,9 +159,7 @@ def mirror(
         loop.run(copy(sides, queue, target_queue, metrics))
 
 
-def _check_target(
-    to: str | None, target_queue: str | None, hold: str | None, *, shows: bool, removes: bool
-) -> None:
+def _check_target(to: str | None, target_queue: str | None, hold: str | None, *, shows: bool, removes: bool) -> None:
     """Check that the options name a target exactly if the action needs one."""
     if hold is not None and not removes:
         raise typer.BadParameter("--hold needs --remove")
@@ -205,36 +182,24 @@ async def _copy(
 ) -> None:
     async with sides[0].client() as reader, sides[1].client() as writer:
         job = Mirror(reader, writer, queue, target_queue, allow_gaps=allow_gaps)
-        async with (
-            serving_metrics(metrics, _collector(queue, job.stats)) if metrics else nullcontext()
-        ):
+        async with serving_metrics(metrics, _collector(queue, job.stats)) if metrics else nullcontext():
             await _run(job, queue, once=once, as_json=as_json)
         await writer.close(flush=False)  # The next run resumes after what was stored.
 
 
 async def _follow(
-    sides: list[_MirrorSide],
-    patterns: str,
-    target_queue: str | None,
-    metrics: str | None,
-    *,
-    once: bool,
-    as_json: bool,
+    sides: list[_MirrorSide], patterns: str, target_queue: str | None, metrics: str | None, *, once: bool, as_json: bool
 ) -> None:
     from raftq.copies.standby.metrics import StandbyCollector  # noqa: PLC0415
     from raftq.copies.standby.mirror import StandbyMirror  # noqa: PLC0415
 
     async with sides[0].client() as reader, sides[1].client() as writer:
         job = StandbyMirror(reader, writer, patterns, target_queue)
-        async with (
-            serving_metrics(metrics, StandbyCollector(job.progress)) if metrics else nullcontext()
-        ):
+        async with serving_metrics(metrics, StandbyCollector(job.progress)) if metrics else nullcontext():
             await follow(job, patterns, once=once, as_json=as_json)
 
 
-async def _resend(
-    sides: list[_MirrorSide], patterns: str, target_queue: str | None, *, as_json: bool
-) -> None:
+async def _resend(sides: list[_MirrorSide], patterns: str, target_queue: str | None, *, as_json: bool) -> None:
     from raftq.copies.standby.resending import resend  # noqa: PLC0415
 
     async with sides[0].client() as reader, sides[1].client() as writer:
@@ -281,11 +246,7 @@ def _list(source: _MirrorSide, queue: str, *, as_json: bool) -> None:
 
 
 async def _remove(
-    source: _MirrorSide,
-    target: _MirrorSide | None,
-    queue: str,
-    target_queue: str | None,
-    hold: str | None,
+    source: _MirrorSide, target: _MirrorSide | None, queue: str, target_queue: str | None, hold: str | None
 ) -> None:
     async with source.client() as reader:
         if target is not None:
@@ -337,9 +298,7 @@ def _collector(queue: str, stats: MirrorStats) -> "Collector":
     return MirrorCollector(queue, stats)
 
 
-def _audit(
-    sides: list[_MirrorSide], queue: str, target_queue: str | None, master: str, *, as_json: bool
-) -> None:
+def _audit(sides: list[_MirrorSide], queue: str, target_queue: str | None, master: str, *, as_json: bool) -> None:
     with spark_jobs.spark_errors(), ProgressBar() as progress:
         from raftq.spark.connection import Connection  # noqa: PLC0415
         from raftq.spark.pipeline.mirror_audit import audit_mirror  # noqa: PLC0415

@@ -61,8 +61,7 @@ async def _require_new(client: AsyncClient, name: str) -> None:
     """
     if any(user.name == name for user in await client.list_users()):
         raise InvalidArgument(
-            f"the user {name!r} already exists; add to it with `raftq user grant` "
-            "and `raftq user token create`"
+            f"the user {name!r} already exists; add to it with `raftq user grant` and `raftq user token create`"
         )
 
 

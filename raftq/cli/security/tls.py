@@ -15,9 +15,7 @@ from raftq.client.transport.url import CA_VARIABLE
 app = App(help="Create and renew TLS certificates.")
 
 DirectoryArgument = Annotated[Path, typer.Argument(**DIRECTORY, help="Directory of the files.")]
-DaysOption = Annotated[
-    int, typer.Option(min=1, max=3_650, help="Lifetime of the node and gateway certificates.")
-]
+DaysOption = Annotated[int, typer.Option(min=1, max=3_650, help="Lifetime of the node and gateway certificates.")]
 GatewayHostsOption = Annotated[
     list[str] | None,
     typer.Option(
@@ -56,9 +54,7 @@ def init(
 @app.command()
 def renew(
     directory: DirectoryArgument,
-    hosts: Annotated[
-        list[str] | None, typer.Option(help=f"{_HOSTS_HELP} By default unchanged.", metavar="A,B")
-    ] = None,
+    hosts: Annotated[list[str] | None, typer.Option(help=f"{_HOSTS_HELP} By default unchanged.", metavar="A,B")] = None,
     days: DaysOption = DEFAULT_DAYS,
     gateway_hosts: GatewayHostsOption = None,
     as_json: JsonOption = False,

@@ -13,19 +13,14 @@ from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.errors import InvalidArgument
 
-TimeOption = Annotated[
-    str | None, typer.Option(metavar="TIME", help="An ISO 8601 time, or how long ago, like 24h.")
-]
+TimeOption = Annotated[str | None, typer.Option(metavar="TIME", help="An ISO 8601 time, or how long ago, like 24h.")]
 
 
 def usage(
     source: Annotated[
-        list[str] | None,
-        typer.Argument(metavar="[SOURCE]...", help=f"{spark_jobs.SOURCE_HELP} Default: --url."),
+        list[str] | None, typer.Argument(metavar="[SOURCE]...", help=f"{spark_jobs.SOURCE_HELP} Default: --url.")
     ] = None,
-    by: Annotated[
-        str, typer.Option(metavar="COLUMNS", help="Of user, queue, minute, hour and day.")
-    ] = "user,queue",
+    by: Annotated[str, typer.Option(metavar="COLUMNS", help="Of user, queue, minute, hour and day.")] = "user,queue",
     since: TimeOption = None,
     until: TimeOption = None,
     user: Annotated[str | None, typer.Option(help="Only this user.")] = None,

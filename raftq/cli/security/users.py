@@ -7,22 +7,10 @@ from typing import Annotated, Any
 import typer
 
 from raftq.base import levels
-from raftq.base.security.permissions import (
-    CLUSTER_PERMISSIONS,
-    User,
-    names_subscription,
-    split_pattern,
-)
+from raftq.base.security.permissions import CLUSTER_PERMISSIONS, User, names_subscription, split_pattern
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import App
-from raftq.cli.framework.options import (
-    DEFAULT_SERVERS,
-    DURATION,
-    FILE,
-    SIZE,
-    JsonOption,
-    ServerOptions,
-)
+from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, FILE, SIZE, JsonOption, ServerOptions
 from raftq.cli.framework.output import iso, print_note, print_result, print_text
 from raftq.cli.framework.passwords import new_password
 from raftq.cli.framework.tables import print_table
@@ -34,7 +22,7 @@ app = App(
 
     Start the nodes with RAFTQ_ADMIN_PASSWORD to create the user `admin`. Every command logs in with
     RAFTQ_USER and RAFTQ_PASSWORD, with RAFTQ_TOKEN, or with USER:PASSWORD@ in the URL.
-    """,
+    """
 )
 tokens = App(help="Revocable credentials for services.")
 access_keys = App(help="Credentials for the SQS gateway.")
@@ -46,8 +34,7 @@ Name = Annotated[str, typer.Argument(metavar="USER", help="The user's name.")]
 AnyName = Annotated[str | None, typer.Argument(metavar="[USER]", help="The user's name.")]
 Id = Annotated[str, typer.Argument(metavar="ID", help="As `list` shows it.")]
 Permissions = Annotated[
-    list[str],
-    typer.Argument(metavar="PERMISSION...", help="send, receive, manage, audit or admin."),
+    list[str], typer.Argument(metavar="PERMISSION...", help="send, receive, manage, audit or admin.")
 ]
 Queues = Annotated[
     str,
@@ -59,8 +46,7 @@ Queues = Annotated[
     ),
 ]
 PasswordFile = Annotated[
-    Path | None,
-    typer.Option(**FILE, help="Read the password from this file instead of a prompt or a pipe."),
+    Path | None, typer.Option(**FILE, help="Read the password from this file instead of a prompt or a pipe.")
 ]
 
 
@@ -87,10 +73,7 @@ def _user_map(user: User) -> dict[str, Any]:
 
 
 def _grants(user: User) -> str:
-    texts = [
-        name if name in CLUSTER_PERMISSIONS else f"{name} on {queues}"
-        for name, queues in user.grants
-    ]
+    texts = [name if name in CLUSTER_PERMISSIONS else f"{name} on {queues}" for name, queues in user.grants]
     return ", ".join(texts) or "no permissions"
 
 
@@ -98,22 +81,16 @@ def _grants(user: User) -> str:
 def create(
     name: Name,
     password_file: PasswordFile = None,
-    no_password: Annotated[
-        bool, typer.Option("--no-password", help="For tokens and access keys only.")
-    ] = False,
-    staged: Annotated[
-        bool, typer.Option("--staged", help="Leave an open cluster open, to prepare its users.")
-    ] = False,
+    no_password: Annotated[bool, typer.Option("--no-password", help="For tokens and access keys only.")] = False,
+    staged: Annotated[bool, typer.Option("--staged", help="Leave an open cluster open, to prepare its users.")] = False,
     permissions: Annotated[
-        list[str] | None,
-        typer.Option("--grant", metavar="A,B", help="Give these permissions, on --queues."),
+        list[str] | None, typer.Option("--grant", metavar="A,B", help="Give these permissions, on --queues.")
     ] = None,
     queues: Queues = "*",
     save_token: Annotated[
         Path | None,
         typer.Option(
-            **FILE,
-            help="Write a token that never expires to this new or empty file, and ask for no password.",
+            **FILE, help="Write a token that never expires to this new or empty file, and ask for no password."
         ),
     ] = None,
     servers: ServerOptions = DEFAULT_SERVERS,
@@ -154,11 +131,7 @@ def create(
 
 
 @app.command("delete")
-def delete(
-    name: Name,
-    servers: ServerOptions = DEFAULT_SERVERS,
-    as_json: JsonOption = False,
-) -> None:
+def delete(name: Name, servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False) -> None:
     """Delete a user with their tokens and access keys, and disconnect them.
 
     ```
@@ -170,10 +143,7 @@ def delete(
 
 
 @app.command("list")
-def list_users(
-    servers: ServerOptions = DEFAULT_SERVERS,
-    as_json: JsonOption = False,
-) -> None:
+def list_users(servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False) -> None:
     """List the users and their permissions.
 
     ```
@@ -181,18 +151,12 @@ def list_users(
     ```
     """
     users = with_client(servers, lambda client: client.list_users())
-    rows = [
-        _user_map(user) if as_json else {"user": user.name, "permissions": _grants(user)}
-        for user in users
-    ]
+    rows = [_user_map(user) if as_json else {"user": user.name, "permissions": _grants(user)} for user in users]
     _rows(as_json, "users", rows)
 
 
 @app.command("whoami")
-def whoami(
-    servers: ServerOptions = DEFAULT_SERVERS,
-    as_json: JsonOption = False,
-) -> None:
+def whoami(servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False) -> None:
     """Show who you are logged in as, and your permissions.
 
     ```
@@ -260,8 +224,7 @@ def revoke(
     permissions: Permissions,
     queues: Queues = "*",
     keep_subscriptions: Annotated[
-        bool,
-        typer.Option("--keep-subscriptions", help="Leave the grants that name a subscription."),
+        bool, typer.Option("--keep-subscriptions", help="Leave the grants that name a subscription.")
     ] = False,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
@@ -274,10 +237,7 @@ def revoke(
     ```
     """
     names = _split(permissions)
-    with_client(
-        servers,
-        lambda client: client.revoke(name, names, queues, keep_subscriptions=keep_subscriptions),
-    )
+    with_client(servers, lambda client: client.revoke(name, names, queues, keep_subscriptions=keep_subscriptions))
     text = f"revoked {', '.join(names)} on {queues} from {name}"
     print_result(as_json, text, user=name, revoked=names, queues=queues)
 
@@ -285,9 +245,7 @@ def revoke(
 @tokens.command("create")
 def create_token(
     name: AnyName = None,
-    expires_in: Annotated[
-        float | None, typer.Option(**DURATION, help="Like 12h or 90d. Default: never.")
-    ] = None,
+    expires_in: Annotated[float | None, typer.Option(**DURATION, help="Like 12h or 90d. Default: never.")] = None,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
@@ -303,11 +261,7 @@ def create_token(
 
 
 @tokens.command("list")
-def list_tokens(
-    name: AnyName = None,
-    servers: ServerOptions = DEFAULT_SERVERS,
-    as_json: JsonOption = False,
-) -> None:
+def list_tokens(name: AnyName = None, servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False) -> None:
     """List the valid tokens, without their secrets.
 
     ```
@@ -316,18 +270,13 @@ def list_tokens(
     """
     found = with_client(servers, lambda client: client.list_tokens(name))
     rows = [
-        {"id": each.id, "user": each.user, "expires_at": each.expires_at and iso(each.expires_at)}
-        for each in found
+        {"id": each.id, "user": each.user, "expires_at": each.expires_at and iso(each.expires_at)} for each in found
     ]
     _rows(as_json, "tokens", rows)
 
 
 @tokens.command("revoke")
-def revoke_token(
-    token: Id,
-    servers: ServerOptions = DEFAULT_SERVERS,
-    as_json: JsonOption = False,
-) -> None:
+def revoke_token(token: Id, servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False) -> None:
     """Revoke a token and close the connections that use it.
 
     ```
@@ -340,11 +289,7 @@ def revoke_token(
 
 
 @access_keys.command("create")
-def create_access_key(
-    name: Name,
-    servers: ServerOptions = DEFAULT_SERVERS,
-    as_json: JsonOption = False,
-) -> None:
+def create_access_key(name: Name, servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False) -> None:
     """Print a new access key for SQS clients. The secret is shown only once.
 
     ```
@@ -358,9 +303,7 @@ def create_access_key(
 
 @access_keys.command("list")
 def list_access_keys(
-    name: AnyName = None,
-    servers: ServerOptions = DEFAULT_SERVERS,
-    as_json: JsonOption = False,
+    name: AnyName = None, servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False
 ) -> None:
     """List the access keys, without their secrets.
 
@@ -373,11 +316,7 @@ def list_access_keys(
 
 
 @access_keys.command("delete")
-def delete_access_key(
-    key_id: Id,
-    servers: ServerOptions = DEFAULT_SERVERS,
-    as_json: JsonOption = False,
-) -> None:
+def delete_access_key(key_id: Id, servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False) -> None:
     """Delete an access key.
 
     ```
@@ -392,28 +331,15 @@ def delete_access_key(
 def set_quota(
     user: Annotated[str | None, typer.Option(help="The user to limit.")] = None,
     queue: Annotated[str | None, typer.Option(help="The queue to limit.")] = None,
-    messages_per_second: Annotated[
-        int | None, typer.Option(min=1, help="Messages sent, in the whole cluster.")
-    ] = None,
-    bytes_per_second: Annotated[
-        int | None, typer.Option(**SIZE, help="Bytes sent, in the whole cluster.")
-    ] = None,
-    connections: Annotated[
-        int | None, typer.Option(min=1, help="Connections to each node.")
-    ] = None,
-    queues: Annotated[
-        int | None, typer.Option(min=1, help="Queues that the user has created.")
-    ] = None,
+    messages_per_second: Annotated[int | None, typer.Option(min=1, help="Messages sent, in the whole cluster.")] = None,
+    bytes_per_second: Annotated[int | None, typer.Option(**SIZE, help="Bytes sent, in the whole cluster.")] = None,
+    connections: Annotated[int | None, typer.Option(min=1, help="Connections to each node.")] = None,
+    queues: Annotated[int | None, typer.Option(min=1, help="Queues that the user has created.")] = None,
     stored_bytes: Annotated[
-        int | None,
-        typer.Option(**SIZE, help="Bytes stored in the queues that the user has created."),
+        int | None, typer.Option(**SIZE, help="Bytes stored in the queues that the user has created.")
     ] = None,
-    producers: Annotated[
-        int | None, typer.Option(min=1, help="The user's named producers in each group.")
-    ] = None,
-    sessions: Annotated[
-        int | None, typer.Option(min=1, help="The user's sessions in each group.")
-    ] = None,
+    producers: Annotated[int | None, typer.Option(min=1, help="The user's named producers in each group.")] = None,
+    sessions: Annotated[int | None, typer.Option(min=1, help="The user's sessions in each group.")] = None,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
@@ -432,10 +358,7 @@ def set_quota(
 
 
 @quotas.command("list")
-def list_quotas(
-    servers: ServerOptions = DEFAULT_SERVERS,
-    as_json: JsonOption = False,
-) -> None:
+def list_quotas(servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False) -> None:
     """List the quotas.
 
     ```

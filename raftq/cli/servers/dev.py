@@ -32,10 +32,7 @@ _MAJORITY_SECONDS = 8.0
 def dev(
     nodes: Annotated[int, typer.Option(min=1, max=9, help="Number of nodes.")] = 3,
     data: Annotated[
-        Path,
-        typer.Option(
-            **DIRECTORY, help="Parent of the nodes' data directories. It is reused on restart."
-        ),
+        Path, typer.Option(**DIRECTORY, help="Parent of the nodes' data directories. It is reused on restart.")
     ] = Path("raftq-data"),
     port: Annotated[
         int,
@@ -47,11 +44,7 @@ def dev(
         ),
     ] = 7400,
     secure: Annotated[
-        bool,
-        typer.Option(
-            "--secure",
-            help="Use TLS and require a login. Creates DATA/tls and DATA/admin-password.",
-        ),
+        bool, typer.Option("--secure", help="Use TLS and require a login. Creates DATA/tls and DATA/admin-password.")
     ] = False,
     gateway: Annotated[
         bool,
@@ -65,8 +58,7 @@ def dev(
         float | None,
         typer.Option(
             **DURATION,
-            help="Give every node this --erase-within: a deadline for removing settled and deleted "
-            "messages from disk.",
+            help="Give every node this --erase-within: a deadline for removing settled and deleted messages from disk.",
         ),
     ] = None,
     as_json: JsonOption = False,
@@ -95,9 +87,7 @@ def dev(
         # Without the extra, fail before writing a password that would secure the next start.
         import_module("raftq.base.env.tls.certificates")
     password = local_admin_password(data, create=secure)
-    processes = Processes(
-        nodes, data=data, port=port, tls=secure, admin_password=password, erase_within=erase_within
-    )
+    processes = Processes(nodes, data=data, port=port, tls=secure, admin_password=password, erase_within=erase_within)
     raise typer.Exit(loop.run(_run(processes, gateway_port, as_json=as_json)))
 
 
@@ -107,9 +97,7 @@ async def _run(processes: Processes, gateway_port: int | None, *, as_json: bool)
         return await _run_until(stop, processes, gateway_port, as_json=as_json)
 
 
-async def _run_until(
-    stop: asyncio.Event, processes: Processes, gateway_port: int | None, *, as_json: bool
-) -> int:
+async def _run_until(stop: asyncio.Event, processes: Processes, gateway_port: int | None, *, as_json: bool) -> int:
     starting = asyncio.ensure_future(processes.start(patience=_MAJORITY_SECONDS))
     stopping = asyncio.ensure_future(stop.wait())
     reporting = asyncio.ensure_future(_report_unready(processes))
@@ -123,9 +111,7 @@ async def _run_until(
         stack.push_async_callback(processes.stop)
         endpoint = None
         if gateway_port is not None:
-            opening = asyncio.ensure_future(
-                stack.enter_async_context(_gateway(processes, gateway_port))
-            )
+            opening = asyncio.ensure_future(stack.enter_async_context(_gateway(processes, gateway_port)))
             await asyncio.wait({opening, stopping}, return_when=asyncio.FIRST_COMPLETED)
             if opening.cancel():
                 await asyncio.gather(opening, return_exceptions=True)

@@ -22,39 +22,22 @@ from raftq.cli.framework.options import (
 from raftq.cli.framework.output import print_json, print_note, print_text
 from raftq.embedded.address import parse_address
 from raftq.errors import NotInstalled
-from raftq.gateway.settings import (
-    DEFAULT_ACCOUNT,
-    DEFAULT_PORT,
-    DEFAULT_REGION,
-    Settings,
-    read_key_file,
-)
+from raftq.gateway.settings import DEFAULT_ACCOUNT, DEFAULT_PORT, DEFAULT_REGION, Settings, read_key_file
 
-_Listen = Annotated[
-    str, typer.Option(metavar="HOST:PORT", help="Address to listen on. Port 0 picks a free one.")
-]
+_Listen = Annotated[str, typer.Option(metavar="HOST:PORT", help="Address to listen on. Port 0 picks a free one.")]
 _PublicUrl = Annotated[
     str | None,
-    typer.Option(
-        metavar="URL",
-        help="The URL that clients use, if there is a proxy. For queue URLs and signatures.",
-    ),
+    typer.Option(metavar="URL", help="The URL that clients use, if there is a proxy. For queue URLs and signatures."),
 ]
 _AllowHost = Annotated[
-    list[str] | None,
-    typer.Option(metavar="NAME", help="Another DNS name of an open cluster's gateway. Repeatable."),
+    list[str] | None, typer.Option(metavar="NAME", help="Another DNS name of an open cluster's gateway. Repeatable.")
 ]
 _KeyFile = Annotated[
     Path | None,
-    typer.Option(
-        **FILE,
-        help="Encrypt new queues. Each line is KEY or QUEUE=KEY, with 64 hex digits per key.",
-    ),
+    typer.Option(**FILE, help="Encrypt new queues. Each line is KEY or QUEUE=KEY, with 64 hex digits per key."),
 ]
 _Certificate = Annotated[Path | None, typer.Option(**FILE, help="Serve HTTPS with this PEM chain.")]
-_Federation = Annotated[
-    bool, typer.Option("--federation", help="Serve the federation whose home cluster is --url.")
-]
+_Federation = Annotated[bool, typer.Option("--federation", help="Serve the federation whose home cluster is --url.")]
 _UsageLog = Annotated[Path | None, typer.Option(**FILE, help="Append usage records as JSON lines.")]
 
 

@@ -54,40 +54,28 @@ def _option(kind: Any, text: str, *flags: str, **settings: Any) -> Callable[[str
     Returns a function that takes the name of the option's environment variable, and declares the option.
     """
     return lambda variable: Annotated[
-        kind | None,
-        typer.Option(*flags, envvar=variable, help=text, show_default=False, **settings),
+        kind | None, typer.Option(*flags, envvar=variable, help=text, show_default=False, **settings)
     ]
 
 
 _SETTINGS: Final = {
     "name": _option(str, "Name of this node. Cannot be changed later."),
     "data": _option(str, "Data directory. Each node needs its own."),
-    "listen": _option(
-        str,
-        "HOST:PORT for clients. `[::]` is every IPv4 and IPv6 address.  [default: 127.0.0.1:7400]",
-    ),
-    "peer_listen": _option(
-        str, "HOST:PORT to bind for the other nodes.  [default: this node's entry in --cluster]"
-    ),
+    "listen": _option(str, "HOST:PORT for clients. `[::]` is every IPv4 and IPv6 address.  [default: 127.0.0.1:7400]"),
+    "peer_listen": _option(str, "HOST:PORT to bind for the other nodes.  [default: this node's entry in --cluster]"),
     "advertise": _option(
         str,
         "HOST:PORT that clients are told to dial, behind NAT or a forwarded port.  [default: "
         "--listen, with this node's peer host in place of a wildcard]",
     ),
-    "peer_advertise": _option(
-        str, "HOST:PORT that the other nodes dial, if it differs from --peer-listen."
-    ),
+    "peer_advertise": _option(str, "HOST:PORT that the other nodes dial, if it differs from --peer-listen."),
     "admin_listen": _option(str, "HOST:PORT for /health and /metrics. Off by default."),
     "cluster": _option(
         str,
         "The initial members, NAME=HOST:PEERPORT,...; the same list on every node. A data directory "
         "that belongs to a cluster needs none, and warns if it differs from the stored members.",
     ),
-    "join": _option(
-        str,
-        "Join the running cluster at this client URL, as an admin if it has users.",
-        metavar="URL",
-    ),
+    "join": _option(str, "Join the running cluster at this client URL, as an admin if it has users.", metavar="URL"),
     "seeds": _option(
         str,
         "The host names of all nodes, [NAME=]HOST[:PEERPORT],...; replaces --cluster and --join. "
@@ -97,14 +85,11 @@ _SETTINGS: Final = {
     "rack": _option(str, "The rack or zone of this node. Replicas are spread over racks."),
     "processes": _option(
         int,
-        "Use this many cores, with a node on each: NAME, NAME.2 and so on, on consecutive ports.  "
-        "[default: 1]",
+        "Use this many cores, with a node on each: NAME, NAME.2 and so on, on consecutive ports.  [default: 1]",
         min=1,
         max=PROCESSES_MAX,
     ),
-    "replication_factor": _option(
-        int, "Replicas per group of a new cluster: 1, 3 or 5.  [default: 3]"
-    ),
+    "replication_factor": _option(int, "Replicas per group of a new cluster: 1, 3 or 5.  [default: 3]"),
     "groups": _option(int, "Raft groups of a new cluster.  [default: as many as nodes]", min=0),
     "max_feature_level": _option(
         int, "Hold the cluster at this feature level, so that an upgrade can still be rolled back."
@@ -117,9 +102,7 @@ _SETTINGS: Final = {
     ),
     "metrics_max_queues": _option(int, "Queues with metrics of their own.  [default: 1000]", min=0),
     "audit_retention_bytes": _option(
-        str,
-        "The most that a partition keeps for audits; use one value on all nodes.  [default: 1GiB]",
-        metavar="SIZE",
+        str, "The most that a partition keeps for audits; use one value on all nodes.  [default: 1GiB]", metavar="SIZE"
     ),
     "erase_within": _option(
         float,
@@ -138,15 +121,12 @@ _SETTINGS: Final = {
     "tls_ca": _option(str, "The CA that signed the nodes' certificates.", metavar="FILE"),
     "peer_tls_cert": _option(
         str,
-        "PEM certificate for the peer port, with the usages serverAuth and clientAuth.  "
-        "[default: --tls-cert]",
+        "PEM certificate for the peer port, with the usages serverAuth and clientAuth.  [default: --tls-cert]",
         metavar="FILE",
     ),
     "peer_tls_key": _option(str, "Its private key.", metavar="FILE"),
     "peer_tls_ca": _option(
-        str,
-        "The CA that signed the other nodes' peer certificates.  [default: --tls-ca]",
-        metavar="FILE",
+        str, "The CA that signed the other nodes' peer certificates.  [default: --tls-ca]", metavar="FILE"
     ),
     "tls_mode": _option(
         str,
@@ -173,11 +153,7 @@ OPTIONS: Final[dict[str, Any]] = {
     **{name: declare(f"RAFTQ_{name.upper()}") for name, declare in _SETTINGS.items()},
     "as_json": Annotated[
         bool | None,
-        typer.Option(
-            "--json",
-            help="Print one JSON object when listening and another on exit.",
-            callback=note_json,
-        ),
+        typer.Option("--json", help="Print one JSON object when listening and another on exit.", callback=note_json),
     ],
     "with_parent": Annotated[bool | None, typer.Option("--exit-with-parent", hidden=True)],
     "is_supervised": Annotated[bool | None, typer.Option("--supervised", hidden=True)],
@@ -392,9 +368,7 @@ def _problem(error: OSError, node: Node) -> str:
     return f"{error}; choose another address, or stop the process that uses it"
 
 
-async def _serve(
-    node: Node, on_started: Callable[[Node], None], service: ServiceManager, *, as_json: bool
-) -> int:
+async def _serve(node: Node, on_started: Callable[[Node], None], service: ServiceManager, *, as_json: bool) -> int:
     """Run until a signal or a failure. Returns the exit status."""
     signalled: asyncio.Future[None] = asyncio.Future()
 

@@ -25,12 +25,7 @@ from raftq.cli.servers.node_settings import NodeSettings
 from raftq.cli.servers.process_settings import bound_addresses
 from raftq.client.transport.url import parse_url
 from raftq.embedded.launcher import local_data
-from raftq.embedded.launcher.supervisor import (
-    KILL_SECONDS,
-    ListeningReport,
-    SupervisedProcess,
-    Supervisor,
-)
+from raftq.embedded.launcher.supervisor import KILL_SECONDS, ListeningReport, SupervisedProcess, Supervisor
 from raftq.embedded.node import Node
 from raftq.errors import InvalidArgument, RaftqError
 
@@ -81,9 +76,7 @@ def _encode_assignment(assignment: ChildAssignment, member_url: str | None) -> b
     return msgspec.json.encode(replace(assignment, settings=settings))
 
 
-def children_of(
-    processes: Sequence[NodeSettings], admin_password: str | None
-) -> list[SupervisedProcess]:
+def children_of(processes: Sequence[NodeSettings], admin_password: str | None) -> list[SupervisedProcess]:
     """Describe the processes to the supervisor.
 
     Raises: InvalidArgument if a directory or a port is in use, or all were removed from the cluster.
@@ -106,9 +99,7 @@ def children_of(
         if not child.is_removed():
             _check_ports(settings)
         children.append(child)
-    if children[0].is_removed() and not any(
-        child.is_member() and not child.is_removed() for child in children
-    ):
+    if children[0].is_removed() and not any(child.is_member() and not child.is_removed() for child in children):
         raise InvalidArgument(
             f"node {children[0].name!r} and its processes were removed from the cluster. To add the "
             "machine again, start it with an empty --data, and --join or --seeds"
@@ -128,9 +119,7 @@ def _check_ports(process: NodeSettings) -> None:
             )
 
 
-async def supervise(
-    children: Sequence[SupervisedProcess], service: ServiceManager, *, as_json: bool
-) -> int:
+async def supervise(children: Sequence[SupervisedProcess], service: ServiceManager, *, as_json: bool) -> int:
     """Run the children until a signal. Returns the exit status."""
     name = children[0].name
 

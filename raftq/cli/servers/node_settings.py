@@ -96,14 +96,10 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, fro
         for address, count in Counter(members.values()).items():
             if count > 1:
                 names = " and ".join(name for name in members if members[name] == address)
-                raise InvalidArgument(
-                    f"--cluster gives {names} the same address, {address}; each node needs its own"
-                )
+                raise InvalidArgument(f"--cluster gives {names} the same address, {address}; each node needs its own")
         own = members.get(self.name)
         if own is None:
-            raise InvalidArgument(
-                f"--cluster names {', '.join(members)}, but not this node, {self.name!r}"
-            )
+            raise InvalidArgument(f"--cluster names {', '.join(members)}, but not this node, {self.name!r}")
         if self.peer_listen not in {None, own} and self.peer_bind(own) is None:
             raise InvalidArgument(
                 f"--peer-listen is {self.peer_listen}, but --cluster says {self.name}={own}; "
@@ -123,9 +119,7 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, fro
         if local_data.members(Path(self.data)):
             host, port = parse_address(self.peer_listen or own)
             if given and (self.peer_advertise or (port and not is_wildcard(host))):
-                return None, self.peer_listen or format_address(
-                    parse_advertised(given, "--peer-advertise", port)
-                )
+                return None, self.peer_listen or format_address(parse_advertised(given, "--peer-advertise", port))
             members = {self.name: own} if self.join else members
         return members, self.peer_bind(own)
 
@@ -134,9 +128,7 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, fro
         if self.peer_listen is None or self.peer_advertise is not None:
             return self.peer_listen
         host, port = parse_address(self.peer_listen)
-        return (
-            self.peer_listen if is_wildcard(host) and port == parse_address(listed).port else None
-        )
+        return self.peer_listen if is_wildcard(host) and port == parse_address(listed).port else None
 
 
 def parse_cluster(text: str) -> dict[str, str]:
@@ -191,9 +183,7 @@ def load_settings(path: Path | None, given: dict[str, Any]) -> NodeSettings:
     values |= {name: value for name, value in given.items() if value is not None}
     for name in ("name", "data"):
         if not values.get(name):
-            raise InvalidArgument(
-                f"a node needs --{name} (or RAFTQ_{name.upper()}, or {name} = ...)"
-            )
+            raise InvalidArgument(f"a node needs --{name} (or RAFTQ_{name.upper()}, or {name} = ...)")
     if isinstance(values["data"], str):
         values["data"] = str(parse_path(values["data"]))
     if "log_level" in values:

@@ -32,9 +32,7 @@ def settings_of_processes(node: NodeSettings) -> list[NodeSettings]:
     if not advertised.port:
         raise InvalidArgument("--processes needs a fixed peer port, not 0")
     bound = _bound_peer_address(node, advertised)
-    shared = replace(
-        node, processes=1, buffer_memory=buffer_share(node.buffer_memory, node.processes)
-    )
+    shared = replace(node, processes=1, buffer_memory=buffer_share(node.buffer_memory, node.processes))
     # With groups for all processes from the start, the first queues are spread over them too.
     first = replace(shared, groups=node.groups or len(members) * node.processes)
     further = [
@@ -43,8 +41,7 @@ def settings_of_processes(node: NodeSettings) -> list[NodeSettings]:
             name=process_name(node.name, number),
             data=str(process_directory(Path(node.data), number)),
             listen=_shifted(parse_address(node.listen), number),
-            advertise=node.advertise
-            and _shifted(parse_advertised(node.advertise, "--advertise"), number),
+            advertise=node.advertise and _shifted(parse_advertised(node.advertise, "--advertise"), number),
             admin_listen=node.admin_listen and _shifted(parse_address(node.admin_listen), number),
             peer_listen=_shifted(bound, number),
             peer_advertise=_shifted(advertised, number),
@@ -77,9 +74,7 @@ def _peer_addresses(node: NodeSettings) -> dict[str, Address]:
     addresses = {name: parse_address(address) for name, address in members.items()}
     if node.peer_advertise is not None:
         listed_port = addresses[node.name].port
-        addresses[node.name] = parse_advertised(
-            node.peer_advertise, "--peer-advertise", listed_port
-        )
+        addresses[node.name] = parse_advertised(node.peer_advertise, "--peer-advertise", listed_port)
     return addresses
 
 

@@ -50,9 +50,7 @@ class Cancellation:
 
     async def _cancel(self, pairs: list[list[int]], queue_id: QueueId | None) -> int:
         """Send one request. Raises: QueueNotFound, also if the name now belongs to a queue with another id."""
-        request = ops.CANCEL(
-            name=self._name, offsets=pairs, id=queue_id, ready=True if self._ready else None
-        )
+        request = ops.CANCEL(name=self._name, offsets=pairs, id=queue_id, ready=True if self._ready else None)
         try:
             reply = await self._router.call(request.without_nulls(), self._seconds)
         except InvalidArgument as error:

@@ -34,15 +34,7 @@ from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
 from raftq.client.results import Listing
 from raftq.client.transport.routing import Router
-from raftq.errors import (
-    ConnectionFailed,
-    InvalidArgument,
-    MoveFailed,
-    NoQuorum,
-    ProtocolError,
-    StorageFull,
-    Timeout,
-)
+from raftq.errors import ConnectionFailed, InvalidArgument, MoveFailed, NoQuorum, ProtocolError, StorageFull, Timeout
 
 _log = logging.getLogger("raftq.client")
 
@@ -71,9 +63,7 @@ class ClusterAdmin:
         self._router = router  # The client's connections and cached metadata.
         self._seconds = seconds
 
-    async def rebalance(
-        self, *, dry_run: bool = False, force: bool = False, cancel: bool = False
-    ) -> RebalancePlan:
+    async def rebalance(self, *, dry_run: bool = False, force: bool = False, cancel: bool = False) -> RebalancePlan:
         """Create the groups that new nodes call for, and even out replicas, partitions and leaders.
 
         Partitions move from feature level 3. Then `notes` say what transactions keep together, and
@@ -114,9 +104,7 @@ class ClusterAdmin:
             NoQuorum: The group died after the move was decided.
             UnsupportedVersion: The cluster is below feature level 3.
         """
-        request = ops.MOVE_PARTITION(
-            name=name, partition=partition, group=GroupId(group), force=force
-        )
+        request = ops.MOVE_PARTITION(name=name, partition=partition, group=GroupId(group), force=force)
         move = (await self._call_about_moves(request))["move"]
         if move is None or not wait:
             return move
@@ -155,9 +143,7 @@ class ClusterAdmin:
             if move["finished"] or not parts:
                 continue
             if not (parts[0]["source"] and parts[0]["target"]):  # Group 0 is another cluster.
-                raise InvalidArgument(
-                    f"queue {name!r} is moving between clusters; see `raftq federation move --help`"
-                )
+                raise InvalidArgument(f"queue {name!r} is moving between clusters; see `raftq federation move --help`")
             ended = (await self._call(ops.END_MOVE(move=move["move"], switch=False)))["move"]
             if ended["phase"] == "switched":  # The move is decided, and cannot be undone.
                 raise InvalidArgument(f"it has already moved to group {parts[0]['target']}")
@@ -165,9 +151,7 @@ class ClusterAdmin:
         await self._router.queue(name, self._seconds)
         return None
 
-    async def _ended(
-        self, move: MoveStatus, on_progress: Callable[[MoveStatus], None] | None
-    ) -> MoveStatus:
+    async def _ended(self, move: MoveStatus, on_progress: Callable[[MoveStatus], None] | None) -> MoveStatus:
         """Wait until the move has finished, or is held up only by a group without a quorum."""
         pauses, number = _MOVE_POLL_SECONDS.pauses(), move["move"]
         while not (move["finished"] or "blocked" in move):
@@ -192,9 +176,7 @@ class ClusterAdmin:
         """
         return await standbys.list_standbys(self._router, self._seconds, fresh=fresh)
 
-    async def promote(
-        self, queues: str | Sequence[str], *, force: bool = False
-    ) -> list[StandbyStatus]:
+    async def promote(self, queues: str | Sequence[str], *, force: bool = False) -> list[StandbyStatus]:
         """Put standby queues and their dead-letter queues into service. It is safe to repeat.
 
         New messages reuse the offsets of lost ones, so a stored position can name another message. That and
@@ -329,10 +311,7 @@ class ClusterAdmin:
         return await self._call(request)
 
     async def wait(
-        self,
-        name: str | None = None,
-        *,
-        on_progress: Callable[[ClusterProgress], None] | None = None,
+        self, name: str | None = None, *, on_progress: Callable[[ClusterProgress], None] | None = None
     ) -> None:
         """Wait, without a time limit, until no step is left or node `name` is drained or removed.
 
@@ -364,9 +343,7 @@ class ClusterAdmin:
         """
         return await self._call_about_log_leases(ops.LIST_LOG_LEASES())
 
-    async def end_log_leases(
-        self, lease_id: str | None = None, *, owner: str | None = None
-    ) -> EndedLogLeases:
+    async def end_log_leases(self, lease_id: str | None = None, *, owner: str | None = None) -> EndedLogLeases:
         """End one log lease, or all those of a user, on all nodes. It is safe to repeat.
 
         The nodes refuse its renewals until its holder is started again. Returns those that were `ended`,
@@ -414,9 +391,7 @@ class ClusterAdmin:
     async def _call_about_moves(self, request: ops.Call[ops.Reply]) -> ops.Reply:
         """Send a request about partition moves. Raises: UnsupportedVersion if the node is too old for it."""
         try:
-            return await self._router.call(
-                request.without_nulls(), self._seconds, no_retry=(StorageFull,)
-            )
+            return await self._router.call(request.without_nulls(), self._seconds, no_retry=(StorageFull,))
         except (ProtocolError, InvalidArgument) as error:
             if not (older_nodes.lacks_operation(error) or older_nodes.lacks_field(error)):
                 raise

@@ -24,8 +24,7 @@ def check_encryption(queue: QueueSummary, given: Mapping[str, Any]) -> None:
     """Refuse an existing queue that would store in plaintext what should be encrypted. Raises: QueueExists."""
     if given.get("encrypted") and not queue.config.get("encrypted"):
         raise QueueExists(
-            f"queue {queue.name!r} exists and is not encrypted, which cannot be changed: "
-            "use another name, or delete it"
+            f"queue {queue.name!r} exists and is not encrypted, which cannot be changed: use another name, or delete it"
         )
 
 

@@ -45,9 +45,7 @@ async def update_filter(
         if reply["is_done"]:
             break
         found = reply
-        await deadline.after(
-            Busy(f"others keep changing subscription {subscription!r}", outcome="unknown")
-        )
+        await deadline.after(Busy(f"others keep changing subscription {subscription!r}", outcome="unknown"))
     warn_of_mistaken_patterns(queue, subscription, mistaken)
     return SubscriptionUpdate(
         filter=decode_filter(text),

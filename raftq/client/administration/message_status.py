@@ -4,12 +4,7 @@ from typing import cast
 
 from raftq.base.ids import QueueId
 from raftq.base.wire import operations as ops
-from raftq.client.administration.positions import (
-    LocatedMessages,
-    MessageReference,
-    QueuePosition,
-    locate,
-)
+from raftq.client.administration.positions import LocatedMessages, MessageReference, QueuePosition, locate
 from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageState, MessageStatus
@@ -23,16 +18,12 @@ UNFINISHED = frozenset({"delayed", "ready", "in_flight"})
 def check_positions(references: list[MessageReference]) -> None:
     """Refuse a negative offset, which a send without a quorum ack returns. Raises: InvalidArgument."""
     if any(min(each.position) < 0 for each in references):
-        raise InvalidArgument(
-            'a position cannot be negative; only a send with acks="quorum" learns its offset'
-        )
+        raise InvalidArgument('a position cannot be negative; only a send with acks="quorum" learns its offset')
 
 
 def status_of(row: ops.StatusRow) -> MessageStatus:
     state, reason, error, delivery_count, until = row
-    return MessageStatus(
-        cast("MessageState", state), reason, error, delivery_count, until / SECOND_US or None
-    )
+    return MessageStatus(cast("MessageState", state), reason, error, delivery_count, until / SECOND_US or None)
 
 
 class StatusLookup:
@@ -44,9 +35,7 @@ class StatusLookup:
         self._name = name
         self._subscription = subscription
 
-    async def run(
-        self, references: list[MessageReference], queue_id: int | None
-    ) -> list[MessageStatus]:
+    async def run(self, references: list[MessageReference], queue_id: int | None) -> list[MessageStatus]:
         check_positions(references)
         located = await locate(self._router, self._seconds, self._name, references)
         if queue_id is not None:
@@ -75,9 +64,7 @@ class StatusLookup:
                     statuses[QueuePosition(partition, offset)] = status
         return [statuses[position] for position in located.positions]
 
-    async def _ask(
-        self, expected_id: QueueId | None, partition: int, offsets: list[int]
-    ) -> list[MessageStatus]:
+    async def _ask(self, expected_id: QueueId | None, partition: int, offsets: list[int]) -> list[MessageStatus]:
         queue = await self._router.queue(self._name, self._seconds)
         if partition >= len(queue.groups):
             queue = await self._router.current_queue(self._name, self._seconds)

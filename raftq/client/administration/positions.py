@@ -59,9 +59,7 @@ def read_references(messages: Receipt | Iterable[NamedMessage]) -> list[MessageR
     try:
         return list(map(_read_reference, messages))
     except (TypeError, ValueError) as error:
-        raise InvalidArgument(
-            "expected a list of receipts, or of pairs (partition, offset)"
-        ) from error
+        raise InvalidArgument("expected a list of receipts, or of pairs (partition, offset)") from error
 
 
 def _read_reference(message: NamedMessage) -> MessageReference:
@@ -71,12 +69,7 @@ def _read_reference(message: NamedMessage) -> MessageReference:
 
 
 async def locate(
-    router: Router,
-    seconds: float,
-    name: str,
-    references: list[MessageReference],
-    *,
-    refresh: bool = False,
+    router: Router, seconds: float, name: str, references: list[MessageReference], *, refresh: bool = False
 ) -> LocatedMessages:
     """Find which of the referenced messages the queue that now has this name stores. Raises: QueueNotFound.
 
@@ -101,9 +94,7 @@ async def locate(
     return LocatedMessages(queue.id, positions)
 
 
-def _position_in_copy(
-    reference: MessageReference, copy_stops: dict[SentBatch, int]
-) -> QueuePosition | None:
+def _position_in_copy(reference: MessageReference, copy_stops: dict[SentBatch, int]) -> QueuePosition | None:
     if reference.batch is None or reference.batch not in copy_stops:
         return reference.position
     stop = copy_stops[reference.batch]

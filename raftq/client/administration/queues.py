@@ -23,12 +23,7 @@ from raftq.base.wire.control import LETTERS_MAX, check_cursor, check_queue_name,
 from raftq.base.wire.operations import Status
 from raftq.client.administration.cancelling import Cancellation
 from raftq.client.administration.cluster import ClusterAdmin
-from raftq.client.administration.existing import (
-    check_encryption,
-    check_exist_ok,
-    differences,
-    log_differences,
-)
+from raftq.client.administration.existing import check_encryption, check_exist_ok, differences, log_differences
 from raftq.client.administration.filter_changes import update_filter
 from raftq.client.administration.message_status import StatusLookup
 from raftq.client.administration.positions import locate, read_references
@@ -39,21 +34,12 @@ from raftq.client.administration.stats import (
     with_dead_letter_depth,
     with_dead_letter_links,
 )
-from raftq.client.administration.subscribing import (
-    subscribe_request,
-    warn_of_mistaken_patterns,
-    warn_of_newer_filter,
-)
+from raftq.client.administration.subscribing import subscribe_request, warn_of_mistaken_patterns, warn_of_newer_filter
 from raftq.client.administration.unread import check_read
 from raftq.client.arguments import own_argument
 from raftq.client.compat import older_nodes
 from raftq.client.encryption import Open
-from raftq.client.options import (
-    QueueOptions,
-    Start,
-    check_number,
-    read_queue_options,
-)
+from raftq.client.options import QueueOptions, Start, check_number, read_queue_options
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
 from raftq.client.reading.by_key import KeyDeletion
@@ -107,9 +93,7 @@ class Administration:
         """Rebalance the cluster, and drain or remove nodes."""
         return ClusterAdmin(self._router, self._seconds, keep_alive=self)
 
-    async def create_queue(
-        self, name: str, *, exist_ok: bool = False, **options: Unpack[QueueOptions]
-    ) -> QueueSummary:
+    async def create_queue(self, name: str, *, exist_ok: bool = False, **options: Unpack[QueueOptions]) -> QueueSummary:
         """Create a queue. This succeeds if it already exists with the same configuration.
 
         `paused` applies only to a new queue: an existing one stays paused or running.
@@ -142,9 +126,7 @@ class Administration:
                     return queue
             await deadline.after(Busy(f"queue {name!r} is being created or deleted"))
 
-    async def _existing(
-        self, name: str, config: Mapping[str, object], refusal: RaftqError
-    ) -> QueueSummary | None:
+    async def _existing(self, name: str, config: Mapping[str, object], refusal: RaftqError) -> QueueSummary | None:
         """Return the queue that could not be created, or None while another client creates or deletes it."""
         try:
             queue = await self.get_queue(name)
@@ -219,11 +201,7 @@ class Administration:
         return queue
 
     async def update_labels(
-        self,
-        name: str,
-        changes: Mapping[str, str | None],
-        *,
-        expected: Mapping[str, str | None] | None = None,
+        self, name: str, changes: Mapping[str, str | None], *, expected: Mapping[str, str | None] | None = None
     ) -> bool:
         """Atomically change some labels and keep the others. Returns whether it did.
 
@@ -321,9 +299,7 @@ class Administration:
                 return found
             after = reply["next"]
 
-    async def describe_queue(
-        self, name: str, *, subscription: str = DEFAULT_SUBSCRIPTION
-    ) -> QueueDescription:
+    async def describe_queue(self, name: str, *, subscription: str = DEFAULT_SUBSCRIPTION) -> QueueDescription:
         """Return a queue's configuration, partitions and message counts.
 
         Args:
@@ -489,9 +465,7 @@ class Administration:
                 raise older_nodes.too_old("trimming needs raftq 0.5") from error
             raise
 
-    async def delete_key(
-        self, log: str, key: bytes, before: int | None = None, *, dead_letters: bool = False
-    ) -> int:
+    async def delete_key(self, log: str, key: bytes, before: int | None = None, *, dead_letters: bool = False) -> int:
         """Remove a key's messages, and return how many the queue had retained.
 
         When it returns, `read_key` and new readers no longer give them. Subscriptions lose them as they do
@@ -535,9 +509,7 @@ class Administration:
                     dead,
                 )
 
-    async def cancel(
-        self, name: str, receipts: Receipt | Iterable[Receipt | Place], *, ready: bool = False
-    ) -> int:
+    async def cancel(self, name: str, receipts: Receipt | Iterable[Receipt | Place], *, ready: bool = False) -> int:
         """Cancel scheduled messages, and with `ready` all that are waiting.
 
         Returns how many of them are cancelled, including by earlier calls. A message that is in flight
@@ -629,9 +601,7 @@ class Administration:
             QueueNotFound: The queue does not exist.
             NoQuorum: One of the queue's groups is down.
         """
-        return await update_filter(
-            self._router, self._seconds, name, subscription, filter, dry_run=dry_run
-        )
+        return await update_filter(self._router, self._seconds, name, subscription, filter, dry_run=dry_run)
 
     async def unsubscribe(self, name: str, subscription: str) -> None:
         """Delete a subscription with its unsettled messages. Other subscriptions keep theirs.
@@ -757,12 +727,7 @@ class Administration:
         if chosen == []:
             return Redriven(0, {})  # A request without offsets would select all.
         request = ops.REDRIVE(
-            name=name,
-            subscription=subscription,
-            dry_run=dry_run,
-            reason=reason,
-            partition=partition,
-            offsets=chosen,
+            name=name, subscription=subscription, dry_run=dry_run, reason=reason, partition=partition, offsets=chosen
         )
         reply = await self._call_until_done(request.without_nulls())
         return Redriven(reply["redriven"], reply["by_reason"])
@@ -877,13 +842,7 @@ def _well_formed(what: str) -> Iterator[None]:
 def _summary(queue: ops.QueueDefinition) -> QueueSummary:
     name, count, creator = queue["name"], len(queue["partitions"]), queue.get("creator")
     return QueueSummary(
-        name,
-        queue["id"],
-        queue["config"],
-        count,
-        queue["state"],
-        creator=creator,
-        standby_lag=standby_lag_of(queue),
+        name, queue["id"], queue["config"], count, queue["state"], creator=creator, standby_lag=standby_lag_of(queue)
     )
 
 

@@ -59,9 +59,7 @@ class Promotion:
         ]
         names = sorted(each["name"] for each in self.promoted if "creator" not in each["queue"])
         if names and self.is_secured:
-            text = going_back.without_creator(
-                "these queues have no creator", names, counted_against="nobody"
-            )
+            text = going_back.without_creator("these queues have no creator", names, counted_against="nobody")
             warnings.append(f"{text}; limit one with `raftq queue update NAME --max-bytes SIZE`")
         if self.missing and self.is_forced:
             warnings.append(self._missing_text())
@@ -79,9 +77,7 @@ class Promotion:
             problems.append(f"{self._missing_text()}; go on without them with force")
         if problems:
             total = counted(len(self.rows) + len(self.missing), "queue")
-            raise InvalidArgument(
-                f"promoted {len(self.promoted)} of {total}; {'; '.join(problems)}"
-            )
+            raise InvalidArgument(f"promoted {len(self.promoted)} of {total}; {'; '.join(problems)}")
 
     def _missing_text(self) -> str:
         return (
@@ -99,9 +95,7 @@ async def _call(router: Router, request: ops.Call[ops.Reply], seconds: float) ->
         raise older_nodes.too_old(levels.STANDBYS.requirement) from error
 
 
-async def list_standbys(
-    router: Router, seconds: float, *, fresh: bool
-) -> Listing[ops.StandbyStatus]:
+async def list_standbys(router: Router, seconds: float, *, fresh: bool) -> Listing[ops.StandbyStatus]:
     """Return all standby queues, in the order of their ids. Raises: UnsupportedVersion."""
     rows: Listing[ops.StandbyStatus] = Listing()
     after: int | None = -1
@@ -112,9 +106,7 @@ async def list_standbys(
     return rows
 
 
-async def promote(
-    router: Router, seconds: float, patterns: Sequence[str], *, force: bool
-) -> Promotion:
+async def promote(router: Router, seconds: float, patterns: Sequence[str], *, force: bool) -> Promotion:
     """Promote the matching queues, and wait until they are in service."""
     user = await router.call(ops.WHOAMI(), seconds)
     request = ops.PROMOTE_QUEUES(patterns=",".join(patterns), force=force)

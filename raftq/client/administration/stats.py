@@ -100,19 +100,13 @@ class QueueStats:
         return max((each.depth for each in self.subscriptions.values()), default=0)
 
 
-def with_dead_letter_links(
-    queues: list[QueueStats], targets: Mapping[str, str]
-) -> list[QueueStats]:
+def with_dead_letter_links(queues: list[QueueStats], targets: Mapping[str, str]) -> list[QueueStats]:
     """Add what older nodes do not report. `targets` has the dead-letter queues by source."""
     sources: dict[str, tuple[str, ...]] = {}
     for source, target in sorted(targets.items()):
         sources[target] = (*sources.get(target, ()), source)[:20]
     return [
-        replace(
-            each,
-            dead_letter_queue=targets.get(each.name),
-            dead_letter_sources=sources.get(each.name),
-        )
+        replace(each, dead_letter_queue=targets.get(each.name), dead_letter_sources=sources.get(each.name))
         for each in queues
     ]
 

@@ -30,13 +30,10 @@ async def check_read(send: Send[Any], queue: ops.QueueDefinition) -> None:
         return
     with suppress(ProtocolError):  # Release 0.1.0 has no users.
         row = await send(ops.WHOAMI())
-        if not User(row["name"], tuple(map(Grant._make, row["grants"]))).may(
-            "manage", queue["name"]
-        ):
+        if not User(row["name"], tuple(map(Grant._make, row["grants"]))).may("manage", queue["name"]):
             return
     raise QueueNotEmpty(
-        f"log {queue['name']!r} {problem}; let its readers finish, drop their cursors, or "
-        "delete it with force"
+        f"log {queue['name']!r} {problem}; let its readers finish, drop their cursors, or delete it with force"
     )
 
 
@@ -61,9 +58,7 @@ async def unread(send: Send[Any], queue: ops.QueueDefinition) -> str | None:
     try:
         lags = await _largest_lags(send, name, rows)
     except AccessDenied:
-        _log.warning(
-            "cannot check the cursors of %r: older nodes need the receive permission", name
-        )
+        _log.warning("cannot check the cursors of %r: older nodes need the receive permission", name)
         return None
     count = sum(lag or 0 for lag in lags)
     read = sorted(row["partition"] for row, lag in zip(rows, lags, strict=True) if lag is not None)
@@ -76,18 +71,14 @@ async def unread(send: Send[Any], queue: ops.QueueDefinition) -> str | None:
     return text if count else None
 
 
-async def _largest_lags(
-    send: Send[Any], name: str, rows: list[ops.PartitionStatus]
-) -> list[int | None]:
+async def _largest_lags(send: Send[Any], name: str, rows: list[ops.PartitionStatus]) -> list[int | None]:
     """Return the largest cursor lag of each partition, or None if it has no cursor. Raises: AccessDenied."""
     if all("log" in row for row in rows):
         return [row["log"]["cursor_lag"] for row in rows]
     lowest: dict[int, int] = {}
     for page in await fetch_pages(send, ops.CURSORS(name=name)):
         for cursor, positions in page["cursors"].items():
-            for partition, offset in (
-                () if is_internal_cursor(queue=name, cursor=cursor) else positions
-            ):
+            for partition, offset in () if is_internal_cursor(queue=name, cursor=cursor) else positions:
                 lowest[partition] = min(offset, lowest.get(partition, offset))
     return [
         cursor_lag(lowest[row["partition"]], first=row["first_offset"], end=row["next_offset"])

@@ -10,13 +10,7 @@ from raftq.base import levels
 from raftq.base.env.entropy import secure_bytes
 from raftq.base.env.offload import offload
 from raftq.base.security import scram
-from raftq.base.security.permissions import (
-    PERMISSIONS,
-    Grant,
-    User,
-    make_grants,
-    names_subscription,
-)
+from raftq.base.security.permissions import PERMISSIONS, Grant, User, make_grants, names_subscription
 from raftq.base.text.parsing import Duration, Size, parse_choice, parse_duration, parse_size
 from raftq.base.wire import operations as ops
 from raftq.client.compat import older_nodes
@@ -89,9 +83,7 @@ class UserAdministration:
         """
         return _user(await self._operation(ops.WHOAMI()))
 
-    async def create_user(
-        self, name: str, password: str | None = None, *, staged: bool = False
-    ) -> User:
+    async def create_user(self, name: str, password: str | None = None, *, staged: bool = False) -> User:
         """Create a user without permissions.
 
         On an open cluster this turns access control on for good and makes the user an
@@ -107,9 +99,7 @@ class UserAdministration:
             Busy: The cluster is open and one of its nodes is down.
         """
         verifier = None if password is None else await hash_password(password)
-        return _user(
-            await self._operation(ops.CREATE_USER(user=name, verifier=verifier, staged=staged))
-        )
+        return _user(await self._operation(ops.CREATE_USER(user=name, verifier=verifier, staged=staged)))
 
     async def delete_user(self, name: str) -> None:
         """Delete the user `name` with their tokens, access keys and quota, and disconnect them.
@@ -120,9 +110,7 @@ class UserAdministration:
 
     async def list_users(self) -> list[User]:
         """Return all users, by name. The audit permission is enough."""
-        return [
-            _user(item) for item in await self._pages(lambda after: ops.LIST_USERS(after=after))
-        ]
+        return [_user(item) for item in await self._pages(lambda after: ops.LIST_USERS(after=after))]
 
     async def set_password(self, user: str, password: str) -> None:
         """Set the `password` of `user`; users may set their own.
@@ -154,12 +142,7 @@ class UserAdministration:
             raise older_nodes.too_old(levels.SUBSCRIPTION_GRANTS.requirement) from error
 
     async def revoke(
-        self,
-        user: str,
-        permissions: Iterable[str],
-        queues: str = "*",
-        *,
-        keep_subscriptions: bool = False,
+        self, user: str, permissions: Iterable[str], queues: str = "*", *, keep_subscriptions: bool = False
     ) -> None:
         """Remove permissions from a user. This takes effect within two seconds.
 
@@ -182,13 +165,9 @@ class UserAdministration:
             if not older_nodes.lacks_field(error, "keep_subscriptions"):
                 raise
             # A cluster with such a node has no grants on subscriptions to keep.
-            await self._operation(
-                ops.REVOKE(user=user, permissions=request["permissions"], queues=queues)
-            )
+            await self._operation(ops.REVOKE(user=user, permissions=request["permissions"], queues=queues))
 
-    async def create_token(
-        self, user: str | None = None, *, expires_in: Duration | None = None
-    ) -> Token:
+    async def create_token(self, user: str | None = None, *, expires_in: Duration | None = None) -> Token:
         """Create a token with the permissions of its user: `AsyncClient(url, token=token.secret)`.
 
         Args:
@@ -214,17 +193,12 @@ class UserAdministration:
     async def _create_token(self, token_id: str, user: str | None, micros: int | None) -> Token:
         secret, salt = f"{token_id}.{secure_bytes(32).hex()}", secure_bytes(scram.SALT_BYTES)
         verifier = await offload(scram.make_verifier, secret, salt, scram.TOKEN_ITERATIONS)
-        reply = await self._operation(
-            ops.CREATE_TOKEN(id=token_id, user=user, verifier=verifier, expires_in=micros)
-        )
+        reply = await self._operation(ops.CREATE_TOKEN(id=token_id, user=user, verifier=verifier, expires_in=micros))
         return _token(reply, secret)
 
     async def list_tokens(self, user: str | None = None) -> list[Token]:
         """Return the valid tokens of `user`; by default one's own, or all for an administrator."""
-        return [
-            _token(item)
-            for item in await self._pages(lambda after: ops.LIST_TOKENS(after=after, user=user))
-        ]
+        return [_token(item) for item in await self._pages(lambda after: ops.LIST_TOKENS(after=after, user=user))]
 
     async def revoke_token(self, token_id: str) -> None:
         """Revoke a token and close its connections. Users may revoke their own.
@@ -235,9 +209,7 @@ class UserAdministration:
         Raises:
             InvalidArgument: There is no such token.
         """
-        await self._delete(
-            lambda retry: ops.REVOKE_TOKEN(missing_ok=retry, id=str(token_id).partition(".")[0])
-        )
+        await self._delete(lambda retry: ops.REVOKE_TOKEN(missing_ok=retry, id=str(token_id).partition(".")[0]))
 
     async def create_access_key(self, user: str) -> AccessKey:
         """Create an access key with which SQS clients act as `user`."""
@@ -272,9 +244,7 @@ class UserAdministration:
             region: The region in that scope.
             service: The service in that scope.
         """
-        reply = await self._operation(
-            ops.SIGNING_KEY(id=access_key_id, date=date, region=region, service=service)
-        )
+        reply = await self._operation(ops.SIGNING_KEY(id=access_key_id, date=date, region=region, service=service))
         return SigningKey(reply["user"], reply["key"]) if reply else None
 
     async def set_quota(
@@ -336,9 +306,7 @@ class UserAdministration:
         quotas = []
         for item in await self._pages(lambda after: ops.LIST_QUOTAS(after=after)):
             kind, _, name = item["subject"].partition(":")
-            limits: dict[str, Any] = {
-                each.name: item.get(each.name) or None for each in dataclass_fields(Quota)
-            }
+            limits: dict[str, Any] = {each.name: item.get(each.name) or None for each in dataclass_fields(Quota)}
             limits[kind] = name
             quotas.append(Quota(**limits))
         return quotas

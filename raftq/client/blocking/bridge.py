@@ -7,26 +7,14 @@ import asyncio
 import sys
 import weakref
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import (
-    AbstractAsyncContextManager,
-    AbstractContextManager,
-    AsyncExitStack,
-    contextmanager,
-    suppress,
-)
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, contextmanager, suppress
 from functools import cache, partial
 from typing import Any, Generic, TypeVar
 
 from raftq.base.env import ambient
 from raftq.base.env.clock import monotonic_seconds
 from raftq.base.env.loop import private_loop
-from raftq.base.env.process import (
-    after_exit_handlers,
-    after_fork,
-    at_exit,
-    never_finalize,
-    process_id,
-)
+from raftq.base.env.process import after_exit_handlers, after_fork, at_exit, never_finalize, process_id
 from raftq.base.env.threads import Promise, RealRLock, RealThread, refuse_eventlet
 from raftq.base.task_groups import cancel_all
 from raftq.client.lifetime import LAST_FLUSH_SECONDS, ClientResources, ManagedClient, take_over
@@ -156,9 +144,7 @@ class Bridge:
                 raise
         return self.run_unchecked(work, undo)
 
-    def run_unchecked(
-        self, work: Coroutine[Any, Any, Result], undo: Undo[Result] | None = None
-    ) -> Result:
+    def run_unchecked(self, work: Coroutine[Any, Any, Result], undo: Undo[Result] | None = None) -> Result:
         """As `run`, for work that opens no connection, and so is allowed on an embedded node's loop."""
         call = _ThreadCall(work)
         try:
@@ -268,9 +254,7 @@ class _SimulatedBridge(Bridge):
     def takes_calls(self) -> bool:
         return self.is_running
 
-    def run_unchecked(
-        self, work: Coroutine[Any, Any, Result], undo: Undo[Result] | None = None
-    ) -> Result:
+    def run_unchecked(self, work: Coroutine[Any, Any, Result], undo: Undo[Result] | None = None) -> Result:
         del undo
         work.close()
         raise InvalidArgument("a simulated process cannot block; await the call's async form")

@@ -84,10 +84,7 @@ class BaseBlockingClient(Generic[AnyClient]):
             raise
 
     def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close(**close_options(error))
 

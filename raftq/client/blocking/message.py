@@ -61,9 +61,7 @@ class BlockingMessage(BaseMessage):
         note_acked(self)
 
     @documented_by(Message.nack)
-    def nack(
-        self, *, delay: Duration = 0.0, reason: str = "", count: bool = True, reject: bool = False
-    ) -> None:
+    def nack(self, *, delay: Duration = 0.0, reason: str = "", count: bool = True, reject: bool = False) -> None:
         own = self.source.settler
         assert isinstance(own, BridgedSettler)
         work = own.settle_nack([self], delay=delay, reason=reason, count=count, reject=reject)

@@ -1,12 +1,7 @@
 """The blocking producer, which `Client.producer` returns. It wraps a `Producer` on the client's thread."""
 
 from raftq.client.api import FutureReceipt, QueueProducer
-from raftq.client.blocking.wrappers import (
-    BlockingBlock,
-    BlockingWrapper,
-    blocking,
-    blocking_factory,
-)
+from raftq.client.blocking.wrappers import BlockingBlock, BlockingWrapper, blocking, blocking_factory
 from raftq.client.producing.producer import Producer
 from raftq.client.producing.receipts import Receipt
 

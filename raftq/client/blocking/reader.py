@@ -44,10 +44,7 @@ class BlockingReader(BlockingBlock[Reader[BlockingMessage]]):
             self._bridge.run(self._inner.close())
 
     def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
 

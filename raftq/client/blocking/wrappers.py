@@ -41,10 +41,7 @@ class BlockingBlock(BlockingWrapper[InnerBlock]):
         return self
 
     def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if error is not None and self._bridge.is_inherited:
             return  # A forked child exits, and the block is the parent's to end.

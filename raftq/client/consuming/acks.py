@@ -19,12 +19,7 @@ from typing import Final
 from raftq.base.ids import GroupId
 from raftq.base.task_groups import cancel_all, finish_all
 from raftq.base.wire.requests import ACK
-from raftq.client.consuming.confirmations import (
-    SettleAttempt,
-    is_known_lost,
-    receipts_in,
-    warn_of_losses,
-)
+from raftq.client.consuming.confirmations import SettleAttempt, is_known_lost, receipts_in, warn_of_losses
 from raftq.client.consuming.reconnect import Reconnector
 from raftq.client.consuming.settle import (
     RangesByTarget,
@@ -74,9 +69,7 @@ class _StaleAcks:
 class AckBuffer:
     """One consumer's buffered acks. `failed` is called with an error that stops them being sent."""
 
-    def __init__(
-        self, settling: Settling, failed: Callable[[RaftqError], None], reconnect: Reconnector
-    ) -> None:
+    def __init__(self, settling: Settling, failed: Callable[[RaftqError], None], reconnect: Reconnector) -> None:
         self._reconnect = reconnect
         self._settling = settling
         self._failed = failed
@@ -91,9 +84,7 @@ class AckBuffer:
         group = source.target.group
         acks = self._by_group.get(group)
         if acks is None:
-            acks = self._by_group[group] = GroupAckBuffer(
-                self._settling, self._failed, self._stale, self._reconnect
-            )
+            acks = self._by_group[group] = GroupAckBuffer(self._settling, self._failed, self._stale, self._reconnect)
         acks.buffered.append(message)
         if acks.timer is None:
             acks.send_soon()
@@ -153,11 +144,7 @@ class GroupAckBuffer:
     """The buffered acks for one group."""
 
     def __init__(
-        self,
-        settling: Settling,
-        failed: Callable[[RaftqError], None],
-        stale: _StaleAcks,
-        reconnect: Reconnector,
+        self, settling: Settling, failed: Callable[[RaftqError], None], stale: _StaleAcks, reconnect: Reconnector
     ) -> None:
         self._reconnect = reconnect
         self.buffered: list[BaseMessage] = []

@@ -26,10 +26,7 @@ class SettleAttempt:
                 source.state.begin_settling(start, stop)
 
     def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if error is not None:
             self._record_failure(error)

@@ -253,10 +253,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         return await self.open()
 
     async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self._close(error if self.error is None and is_failure(error) else None)
 
@@ -348,10 +345,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         return self
 
     async def __anext__(self) -> AnyMessage:
-        if (
-            self._busy_since is not None
-            and self._clock.monotonic() - self._busy_since >= BUSY_MICROS
-        ):
+        if self._busy_since is not None and self._clock.monotonic() - self._busy_since >= BUSY_MICROS:
             self._acks.send_now()
             await self._yield_loop(self._busy_since)
         message = self.take_ready() or await self._wait_for_message()
@@ -488,17 +482,12 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
     # --- For a worker, a federated consumer or the Celery transport ------------------------------
 
     def join(
-        self,
-        scheduler: MessageScheduler,
-        changed: Callable[[], None],
-        defers_nack: DefersNack | None = None,
+        self, scheduler: MessageScheduler, changed: Callable[[], None], defers_nack: DefersNack | None = None
     ) -> None:
         """Internal, before `open`: a worker takes the messages from its scheduler, and times them."""
         self._scheduler, self.changed = scheduler, changed
         self._defers_nack = defers_nack
-        self.feed.set_role(
-            FeedRole.WORKER if scheduler.fetches_ahead else FeedRole.WORKER_WITHOUT_PREFETCH
-        )
+        self.feed.set_role(FeedRole.WORKER if scheduler.fetches_ahead else FeedRole.WORKER_WITHOUT_PREFETCH)
         scheduler.feeds.append(self.feed)
 
     def review(self, slots: int | None = None) -> None:
@@ -627,9 +616,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
                 self._acks.send_now()
             self.settled(messages)
 
-    async def settle_nack(
-        self, messages: Sequence[BaseMessage], **how: Unpack[NackOptions]
-    ) -> None:
+    async def settle_nack(self, messages: Sequence[BaseMessage], **how: Unpack[NackOptions]) -> None:
         if self._defers_nack is not None:
             messages = [each for each in messages if not self._defers_nack(each, how)]
             if not messages:
@@ -707,10 +694,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
                 await self._reconnect.run(partial(self._take, receiver, existing=False))
                 while self.is_open:
                     self._flow = receiver.flow(
-                        demand,
-                        seconds=self._seconds,
-                        visibility_us=self._visibility_us,
-                        prefetch=True,
+                        demand, seconds=self._seconds, visibility_us=self._visibility_us, prefetch=True
                     )
                     if feed.skipped.count:
                         self._flow.assume_ready()
@@ -798,9 +782,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             overdue = self._unacked.take_overdue(limit)
             record_losses(overdue, reason)
             warn_of_losses(overdue, reason)
-            runs = by_batch(
-                SourceRange(each.source, each.offset, each.offset + 1) for each in overdue
-            )
+            runs = by_batch(SourceRange(each.source, each.offset, each.offset + 1) for each in overdue)
             if runs and not self._readers and self._last_taken < limit:
                 self.feed.stall()
                 self._requeue(self.feed.surplus())
@@ -832,12 +814,8 @@ def _nothing() -> None:
 
 
 def _checked_prefetch(prefetch: int | None) -> int | None:
-    if prefetch is not None and not (
-        isinstance(prefetch, int) and 0 <= prefetch <= MAX_RECEIVE_MESSAGES
-    ):
-        raise InvalidArgument(
-            f"prefetch must be 0 to {MAX_RECEIVE_MESSAGES} messages, not {shown(prefetch)}"
-        )
+    if prefetch is not None and not (isinstance(prefetch, int) and 0 <= prefetch <= MAX_RECEIVE_MESSAGES):
+        raise InvalidArgument(f"prefetch must be 0 to {MAX_RECEIVE_MESSAGES} messages, not {shown(prefetch)}")
     return prefetch
 
 

@@ -59,9 +59,7 @@ class ExpectedFilter:
         )
 
     def _is_related(self, found: ops.PartitionFilter) -> bool:
-        return any(
-            text == found["filter"] or filter_hash(text) in found["former"] for text in self._texts
-        )
+        return any(text == found["filter"] or filter_hash(text) in found["former"] for text in self._texts)
 
     def _matches(self, message: BaseMessage, matched: set[object]) -> bool:
         """`matched` collects the header values that have passed, which most messages repeat."""

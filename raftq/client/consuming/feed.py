@@ -80,9 +80,7 @@ class ConsumerFeed(Generic[AnyMessage]):
     A method that returns messages has taken them out of the buffer, and the caller requeues them.
     """
 
-    def __init__(
-        self, queue: str, now: Callable[[], int], prefetch: int | None, prefetch_bytes: int
-    ) -> None:
+    def __init__(self, queue: str, now: Callable[[], int], prefetch: int | None, prefetch_bytes: int) -> None:
         self.queue = queue
         self.buffer = PrefetchBuffer[AnyMessage]()
         self.unacked = UnackedMessages()
@@ -318,9 +316,7 @@ class ConsumerFeed(Generic[AnyMessage]):
         return self.has_supply and self.slots > 0 and self._is_searching()
 
     def _is_searching(self) -> bool:
-        if self._blocked_ticks < self._wait_ticks_max() or not (
-            self.is_automatic and self._search_ticks
-        ):
+        if self._blocked_ticks < self._wait_ticks_max() or not (self.is_automatic and self._search_ticks):
             return False
         return self.skipped.count < self._skip_limit and not self.skipped.is_full()
 
@@ -465,9 +461,7 @@ class ConsumerFeed(Generic[AnyMessage]):
         """Whether its messages all wait for their keys, and it has capacity for others."""
         if (past := self._wanted_past()) is not None:
             return past > 0
-        return (
-            bool(self.blocker) and self._has_capacity() and len(self.buffer) < self._blocked_max()
-        )
+        return bool(self.blocker) and self._has_capacity() and len(self.buffer) < self._blocked_max()
 
     def keeps_slot(self) -> bool:
         """Whether it keeps a slot from other feeds."""

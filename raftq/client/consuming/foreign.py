@@ -60,10 +60,7 @@ class ForeignBulkAck:
             return
         target = letters[-1].source.target
         request = ops.PASS_LETTERS(
-            group=target.group,
-            queue=target.queue_id,
-            subscription=target.subscription,
-            partition=letters[-1].partition,
+            group=target.group, queue=target.queue_id, subscription=target.subscription, partition=letters[-1].partition
         )
         passed = 0
         with suppress(RaftqError):

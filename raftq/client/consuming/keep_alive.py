@@ -103,10 +103,7 @@ class KeepAlive(Generic[AnyMessage]):
             runs = by_target(chain.from_iterable(tracked.values()))
             self._skipped.add_deliveries(runs)
             await asyncio.gather(
-                *(
-                    self._extend({target: items}, tracked.get(target, []), pause)
-                    for target, items in runs.items()
-                )
+                *(self._extend({target: items}, tracked.get(target, []), pause) for target, items in runs.items())
             )
             self._expect_extension(self._now())
             self._buffer.is_verifying &= self._is_due.is_set()
@@ -117,9 +114,7 @@ class KeepAlive(Generic[AnyMessage]):
             self._distrust_until = now + UNREAD_MICROS
         self._late_at = now + self._visibility_us // 2
 
-    async def _extend(
-        self, runs: RangesByTarget, tracked: list[SourceRange], seconds: float
-    ) -> None:
+    async def _extend(self, runs: RangesByTarget, tracked: list[SourceRange], seconds: float) -> None:
         """Extend in one group, so that an unreachable group delays no other."""
         try:
             await self._settling.extend_ranges(runs, tracked, self._visibility_us, seconds=seconds)
@@ -127,11 +122,7 @@ class KeepAlive(Generic[AnyMessage]):
             self._drop_stale(tracked, error)
         except RaftqError:
             now = self._now()
-            late = [
-                each
-                for each in tracked
-                if each.source.state and each.source.state.deadline_us <= now
-            ]
+            late = [each for each in tracked if each.source.state and each.source.state.deadline_us <= now]
             self._warn(self._unacked.within(late), UNCONFIRMED)
             return
         with_losses = [each for each in tracked if each.source.state and each.source.state.losses]

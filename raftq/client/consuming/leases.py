@@ -25,12 +25,7 @@ from raftq.base.wire.errors import Moved
 from raftq.client import tracing
 from raftq.client.compat.older_nodes import lacks_field
 from raftq.client.consuming.foreign import existing_subscriptions
-from raftq.client.consuming.receive import (
-    GROUP_RETRY_SECONDS,
-    WATCH_SECONDS_MAX,
-    Receiver,
-    check_receive,
-)
+from raftq.client.consuming.receive import GROUP_RETRY_SECONDS, WATCH_SECONDS_MAX, Receiver, check_receive
 from raftq.client.consuming.settle import error_about
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import BaseMessage
@@ -79,9 +74,7 @@ class _LeaseReceiver(Receiver[BaseMessage]):
        Where foreign messages can occur, it does so from the start, because one timeout can dead-letter them.
     """
 
-    def __init__(
-        self, *arguments: Any, request_id: str, visibility: int | None, is_repeatable: bool
-    ) -> None:
+    def __init__(self, *arguments: Any, request_id: str, visibility: int | None, is_repeatable: bool) -> None:
         super().__init__(*arguments)
         self._request_id, self._visibility = request_id, visibility
         self._is_repeatable = is_repeatable
@@ -100,13 +93,7 @@ class _LeaseReceiver(Receiver[BaseMessage]):
         return []
 
     async def _take_from(
-        self,
-        group: GroupId,
-        wanted: int,
-        visibility_us: int,
-        max_bytes: int,
-        deadline: RetryDeadline,
-        **how: Any,
+        self, group: GroupId, wanted: int, visibility_us: int, max_bytes: int, deadline: RetryDeadline, **how: Any
     ) -> list[BaseMessage]:
         if self._needs_short_timeout and not self._uses_short_timeout:
             self._uses_short_timeout = await self._expects_foreign(deadline)
@@ -115,9 +102,7 @@ class _LeaseReceiver(Receiver[BaseMessage]):
         while True:
             # `_passed_over` counts the foreign messages.
             passed_before, leased_before = self._passed_over, len(self._rows)
-            found = await super()._take_from(
-                group, wanted, visibility_us, max_bytes, deadline, **how
-            )
+            found = await super()._take_from(group, wanted, visibility_us, max_bytes, deadline, **how)
             has_passed_over = self._passed_over > passed_before
             if found or (len(self._rows) > leased_before and not has_passed_over):
                 self._served.add(group)
@@ -174,28 +159,18 @@ class _LeaseReceiver(Receiver[BaseMessage]):
         return requests.Delivered(tuple(each for each, result in pairs if result == "ok"), batches)
 
     def _timeout_us(self, _visibility_us: int, /) -> int:
-        return (
-            _SHORT_TIMEOUT_US
-            if self._uses_short_timeout
-            else self._visibility or self._info.visibility_us
-        )
+        return _SHORT_TIMEOUT_US if self._uses_short_timeout else self._visibility or self._info.visibility_us
 
     async def _ack_foreign(self, letters: list[BaseMessage], seconds: float) -> None:
-        await self._settle(
-            letters[0].source.target.group, self._handles_of(letters), leases.ACK, seconds
-        )
+        await self._settle(letters[0].source.target.group, self._handles_of(letters), leases.ACK, seconds)
 
     def _handles_of(self, messages: list[BaseMessage]) -> list[bytes]:
         rows = (self._rows[each.partition, each.source.delivery] for each in messages)
         return [handle for handle, _ in rows]
 
-    async def _settle(
-        self, group: GroupId, handles: list[bytes], action: int, seconds: float
-    ) -> list[str]:
+    async def _settle(self, group: GroupId, handles: list[bytes], action: int, seconds: float) -> list[str]:
         rows = b"".join([leases.ROW.pack(handle, action) for handle in handles])
-        request = ops.SETTLE_LEASES(
-            group=group, queue=self._info.id, subscription=self._subscription, leases=rows
-        )
+        request = ops.SETTLE_LEASES(group=group, queue=self._info.id, subscription=self._subscription, leases=rows)
         return (await self._router.call(request, seconds, group=group))["results"]
 
     async def _fetch(
@@ -301,10 +276,7 @@ class Leasing:
             InvalidArgument: An argument is out of range.
         """
         return await LeaseSource(self, queue, subscription).lease(
-            max_messages=max_messages,
-            wait=wait,
-            visibility_timeout=visibility_timeout,
-            request_id=request_id,
+            max_messages=max_messages, wait=wait, visibility_timeout=visibility_timeout, request_id=request_id
         )
 
     async def ack_leases(
@@ -324,16 +296,10 @@ class Leasing:
             QueueNotFound: There is no such queue.
             RaftqError: A group is unavailable. `failed` has the positions of all handles that are not "ok".
         """
-        return await self._settle_leases(
-            queue, subscription, [(each, leases.ACK) for each in handles]
-        )
+        return await self._settle_leases(queue, subscription, [(each, leases.ACK) for each in handles])
 
     async def set_lease_timeouts(
-        self,
-        queue: str,
-        timeouts: Iterable[tuple[str, Duration]],
-        *,
-        subscription: str = DEFAULT_SUBSCRIPTION,
+        self, queue: str, timeouts: Iterable[tuple[str, Duration]], *, subscription: str = DEFAULT_SUBSCRIPTION
     ) -> list[LeaseResult]:
         """Extend or shorten leases. Returns results like `ack_leases`.
 
@@ -376,12 +342,7 @@ class Leasing:
                 raise
 
     async def _settle_leases(
-        self,
-        queue: str,
-        subscription: str,
-        changes: list[tuple[str, int]],
-        *,
-        requeue: bool = False,
+        self, queue: str, subscription: str, changes: list[tuple[str, int]], *, requeue: bool = False
     ) -> list[LeaseResult]:
         rows = {
             position: leases.ROW.pack(b64decode(text.removeprefix(_PREFIX), b"-_"), action)
@@ -410,9 +371,7 @@ class Leasing:
             for start in range(0, len(positions), MAX_LEASES):
                 some = positions[start : start + MAX_LEASES]
                 changed = b"".join([rows[position] for position in some])
-                fields = ops.SETTLE_LEASES(
-                    group=group, queue=info.id, subscription=subscription, leases=changed
-                )
+                fields = ops.SETTLE_LEASES(group=group, queue=info.id, subscription=subscription, leases=changed)
                 if requeue:
                     fields["requeue"] = True
                 try:
@@ -448,12 +407,7 @@ class LeaseSource:
         self._last_receiver: _LeaseReceiver | None = None
 
     async def lease(
-        self,
-        *,
-        max_messages: int,
-        wait: Duration = 0.0,
-        visibility_timeout: Duration | None,
-        request_id: str | None,
+        self, *, max_messages: int, wait: Duration = 0.0, visibility_timeout: Duration | None, request_id: str | None
     ) -> list[Lease]:
         """See `Leasing.lease`."""
         if tracing.is_enabled and tracing.is_outermost():
@@ -474,9 +428,7 @@ class LeaseSource:
             was_cached = self._router.known(self._queue) is not None
             receiver = await self._new_receiver(request_id, visibility, is_repeatable=is_repeatable)
             try:
-                found = await receiver.receive(
-                    max_messages=max_messages, wait=seconds, seconds=self._client.timeout
-                )
+                found = await receiver.receive(max_messages=max_messages, wait=seconds, seconds=self._client.timeout)
             except QueueNotFound:
                 self._router.forget(self._queue)
                 if not was_cached:

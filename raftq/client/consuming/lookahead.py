@@ -84,9 +84,7 @@ class KeyLookahead:
                         feed.stop_searching()
                 elif feed.needs_lookahead():
                     numbers, busy = range(len(reads.info.groups)), feed.busy_keys()
-                    await together(
-                        self._look(reads, subscription, Partition(it), busy) for it in numbers
-                    )
+                    await together(self._look(reads, subscription, Partition(it), busy) for it in numbers)
                     if feed.needs_lookahead():
                         pause = max(pause, len(numbers) / _PARTITIONS_PER_SECOND)
             except RaftqError:  # Unless the node is only too old, a receive reports it.
@@ -94,9 +92,7 @@ class KeyLookahead:
                 pause = _ERROR_PAUSE_SECONDS
             await asyncio.sleep(pause)
 
-    async def _look(
-        self, reads: QueueReads, subscription: str, partition: Partition, busy: set[bytes]
-    ) -> None:
+    async def _look(self, reads: QueueReads, subscription: str, partition: Partition, busy: set[bytes]) -> None:
         try:
             is_found = await self._has_other_key(reads, subscription, partition, busy)
             if is_found and await reads.may_skip(subscription, partition):

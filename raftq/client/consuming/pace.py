@@ -43,12 +43,7 @@ class PrefetchPolicy(NamedTuple):
 
 
 UNLIMITED: Final = PrefetchPolicy(
-    is_limited=False,
-    ahead_max=_AHEAD_MAX,
-    is_scarce=False,
-    key_slots=1,
-    limits_keys=False,
-    is_one_by_one=False,
+    is_limited=False, ahead_max=_AHEAD_MAX, is_scarce=False, key_slots=1, limits_keys=False, is_one_by_one=False
 )
 
 

@@ -138,9 +138,7 @@ class HandlingRate:
     def fetched(self, took_us: int) -> None:
         """Note how long a fetch took."""
         self.fetch_us, self._last_fetch_us = min(took_us, self._last_fetch_us), took_us
-        self.horizon_us = min(
-            max(_HORIZON_FETCHES * self.fetch_us, _HORIZON_MIN_US), _HORIZON_MAX_US
-        )
+        self.horizon_us = min(max(_HORIZON_FETCHES * self.fetch_us, _HORIZON_MIN_US), _HORIZON_MAX_US)
         self.recent()
 
     def briefly(self, recent: int) -> int:

@@ -75,8 +75,7 @@ class Reader(Generic[AnyMessage]):
         self._start = read_start(start)
         if partition == "all" and isinstance(self._start, int) and self._start:
             raise InvalidArgument(
-                "an offset belongs to one partition; with partition='all', start must be "
-                "'earliest', 'latest' or a time"
+                "an offset belongs to one partition; with partition='all', start must be 'earliest', 'latest' or a time"
             )
         self.starts_latest = self._start == "latest"
         self._router = router
@@ -128,10 +127,7 @@ class Reader(Generic[AnyMessage]):
         return self
 
     async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.close()
 

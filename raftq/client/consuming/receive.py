@@ -60,14 +60,7 @@ from raftq.client.transport.retry import RetryDeadline, pause_before
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
 from raftq.client.transport.session import CommandHeader, Sessions
 from raftq.client.transport.wait_queue import TimedSemaphore
-from raftq.errors import (
-    AccessDenied,
-    InvalidArgument,
-    NotInstalled,
-    ProtocolError,
-    QueueNotFound,
-    RaftqError,
-)
+from raftq.errors import AccessDenied, InvalidArgument, NotInstalled, ProtocolError, QueueNotFound, RaftqError
 
 WATCH_SECONDS_MAX: Final = 20.0
 """A watch is renewed this often, which bounds the delay if one is lost."""
@@ -186,14 +179,7 @@ class Receiver(Generic[AnyMessage]):
                 self._waiting_calls.release()
 
     async def _wait(
-        self,
-        wait: float,
-        /,
-        *,
-        max_messages: int,
-        max_bytes: int,
-        seconds: float,
-        visibility_us: int,
+        self, wait: float, /, *, max_messages: int, max_bytes: int, seconds: float, visibility_us: int
     ) -> list[AnyMessage]:
         """Wait for one delivery. It returns nothing if the groups are to be polled again."""
         found: list[AnyMessage] = []
@@ -221,12 +207,7 @@ class Receiver(Generic[AnyMessage]):
         return found
 
     def flow(
-        self,
-        demand: ConsumerDemand[AnyMessage],
-        *,
-        seconds: float,
-        visibility_us: int,
-        prefetch: bool,
+        self, demand: ConsumerDemand[AnyMessage], *, seconds: float, visibility_us: int, prefetch: bool
     ) -> ReceiveFlow[AnyMessage]:
         """Return a flow over the groups that are available now, to be passed to `run`."""
         info, groups = self._info, self._groups_to_poll()
@@ -357,16 +338,12 @@ class Receiver(Generic[AnyMessage]):
     async def wait_ready(self, seconds: float, *, workers: int = 0) -> None:
         """Wait up to `seconds` until a message may be ready. For `workers`, see `ReadinessWatches.send`."""
         begun, info = self._router.outside.clock.monotonic(), self._info
-        ready, problem = await self._watch(
-            self._until_skip_ends(seconds) or seconds, workers=workers
-        )
+        ready, problem = await self._watch(self._until_skip_ends(seconds) or seconds, workers=workers)
         if ready in self._groups:
             self._turn = self._groups.index(ready)
         await self._back_off(problem, info, begun, seconds)
 
-    async def _back_off(
-        self, problem: WireError | None, info: QueueInfo, begun: int, seconds: float | None
-    ) -> None:
+    async def _back_off(self, problem: WireError | None, info: QueueInfo, begun: int, seconds: float | None) -> None:
         """Pause after a failed watch, at most until `seconds` after it had `begun` with `info`."""
         if isinstance(problem, Moved):
             await self._follow_move(info, seconds or GROUP_RETRY_SECONDS)
@@ -376,9 +353,7 @@ class Receiver(Generic[AnyMessage]):
         pause = pause_before(self._router.outside, self._tries, problem)
         self._tries += 1
         if seconds is not None:
-            pause = min(
-                pause, begun + int(seconds * SECOND_US) - self._router.outside.clock.monotonic()
-            )
+            pause = min(pause, begun + int(seconds * SECOND_US) - self._router.outside.clock.monotonic())
         await asyncio.sleep(max(pause, 0) / SECOND_US)
 
     def _until_skip_ends(self, seconds: float | None) -> float | None:
@@ -425,13 +400,7 @@ class Receiver(Generic[AnyMessage]):
                 tried.holds_messages = bool(found)
                 try:
                     some = await self._take_from(
-                        group,
-                        wanted,
-                        visibility_us,
-                        max_bytes,
-                        tried,
-                        existing=existing,
-                        prefetch=prefetch,
+                        group, wanted, visibility_us, max_bytes, tried, existing=existing, prefetch=prefetch
                     )
                 except Moved as error:
                     if found:
@@ -526,9 +495,7 @@ class Receiver(Generic[AnyMessage]):
             order = [group for group in order if group not in dead] or order
         if self._skipped_until:
             now = self._router.outside.clock.monotonic()
-            self._skipped_until = {
-                group: end for group, end in self._skipped_until.items() if end > now
-            }
+            self._skipped_until = {group: end for group, end in self._skipped_until.items() if end > now}
         return [group for group in order if group not in self._skipped_until] or order
 
     async def _take_from(
@@ -553,9 +520,7 @@ class Receiver(Generic[AnyMessage]):
                 failures=True,
             )  # fmt: skip
 
-        deadline.before_retry = (
-            None if self._relayed else partial(self._check_placement, self._info)
-        )
+        deadline.before_retry = None if self._relayed else partial(self._check_placement, self._info)
         requested_at = self._router.outside.clock.monotonic()
         try:
             session, reply = await self._fetch(group, request, deadline, credit)
@@ -582,8 +547,7 @@ class Receiver(Generic[AnyMessage]):
             if addressees := take_markers(found):
                 found = await self._without_foreign(found, addressees, visibility_us, deadline)
             if self._info.is_encrypted or (
-                self._router.keyring.may_decrypt(self._info)
-                and any(each.body.startswith(MARK) for each in found)
+                self._router.keyring.may_decrypt(self._info) and any(each.body.startswith(MARK) for each in found)
             ):
                 found = self._opened(found, await self._opener(found, deadline), unread)
         except NotInstalled:
@@ -601,12 +565,7 @@ class Receiver(Generic[AnyMessage]):
         return found
 
     async def _check_deadline(
-        self,
-        found: list[AnyMessage],
-        reply: requests.Delivered,
-        requested_at: int,
-        *,
-        visibility_us: int,
+        self, found: list[AnyMessage], reply: requests.Delivered, requested_at: int, *, visibility_us: int
     ) -> None:
         try:
             await check_first_deadline(
@@ -652,9 +611,7 @@ class Receiver(Generic[AnyMessage]):
         seconds = max(seconds, self._router.allow(GROUP_RETRY_SECONDS))
         wanted = delivered
         try:
-            existing = await existing_subscriptions(
-                self._router, self._info, addressees.values(), seconds
-            )
+            existing = await existing_subscriptions(self._router, self._info, addressees.values(), seconds)
             foreign = [each for each, addressee in addressees.items() if addressee in existing]
             if foreign:
                 wanted = [each for each in delivered if addressees.get(each) not in existing]
@@ -708,9 +665,7 @@ class Receiver(Generic[AnyMessage]):
         credit: ReceiveCredit | None,
         /,
     ) -> tuple[SessionId, requests.Delivered]:
-        return await self._sessions.of(group).receive(
-            request, deadline, credit, visibility_us=self._info.visibility_us
-        )
+        return await self._sessions.of(group).receive(request, deadline, credit, visibility_us=self._info.visibility_us)
 
     async def _opener(self, sealed: list[AnyMessage], deadline: RetryDeadline) -> Open:
         def call(request: ops.Call[ops.Sources]) -> Awaitable[ops.Sources]:
@@ -863,9 +818,7 @@ class Receivers(Generic[AnyMessage]):
 def check_receive(max_messages: int, wait: Duration) -> float:
     """Return `wait` in seconds. Raises: InvalidArgument."""
     if not isinstance(max_messages, int) or not 1 <= max_messages <= MAX_RECEIVE_MESSAGES:
-        raise InvalidArgument(
-            f"max_messages must be 1 to {MAX_RECEIVE_MESSAGES}, not {max_messages!r:.100}"
-        )
+        raise InvalidArgument(f"max_messages must be 1 to {MAX_RECEIVE_MESSAGES}, not {max_messages!r:.100}")
     longest = MAX_WAIT_MICROS // SECOND_US
     wait = parse_duration(wait, "wait")
     if not 0 <= wait <= longest:

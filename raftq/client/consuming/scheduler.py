@@ -97,9 +97,7 @@ def share_slots(
         spare -= slots[feed]
     for feed in feeds:
         feed.share(slots.get(feed, 0))
-        slots[feed] = min(
-            feed.reserved if feed.is_limited else slots.get(feed, max(spare, 0)), free
-        )
+        slots[feed] = min(feed.reserved if feed.is_limited else slots.get(feed, max(spare, 0)), free)
     return slots
 
 
@@ -367,9 +365,7 @@ class MessageScheduler:
                 if stays.setdefault(key, not is_offered):
                     continue
             elif self._is_refused(feed, message, refused) and (
-                feed.is_limited
-                or _key(feed, message) is not None
-                or message.delivery_count > _SUSPECT_DELIVERIES_MAX
+                feed.is_limited or _key(feed, message) is not None or message.delivery_count > _SUSPECT_DELIVERIES_MAX
             ):
                 continue
             if message is not suspect:

@@ -8,28 +8,14 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any, Final, NamedTuple, Unpack
 
 from raftq.base.ids import Offset
-from raftq.base.limits import (
-    LAZY_ACK_MICROS,
-    MAX_ACK_RANGES,
-    MAX_REASON_BYTES,
-    SESSION_REPLIES,
-    VISIBILITY_MICROS_MAX,
-)
+from raftq.base.limits import LAZY_ACK_MICROS, MAX_ACK_RANGES, MAX_REASON_BYTES, SESSION_REPLIES, VISIBILITY_MICROS_MAX
 from raftq.base.outcomes import combined
 from raftq.base.task_groups import together
 from raftq.base.text.parsing import Duration, duration_us
 from raftq.base.text.plurals import counted
 from raftq.base.wire.requests import ACK, EXTEND, NACK, SettleItem
 from raftq.client.consuming.confirmations import SettleAttempt, record_extension
-from raftq.client.message import (
-    BaseMessage,
-    BatchSource,
-    DeliveryReceipt,
-    NackOptions,
-    Settler,
-    SinglesSource,
-    Target,
-)
+from raftq.client.message import BaseMessage, BatchSource, DeliveryReceipt, NackOptions, Settler, SinglesSource, Target
 from raftq.client.ports import Outside
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.session import Sessions
@@ -219,9 +205,7 @@ def stale_error(failed: Sequence[DeliveryReceipt]) -> StaleReceipt:
     )
 
 
-def requeue(
-    sessions: Sessions, runs: RangesByTarget, rejected: str = "", *, delay_us: int = 0
-) -> None:
+def requeue(sessions: Sessions, runs: RangesByTarget, rejected: str = "", *, delay_us: int = 0) -> None:
     """Requeue in the background without counting a failure. If that fails, the deliveries expire.
 
     With a reason in `rejected`, the messages become dead letters instead.
@@ -240,9 +224,7 @@ def notify_settled(messages: Sequence[BaseMessage], ranges: Iterable[SourceRange
 class Settling:
     """Settles messages through a client's sessions. `hurry` makes the leaders commit their deferred acks."""
 
-    def __init__(
-        self, sessions: Sessions, outside: Outside, seconds: float, hurry: Callable[[], None]
-    ) -> None:
+    def __init__(self, sessions: Sessions, outside: Outside, seconds: float, hurry: Callable[[], None]) -> None:
         self.hurry = hurry
         self.clock = outside.clock
         self._lazy_requests = 0
@@ -260,9 +242,7 @@ class Settling:
         may_defer = self._lazy_requests < LAZY_REQUESTS_MAX and len(runs) == 1
         self._lazy_requests += 1
         try:
-            await self.settle(
-                runs, ACK, time_us=LAZY_ACK_MICROS if may_defer else 0, is_patient=True
-            )
+            await self.settle(runs, ACK, time_us=LAZY_ACK_MICROS if may_defer else 0, is_patient=True)
         finally:
             self._lazy_requests -= 1
 
@@ -277,13 +257,7 @@ class Settling:
             self._notify(done, ranges)
 
     async def nack(
-        self,
-        messages: Iterable[BaseMessage],
-        *,
-        delay: Duration,
-        reason: str,
-        count: bool,
-        reject: bool,
+        self, messages: Iterable[BaseMessage], *, delay: Duration, reason: str, count: bool, reject: bool
     ) -> None:
         check_nack(delay=delay, reason=reason, reject=reject)
         delay_us = duration_us(delay, "delay")
@@ -292,12 +266,7 @@ class Settling:
         try:
             with SettleAttempt(self._own(ranges)):
                 await self.settle(
-                    by_batch(ranges),
-                    NACK,
-                    time_us=delay_us,
-                    count=count,
-                    reason=sendable(reason),
-                    reject=reject,
+                    by_batch(ranges), NACK, time_us=delay_us, count=count, reason=sendable(reason), reject=reject
                 )
         finally:
             # Whatever the outcome: if the nack failed, the visibility timeout requeues them.
@@ -331,12 +300,7 @@ class Settling:
         await self.extend_ranges(by_target(ranges), self._own(ranges), time_us)
 
     async def extend_ranges(
-        self,
-        runs: RangesByTarget,
-        tracked: Sequence[SourceRange],
-        time_us: int,
-        *,
-        seconds: float | None = None,
+        self, runs: RangesByTarget, tracked: Sequence[SourceRange], time_us: int, *, seconds: float | None = None
     ) -> None:
         """Extend the runs, and record the result for those that are `tracked`. Raises as `settle` does."""
         # Counted from the response, the deadline could be later than the group's.
@@ -366,9 +330,7 @@ class Settling:
 
         Raises: RaftqError, whose `failed` lists every message that was not confirmed.
         """
-        deadline = self._sessions.deadline(
-            self._seconds if seconds is None else seconds, is_patient=is_patient
-        )
+        deadline = self._sessions.deadline(self._seconds if seconds is None else seconds, is_patient=is_patient)
         how = SettleAction(action, time_us, count, reason, reject)
         calls = [self._send_parts(deadline, target, items, how) for target, items in runs.items()]
         # Without a task of its own, a consumer's ack is written together with its next receive.
@@ -377,11 +339,7 @@ class Settling:
             raise settle_error([error for errors in results for error in errors])
 
     async def _send_parts(
-        self,
-        deadline: RetryDeadline,
-        target: Target,
-        items: list[SettleItem],
-        action: SettleAction,
+        self, deadline: RetryDeadline, target: Target, items: list[SettleItem], action: SettleAction
     ) -> list[RaftqError]:
         """Send one target's requests in turn until one fails. Return errors for what was not confirmed."""
         errors: list[RaftqError] = []
@@ -401,11 +359,7 @@ class Settling:
         return errors
 
     async def send(
-        self,
-        deadline: RetryDeadline,
-        target: Target,
-        items: list[SettleItem],
-        action: SettleAction,
+        self, deadline: RetryDeadline, target: Target, items: list[SettleItem], action: SettleAction
     ) -> list[SettleItem]:
         """Send one request, and return its stale ranges."""
         return await self._sessions.of(target.group).settle(
@@ -431,9 +385,7 @@ class DirectSettler:
     async def settle_ack(self, messages: Sequence[BaseMessage]) -> None:
         await self._settling.ack(messages)
 
-    async def settle_nack(
-        self, messages: Sequence[BaseMessage], **how: Unpack[NackOptions]
-    ) -> None:
+    async def settle_nack(self, messages: Sequence[BaseMessage], **how: Unpack[NackOptions]) -> None:
         await self._settling.nack(messages, **how)
 
     async def settle_extend(self, messages: Sequence[BaseMessage], seconds: Duration) -> None:
@@ -461,9 +413,7 @@ class SettlerProxy:
     def settle_ack(self, messages: Sequence[BaseMessage]) -> Coroutine[Any, Any, None]:
         return self.settler.settle_ack(messages)
 
-    async def settle_nack(
-        self, messages: Sequence[BaseMessage], **how: Unpack[NackOptions]
-    ) -> None:
+    async def settle_nack(self, messages: Sequence[BaseMessage], **how: Unpack[NackOptions]) -> None:
         await self.settler.settle_nack(messages, **how)
 
     async def settle_extend(self, messages: Sequence[BaseMessage], seconds: Duration) -> None:
@@ -479,8 +429,6 @@ class SettlerProxy:
 def check_nack(*, delay: Duration, reason: object, reject: bool) -> None:
     """Validate the arguments of a nack. Raises: InvalidArgument."""
     if reject and delay:
-        raise InvalidArgument(
-            "reject cannot be combined with delay: a rejected message is not redelivered"
-        )
+        raise InvalidArgument("reject cannot be combined with delay: a rejected message is not redelivered")
     if not isinstance(reason, str):
         raise InvalidArgument(f"reason must be text, not {reason!r:.100}")

@@ -72,9 +72,7 @@ class _SkippedChunk:
         yield self._item(start, offsets[-1] + 1)
 
     def _item(self, start: int, stop: int) -> SettleItem:
-        return SettleItem(
-            self.delivery.partition, self.delivery.number, Offset(start), Offset(stop)
-        )
+        return SettleItem(self.delivery.partition, self.delivery.number, Offset(start), Offset(stop))
 
 
 @dataclass(slots=True)
@@ -294,9 +292,7 @@ class SkippedMessages:
             delivery = _DeliveryId(partition=receipt.partition, number=receipt.delivery)
             stale_offsets[delivery].add(int(receipt.offset))
         ended = {
-            chunk.delivery
-            for chunk in self._chunks()
-            if chunk.offsets[0] in stale_offsets.get(chunk.delivery, ())
+            chunk.delivery for chunk in self._chunks() if chunk.offsets[0] in stale_offsets.get(chunk.delivery, ())
         }
         for backlog in self._backlogs.values():
             backlog.chunks = [chunk for chunk in backlog.chunks if chunk.delivery not in ended]

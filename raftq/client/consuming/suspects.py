@@ -34,11 +34,7 @@ class SuspectGate(Generic[AnyMessage]):
     """
 
     def __init__(
-        self,
-        settling: Settling,
-        acks: AckBuffer,
-        wake: Callable[[], None],
-        refused: Callable[[BaseMessage], None],
+        self, settling: Settling, acks: AckBuffer, wake: Callable[[], None], refused: Callable[[BaseMessage], None]
     ) -> None:
         self.isolate_after: int | None = 0
         """A suspect is handled alone only after this many deliveries. With None, none is a suspect."""

@@ -105,9 +105,7 @@ class UnackedMessages:
     def within(self, ranges: Iterable[SourceRange]) -> list[BaseMessage]:
         """Return the messages of these ranges that are still tracked, without their bodies."""
         messages = (
-            BaseMessage(b"", Offset(offset), source)
-            for source, start, stop in ranges
-            for offset in range(start, stop)
+            BaseMessage(b"", Offset(offset), source) for source, start, stop in ranges for offset in range(start, stop)
         )
         return list(filter(self.holds, messages))
 

@@ -63,9 +63,7 @@ class ReadinessWatches:
         """Whether the group's node is new enough to serve long-poll receives (credit) before watches."""
         return CREDIT in self._connections[group].features
 
-    def send(
-        self, group: GroupId, wait_us: int, *, session: int = 0, messages: int = 1, workers: int = 0
-    ) -> None:
+    def send(self, group: GroupId, wait_us: int, *, session: int = 0, messages: int = 1, workers: int = 0) -> None:
         """Watch the group for a consumer that could take this many messages. Raises: RaftqError.
 
         A gateway states how many `workers` wait behind the watch, so that the node can count them.
@@ -91,9 +89,7 @@ class ReadinessWatches:
         stream = connection.send(FrameKind.RECEIVE, parts, responded, "long poll")
         self.standing[watch.group] = _Watch(identity, partial(connection.cancel, stream))
 
-    async def _send_on_overflow(
-        self, main: Connection, watch: requests.Receive, identity: object
-    ) -> None:
+    async def _send_on_overflow(self, main: Connection, watch: requests.Receive, identity: object) -> None:
         seconds = self._router.allow_network(HANDSHAKE_SECONDS)
         try:
             self._send_on(await self._router.for_long_poll(main, seconds), watch, identity)
@@ -125,9 +121,7 @@ class ReadinessWatches:
             with suppress(RaftqError):
                 self._connections[group].send(FrameKind.RECEIVE, parts, lambda _: None)
 
-    def _request(
-        self, group: GroupId, session: int, messages: int, wait_us: int
-    ) -> requests.Receive:
+    def _request(self, group: GroupId, session: int, messages: int, wait_us: int) -> requests.Receive:
         return requests.Receive(
             group, SessionId(session), 0, 0, 0, self._info.id, self._subscription, messages, 1, 0,
             wait_us, notify_only=True, existing=True, placement=self._placement,

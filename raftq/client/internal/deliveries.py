@@ -7,12 +7,7 @@ from raftq.client.consuming.pace import PrefetchPolicy
 from raftq.client.consuming.prefetch import DEFAULT_PREFETCH
 from raftq.client.consuming.receive import Receiver
 from raftq.client.consuming.reconnect import Reconnector
-from raftq.client.consuming.scheduler import (
-    ISOLATION_SECONDS,
-    MessageScheduler,
-    must_run_alone,
-    share_readers,
-)
+from raftq.client.consuming.scheduler import ISOLATION_SECONDS, MessageScheduler, must_run_alone, share_readers
 from raftq.client.consuming.settle import check_nack, sendable
 from raftq.client.losses import ENDED, DeliveryOwner, DeliveryState
 

@@ -2,12 +2,7 @@
 
 from raftq.client.reading.absent import AbsentOffsets
 from raftq.client.reading.budget import ReadAllowance, make_room, read_allowance
-from raftq.client.reading.partition import (
-    PartitionReader,
-    ReaderStart,
-    UnpackSettings,
-    reader_target,
-)
+from raftq.client.reading.partition import PartitionReader, ReaderStart, UnpackSettings, reader_target
 from raftq.client.reading.requests import READ_BYTES, QueueReads
 
 __all__ = [

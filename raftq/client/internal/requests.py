@@ -4,13 +4,7 @@ from typing import Any
 
 from raftq.client.administration.filter_changes import changed_filter
 from raftq.client.administration.message_status import StatusLookup, check_positions, status_of
-from raftq.client.administration.positions import (
-    MessageReference,
-    NamedMessage,
-    QueuePosition,
-    locate,
-    read_references,
-)
+from raftq.client.administration.positions import MessageReference, NamedMessage, QueuePosition, locate, read_references
 from raftq.client.client import BaseClient
 from raftq.client.compat import older_nodes
 from raftq.client.compat.older_nodes import lacks_operation

@@ -2,13 +2,7 @@
 
 from raftq.client.producing.direct import OneMessage
 from raftq.client.producing.many import fixed_partition
-from raftq.client.producing.outgoing import (
-    BATCH_BYTES,
-    BATCH_SHARE,
-    SentBatch,
-    full_at,
-    stored_batch,
-)
+from raftq.client.producing.outgoing import BATCH_BYTES, BATCH_SHARE, SentBatch, full_at, stored_batch
 from raftq.client.producing.receipts import receipt_at
 
 __all__ = [

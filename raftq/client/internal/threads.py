@@ -3,12 +3,7 @@
 from raftq.client.blocking.bridge import Bridge, new_bridge, process_lock
 from raftq.client.blocking.client import BaseBlockingClient
 from raftq.client.blocking.lone_sends import DirectSendPolicy
-from raftq.client.blocking.message import (
-    BridgedSettler,
-    Settlement,
-    nack_async,
-    watching_settlement,
-)
+from raftq.client.blocking.message import BridgedSettler, Settlement, nack_async, watching_settlement
 from raftq.client.transport.own_loop import refuse_deadlock
 
 __all__ = [

@@ -42,12 +42,7 @@ class DirectProducer:
     """Sends to a queue with one partition, for as long as the connection is borrowed. `send` is thread-safe."""
 
     def __init__(
-        self,
-        router: Router,
-        times: HybridClock,
-        queue: QueueInfo,
-        send_queue: LentSendQueue,
-        seconds: float,
+        self, router: Router, times: HybridClock, queue: QueueInfo, send_queue: LentSendQueue, seconds: float
     ) -> None:
         self._router = router
         self._clock = router.outside.clock

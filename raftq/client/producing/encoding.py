@@ -32,11 +32,7 @@ class Envelope:
     __slots__ = ("extras", "headers", "key", "shared", "size")
 
     def __init__(
-        self,
-        key: bytes = b"",
-        headers: bytes = b"",
-        extras: MessageExtras = PLAIN,
-        shared: SharedOptions = NOTHING,
+        self, key: bytes = b"", headers: bytes = b"", extras: MessageExtras = PLAIN, shared: SharedOptions = NOTHING
     ) -> None:
         self.key = key
         self.headers = headers
@@ -91,9 +87,7 @@ def as_bytes(body: object) -> bytes:
         return body
     if isinstance(body, bytearray | memoryview):
         if (size := memoryview(body).nbytes) > MAX_MESSAGE_BYTES:  # Before it is copied.
-            raise MessageTooLarge(
-                f"a body has {size} bytes, and no max_message_bytes is above {MAX_MESSAGE_BYTES}"
-            )
+            raise MessageTooLarge(f"a body has {size} bytes, and no max_message_bytes is above {MAX_MESSAGE_BYTES}")
         return bytes(body)
     raise InvalidArgument(f"a body must be bytes, not {type(body).__name__}; encode it first")
 
@@ -109,9 +103,7 @@ def checked_key(key: object) -> bytes:
     return key
 
 
-def envelope_of(
-    key: bytes | None, headers: Headers | None, options: Mapping[str, Any], clock: Clock
-) -> Envelope:
+def envelope_of(key: bytes | None, headers: Headers | None, options: Mapping[str, Any], clock: Clock) -> Envelope:
     """Encode the arguments of one send. Raises: InvalidArgument."""
     extras, shared = read_options(options, clock.wall()) if options else (PLAIN, NOTHING)
     if key or headers:

@@ -31,12 +31,7 @@ class ProducerIdentity:
     """A producer's id, epoch and next sequence number in one partition."""
 
     def __init__(
-        self,
-        router: Router,
-        info: QueueInfo,
-        partition: Partition,
-        name: str | None,
-        min_sequence: int = 0,
+        self, router: Router, info: QueueInfo, partition: Partition, name: str | None, min_sequence: int = 0
     ) -> None:
         entropy = router.outside.entropy
         number = entropy.bits(64) if name is None else xxh3_64_intdigest(name.encode())
@@ -108,16 +103,12 @@ class ProducerIdentity:
     async def claim(self, seconds: float) -> None:
         """Take the name if it is free or still has `rival_epoch`, and update that. Raises: RaftqError."""
         reply = await self._router.with_retries(
-            lambda deadline: self._open(self.rival_epoch, deadline.left()),
-            seconds,
-            group=self.group,
+            lambda deadline: self._open(self.rival_epoch, deadline.left()), seconds, group=self.group
         )
         self.rival_epoch = 0 if reply["opened"] else int(reply["epoch"])
 
     def _fenced_error(self) -> ProducerFenced:
-        return ProducerFenced(
-            f"{self._description} was fenced by a newer producer of that name; this one must stop"
-        )
+        return ProducerFenced(f"{self._description} was fenced by a newer producer of that name; this one must stop")
 
     async def renew(self, seconds: float) -> None:
         """Start a new epoch, so that no earlier batch can enter the log. Safe to retry after any
@@ -151,9 +142,7 @@ class ProducerIdentity:
         return reply
 
 
-async def take_name(
-    router: Router, info: QueueInfo, name: str, seconds: float
-) -> list[ProducerIdentity]:
+async def take_name(router: Router, info: QueueInfo, name: str, seconds: float) -> list[ProducerIdentity]:
     """Fence the name's holder in every partition, and return the new identity in each.
 
     Partition 0 decides between concurrent openers, or each could win some partitions. In the others, an opener
@@ -168,10 +157,7 @@ async def take_name(
     recent = await router.recent_queue(info.name, seconds)
     if recent.id == info.id and len(recent.groups) > len(info.groups):
         info = recent
-    others = [
-        ProducerIdentity(router, info, Partition(number), name)
-        for number in range(1, len(info.groups))
-    ]
+    others = [ProducerIdentity(router, info, Partition(number), name) for number in range(1, len(info.groups))]
     unclaimed = others
     while unclaimed:
         await at_most(_OPENINGS_AT_ONCE, (identity.claim(seconds) for identity in unclaimed))

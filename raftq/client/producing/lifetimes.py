@@ -7,10 +7,7 @@ from typing import Final
 
 from raftq.base.env import Clock
 from raftq.base.limits import DELAY_MICROS_MAX
-from raftq.client.producing.encoding import (
-    Envelope,
-    MessageColumns,
-)
+from raftq.client.producing.encoding import Envelope, MessageColumns
 from raftq.client.transport.queue_info import QueueInfo
 
 _log: Final = logging.getLogger("raftq.client")

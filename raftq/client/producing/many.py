@@ -42,9 +42,7 @@ class PartitionChoice(NamedTuple):
     """The index into `open` of the next partition, modulo its length."""
 
 
-def by_partition(
-    keys: Sequence[bytes | None], partitions: PartitionChoice
-) -> Iterator[tuple[Partition, list[int]]]:
+def by_partition(keys: Sequence[bytes | None], partitions: PartitionChoice) -> Iterator[tuple[Partition, list[int]]]:
     """Yield each partition that gets messages, with their positions in ascending order."""
     sticky = partitions.open[partitions.sticky % len(partitions.open)]
     chosen: dict[bytes | None, list[int]] = {}
@@ -73,9 +71,7 @@ class BatchPlan(NamedTuple):
     positions: list[int] | None
 
 
-def divide(
-    messages: MessageColumns, partitions: PartitionChoice, full: BatchLimits
-) -> Iterator[BatchPlan]:
+def divide(messages: MessageColumns, partitions: PartitionChoice, full: BatchLimits) -> Iterator[BatchPlan]:
     """Split messages into batches by key or dedup id, or round-robin if there are neither."""
     sticky = partitions.sticky
     routes = messages.routes()
@@ -123,9 +119,7 @@ async def collect(batches: list[OutgoingBatch], positions: list[list[int]] | Non
     raise problem
 
 
-def after_splits(
-    batches: list[OutgoingBatch], positions: list[list[int]] | None
-) -> dict[OutgoingBatch, Sequence[int]]:
+def after_splits(batches: list[OutgoingBatch], positions: list[list[int]] | None) -> dict[OutgoingBatch, Sequence[int]]:
     """Return the batches that have the results of finished ones, each with the positions of its messages."""
     final: dict[OutgoingBatch, Sequence[int]] = {}
     start = 0

@@ -8,25 +8,14 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from raftq.base.batch import (
-    KEEPS_AGE,
-    EncodedHeaders,
-    dedup_hash,
-    encode,
-    encode_one,
-    read_identity,
-)
+from raftq.base.batch import KEEPS_AGE, EncodedHeaders, dedup_hash, encode, encode_one, read_identity
 from raftq.base.ids import ClusterId, Offset, Partition, ProducerId, QueueId
 from raftq.base.limits import MAX_BATCH_MESSAGES
 from raftq.base.outcomes import own_copy
 from raftq.base.queue_options import FILTERS_KEY, filter_bits
 from raftq.base.wire.requests import Published
 from raftq.client.options import NOTHING, PLAIN, MessageExtras, SharedOptions
-from raftq.client.producing.encoding import (
-    BARE,
-    Envelope,
-    MessageColumns,
-)
+from raftq.client.producing.encoding import BARE, Envelope, MessageColumns
 from raftq.errors import RaftqError
 
 BATCH_BYTES: Final = 256 * 1024
@@ -78,10 +67,7 @@ def full_at(config: Mapping[str, Any], partitions: int, *, may_filter: bool = Fa
         messages = min(messages, FILTERED_BATCH_MESSAGES // divisor)
     elif may_filter:
         messages = min(messages, FILTERED_BATCH_MESSAGES)
-    return BatchLimits(
-        bound(config.get("max_bytes"), DEFAULT_LIMITS.size),
-        bound(config.get("max_messages"), messages),
-    )
+    return BatchLimits(bound(config.get("max_bytes"), DEFAULT_LIMITS.size), bound(config.get("max_messages"), messages))
 
 
 class SentBatch(NamedTuple):
@@ -105,9 +91,7 @@ def sent_batch(cluster: ClusterId, data: bytes, published: Published) -> SentBat
     return stored_batch(cluster, data, published.partition, published.base_offset)
 
 
-def stored_batch(
-    cluster: ClusterId, data: bytes, partition: Partition, base_offset: Offset
-) -> SentBatch:
+def stored_batch(cluster: ClusterId, data: bytes, partition: Partition, base_offset: Offset) -> SentBatch:
     count, queue, producer, epoch, sequence, base_time, max_time, checksum = read_identity(data)
     # This runs for every batch, so it avoids the Python-level call in the NamedTuple's constructor.
     fields = (
@@ -128,9 +112,7 @@ class OutgoingBatch:
         "until",
     )  # fmt: skip
 
-    def __init__(
-        self, *, until: int, shared: SharedOptions = NOTHING, full: BatchLimits = DEFAULT_LIMITS
-    ) -> None:
+    def __init__(self, *, until: int, shared: SharedOptions = NOTHING, full: BatchLimits = DEFAULT_LIMITS) -> None:
         self.full = full
         self.bodies: list[bytes] = []
         self.keys: list[bytes] | None = None

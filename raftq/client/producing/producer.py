@@ -37,35 +37,17 @@ from raftq.client.open_objects import OpenObjects
 from raftq.client.options import ManyOptions, MessageOptions, SharedOptions
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.direct import DirectProducer
-from raftq.client.producing.encoding import (
-    BARE,
-    Envelope,
-    MessageColumns,
-    as_bytes,
-    encode_many,
-    envelope_of,
-)
+from raftq.client.producing.encoding import BARE, Envelope, MessageColumns, as_bytes, encode_many, envelope_of
 from raftq.client.producing.failures import SubmitFailures
 from raftq.client.producing.identity import ProducerIdentity, take_name
 from raftq.client.producing.lifetimes import warn_if_any_never_due, warn_if_one_never_due
 from raftq.client.producing.many import PartitionChoice, collect, divide
-from raftq.client.producing.outgoing import (
-    DEFAULT_LIMITS,
-    BatchLimits,
-    OutgoingBatch,
-    full_at,
-)
+from raftq.client.producing.outgoing import DEFAULT_LIMITS, BatchLimits, OutgoingBatch, full_at
 from raftq.client.producing.receipts import PendingReceipt, Receipt, Receipts, receipt_of
 from raftq.client.producing.send_queue import SendQueue
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
-from raftq.errors import (
-    InvalidArgument,
-    MessageTooLarge,
-    ProducerFenced,
-    QueueNotFound,
-    RaftqError,
-)
+from raftq.errors import InvalidArgument, MessageTooLarge, ProducerFenced, QueueNotFound, RaftqError
 
 DEFAULT_WINDOW: Final = 16
 WINDOW_MAX: Final = PRODUCER_WINDOW // 2
@@ -211,16 +193,13 @@ class Producer:
         self._info, self._dead = info, None
         self._refresh_at = self._clock.monotonic() + REFRESH_US
         self._send_queues = [
-            self._send_queue(info, Partition(number), identity)
-            for number, identity in enumerate(named)
+            self._send_queue(info, Partition(number), identity) for number, identity in enumerate(named)
         ]
         self._follow_metadata()
         self._is_closed = self._is_left = False
         self._ended = None
 
-    def _send_queue(
-        self, info: QueueInfo, partition: Partition, identity: ProducerIdentity
-    ) -> SendQueue:
+    def _send_queue(self, info: QueueInfo, partition: Partition, identity: ProducerIdentity) -> SendQueue:
         return SendQueue(
             self._router,
             self,
@@ -236,10 +215,7 @@ class Producer:
         return await self.open()
 
     async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         try:
             if kind is None:
@@ -376,9 +352,7 @@ class Producer:
             pending = await span.begin(partial(self.submit, body, key=key, **options))
             pending.when_done(partial(span.end_with, pending.result))
             return pending
-        envelope = (
-            envelope_of(key, headers, options, self._clock) if key or headers or options else BARE
-        )
+        envelope = envelope_of(key, headers, options, self._clock) if key or headers or options else BARE
         added = self._offer(body, envelope, is_awaited=False)
         batch, position = added if isinstance(added, tuple) else await added
         return PendingReceipt(batch, position)
@@ -405,9 +379,7 @@ class Producer:
         """
         if tracing.is_enabled and tracing.is_outermost():
             work = partial(self.send_many, bodies, keys=keys, **options)
-            return await tracing.batch_span(self.queue, self._router.server, headers, bodies).send(
-                work
-            )
+            return await tracing.batch_span(self.queue, self._router.server, headers, bodies).send(work)
         return await self.send_columns(encode_many(bodies, keys, headers, options, self._clock))
 
     async def send_columns(self, messages: MessageColumns) -> Receipts:
@@ -443,9 +415,7 @@ class Producer:
 
     # --- Batching ----------------------------------------------------------------------------
 
-    def _offer(
-        self, body: bytes, envelope: Envelope, is_awaited: bool
-    ) -> BatchPosition | Awaitable[BatchPosition]:
+    def _offer(self, body: bytes, envelope: Envelope, is_awaited: bool) -> BatchPosition | Awaitable[BatchPosition]:
         """Add a message now if possible, and otherwise return what does so later."""
         if self._is_closed or thread_id() != self._thread:
             self._check_open()
@@ -508,9 +478,7 @@ class Producer:
         # Its deadline would become that of the later messages in its batch.
         is_late = until - self._clock.monotonic() < self._seconds_us // 2
         if is_late and failure is not None and failure.retriable:
-            raise type(failure)(
-                str(failure), outcome="not_applied", retry_after=failure.retry_after
-            )
+            raise type(failure)(str(failure), outcome="not_applied", retry_after=failure.retry_after)
         batch, position = self._add(message.body, message.envelope, is_awaited=True)
         batch.until = min(batch.until, until)
         return batch, position
@@ -548,9 +516,7 @@ class Producer:
         self._schedule(send_queue)
         return batch
 
-    def _put_all(
-        self, messages: MessageColumns
-    ) -> tuple[list[OutgoingBatch], list[list[int]] | None]:
+    def _put_all(self, messages: MessageColumns) -> tuple[list[OutgoingBatch], list[list[int]] | None]:
         """Send messages as whole batches, with no per-message work unless they have keys or extras."""
         self._check_open()
         if not messages.bodies:

@@ -131,11 +131,7 @@ class Receipts(Sequence[Receipt]):
         """Internal: one for each of `batches`."""
         self._positions = positions
         """The messages in each batch; None if the batches are in input order."""
-        self._ends = (
-            [batches[0].count]
-            if len(batches) == 1
-            else list(accumulate(each.count for each in batches))
-        )
+        self._ends = [batches[0].count] if len(batches) == 1 else list(accumulate(each.count for each in batches))
         self._places: dict[int, tuple[int, int]] | None = None
         self._versions: list[int | None] | None = None
 

@@ -67,12 +67,7 @@ from raftq.base.wire.planned import PlannedBatch
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.identity import ProducerIdentity
 from raftq.client.producing.outgoing import OutgoingBatch
-from raftq.client.producing.refusals import (
-    check_not_held_back,
-    divide_refused,
-    hold_back_keys,
-    is_refused_for_contents,
-)
+from raftq.client.producing.refusals import check_not_held_back, divide_refused, hold_back_keys, is_refused_for_contents
 from raftq.client.producing.response_time import ResponseTime
 from raftq.client.transport.admission import PendingWrite, is_over_limit, leader_timeout_us
 from raftq.client.transport.borrowed_connection import BorrowedConnection, ReturnedConnection
@@ -362,9 +357,7 @@ class SendQueue:
         if self._lent is not None:
             self._lent.recall()
 
-    def _on_return(
-        self, on_adopted: Adopted, returned: ReturnedConnection[OutgoingBatch]
-    ) -> Callback | None:
+    def _on_return(self, on_adopted: Adopted, returned: ReturnedConnection[OutgoingBatch]) -> Callback | None:
         """Continue after the borrower's batches. One without a response becomes outstanding."""
         self._lent = None
         self._identity.next_sequence += returned.answered
@@ -391,22 +384,16 @@ class SendQueue:
         backoff_reason = self._backoff.reason
         if self._is_admitted or (backoff_reason is None and not admission.groups):
             return False
-        if isinstance(backoff_reason, QueueFull) and self._may_be_one_calls_fault(
-            batch, backoff_reason
-        ):
+        if isinstance(backoff_reason, QueueFull) and self._may_be_one_calls_fault(batch, backoff_reason):
             return False  # It would never be admitted, and `_refused` ends it.
-        if not admission.must_request(
-            self._group, connection, batch.size, backoff_reason=backoff_reason
-        ):
+        if not admission.must_request(self._group, connection, batch.size, backoff_reason=backoff_reason):
             return False
         request = self._request_admission(connection, self._write_of(batch))
         self._admission_request = asyncio.get_running_loop().create_task(request)
         return True
 
     def _write_of(self, batch: OutgoingBatch) -> PendingWrite:
-        write = PendingWrite(
-            self._queue, self.partition, sender=self._identity.producer, size=batch.size
-        )
+        write = PendingWrite(self._queue, self.partition, sender=self._identity.producer, size=batch.size)
         if batch.may_be_applied:
             return write
         planned = PlannedBatch(
@@ -507,12 +494,7 @@ class SendQueue:
         while self._outstanding:
             batch = self._outstanding[-1]
             is_last = batch.sequence + len(batch.bodies) == identity.next_sequence
-            if (
-                batch.is_done
-                or batch.may_be_applied
-                or batch.epoch != identity.epoch
-                or not is_last
-            ):
+            if batch.is_done or batch.may_be_applied or batch.epoch != identity.epoch or not is_last:
                 return
             identity.next_sequence = batch.sequence - batch.gap
             self._queued.appendleft(self._outstanding.pop())
@@ -744,10 +726,7 @@ class SendQueue:
 
     def _left_us(self) -> int:
         """Microseconds until the earliest batch deadline."""
-        first = min(
-            (each.until for each in (*self._outstanding, *self._queued) if not each.is_done),
-            default=0,
-        )
+        first = min((each.until for each in (*self._outstanding, *self._queued) if not each.is_done), default=0)
         return max(first - self._clock.monotonic(), 0)
 
     def _left_seconds(self) -> float:
@@ -778,9 +757,7 @@ class SendQueue:
             batch = self._outstanding.pop()
             if batch.is_done:
                 continue
-            may_be_evicted = (
-                published < 0 and read_header(batch.data).max_time <= self._identity.evicted_time
-            )
+            may_be_evicted = published < 0 and read_header(batch.data).max_time <= self._identity.evicted_time
             if (is_forgotten or may_be_evicted) and batch.may_be_applied:
                 self._fail(batch, _forgotten(self.partition))
             elif not is_forgotten and batch.sequence <= published:

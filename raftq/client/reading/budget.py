@@ -27,9 +27,7 @@ class ReadAllowance:
     Whoever holds `large_room` has the memory for large batches. The work keeps it until its `end`.
     """
 
-    def __init__(
-        self, large_room: asyncio.Lock, *, wait_seconds: float, history_bytes_max: int
-    ) -> None:
+    def __init__(self, large_room: asyncio.Lock, *, wait_seconds: float, history_bytes_max: int) -> None:
         self.history_bytes_max = history_bytes_max
         self._large_room = large_room
         self._wait_seconds = wait_seconds

@@ -106,9 +106,7 @@ class KeyRead(Generic[AnyMessage]):
                 message.body = decrypt(message.body)
         return KeyHistory(messages, latest.version)
 
-    async def _read_pass(
-        self, reads: QueueReads, start: int, stop: int
-    ) -> _KeyReadPass[AnyMessage]:
+    async def _read_pass(self, reads: QueueReads, start: int, stop: int) -> _KeyReadPass[AnyMessage]:
         """Read [start, stop). That range narrows with each page: from below, or in reverse from above."""
         info = reads.info
         partition = partition_for(self.key, len(info.groups))
@@ -128,9 +126,7 @@ class KeyRead(Generic[AnyMessage]):
             )
             page = await self.pages.read(reads, request)  # Concurrent reads share requests.
             if read is None:
-                read = _KeyReadPass(
-                    [], page["version"], retained_from=page["first"], is_outdated=False
-                )
+                read = _KeyReadPass([], page["version"], retained_from=page["first"], is_outdated=False)
                 if read.version is not None:  # See rule 1.
                     stop = min(stop, read.version + 1)
             elif page["first"] > read.retained_from:  # See rule 2.
@@ -151,9 +147,7 @@ class KeyRead(Generic[AnyMessage]):
             else:
                 start = min(last + 1, stop)
 
-    def _unpack(
-        self, info: QueueInfo, partition: Partition, row: ops.KeyBatch
-    ) -> Iterator[AnyMessage]:
+    def _unpack(self, info: QueueInfo, partition: Partition, row: ops.KeyBatch) -> Iterator[AnyMessage]:
         unpacking = self.unpacking
         base_offset, log_time, data, offsets = row
         batch = Batch(data)
@@ -164,9 +158,7 @@ class KeyRead(Generic[AnyMessage]):
             if batch.header.queue != info.id or not is_in_batch:
                 raise ProtocolError("a batch of another queue or offset was read")
             # The two zeros are the delivery and the delivery count, which a read does not have.
-            source = BatchSource(
-                target, unpacking.settler, batch, stored, 0, 0, offset, Offset(offset + 1)
-            )
+            source = BatchSource(target, unpacking.settler, batch, stored, 0, 0, offset, Offset(offset + 1))
             if source.key(offset) == self.key:  # See rule 3.
                 # The client's later sends get later timestamps.
                 unpacking.times.saw(source.latest_us)
@@ -196,9 +188,7 @@ class KeyDeletion:
         _check_key(self.key)
         _check_optional_number("before", self.before, lowest=0)
         if not isinstance(self.dead_letters, bool):
-            raise InvalidArgument(
-                f"dead_letters must be True or False, not {shown(self.dead_letters)}"
-            )
+            raise InvalidArgument(f"dead_letters must be True or False, not {shown(self.dead_letters)}")
 
     def warnings(self, log: str, deleted: DeletionCounts) -> Iterator[str]:
         """Describe what the call has left. The key is not named, because a log line would store it again."""
@@ -247,9 +237,7 @@ class KeyDeletion:
         before = OFFSET_MAX if self.before is None else self.before
         return reads, await self._request(reads, before=before, start=None)
 
-    async def _request(
-        self, reads: QueueReads, *, before: int, start: int | None
-    ) -> ops.KeyDeleted:
+    async def _request(self, reads: QueueReads, *, before: int, start: int | None) -> ops.KeyDeleted:
         info = reads.info
         partition = partition_for(self.key, len(info.groups))
         fields = ops.DeleteKey(
@@ -272,12 +260,7 @@ class KeyDeletion:
 
 
 async def _in_current_queue(
-    router: Router,
-    log: str,
-    seconds: float,
-    work: Callable[[QueueReads], Awaitable[_Result]],
-    *,
-    verb: str,
+    router: Router, log: str, seconds: float, work: Callable[[QueueReads], Awaitable[_Result]], *, verb: str
 ) -> _Result:
     info = await router.queue(log, seconds)
     while True:
@@ -308,6 +291,4 @@ def _check_optional_number(name: str, value: int | None, *, lowest: int) -> None
         return
     # `isinstance` would let True and False through.
     if type(value) is not int or not lowest <= value < 1 << 64:
-        raise InvalidArgument(
-            f"{name} must be None or a whole number from {lowest}, not {shown(value)}"
-        )
+        raise InvalidArgument(f"{name} must be None or a whole number from {lowest}, not {shown(value)}")

@@ -73,9 +73,7 @@ class CatchUp(Generic[Note]):
         reply = decode_batches(memoryview(self._spool.take()))
         offsets, note = self._spooled.popleft()
         self.position = offsets.stop
-        return Stretch(
-            offsets, reply.batches, OffsetSet(reply.removed or ()), reply.end_offset
-        ), note
+        return Stretch(offsets, reply.batches, OffsetSet(reply.removed or ()), reply.end_offset), note
 
     def _put(self, stretch: Stretch, note: Note) -> None:
         offsets, batches, removed, log_end = stretch

@@ -150,9 +150,7 @@ class DuplicateRecords:
         """Whether folding may have dropped the record of a duplicate among these offsets."""
         return any("folded" in page for page in self.pages)
 
-    async def fetch_needed(
-        self, page_at: Callable[[int], Awaitable[ops.Unsettled]], stop: int
-    ) -> None:
+    async def fetch_needed(self, page_at: Callable[[int], Awaitable[ops.Unsettled]], stop: int) -> None:
         """After `fetch`, collect the needed offsets below `stop` if the partition has folded (rule 2)."""
         if not self.has_folded:
             return

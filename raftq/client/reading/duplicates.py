@@ -27,11 +27,7 @@ from raftq.base.ids import Partition
 from raftq.base.wire.reading import LATEST
 from raftq.client.compat import older_nodes
 from raftq.client.reading.absent import NOTHING_ABSENT
-from raftq.client.reading.duplicate_records import (
-    DuplicateRecords,
-    ListedOffsets,
-    UnexplainedDiscards,
-)
+from raftq.client.reading.duplicate_records import DuplicateRecords, ListedOffsets, UnexplainedDiscards
 from raftq.client.reading.requests import QueueReads
 from raftq.errors import ProtocolError, UnsupportedVersion
 

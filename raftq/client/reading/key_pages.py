@@ -58,9 +58,7 @@ class _KeyReadSender:
         partition = Partition(read.fields["partition"])
         return await read.queue.key_page(partition, ops.READ_KEY(**read.fields))
 
-    async def send_together(
-        self, members: Sequence[SharedCall[_KeyPageRequest, ops.KeyPage]]
-    ) -> Resend | None:
+    async def send_together(self, members: Sequence[SharedCall[_KeyPageRequest, ops.KeyPage]]) -> Resend | None:
         queue, first = members[0].item
         request = ops.READ_KEYS(
             name=first["name"],

@@ -36,14 +36,7 @@ from raftq.base.ids import Offset, Partition, SessionId
 from raftq.base.wire.reading import LATEST, BatchesReply, BatchFields, fields_of
 from raftq.client.encryption import Open
 from raftq.client.hybrid_clock import HybridClock
-from raftq.client.message import (
-    AnyMessage,
-    BatchSource,
-    Settler,
-    SinglesSource,
-    Target,
-    messages_of,
-)
+from raftq.client.message import AnyMessage, BatchSource, Settler, SinglesSource, Target, messages_of
 from raftq.client.reading.absent import NOTHING_ABSENT, AbsentOffsets, OffsetSet
 from raftq.client.reading.ahead import ReadAhead
 from raftq.client.reading.catch_up import CatchUp
@@ -94,11 +87,7 @@ class _ReadSource(BatchSource):
 def reader_target(info: QueueInfo, partition: Partition) -> Target:
     """Return the target of a reader's messages. Unlike a consumer's, it has no subscription or session."""
     return Target(
-        queue=info.name,
-        queue_id=info.id,
-        subscription="",
-        group=info.groups[partition],
-        session=SessionId(0),
+        queue=info.name, queue_id=info.id, subscription="", group=info.groups[partition], session=SessionId(0)
     )
 
 
@@ -106,11 +95,7 @@ class PartitionReader(Generic[AnyMessage]):
     """Reads one partition: `fetch` gets batches, and `unpack` moves their messages to `ready`."""
 
     def __init__(
-        self,
-        reads: QueueReads,
-        number: Partition,
-        beginning: ReaderStart,
-        unpacking: UnpackSettings[AnyMessage],
+        self, reads: QueueReads, number: Partition, beginning: ReaderStart, unpacking: UnpackSettings[AnyMessage]
     ) -> None:
         self.number = number
         self.ready: deque[AnyMessage] = deque()
@@ -280,9 +265,7 @@ class PartitionReader(Generic[AnyMessage]):
 
     def _check_exists(self, offset: int, end: int) -> None:
         if offset > end:
-            raise OffsetOutOfRange(
-                f"offset {offset} of {self._name} does not exist yet; the log ends at {end}"
-            )
+            raise OffsetOutOfRange(f"offset {offset} of {self._name} does not exist yet; the log ends at {end}")
 
     def _note_retained(self, first: int) -> None:
         if self._seeks_earliest:  # What is gone before the reader begins is no gap.
@@ -374,9 +357,7 @@ class PartitionReader(Generic[AnyMessage]):
                 return self._take_singles(batches, run, bodies)
         return self._take_batch(batches[0])
 
-    def _take_singles(
-        self, batches: list[BatchFields], run: SinglesRun, bodies: list[bytes]
-    ) -> int:
+    def _take_singles(self, batches: list[BatchFields], run: SinglesRun, bodies: list[bytes]) -> int:
         unpacking = self._unpacking
         start = Offset(self._next)
         run_end = min(start + len(bodies), self.end)

@@ -28,14 +28,7 @@ from raftq.base.wire.reading import LATEST, BatchesReply, ReadRequest, StoredBat
 from raftq.client.compat import older_nodes
 from raftq.client.encryption import Open
 from raftq.client.ports import SECOND_US
-from raftq.client.reading.absent import (
-    NO_OFFSETS,
-    NOTHING_ABSENT,
-    AbsentOffsets,
-    OffsetSet,
-    may_remove,
-    united,
-)
+from raftq.client.reading.absent import NO_OFFSETS, NOTHING_ABSENT, AbsentOffsets, OffsetSet, may_remove, united
 from raftq.client.reading.budget import read_allowance
 from raftq.client.transport.paging import fetch_pages
 from raftq.client.transport.queue_info import QueueInfo
@@ -133,9 +126,7 @@ class QueueReads:
                 poll_us -= router.outside.entropy.below(poll_us // 2 + 1)  # Spreads the renewals.
             # Nodes with the feature SPARSE can leave removed messages out.
             omits = omits_removed and may_have_removed and handshake.SPARSE in leader.features
-            parts = reading.encode_read(
-                ReadRequest(info.id, partition, offset, max_bytes, poll_us, omits)
-            )
+            parts = reading.encode_read(ReadRequest(info.id, partition, offset, max_bytes, poll_us, omits))
             # `is_patient` starts the timeout again while the download advances.
             frame = await leader.request(
                 FrameKind.READ,
@@ -157,9 +148,7 @@ class QueueReads:
                 del skipped_ranges[partition]
             return reading.decode_batches(frame.body)
 
-        retried = partial(
-            router.with_retries, attempt, self._seconds, group=group, deadline=deadline
-        )
+        retried = partial(router.with_retries, attempt, self._seconds, group=group, deadline=deadline)
         if allowance := read_allowance.get():
             return await allowance.read(partial(self._once_open, retried))
         return await self._once_open(retried)
@@ -193,9 +182,7 @@ class QueueReads:
     async def key_page(self, partition: Partition, request: ops.Call[ops.Reply]) -> ops.Reply:
         """Send one request of `read_key`, `read_keys` or `delete_key`."""
         group = self._group_of(partition)
-        return await self._once_open(
-            partial(self._router.call, request, self._seconds, group=group, is_patient=True)
-        )
+        return await self._once_open(partial(self._router.call, request, self._seconds, group=group, is_patient=True))
 
     async def offsets_at(self, time_us: int) -> list[ops.FoundOffset]:
         reply = await self._pinned(ops.OFFSETS_AT(name=self.info.name, time=time_us))
@@ -218,11 +205,7 @@ class QueueReads:
         start = offsets.start
         while True:
             request = ops.REMOVED_OFFSETS(
-                name=self.info.name,
-                id=self.info.id,
-                partition=partition,
-                start=start,
-                stop=offsets.stop,
+                name=self.info.name, id=self.info.id, partition=partition, start=start, stop=offsets.stop
             )
             try:
                 page = await self._call_leader(partition, request)
@@ -308,11 +291,7 @@ class QueueReads:
         Raises: InvalidArgument or ProtocolError if the node is too old for `skipping`.
         """
         request = ops.MESSAGE_STATES(
-            name=self.info.name,
-            subscription=subscription,
-            partition=partition,
-            start=start,
-            skipping=skipping,
+            name=self.info.name, subscription=subscription, partition=partition, start=start, skipping=skipping
         )
         return await self._router.call(request, self._seconds, group=self._group_of(partition))
 
@@ -325,9 +304,7 @@ class QueueReads:
         reading_all = {name for page in pages for name in page.get("reading_all", ())}
         for page in pages:
             for name, positions in page["cursors"].items():
-                cursor = cursors.setdefault(
-                    name, StoredCursor(offsets={}, reads_all=name in reading_all)
-                )
+                cursor = cursors.setdefault(name, StoredCursor(offsets={}, reads_all=name in reading_all))
                 for partition, offset, *_ in positions:
                     cursor.offsets[partition] = offset
         return cursors
@@ -337,17 +314,13 @@ class QueueReads:
         cursors = await self.cursors()
         return cursors.get(name, StoredCursor(offsets={}, reads_all=False))
 
-    async def commit(
-        self, cursor: str, partition: Partition, offset: int, *, reads_all: bool = False
-    ) -> None:
+    async def commit(self, cursor: str, partition: Partition, offset: int, *, reads_all: bool = False) -> None:
         """Store an offset in a cursor.
 
         With `reads_all`, partition 0 also records that the reader reads every partition. An older node
         refuses that field, so it gets the commit without it.
         """
-        request = ops.COMMIT_CURSOR(
-            name=self.info.name, partition=partition, cursor=cursor, offset=offset
-        )
+        request = ops.COMMIT_CURSOR(name=self.info.name, partition=partition, cursor=cursor, offset=offset)
         if reads_all and not self.has_older_leader(partition):
             try:
                 await self._pinned(ops.Call[ops.Empty](request, reads_all=True))
@@ -368,9 +341,7 @@ class QueueReads:
 
     async def _call_leader(self, partition: Partition, request: ops.Call[ops.Reply]) -> ops.Reply:
         group = self._group_of(partition)
-        return await self._once_open(
-            partial(self._router.call, request, self._seconds, group=group)
-        )
+        return await self._once_open(partial(self._router.call, request, self._seconds, group=group))
 
     async def _pinned(self, request: ops.Call[ops.Reply]) -> ops.Reply:
         """Send a request with the queue's id and number of partitions, the fields of `ops.KnownQueue`.

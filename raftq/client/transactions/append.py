@@ -39,8 +39,7 @@ class PreparedAppend(NamedTuple):
 
     def condition(self) -> AppendCondition:
         versions = [
-            (key_hash(key), NONE if version is None else version)
-            for key, version in self.expected_versions.items()
+            (key_hash(key), NONE if version is None else version) for key, version in self.expected_versions.items()
         ]
         offset = NONE if self.expected_offset is None else self.expected_offset
         return AppendCondition(self.queue.id, self.partition, offset, versions)
@@ -55,8 +54,7 @@ class PreparedAppend(NamedTuple):
         else:
             return None
         error = Conflict(
-            f"{self.queue.name!r}, partition {self.partition}: {problem}. Nothing was stored; "
-            "read again and retry"
+            f"{self.queue.name!r}, partition {self.partition}: {problem}. Nothing was stored; read again and retry"
         )
         error.log, error.partition = self.queue.name, self.partition
         error.next_offset, error.versions = next_offset, versions
@@ -130,9 +128,7 @@ def _checked_versions(versions: Versions) -> Versions:
         raise InvalidArgument("expected_versions must map keys to versions")
     for key, version in versions.items():
         if type(key) is not bytes or not 0 < len(key) <= MAX_KEY_BYTES:
-            raise InvalidArgument(
-                f"a key in expected_versions must be 1 to {MAX_KEY_BYTES} bytes, not {key!r:.100}"
-            )
+            raise InvalidArgument(f"a key in expected_versions must be 1 to {MAX_KEY_BYTES} bytes, not {key!r:.100}")
         if version is not None and (type(version) is not int or not 0 <= version <= _NUMBER_MAX):
             raise InvalidArgument(
                 f"a version must come from read_key, a receipt or a Conflict, or be None, not {version!r:.100}"
@@ -140,9 +136,7 @@ def _checked_versions(versions: Versions) -> Versions:
     return dict(versions)
 
 
-def _partition(
-    queue: QueueInfo, given: int | None, keys: Sequence[bytes | None], versions: Versions
-) -> Partition:
+def _partition(queue: QueueInfo, given: int | None, keys: Sequence[bytes | None], versions: Versions) -> Partition:
     count = len(queue.groups)  # `groups` has each partition's Raft group.
     if versions and not queue.indexes_keys:
         raise InvalidArgument(

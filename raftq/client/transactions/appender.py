@@ -15,12 +15,7 @@ from raftq.base.sharing import RequestCoalescer, Resend, SharedCall
 from raftq.client.producing.outgoing import BATCH_BYTES
 from raftq.client.producing.receipts import Receipts
 from raftq.client.transactions.append import PreparedAppend
-from raftq.client.transactions.commit import (
-    ClientParts,
-    MemberLeftError,
-    TransactionCommit,
-    may_be_one_members_fault,
-)
+from raftq.client.transactions.commit import ClientParts, MemberLeftError, TransactionCommit, may_be_one_members_fault
 from raftq.client.transactions.stored import CommitResult
 from raftq.errors import Conflict, InvalidArgument, RaftqError
 

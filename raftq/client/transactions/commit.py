@@ -34,13 +34,7 @@ from raftq.base.wire.frames import Frame, FrameKind
 from raftq.base.wire.planned import PlannedBatch
 from raftq.client.compat import older_nodes
 from raftq.client.consuming.confirmations import record_losses
-from raftq.client.consuming.settle import (
-    RangesByTarget,
-    Settling,
-    receipts_of,
-    runs_of,
-    stale_error,
-)
+from raftq.client.consuming.settle import RangesByTarget, Settling, receipts_of, runs_of, stale_error
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import BaseMessage, DeliveryReceipt
 from raftq.client.producing.outgoing import sent_batch
@@ -333,9 +327,7 @@ class TransactionCommit:
         session = self._sessions.of(through)
         while True:
             try:
-                reply = await session.command(
-                    make, _committed, deadline, None, write=write, verdicts=deadline.verdicts
-                )
+                reply = await session.command(make, _committed, deadline, None, write=write, verdicts=deadline.verdicts)
                 break
             except SessionExpired as error:
                 if deadline.unknown:
@@ -386,8 +378,7 @@ def _probe_for(request: transactions.Commit) -> transactions.Commit:
     parts: list[Header | AppendCondition] = [*headers, *request.conditions]
     partitions = dict.fromkeys((part.queue, part.partition) for part in parts)
     impossible = tuple(
-        AppendCondition(queue, partition, next_offset=OFFSET_MAX, versions=())
-        for queue, partition in partitions
+        AppendCondition(queue, partition, next_offset=OFFSET_MAX, versions=()) for queue, partition in partitions
     )
     # A node refuses a commit without acks and messages, so an empty message stands in for all of them.
     placeholders = tuple(map(_placeholder_for, headers[:1]))
@@ -413,37 +404,25 @@ def _write_of(batches: Sequence[bytes]) -> PendingWrite | None:
         return None
     headers = list(map(read_header, batches))
     planned = tuple(
-        PlannedBatch(
-            queue=each.queue,
-            partition=each.partition,
-            messages=each.count,
-            body_bytes=each.body_bytes,
-        )
+        PlannedBatch(queue=each.queue, partition=each.partition, messages=each.count, body_bytes=each.body_bytes)
         for each in headers
     )
-    return PendingWrite(
-        headers[0].queue, headers[0].partition, sender=0, size=size, batches=planned
-    )
+    return PendingWrite(headers[0].queue, headers[0].partition, sender=0, size=size, batches=planned)
 
 
 def _committed(frame: Frame) -> transactions.Committed:
     return transactions.decode_committed(frame.body)
 
 
-def _aborted(
-    runs: RangesByTarget, stale: Sequence[object], full: QueueFull | None
-) -> TransactionAborted | QueueFull:
+def _aborted(runs: RangesByTarget, stale: Sequence[object], full: QueueFull | None) -> TransactionAborted | QueueFull:
     """Build the error that lists the stale messages, or QueueFull if they expired waiting for space."""
     if full is not None:
         return QueueFull(f"{full}. The transaction's deliveries expired while it waited for space")
-    targets = {
-        (target.queue_id, *item[:2]): target for target, items in runs.items() for item in items
-    }
+    targets = {(target.queue_id, *item[:2]): target for target, items in runs.items() for item in items}
     failed: list[DeliveryReceipt] = []
     for queue, *fields in cast("Sequence[Sequence[int]]", stale):
         item = requests.SettleItem._make(fields)
         failed += receipts_of(targets[QueueId(queue), item.partition, item.delivery], [item])
     return TransactionAborted(
-        f"{stale_error(failed)}. Nothing of the transaction was applied: receive again and retry",
-        failed=tuple(failed),
+        f"{stale_error(failed)}. Nothing of the transaction was applied: receive again and retry", failed=tuple(failed)
     )

@@ -22,12 +22,7 @@ from raftq.base.limits import MAX_TRANSACTION_BATCHES
 from raftq.base.sharing import RequestCoalescer, Resend, SharedCall
 from raftq.client.message import BaseMessage
 from raftq.client.producing.outgoing import BATCH_BYTES
-from raftq.client.transactions.commit import (
-    ClientParts,
-    MemberLeftError,
-    TransactionCommit,
-    may_be_one_members_fault,
-)
+from raftq.client.transactions.commit import ClientParts, MemberLeftError, TransactionCommit, may_be_one_members_fault
 from raftq.client.transactions.stored import CommitResult
 from raftq.errors import RaftqError, TransactionAborted
 

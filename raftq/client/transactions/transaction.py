@@ -33,12 +33,7 @@ from raftq.client.consuming.settle import DirectSettler, notify_settled, ranges_
 from raftq.client.message import AnyMessage, BaseMessage
 from raftq.client.options import MessageOptions, visibility_us
 from raftq.client.ports import SECOND_US
-from raftq.client.producing.encoding import (
-    as_bytes,
-    checked_key,
-    encode_many,
-    envelope_of,
-)
+from raftq.client.producing.encoding import as_bytes, checked_key, encode_many, envelope_of
 from raftq.client.producing.receipts import Receipts
 from raftq.client.transactions.append import AppendArguments, stored_bodies
 from raftq.client.transactions.commit import ClientParts, TransactionCommit
@@ -58,11 +53,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
     """
 
     def __init__(
-        self,
-        parts: ClientParts,
-        committer: Committer,
-        find_receiver: FindReceiver[AnyMessage],
-        seconds: float,
+        self, parts: ClientParts, committer: Committer, find_receiver: FindReceiver[AnyMessage], seconds: float
     ) -> None:
         self._receipts = Receipts([])
         super().__init__(parts.settling)
@@ -95,10 +86,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         return self
 
     async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._is_open = False
         try:
@@ -273,9 +261,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
             return
         self._check_open()
         messages = encode_many(bodies, keys, headers, {}, self._router.outside.clock)
-        arguments = AppendArguments(
-            log, messages, partition, expected_offset, expected_versions, expected_queue_id
-        )
+        arguments = AppendArguments(log, messages, partition, expected_offset, expected_versions, expected_queue_id)
         append = await arguments.prepare(self._router, self._seconds)
         self._check_open()
         self._commit.append(append)
@@ -309,9 +295,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
 
     def _check_open(self) -> None:
         if not self._is_open:
-            raise InvalidArgument(
-                "the transaction is not open; use it in a `with` or `async with` block"
-            )
+            raise InvalidArgument("the transaction is not open; use it in a `with` or `async with` block")
 
     async def _pin(self, receiver: Receiver[AnyMessage]) -> None:
         """Receive through the first message's session, if there is one. Raises: CrossGroupTransaction."""

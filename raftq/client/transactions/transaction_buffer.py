@@ -24,12 +24,7 @@ from raftq.client.producing.outgoing import OutgoingBatch
 from raftq.client.producing.receipts import Receipts
 from raftq.client.transactions.append import PreparedAppend
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.errors import (
-    Conflict,
-    CrossGroupTransaction,
-    InvalidArgument,
-    ProtocolError,
-)
+from raftq.errors import Conflict, CrossGroupTransaction, InvalidArgument, ProtocolError
 
 
 def cross_group_error(queue: str, group: GroupId) -> CrossGroupTransaction:
@@ -67,9 +62,7 @@ class TransactionBuffer:
         """Buffer one message. Raises: InvalidArgument."""
         warn_if_one_never_due(queue, envelope, self._outside.clock)
         if envelope.shared.acks not in {ACKS_QUORUM, ACKS_QUEUE}:
-            raise InvalidArgument(
-                "acks cannot be set in a transaction, which always waits for a quorum"
-            )
+            raise InvalidArgument("acks cannot be set in a transaction, which always waits for a quorum")
         partition = partition_for(envelope.key, len(queue.groups)) if envelope.key else None
         self._sends.append(_BufferedSend(queue, partition, body, envelope))
 
@@ -104,10 +97,7 @@ class TransactionBuffer:
         The cluster's record of transactions tells batches with keys from those without. A batch has one
         compression.
         """
-        sends = [
-            (send.queue.id, send.partition, bool(send.envelope.key), send.compression)
-            for send in self._sends
-        ]
+        sends = [(send.queue.id, send.partition, bool(send.envelope.key), send.compression) for send in self._sends]
         conditions = [(append.queue.id, append.partition) for append in self.conditional]
         return frozenset(sends), frozenset(conditions)
 
@@ -153,9 +143,7 @@ class TransactionBuffer:
             if each.partition is not None:
                 return [each.queue.groups[each.partition]]
         first, *others = [each.queue for each in self._sends]
-        common = [
-            group for group in first.by_group() if all(group in other.groups for other in others)
-        ]
+        common = [group for group in first.by_group() if all(group in other.groups for other in others)]
         if not common:
             raise cross_group_error(others[-1].name, first.groups[0])
         return common
@@ -166,9 +154,7 @@ class TransactionBuffer:
         groups = [group for group in groups if group not in dead] or groups
         return groups[self._outside.entropy.below(len(groups))] if groups[1:] else groups[0]
 
-    def batches(
-        self, group: GroupId, acked_partition: Partition | None
-    ) -> tuple[list[bytes], list[list[int]]]:
+    def batches(self, group: GroupId, acked_partition: Partition | None) -> tuple[list[bytes], list[list[int]]]:
         """Encode the batches for partitions of the group, and return them with the messages in each.
 
         Raises: CrossGroupTransaction, MessageTooLarge.
@@ -198,15 +184,10 @@ class TransactionBuffer:
                 positions.append([])
             assert at is not None
             positions[at].append(number)
-        encoded = [
-            batch.encode(each.queue.id, partition, each.compression)
-            for each, partition, batch in batches
-        ]
+        encoded = [batch.encode(each.queue.id, partition, each.compression) for each, partition, batch in batches]
         return encoded, positions
 
-    def _choose(
-        self, queue: QueueInfo, group: GroupId, acked_partition: Partition | None
-    ) -> Partition:
+    def _choose(self, queue: QueueInfo, group: GroupId, acked_partition: Partition | None) -> Partition:
         """Choose the partition for messages without a key."""
         there = queue.by_group().get(group)
         if there is None:

@@ -106,25 +106,16 @@ class AdmissionRequester:
         return None if overload is None else overload.reason
 
     def must_request(
-        self,
-        group: GroupId,
-        connection: Connection,
-        size: int,
-        *,
-        backoff_reason: WireError | None = None,
+        self, group: GroupId, connection: Connection, size: int, *, backoff_reason: WireError | None = None
     ) -> bool:
         """Return whether a write needs an admission request. `backoff_reason` is its sender's last refusal."""
         if handshake.ROOM not in connection.features:  # The node lacks `wait_for_room`.
             return False
         if backoff_reason is not None and is_over_limit(backoff_reason):
             return size > UNASKED_OVER_LIMIT_BYTES_MAX
-        return size > UNASKED_BYTES_MAX and (
-            backoff_reason is not None or self.reason(group) is not None
-        )
+        return size > UNASKED_BYTES_MAX and (backoff_reason is not None or self.reason(group) is not None)
 
-    async def ask(
-        self, group: GroupId, connection: Connection, write: PendingWrite, left_us: int
-    ) -> AdmissionResult:
+    async def ask(self, group: GroupId, connection: Connection, write: PendingWrite, left_us: int) -> AdmissionResult:
         """Request admission, and wait for at most `left_us` until the leader grants or refuses it.
 
         Raises: NotLeader, Moved, or a retriable RaftqError with the outcome "not_applied".
@@ -158,9 +149,7 @@ class AdmissionRequester:
                 left_us = max(asked_at + left_us - self._clock.monotonic(), 0)
                 return await self.ask(group, connection, write._replace(batches=()), left_us)
             if error.retriable:
-                raise type(error)(
-                    str(error), outcome="not_applied", retry_after=error.retry_after
-                ) from error
+                raise type(error)(str(error), outcome="not_applied", retry_after=error.retry_after) from error
             # The leader is too old for this request, or the write will get the same error.
             return AdmissionResult()
         except TimeoutError:
@@ -169,8 +158,4 @@ class AdmissionRequester:
             return AdmissionResult(needed_us=room["needed"])
         reason = Busy(room["full"], retry_after=_REFUSAL_PAUSE_SECONDS)
         self.refused(group, connection, reason)
-        return (
-            AdmissionResult(needed_us=room["needed"])
-            if room["granted"]
-            else AdmissionResult(refusal=reason)
-        )
+        return AdmissionResult(needed_us=room["needed"]) if room["granted"] else AdmissionResult(refusal=reason)

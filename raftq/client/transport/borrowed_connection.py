@@ -74,11 +74,7 @@ class BorrowedConnection(Generic[Request]):
         self._sent_bytes = self._received_bytes = 0
 
     def exchange(
-        self,
-        number: int,
-        request: Request,
-        parts: list[Buffer],
-        accept: Callable[[memoryview], Result | None],
+        self, number: int, request: Request, parts: list[Buffer], accept: Callable[[memoryview], Result | None]
     ) -> Result | None:
         """Send a request if `number` is still `answered`, and return what `accept` makes of the response.
 
@@ -105,9 +101,7 @@ class BorrowedConnection(Generic[Request]):
             self._is_torn = not socket.write(frame)
             return not self._is_torn
 
-    def _read(
-        self, socket: LentSocket, accept: Callable[[memoryview], Result | None]
-    ) -> Result | None:
+    def _read(self, socket: LentSocket, accept: Callable[[memoryview], Result | None]) -> Result | None:
         with self._lock:
             if self.is_over:
                 return None

@@ -83,9 +83,7 @@ _JOIN_BELOW_BYTES: Final = 16 * 1024
 """Short frames are joined: one copy is cheaper than three vectors."""
 
 
-def call_in_slot(
-    seconds: float, callback: Callable[[], None], *, slot: float = SLOT_SECONDS
-) -> asyncio.TimerHandle:
+def call_in_slot(seconds: float, callback: Callable[[], None], *, slot: float = SLOT_SECONDS) -> asyncio.TimerHandle:
     """Call back after about `seconds`, together with the other idle timers of this machine."""
     loop = asyncio.get_running_loop()
     return loop.call_at(round((loop.time() + seconds) / slot) * slot, callback)
@@ -127,9 +125,7 @@ async def open_connection(
         verify(connection.cluster)
     except TimeoutError as error:
         connection.abort()
-        raise ConnectionFailed(
-            f"{address} did not respond within {HANDSHAKE_SECONDS:.0f} s"
-        ) from error
+        raise ConnectionFailed(f"{address} did not respond within {HANDSHAKE_SECONDS:.0f} s") from error
     except TlsError:
         raise  # The connection has closed already.
     except OSError as error:
@@ -150,9 +146,7 @@ def login_nonce() -> str:
 class Connection(asyncio.BufferedProtocol):
     """One connection. Make it with `open_connection`."""
 
-    def __init__(
-        self, address: Address, closed: Callable[[], None], timeouts: AdaptiveTimeouts
-    ) -> None:
+    def __init__(self, address: Address, closed: Callable[[], None], timeouts: AdaptiveTimeouts) -> None:
         self.address = address
         self.timeouts = timeouts
         self.watchdog: Watchdog
@@ -168,9 +162,7 @@ class Connection(asyncio.BufferedProtocol):
         self._wire = ClientEnd()  # Frames the requests, and has the kind of each open stream.
         self._corked: list[Buffer] = []
         self._callbacks: dict[int, Callback] = {}
-        self.quotas: dict[RequestClass, StreamQuota] = {
-            name: StreamQuota() for name in get_args(RequestClass)
-        }
+        self.quotas: dict[RequestClass, StreamQuota] = {name: StreamQuota() for name in get_args(RequestClass)}
         self._quota_of_stream: dict[int, StreamQuota] = {}
         self._has_new_settles = False
         """Whether a SETTLE was sent since the last `hurry`."""
@@ -325,9 +317,7 @@ class Connection(asyncio.BufferedProtocol):
         stream = self.send(kind, parts, partial(resolve, future), request_class)
         if cancels_halfway:
             # After the response, the stream may belong to another request.
-            timer = self._loop.call_later(
-                seconds / 2, lambda: None if future.done() else self.cancel(stream)
-            )
+            timer = self._loop.call_later(seconds / 2, lambda: None if future.done() else self.cancel(stream))
         try:
             attempt = ResponseWait(self, future, seconds - wait, wait=wait, is_patient=is_patient)
             return await attempt.response(is_timed=kind != FrameKind.READ)
@@ -342,9 +332,7 @@ class Connection(asyncio.BufferedProtocol):
             if is_in_flight and (request_class == "fetch" or kind in CANCELLABLE):
                 self.cancel(stream)
 
-    async def control(
-        self, values: ops.Call[ops.Reply], seconds: float, *, is_patient: bool = False
-    ) -> ops.Reply:
+    async def control(self, values: ops.Call[ops.Reply], seconds: float, *, is_patient: bool = False) -> ops.Reply:
         """Run one CONTROL operation. It raises the same errors as `request`."""
         # A lease (an SQS-style receive) may wait for the node's memory, and would then hide messages that nobody gets.
         is_lease = values["do"] == ops.LEASE.name
@@ -379,11 +367,7 @@ class Connection(asyncio.BufferedProtocol):
         self.features = welcome.features
         reports_progress = handshake.PROGRESS in welcome.features
         self.watchdog = Watchdog(
-            self.timeouts,
-            self._stopwatch,
-            str(self.address),
-            self.node,
-            reports_progress=reports_progress,
+            self.timeouts, self._stopwatch, str(self.address), self.node, reports_progress=reports_progress
         )
         self.timeouts.responses.add(self.watchdog.responses)
         self._wire.welcomed(takes_reports=reports_progress)
@@ -469,9 +453,7 @@ class Connection(asyncio.BufferedProtocol):
             return None
         transport.pause_reading()
         stream, _ = self._wire.request(FrameKind.PUBLISH)
-        borrowed: BorrowedConnection[Any] = BorrowedConnection(
-            socket, FrameKind.PUBLISH, FrameKind.PUBLISHED, stream
-        )
+        borrowed: BorrowedConnection[Any] = BorrowedConnection(socket, FrameKind.PUBLISH, FrameKind.PUBLISHED, stream)
         self._lent = (borrowed, on_return)
         self._arm(is_waiting=False)
         return borrowed
@@ -557,9 +539,7 @@ class Connection(asyncio.BufferedProtocol):
         if self._reason is not None and self._wire.state != OPEN and not self.node:
             return self._reason  # The node refused the handshake and gave a reason.
         why = self._reason or exc or "the other side closed it"
-        error = ConnectionFailed(
-            f"the connection to {self.address} broke: {why}", outcome="unknown"
-        )
+        error = ConnectionFailed(f"the connection to {self.address} broke: {why}", outcome="unknown")
         error.__cause__ = self._reason or exc
         return error
 
@@ -681,16 +661,7 @@ class ResponseWait:
     the length of a long poll. If `is_patient` is set, `seconds` also start again while a transfer advances.
     """
 
-    __slots__ = (
-        "_allowed",
-        "_began",
-        "_connection",
-        "_future",
-        "_is_patient",
-        "_loop",
-        "_seconds",
-        "_timer",
-    )
+    __slots__ = ("_allowed", "_began", "_connection", "_future", "_is_patient", "_loop", "_seconds", "_timer")
 
     def __init__(
         self,
@@ -707,9 +678,7 @@ class ResponseWait:
         self._loop = future.get_loop()
         self._seconds = seconds
         now = self._loop.time()
-        self._allowed = connection.timeouts.for_response(
-            now, ATTEMPT_SECONDS, connection.watchdog.responses
-        )
+        self._allowed = connection.timeouts.for_response(now, ATTEMPT_SECONDS, connection.watchdog.responses)
         self._start(now + wait)
 
     def stop_waiting(self) -> None:

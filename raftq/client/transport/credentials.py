@@ -61,9 +61,7 @@ class TokenFile:
         with suppress(InvalidArgument):
             if TOKEN.fullmatch(token := decode_secret(data, self.label, "token")):
                 return token
-        raise AuthenticationFailed(
-            f"{self.label} must hold one token, as `raftq user token create` prints it"
-        )
+        raise AuthenticationFailed(f"{self.label} must hold one token, as `raftq user token create` prints it")
 
 
 def provider_for(credentials: Credentials | None, token_file: object) -> Provider | None:
@@ -79,8 +77,7 @@ def provider_for(credentials: Credentials | None, token_file: object) -> Provide
     if isinstance(credentials, Path):
         return TokenFile.at(credentials)
     raise InvalidArgument(
-        "credentials must be a function that returns a token or (user, password), "
-        "or the path of a token file"
+        "credentials must be a function that returns a token or (user, password), or the path of a token file"
     )
 
 
@@ -157,9 +154,6 @@ class CredentialLogins:
             self._refused, self._refusal = login, str(error)
             self._refused_until = self._clock.monotonic() + REFUSED_PAUSE_US
             # They may have been replaced and revoked during the handshake.
-            if (
-                self._has_succeeded
-                or (newer := await get_credentials(self._provider, self._user)) == login
-            ):
+            if self._has_succeeded or (newer := await get_credentials(self._provider, self._user)) == login:
                 raise
         return await connect(*newer)

@@ -27,6 +27,4 @@ def wrong_loop_error(own: asyncio.AbstractEventLoop) -> InvalidArgument:
 
 
 def ended_loop_error() -> InvalidArgument:
-    return InvalidArgument(
-        "this client belongs to an event loop that has ended; create one inside each asyncio.run()"
-    )
+    return InvalidArgument("this client belongs to an event loop that has ended; create one inside each asyncio.run()")

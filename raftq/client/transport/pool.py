@@ -73,12 +73,7 @@ class ConnectionPool(ABC):
     """Opens, chooses and closes connections. `Router` adds which node leads what."""
 
     def __init__(
-        self,
-        outside: Outside,
-        servers: Servers,
-        name: str,
-        network: Network | None,
-        ledger: LedgerWriter | None,
+        self, outside: Outside, servers: Servers, name: str, network: Network | None, ledger: LedgerWriter | None
     ) -> None:
         self.outside = outside  # The clock, network and randomness, which may be simulated.
         self._network = network or network_for(outside.network, servers)
@@ -126,9 +121,7 @@ class ConnectionPool(ABC):
             servers.act_as,
         )
         self._logins = (
-            None
-            if servers.provider is None
-            else CredentialLogins(servers.provider, servers.user, outside.clock)
+            None if servers.provider is None else CredentialLogins(servers.provider, servers.user, outside.clock)
         )
         self._connections: dict[Address, Connection] = {}
         self._overflows: dict[Connection, OverflowConnections] = {}
@@ -267,9 +260,7 @@ class ConnectionPool(ABC):
             self._last_used = best.address
             return best
         known = dict.fromkeys((*self._servers.addresses, *self._addresses.values()))
-        candidates = [
-            each for each in known if not self._is_avoided(each) and each not in leaderless
-        ]
+        candidates = [each for each in known if not self._is_avoided(each) and each not in leaderless]
         candidates = candidates or list(known)
         is_connected = any(connection.is_open for connection in self._connections.values())
         if is_connected:
@@ -278,9 +269,7 @@ class ConnectionPool(ABC):
         elif not self.is_closed:
             self.outage.dialing(seconds)
         others = [each for each in known if each not in candidates]
-        found, failures = await self._dial_first(
-            self._shuffled(candidates), seconds, avoided=others
-        )
+        found, failures = await self._dial_first(self._shuffled(candidates), seconds, avoided=others)
         if found is None:
             found = next((each for each in self._connections.values() if each.is_open), None)
         if found is None:
@@ -307,9 +296,7 @@ class ConnectionPool(ABC):
         """
         waiting = list(dict.fromkeys(self._servers.addresses))
         while waiting and not self.cluster:
-            found, _ = await self._dial_first(
-                waiting, min(seconds, self.allow_network(SLOW_SECONDS))
-            )
+            found, _ = await self._dial_first(waiting, min(seconds, self.allow_network(SLOW_SECONDS)))
             if found is None:
                 break
             waiting.remove(found.address)
@@ -450,9 +437,7 @@ class ConnectionPool(ABC):
         try:
             connection = await self._log_in(address, partial(self._lost, address))
         except RaftqError as error:
-            if isinstance(error, ClusterMismatch | TlsError) and not is_certificate_date_error(
-                error
-            ):
+            if isinstance(error, ClusterMismatch | TlsError) and not is_certificate_date_error(error):
                 self._mismatches[address] = mismatches + 1
             if isinstance(error, AuthenticationFailed):
                 self.on_login_refused()
@@ -550,9 +535,5 @@ class ConnectionPool(ABC):
     def drop_after_fork(self) -> None:
         """In a forked child: refuse all calls, and leave the connections to the parent."""
         self.is_closed, self.closed_error = True, forked_error
-        for connection in (
-            *self._connections.values(),
-            *self._draining,
-            *self._overflow_connections(),
-        ):
+        for connection in (*self._connections.values(), *self._draining, *self._overflow_connections()):
             connection.drop_after_fork()

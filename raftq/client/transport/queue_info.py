@@ -86,6 +86,4 @@ def queue_info(queue: ops.QueueDefinition) -> QueueInfo:
     ordered = tuple(groups[Partition(number)] for number in range(len(groups)))
     open_partitions = queue.get("open_partitions", len(ordered))
     placement = queue.get("placement", 0)
-    return QueueInfo(
-        queue["name"], queue["id"], ordered, queue["config"], open_partitions, placement
-    )
+    return QueueInfo(queue["name"], queue["id"], ordered, queue["config"], open_partitions, placement)

@@ -20,9 +20,7 @@ class PromptResponse(asyncio.Future[Frame]):
 
     _resume: tuple[Callable[[Any], object], Context] | None = None
 
-    def add_done_callback(
-        self, callback: Callable[[Self], object], /, *, context: Context | None = None
-    ) -> None:
+    def add_done_callback(self, callback: Callable[[Self], object], /, *, context: Context | None = None) -> None:
         if context is not None:  # A task passes its own.
             self._resume = callback, context
         super().add_done_callback(callback, context=context)

@@ -59,12 +59,7 @@ class RetryDeadline:
     )  # fmt: skip
 
     def __init__(
-        self,
-        outside: Outside,
-        seconds: float,
-        explain: Callable[[], str] = str,
-        *,
-        is_patient: bool = False,
+        self, outside: Outside, seconds: float, explain: Callable[[], str] = str, *, is_patient: bool = False
     ) -> None:
         self._outside = outside
         self._explain = explain
@@ -94,9 +89,7 @@ class RetryDeadline:
         It allows retries for at most `seconds`. Its error names the whole call's timeout, which is
         the one that the user set.
         """
-        part = RetryDeadline(
-            self._outside, self._seconds, self._explain, is_patient=self.is_patient
-        )
+        part = RetryDeadline(self._outside, self._seconds, self._explain, is_patient=self.is_patient)
         part._whole = self
         part.until = min(self._outside.clock.monotonic() + int(seconds * SECOND_US), self.until)
         part._call_until = self._call_until
@@ -144,9 +137,7 @@ class RetryDeadline:
             # The last attempt may have had too little time for a handshake.
             raise self.final((self._expiry or error) if type(error) is ConnectionFailed else error)
         if type(error) is not ConnectionFailed:
-            self._expiry = (
-                error if isinstance(error, CertificateExpired | CredentialsExpired) else None
-            )
+            self._expiry = error if isinstance(error, CertificateExpired | CredentialsExpired) else None
         return pause
 
     def _backoff_us(self, error: WireError) -> int:
@@ -184,9 +175,7 @@ async def once_activated(attempt: Callable[[], Awaitable[Result]]) -> Result:
     return await attempt()
 
 
-def final_error(
-    error: WireError | None, seconds: float, *, unknown: bool, slow: str = ""
-) -> RaftqError:
+def final_error(error: WireError | None, seconds: float, *, unknown: bool, slow: str = "") -> RaftqError:
     """Return the error to raise after retrying for `seconds`; `error` is that of the last attempt.
 
     `slow` says what was slow meanwhile.
@@ -196,8 +185,7 @@ def final_error(
     if isinstance(error, NotLeader | Moved):
         advice = _SLOW_ADVICE if slow else "bring nodes back, then retry"
         found: RaftqError = NoQuorum(
-            f"no leader could be reached within {seconds:g} s{cause}; {advice}",
-            outcome=outcome,
+            f"no leader could be reached within {seconds:g} s{cause}; {advice}", outcome=outcome
         )
     elif error is None or (isinstance(error, Timeout) and error.outcome == "unknown"):
         advice = _SLOW_ADVICE if slow else "check `raftq cluster status`"

@@ -35,14 +35,7 @@ from raftq.client.transport.pool import SLOW_SECONDS, ConnectionPool
 from raftq.client.transport.queue_info import QueueInfo, SubscriptionList, queue_info
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.url import Address, Servers
-from raftq.errors import (
-    ConnectionFailed,
-    ProtocolError,
-    QueueFull,
-    QueueNotFound,
-    RaftqError,
-    Throttled,
-)
+from raftq.errors import ConnectionFailed, ProtocolError, QueueFull, QueueNotFound, RaftqError, Throttled
 
 Result = TypeVar("Result")
 
@@ -140,9 +133,7 @@ class Router(ConnectionPool):
             await self._refresh(min(seconds, self.allow_network(REFRESH_SECONDS)))
         address = self._addresses.get(self._leaders.of(group))
         if address is not None and not self._is_avoided(address):
-            found, _ = await self._dial_first(
-                [address], min(seconds, self.allow_network(SLOW_SECONDS))
-            )
+            found, _ = await self._dial_first([address], min(seconds, self.allow_network(SLOW_SECONDS)))
             if found is not None:
                 return found
             if address in self._opening:
@@ -193,12 +184,7 @@ class Router(ConnectionPool):
             self.in_background(self._fetch_metadata(None))
 
     async def _control(
-        self,
-        connection: Connection,
-        request: ops.Call[ops.Reply],
-        seconds: float,
-        *,
-        is_patient: bool = False,
+        self, connection: Connection, request: ops.Call[ops.Reply], seconds: float, *, is_patient: bool = False
     ) -> ops.Reply:
         reply = await connection.control(request, seconds, is_patient=is_patient)
         if not connection.cluster and request["do"] != ops.STATUS.name:
@@ -224,9 +210,7 @@ class Router(ConnectionPool):
             # A full queue or a spent quota says nothing against the leader.
             self._leaders.forget(group)
 
-    def note_refusal(
-        self, group: GroupId, connection: Connection | None, error: WireError, size: int
-    ) -> None:
+    def note_refusal(self, group: GroupId, connection: Connection | None, error: WireError, size: int) -> None:
         """As `note_failure`, for a write of `size` bytes that was sent over `connection`."""
         if connection is not None and isinstance(error, RaftqError) and is_overload(error):
             self.admission.refused(group, connection, error)
@@ -312,13 +296,9 @@ class Router(ConnectionPool):
                 self._joinable.pop(name, None)
 
         accepts_older = accepts_older and self._joinable.get(name) == timeout
-        return await self._queue_lookups.run(
-            (name, timeout), fetch, seconds=seconds, accepts_older=accepts_older
-        )
+        return await self._queue_lookups.run((name, timeout), fetch, seconds=seconds, accepts_older=accepts_older)
 
-    async def _fetch_queue(
-        self, name: str, seconds: float, *, is_background: bool = False
-    ) -> QueueInfo:
+    async def _fetch_queue(self, name: str, seconds: float, *, is_background: bool = False) -> QueueInfo:
         before = self._queues.get(name)
         request = ops.METADATA(queue=name, fresh=False if is_background else None)
         reply = await self.call(request.without_nulls(), seconds)
@@ -408,9 +388,7 @@ class Router(ConnectionPool):
 
         async def attempt(deadline: RetryDeadline) -> ops.Reply:
             seconds = deadline.left()
-            connection = await (
-                self.to_any(seconds) if group is None else self.to_leader(group, seconds)
-            )
+            connection = await (self.to_any(seconds) if group is None else self.to_leader(group, seconds))
             reply = await self._control(connection, request, deadline.left(), is_patient=is_patient)
             if request["do"] in ops.CONFIRMED_READS and reply.get("unconfirmed"):
                 return await self._ask_others(connection, request, deadline.left() / 2) or reply
@@ -436,9 +414,7 @@ class Router(ConnectionPool):
         await together(map(ask, addresses))
         return replies
 
-    async def _ask_others(
-        self, asked: Connection, request: ops.Call[ops.Reply], seconds: float
-    ) -> ops.Reply | None:
+    async def _ask_others(self, asked: Connection, request: ops.Call[ops.Reply], seconds: float) -> ops.Reply | None:
         """Return another node's response from confirmed metadata, because `asked` may be cut off.
 
         Raises: QueueNotFound.
@@ -532,9 +508,7 @@ class Router(ConnectionPool):
                     self._addresses[node["name"]] = address
             for group in reply["groups"]:
                 self._leaders.reported(group["group"], group["leader"], group["term"])
-            self.dead_groups = frozenset(
-                each["group"] for each in reply["groups"] if each.get("dead")
-            )
+            self.dead_groups = frozenset(each["group"] for each in reply["groups"] if each.get("dead"))
             self._discovery.learned(reply.get("checksum", 0))
             for queue in reply["queues"]:
                 info = self.latest(queue_info(queue))  # Its `placement` is 0 until a first move.

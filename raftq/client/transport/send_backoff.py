@@ -20,12 +20,7 @@ from raftq.base.backoff import Backoff
 from raftq.base.limits import KIB
 from raftq.base.wire.errors import Moved, NotLeader, WireError
 from raftq.client.ports import SECOND_US, Outside
-from raftq.client.transport.admission import (
-    UNASKED_BYTES_MAX,
-    is_over_limit,
-    is_overload,
-    leader_timeout_us,
-)
+from raftq.client.transport.admission import UNASKED_BYTES_MAX, is_over_limit, is_overload, leader_timeout_us
 from raftq.client.transport.retry import pause_before
 from raftq.errors import Throttled
 

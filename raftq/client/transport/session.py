@@ -59,15 +59,7 @@ from raftq.client.transport.response import PromptResponse
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
 from raftq.client.transport.wait_queue import TimedSemaphore, WaitQueue
-from raftq.errors import (
-    Busy,
-    ConnectionFailed,
-    ProtocolError,
-    RaftqError,
-    SessionExpired,
-    Timeout,
-    TransactionAborted,
-)
+from raftq.errors import Busy, ConnectionFailed, ProtocolError, RaftqError, SessionExpired, Timeout, TransactionAborted
 
 Result = TypeVar("Result")
 EncodedRequest = tuple[int, list[Buffer]]
@@ -107,11 +99,7 @@ class GroupSession:
     """One session in one group. Commands are retried until their deadline."""
 
     def __init__(
-        self,
-        router: Router,
-        group: GroupId,
-        reattached: Callable[[], None],
-        client_credits: set[ReceiveCredit],
+        self, router: Router, group: GroupId, reattached: Callable[[], None], client_credits: set[ReceiveCredit]
     ) -> None:
         self.group = group
         self._reattached = reattached
@@ -187,9 +175,7 @@ class GroupSession:
                 request = request._replace(failures=False)
             if header.number not in self._in_transit:
                 micros = request.visibility_us or visibility_us
-                self._in_transit[header.number] = ReceiveInTransit(
-                    request.queue, request.subscription, micros
-                )
+                self._in_transit[header.number] = ReceiveInTransit(request.queue, request.subscription, micros)
             now = asyncio.get_running_loop().time()
             max_bytes = self._router.timeouts.download_bytes(now, request.max_bytes)
             if max_bytes < request.max_bytes:
@@ -326,9 +312,7 @@ class GroupSession:
                     wanted = next(iter(self._outstanding))
                     header = CommandHeader(session, self._attachment, number, wanted)
                     kind, parts = make(header)
-                    frame = await self._exchange(
-                        connection, kind, parts, number, deadline, late, credit
-                    )
+                    frame = await self._exchange(connection, kind, parts, number, deadline, late, credit)
                     uncertain = False
                     if frame.was_forwarded:
                         self._router.find_leader_later(self.group)
@@ -366,9 +350,7 @@ class GroupSession:
         elif number not in self._abandoned:
             self._finished(number)
 
-    def _accept_verdict(
-        self, header: CommandHeader, unfenced: int | None, deadline: RetryDeadline
-    ) -> bool:
+    def _accept_verdict(self, header: CommandHeader, unfenced: int | None, deadline: RetryDeadline) -> bool:
         """Return whether no attempt can be applied any more. If one can, the next attempt fences it (rule 9)."""
         if header.attachment != unfenced:
             deadline.unknown = False
@@ -381,16 +363,12 @@ class GroupSession:
         """Like `_attached`, and request admission if necessary. It raises the refusal, if there is one."""
         connection = await self._attached(deadline)
         admission = self._router.admission
-        if not admission.must_request(
-            self.group, connection, write.size, backoff_reason=deadline.backoff_reason
-        ):
+        if not admission.must_request(self.group, connection, write.size, backoff_reason=deadline.backoff_reason):
             return connection
         if deadline.unknown:
             write = write._replace(batches=())
         left_us = int(deadline.left() * SECOND_US)
-        result = await admission.ask(
-            self.group, connection, write._replace(sender=self.id), left_us
-        )
+        result = await admission.ask(self.group, connection, write._replace(sender=self.id), left_us)
         if result.refusal is not None:
             raise result.refusal
         return await self._attached(deadline)  # The connection may have broken meanwhile.
@@ -432,9 +410,7 @@ class GroupSession:
 
         stream = connection.send(kind, parts, callback)
         wait = credit.wait_us / SECOND_US if credit is not None else 0
-        attempt = ResponseWait(
-            connection, future, deadline.left(), wait=wait, is_patient=deadline.is_patient
-        )
+        attempt = ResponseWait(connection, future, deadline.left(), wait=wait, is_patient=deadline.is_patient)
         hurry = None
         # The call may have deliveries from another group already.
         if deadline.holds_messages and kind == FrameKind.RECEIVE:
@@ -463,9 +439,7 @@ class GroupSession:
             if uncounted := attempt.uncounted():
                 deadline.postpone(int(uncounted * SECOND_US))
 
-    async def _await_delivery(
-        self, attempt: ResponseWait, connection: Connection, stream: int, number: int
-    ) -> Frame:
+    async def _await_delivery(self, attempt: ResponseWait, connection: Connection, stream: int, number: int) -> Frame:
         """Await the response to a receive that does not wait for messages. Raises: Displaced."""
         connection.expect_promptly(stream)
         sent = self._sent_receives
@@ -483,12 +457,7 @@ class GroupSession:
         return frame
 
     async def _await_long_poll(
-        self,
-        attempt: ResponseWait,
-        connection: Connection,
-        stream: int,
-        deadline: RetryDeadline,
-        credit: ReceiveCredit,
+        self, attempt: ResponseWait, connection: Connection, stream: int, deadline: RetryDeadline, credit: ReceiveCredit
     ) -> Frame:
         """Await the response to a waiting receive. The deadline runs again once it stops waiting."""
         clock = self._router.outside.clock
@@ -538,9 +507,7 @@ class GroupSession:
 
         async def attach() -> None:
             with suppress(RaftqError):  # The messages are requeued, and their acks will be stale.
-                await self._router.with_retries(
-                    attempt, self._router.allow(REQUEUE_SECONDS), group=self.group
-                )
+                await self._router.with_retries(attempt, self._router.allow(REQUEUE_SECONDS), group=self.group)
 
         is_attached = self._connection is not None and self._connection.is_open
         if self._highest and not (is_attached or self._router.is_closed):
@@ -559,9 +526,7 @@ class GroupSession:
             last_seen = min(self._outstanding.values(), default=self._highest)
             # Never reuse an attachment number: a request that timed out may still arrive.
             self._attachment += 1
-            request = ops.ATTACH(
-                group=self.group, session=self.id, attachment=self._attachment, last_seen=last_seen
-            )
+            request = ops.ATTACH(group=self.group, session=self.id, attachment=self._attachment, last_seen=last_seen)
             try:
                 reply = await connection.control(request, seconds)
             except SessionExpired:
@@ -652,9 +617,7 @@ class GroupSession:
             self._highest = max(self._highest, delivery.delivery)
             self._orphans.pop(delivery.delivery, None)
 
-    def _on_late_response(
-        self, number: int, reply: Frame | WireError, late: tuple[QueueId, str]
-    ) -> None:
+    def _on_late_response(self, number: int, reply: Frame | WireError, late: tuple[QueueId, str]) -> None:
         if number not in self._abandoned:
             return  # It was retried, and the retry's response counts.
         if not isinstance(reply, Frame):
@@ -681,9 +644,7 @@ class GroupSession:
                 await self._attached(deadline)
 
         with suppress(RaftqError):  # The visibility timeout requeues them.
-            await self._router.with_retries(
-                attempt, self._router.allow(REQUEUE_SECONDS), group=self.group
-            )
+            await self._router.with_retries(attempt, self._router.allow(REQUEUE_SECONDS), group=self.group)
 
     def _adopt(self, in_flight: list[ops.HeldDelivery]) -> None:
         """Record as orphans the deliveries that an attach lists and no response has brought."""
@@ -691,10 +652,7 @@ class GroupSession:
         for each in in_flight:
             delivery = each["delivery"]
             if delivery not in self._seen:
-                items = [
-                    SettleItem(each["partition"], delivery, start, stop)
-                    for start, stop, _ in each["ranges"]
-                ]
+                items = [SettleItem(each["partition"], delivery, start, stop) for start, stop, _ in each["ranges"]]
                 self._orphans[delivery] = (each["queue"], each["subscription"], items)
 
     def _requeue_orphans(self) -> None:
@@ -705,12 +663,7 @@ class GroupSession:
                 self.requeue(queue, subscription, items)
 
     def requeue(
-        self,
-        queue: QueueId,
-        name: str,
-        items: list[SettleItem],
-        rejected: str = "",
-        delay_us: int = 0,
+        self, queue: QueueId, name: str, items: list[SettleItem], rejected: str = "", delay_us: int = 0
     ) -> None:
         """Nack in the background without counting a failure; or reject, if a reason is given."""
         session = self.id
@@ -756,9 +709,7 @@ class Sessions:
     def of(self, group: GroupId) -> GroupSession:
         session = self.by_group.get(group)
         if session is None:
-            session = self.by_group[group] = GroupSession(
-                self._router, group, self._notify_reattached, self._credits
-            )
+            session = self.by_group[group] = GroupSession(self._router, group, self._notify_reattached, self._credits)
         return session
 
     def owns(self, group: GroupId, session: SessionId) -> bool:

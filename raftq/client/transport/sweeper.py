@@ -27,9 +27,7 @@ class CacheSweeper(Generic[Key]):
     """
 
     def __init__(
-        self,
-        drop: Callable[[Key], Awaitable[bool]],
-        spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
+        self, drop: Callable[[Key], Awaitable[bool]], spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
     ) -> None:
         self._drop = weakref.WeakMethod(drop)
         self._spawn = spawn

@@ -135,9 +135,7 @@ class AdaptiveTimeouts:
         """Return when the last round trip to the node ended."""
         return self._round_trips.get(address, (NEVER, 0.0))[0]
 
-    def round_trip(
-        self, now: float, address: str, seconds: float, *, was_queued: bool = False
-    ) -> None:
+    def round_trip(self, now: float, address: str, seconds: float, *, was_queued: bool = False) -> None:
         """Record a round trip. One that `was_queued` behind a transfer is only an upper bound."""
         if was_queued and address in self._round_trips:
             seconds = min(seconds, self._round_trips[address][1])
@@ -194,9 +192,7 @@ class AdaptiveTimeouts:
 
     def explain(self, now: float) -> str:
         """Say what is slow, for the error of a call that ran out of time; empty if nothing is."""
-        news = {
-            subject: text for subject, (at, text) in self._news.items() if now - at < _NEWS_SECONDS
-        }
+        news = {subject: text for subject, (at, text) in self._news.items() if now - at < _NEWS_SECONDS}
         if not news and (round_trip := self.slow_round_trip(now)):
             return f"this client has a slow link (a round trip takes {round_trip:.1f} s)"
         return "; ".join(dict.fromkeys(news.values()))

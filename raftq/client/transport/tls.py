@@ -33,9 +33,7 @@ def network_for(network: Network, servers: Servers, trust: Trust | None = None) 
     """Return `network`, with TLS on every connection if the URL asks for it. Raises: InvalidArgument."""
     if not servers.tls:
         if trust is not None:
-            raise InvalidArgument(
-                "TLS settings are given, but the url is plain text; use raftqs://"
-            )
+            raise InvalidArgument("TLS settings are given, but the url is plain text; use raftqs://")
         return network
     # Under gevent, a context that was created before the patch has the original class.
     if isinstance(trust, cast("type[ssl.SSLContext]", unpatched("ssl", "SSLContext"))):

@@ -129,9 +129,7 @@ def default_admin_password() -> str | None:
     if password is None:
         return None
     if not password.strip():
-        raise InvalidArgument(
-            "RAFTQ_ADMIN_PASSWORD is empty; set a password, or unset the variable"
-        )
+        raise InvalidArgument("RAFTQ_ADMIN_PASSWORD is empty; set a password, or unset the variable")
     return password.rstrip("\r\n")
 
 
@@ -140,9 +138,7 @@ def parse_url(url: str | None) -> Servers:
     if url is None:
         url = os.environ.get(VARIABLE)
         if not url:
-            raise InvalidArgument(
-                f"no server URL: pass one like raftq://host:{DEFAULT_PORT}, or set {VARIABLE}"
-            )
+            raise InvalidArgument(f"no server URL: pass one like raftq://host:{DEFAULT_PORT}, or set {VARIABLE}")
     if not isinstance(url, str):
         raise InvalidArgument(f"a url is a string like raftq://host:{DEFAULT_PORT}")
     addresses: list[Address] = []
@@ -152,9 +148,7 @@ def parse_url(url: str | None) -> Servers:
         scheme = _SCHEME.match(part)
         schemes.add(scheme[1].lower() if scheme else "raftq")
         if schemes not in ({"raftq"}, {"raftqs"}):
-            raise InvalidArgument(
-                "a url begins with raftq://, or raftqs:// for TLS, the same for all hosts"
-            )
+            raise InvalidArgument("a url begins with raftq://, or raftqs:// for TLS, the same for all hosts")
         credentials, at, hosts = part[scheme.end() if scheme else 0 :].rpartition("@")
         if not scheme and not re.search("[.:]|localhost", hosts):
             # A single word is more often a misplaced argument than a host.

@@ -18,13 +18,7 @@ from raftq.base.env.pauses import BRIEF_MICROS, OwnPauses
 from raftq.base.limits import SECOND
 from raftq.base.redaction import printable
 from raftq.base.wire.progress import ProgressReport
-from raftq.client.transport.timeouts import (
-    NEVER,
-    QUEUEING_SECONDS_MAX,
-    AdaptiveTimeouts,
-    RecentPeak,
-    TransferTracker,
-)
+from raftq.client.transport.timeouts import NEVER, QUEUEING_SECONDS_MAX, AdaptiveTimeouts, RecentPeak, TransferTracker
 
 SILENT_TICKS_MAX: Final = 4
 
@@ -66,13 +60,7 @@ class Watchdog:
     """Measures one open connection, and decides when its node counts as dead."""
 
     def __init__(
-        self,
-        timeouts: AdaptiveTimeouts,
-        stopwatch: Stopwatch,
-        address: str,
-        node: str,
-        *,
-        reports_progress: bool,
+        self, timeouts: AdaptiveTimeouts, stopwatch: Stopwatch, address: str, node: str, *, reports_progress: bool
     ) -> None:
         self.silent_ticks = 0
         self.transferred_at = NEVER
@@ -193,9 +181,7 @@ class Watchdog:
         `missing` is the number of bytes that this frame still lacks.
         """
         download, is_silent = self._download, bool(self.silent_ticks)
-        if not download.tick(
-            now, arrived=received, expected=received + missing, is_silent=is_silent
-        ):
+        if not download.tick(now, arrived=received, expected=received + missing, is_silent=is_silent):
             return False
         self._advanced(now, download, "download")
         if download.seconds >= _SLOW_TRANSFER_SECONDS:
@@ -207,7 +193,5 @@ class Watchdog:
         if transfer.seconds >= _SLOW_TRANSFER_SECONDS:
             if transfer.bytes_per_second < _THIN_BYTES_PER_SECOND:
                 self._silences.transfers.add(now, min(transfer.seconds, QUEUEING_SECONDS_MAX))
-            sentence = (
-                f"this client has a slow link to {self._node} (its {direction} runs {transfer})"
-            )
+            sentence = f"this client has a slow link to {self._node} (its {direction} runs {transfer})"
             self._timeouts.observed(now, direction, sentence)

@@ -16,13 +16,7 @@ from django.core.exceptions import ImproperlyConfigured
 from raftq import MessageStatus
 from raftq.client.internal.results import UNKNOWN
 from raftq.contrib.django import declared, fates, transactions
-from raftq.contrib.django.api import (
-    BaseTaskBackend,
-    InvalidTask,
-    TaskResultDoesNotExist,
-    signals,
-    task_backends,
-)
+from raftq.contrib.django.api import BaseTaskBackend, InvalidTask, TaskResultDoesNotExist, signals, task_backends
 from raftq.contrib.django.cache_records import CacheRecords
 from raftq.contrib.django.checks import check_results, check_tasks
 from raftq.contrib.django.enqueueing import OutgoingTask, new_result
@@ -78,17 +72,13 @@ class RaftqBackend(BaseTaskBackend):
             records = LogRecords(partial(shared_queues, self.alias, self.options))
         return ResultStore(self.alias, self.settings, records, self._status_at)
 
-    def _status_at(
-        self, position: fates.TaskPosition, *, detects_forgotten: bool = False
-    ) -> MessageStatus:
+    def _status_at(self, position: fates.TaskPosition, *, detects_forgotten: bool = False) -> MessageStatus:
         try:
             cluster = shared_queues(self.alias, self.options, timeout_max=fates.ASK_SECONDS)
         except RaftqError:  # A process that only reads results may have no URL or credentials.
             return UNKNOWN
         is_declared = position.queue in {self.settings.queue_prefix + name for name in self.queues}
-        return fates.status_at(
-            cluster, position, is_declared=is_declared, detects_forgotten=detects_forgotten
-        )
+        return fates.status_at(cluster, position, is_declared=is_declared, detects_forgotten=detects_forgotten)
 
     @cached_property
     def _outbox_rows(self) -> OutboxRows:
@@ -151,8 +141,7 @@ class RaftqBackend(BaseTaskBackend):
         def send() -> None:
             if time.monotonic() - start > cluster.thread.timeout:
                 raise Timeout(
-                    "the task was not sent: earlier calls are still waiting for the cluster",
-                    outcome="not_applied",
+                    "the task was not sent: earlier calls are still waiting for the cluster", outcome="not_applied"
                 )
             outgoing.send()
 
@@ -163,9 +152,7 @@ class RaftqBackend(BaseTaskBackend):
     def _prepare(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> OutgoingTask:
         self.validate_task(task)
         result = new_result(self.alias, task, args, kwargs)
-        return OutgoingTask(
-            result, self.settings.declaration(task), self._sending_cluster, self.results
-        )
+        return OutgoingTask(result, self.settings.declaration(task), self._sending_cluster, self.results)
 
     def _defer(self, outgoing: OutgoingTask) -> bool:
         """Defer the send until the open transaction commits, if so configured, and return whether it is deferred."""

@@ -19,14 +19,7 @@ from raftq.contrib.django import cache_writer
 from raftq.contrib.django.api import base
 from raftq.contrib.django.cache_writer import writer_of
 from raftq.contrib.django.options import BackendOptions
-from raftq.contrib.django.records import (
-    WAIT_SECONDS,
-    TaskRecord,
-    TaskRecords,
-    decode_record,
-    encode_record,
-    merged,
-)
+from raftq.contrib.django.records import WAIT_SECONDS, TaskRecord, TaskRecords, decode_record, encode_record, merged
 from raftq.worker.jobs import JobReport
 
 _WRITES_MAX: Final = 30
@@ -47,14 +40,7 @@ class CacheRecords:
         writer = writer_of(self._cache)
         writer.wait(writer.submit(write), WAIT_SECONDS)
 
-    def update(
-        self,
-        record: TaskRecord,
-        shared_id: str | None,
-        report: JobReport,
-        *,
-        time_left: float | None,
-    ) -> None:
+    def update(self, record: TaskRecord, shared_id: str | None, report: JobReport, *, time_left: float | None) -> None:
         del report  # A cache that is down must not hold up the worker, so the wait here is limited.
 
         def write() -> None:

@@ -29,9 +29,7 @@ class OutgoingTask:
     Raises: InvalidTask, TypeError.
     """
 
-    def __init__(
-        self, result: Any, declaration: DeclaredTask, cluster: BackendQueues, results: ResultStore
-    ) -> None:
+    def __init__(self, result: Any, declaration: DeclaredTask, cluster: BackendQueues, results: ResultStore) -> None:
         self.result, self._cluster, self._results = result, cluster, results
         task, args, kwargs = result.task, result.args, result.kwargs
 
@@ -46,8 +44,7 @@ class OutgoingTask:
             raise InvalidTask(f"an argument of {task.module_path}: {error}") from None
         try:
             self.key, dedup_id = hiding_values(
-                fill_templates,
-                is_encrypted=lambda: cluster.queues.may_be_encrypted(task.queue_name),
+                fill_templates, is_encrypted=lambda: cluster.queues.may_be_encrypted(task.queue_name)
             )
         except InvalidArgument as error:
             raise InvalidTask(f"{task.module_path}: {error}") from error

@@ -51,11 +51,7 @@ class TaskPosition(msgspec.Struct, frozen=True, kw_only=True):
     """Identifies the send, in the sender's record: a restored cluster can reuse the queue id and the offset."""
 
     def is_same_message(self, other: "TaskPosition") -> bool:
-        return (
-            self.queue_id == other.queue_id
-            and self.partition == other.partition
-            and self.offset == other.offset
-        )
+        return self.queue_id == other.queue_id and self.partition == other.partition and self.offset == other.offset
 
 
 def position_of(message: BaseMessage) -> TaskPosition:
@@ -70,11 +66,7 @@ def position_of(message: BaseMessage) -> TaskPosition:
 
 
 def status_at(
-    cluster: BackendQueues,
-    position: TaskPosition,
-    *,
-    is_declared: bool,
-    detects_forgotten: bool = False,
+    cluster: BackendQueues, position: TaskPosition, *, is_declared: bool, detects_forgotten: bool = False
 ) -> MessageStatus:
     """Return the message's status. It is "unknown" in an outage, on older nodes and in a federation.
 

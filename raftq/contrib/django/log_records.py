@@ -58,9 +58,7 @@ class LogRecords:
         del time_left  # Nothing waits here.
         if record.status == base.TaskResultStatus.RUNNING:
             cluster = self._cluster()
-            cluster.thread.start(
-                _write_detail(cluster.results, record, _names(record.id, shared_id))
-            )
+            cluster.thread.start(_write_detail(cluster.results, record, _names(record.id, shared_id)))
         else:
             # The worker passes it to `store_ending`.
             report.details = encode_record(record).encode()
@@ -82,23 +80,16 @@ class LogRecords:
         """Do nothing: the client sends what it has buffered when the process exits."""
 
 
-async def store_ending(
-    results: ResultLog, settings: Settings, message: BaseMessage, details: bytes
-) -> None:
+async def store_ending(results: ResultLog, settings: Settings, message: BaseMessage, details: bytes) -> None:
     """Store the `details` that `LogRecords.update` has reported, however long that takes."""
     call = decode(message.body)
     queue_name = settings.queue_name(message.queue)
     for name in _names(call_id(call, message), call.shared_id(message.offset)):
-        await results.write_until_stored(
-            queue_name, _key(name), details, partial(_shorten, details)
-        )
+        await results.write_until_stored(queue_name, _key(name), details, partial(_shorten, details))
 
 
 async def _write_detail(
-    results: ResultLog,
-    record: TaskRecord,
-    names: list[str],
-    on_written: Callable[[], object] | None = None,
+    results: ResultLog, record: TaskRecord, names: list[str], on_written: Callable[[], object] | None = None
 ) -> None:
     body = encode_record(record).encode()
     try:
@@ -122,9 +113,7 @@ def _key(name: str) -> str:
 
 def _shorten(text: bytes, error: MessageTooLarge) -> bytes:
     record = decode_record(text)
-    note = task_error(
-        MessageTooLarge(f"the result lacks its arguments and its return value: {error}")
-    )
+    note = task_error(MessageTooLarge(f"the result lacks its arguments and its return value: {error}"))
     record.args, record.kwargs, record.return_value = [], {}, None
     record.errors = [(path, trace[-_TRACEBACK_LENGTH_MAX:]) for path, trace in record.errors]
     if record.status == base.TaskResultStatus.SUCCESSFUL:

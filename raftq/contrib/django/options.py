@@ -34,22 +34,11 @@ class ScheduleEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     timezone: Any = None
     catch_up: Any = None
 
-    def schedule(
-        self, name: str, *, queue: str, body: bytes = b"", key: bytes | None = None
-    ) -> Schedule:
+    def schedule(self, name: str, *, queue: str, body: bytes = b"", key: bytes | None = None) -> Schedule:
         """Build the `Schedule` for this entry. `cron` uses `TIME_ZONE` by default. Raises: InvalidArgument."""
         zone = self.timezone or (None if self.cron is None else settings.TIME_ZONE)
         more = {} if self.catch_up is None else {"catch_up": self.catch_up}
-        return Schedule(
-            name,
-            queue=queue,
-            body=body,
-            key=key,
-            cron=self.cron,
-            every=self.every,
-            timezone=zone,
-            **more,
-        )
+        return Schedule(name, queue=queue, body=body, key=key, cron=self.cron, every=self.every, timezone=zone, **more)
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
@@ -154,9 +143,7 @@ def _check_outbox(options: BackendOptions) -> None:
         if not window or not duration_us(window, "dedup_window"):
             raise InvalidArgument('an outbox needs a dedup_window on every queue, such as "2h"')
         if given.get("prefer") == "availability":
-            raise InvalidArgument(
-                'an outbox needs "prefer": "order", because another cluster would store a task again'
-            )
+            raise InvalidArgument('an outbox needs "prefer": "order", because another cluster would store a task again')
 
 
 def _check_schedule_names(schedules: object) -> None:

@@ -19,13 +19,7 @@ from raftq.base.queue_options import OPTIONS
 from raftq.base.text.commands import queue_command
 from raftq.base.text.parsing import parse_duration, parse_size
 from raftq.client.internal.settings import MARKED_OVERHEAD_BYTES
-from raftq.contrib.django.declared import (
-    UnknownTask,
-    find_task,
-    import_tasks,
-    imported_task,
-    tasks_of,
-)
+from raftq.contrib.django.declared import UnknownTask, find_task, import_tasks, imported_task, tasks_of
 from raftq.contrib.django.options import BackendOptions
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 from raftq.federation.client import BaseFederatedClient
@@ -33,13 +27,7 @@ from raftq.federation.message import BlockingFederatedMessage
 from raftq.jobs.calls.format import Call, other_parameters, with_names, without_names
 from raftq.jobs.calls.seen import argument_names
 from raftq.jobs.core.client_thread import ClientThread
-from raftq.jobs.core.queues import (
-    OutgoingCall,
-    TaskQueues,
-    check_size,
-    deserves_second_try,
-    is_ordered_by_key,
-)
+from raftq.jobs.core.queues import OutgoingCall, TaskQueues, check_size, deserves_second_try, is_ordered_by_key
 from raftq.jobs.core.result_log import ResultLog
 
 log: Final = logging.getLogger("raftq.django")
@@ -51,9 +39,7 @@ _KEYED_SECONDS: Final = 10.0
 class BackendQueues:
     """The blocking side of a backend's `TaskQueues`. It connects on first use, and again after a fork."""
 
-    def __init__(
-        self, alias: str, options: BackendOptions, *, timeout_max: float | None = None
-    ) -> None:
+    def __init__(self, alias: str, options: BackendOptions, *, timeout_max: float | None = None) -> None:
         self._alias = alias
         self._options = options
         self._keyed: set[str] = set()
@@ -121,10 +107,7 @@ class BackendQueues:
 
     def body_for_outbox(self, queue_name: str, call: Call, body: bytes) -> bytes:
         """Add the names of parameters now, because the relay may run another version of the task."""
-        limit = parse_size(
-            self._known(queue_name, "max_message_bytes") or DEFAULT_MESSAGE_BYTES,
-            "max_message_bytes",
-        )
+        limit = parse_size(self._known(queue_name, "max_message_bytes") or DEFAULT_MESSAGE_BYTES, "max_message_bytes")
         return with_names(body, *self._names_in(call), limit - MARKED_OVERHEAD_BYTES)
 
     def _names_in(self, call: Call) -> tuple[tuple[str, ...], tuple[str, ...]]:
@@ -204,9 +187,7 @@ def keyed_queues(alias: str, options: BackendOptions) -> dict[str, list[str]]:
             import_tasks(options.imports)
     except Exception as error:  # A module may need what only the workers have.
         log.warning("cannot import all tasks to look for their keys: %r", error)
-    found = {
-        (task.queue_name, task.module_path) for task in tasks_of(alias) if options.of(task).key
-    }
+    found = {(task.queue_name, task.module_path) for task in tasks_of(alias) if options.of(task).key}
     named = [(each.task, each.key, each.queue_name) for each in options.schedules.values()]
     for path, key, queue_name in (*named, *((path, None, None) for path in options.tasks)):
         with suppress(UnknownTask, ImportError):
@@ -221,9 +202,7 @@ def keyed_queues(alias: str, options: BackendOptions) -> dict[str, list[str]]:
 _shared: dict[tuple[str, float | None], tuple[object, BackendQueues]] = {}
 
 
-def shared_queues(
-    alias: str, given: Mapping[str, Any], *, timeout_max: float | None = None
-) -> BackendQueues:
+def shared_queues(alias: str, given: Mapping[str, Any], *, timeout_max: float | None = None) -> BackendQueues:
     """Return the process's client for a backend. Django itself makes a backend for each thread and request.
 
     It is replaced when a test changes the settings or `RAFTQ_URL`, and closes once it is unused.

@@ -66,14 +66,7 @@ class RecordStore(Protocol):
 
     def add_enqueued(self, record: TaskRecord, on_written: Callable[[], object]) -> None: ...
 
-    def update(
-        self,
-        record: TaskRecord,
-        shared_id: str | None,
-        report: JobReport,
-        *,
-        time_left: float | None,
-    ) -> None:
+    def update(self, record: TaskRecord, shared_id: str | None, report: JobReport, *, time_left: float | None) -> None:
         """Store the start or the end of an attempt, also under `shared_id`, where the task's duplicates find it.
 
         A wait for the store comes out of the task's `time_left`.

@@ -151,9 +151,7 @@ class _MergedRecord(NamedTuple):
 def _with_state(stored: TaskRecord, status: MessageStatus) -> TaskRecord:
     """Return the record with the task's state as its status (rule 3)."""
     reported = django_state(stored.status, has_errors=bool(stored.errors))
-    state = job_state(
-        status, [_MergedRecord(reported, stored.delivery_count, stored.is_acked_early)]
-    )
+    state = job_state(status, [_MergedRecord(reported, stored.delivery_count, stored.is_acked_early)])
     record = copy(stored)
     if state.name in _FINAL_STATUSES:
         record.status = _FINAL_STATUSES[state.name]
@@ -181,9 +179,7 @@ def _result_of(record: TaskRecord, result_id: str, alias: str) -> Any:
         priority=record.priority,
         run_after=_datetime_of(record.run_after),
     )
-    errors = [
-        base.TaskError(exception_class_path=path, traceback=text) for path, text in record.errors
-    ]
+    errors = [base.TaskError(exception_class_path=path, traceback=text) for path, text in record.errors]
     result = base.TaskResult(
         task=task,
         id=result_id,

@@ -35,12 +35,7 @@ from raftq.contrib.django.time_limits import call_within
 from raftq.federation.polled import WorkerClient
 from raftq.jobs.calls.format import Call, MalformedTask, call_id, decode
 from raftq.jobs.core.arguments import judge_call, misfit_behind
-from raftq.jobs.core.attempts import (
-    call_or_reject,
-    job_options,
-    refuse_generator,
-    wait_for_newer_worker,
-)
+from raftq.jobs.core.attempts import call_or_reject, job_options, refuse_generator, wait_for_newer_worker
 from raftq.jobs.core.federated_monitor import FederatedMonitor
 from raftq.jobs.core.monitor import ApplicationMonitor
 from raftq.jobs.core.note_writers import NoteWriters
@@ -50,14 +45,7 @@ from raftq.jobs.core.workload import Workload
 from raftq.worker.control import JobControl
 from raftq.worker.flags import parse_function
 from raftq.worker.hooks import check_hook
-from raftq.worker.jobs import (
-    JobEnding,
-    JobOptions,
-    JobReport,
-    Postponed,
-    SupervisedHandler,
-    WorkerFacts,
-)
+from raftq.worker.jobs import JobEnding, JobOptions, JobReport, Postponed, SupervisedHandler, WorkerFacts
 from raftq.worker.logs import log
 
 _REPORT_SECONDS: Final = 10.0
@@ -148,14 +136,10 @@ class TaskHandler(SupervisedHandler):
             finally:
                 del self._jobs[message]
 
-    def _fail_unstarted(
-        self, settlement: Settlement, report: JobReport, error: BaseException
-    ) -> None:
+    def _fail_unstarted(self, settlement: Settlement, report: JobReport, error: BaseException) -> None:
         message = settlement.message
         with suppress(MalformedTask, UnknownTask):
-            attempt = TaskAttempt(
-                self.backend, decode(message.body), message, report, self._worker_id
-            )
+            attempt = TaskAttempt(self.backend, decode(message.body), message, report, self._worker_id)
             attempt.settlement = settlement
             attempt.fail(error)
 
@@ -169,9 +153,7 @@ class TaskHandler(SupervisedHandler):
         call = call_or_reject(message)
         time_limit = self.time_limits.get(message.queue)
         try:
-            attempt = TaskAttempt(
-                self.backend, call, message, job.report, self._worker_id, time_limit
-            )
+            attempt = TaskAttempt(self.backend, call, message, job.report, self._worker_id, time_limit)
         except UnknownTask as error:
             self._wait_for_newer_worker(call, message, str(error))
             raise

@@ -18,13 +18,9 @@ def read_schedules(alias: str, options: BackendOptions) -> list[TaskSchedule]:
     found = []
     for name, entry in options.schedules.items():
         try:
-            task = find_task(entry.task).using(
-                backend=alias, queue_name=entry.queue_name, priority=entry.priority
-            )
+            task = find_task(entry.task).using(backend=alias, queue_name=entry.queue_name, priority=entry.priority)
             args, kwargs = normalize_json(entry.args), normalize_json(entry.kwargs)
-            signature_of(task.func, follow_wrapped=False).bind(
-                *[None] * task.takes_context, *args, **kwargs
-            )
+            signature_of(task.func, follow_wrapped=False).bind(*[None] * task.takes_context, *args, **kwargs)
             template = options.of(task).key if entry.key is None else entry.key
             key = options.declaration(task).key(template, args, kwargs)
         except (InvalidArgument, UnknownTask, InvalidTask, TypeError, ValueError) as error:

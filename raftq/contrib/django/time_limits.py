@@ -12,9 +12,7 @@ from raftq.jobs.core.time_limits import call_with_soft_limit
 from raftq.worker.control import JobControl
 
 
-def call_within(
-    seconds: float | None, task: Any, control: JobControl, /, *args: Any, **kwargs: Any
-) -> object:
+def call_within(seconds: float | None, task: Any, control: JobControl, /, *args: Any, **kwargs: Any) -> object:
     """Call the task with a soft limit of `seconds`. If the result is awaitable, the caller must await it."""
     call = partial(task.func, *args, **kwargs)
     is_async = iscoroutinefunction(task.func)

@@ -43,9 +43,7 @@ class _BackendQueue(NamedTuple):
 class _DeferredTask:
     """A task that waits for commits. `waiting` has the aliases of the databases that have yet to commit."""
 
-    def __init__(
-        self, result: Any, send: Callable[[], None], waiting: set[str], *, is_in_outbox: bool
-    ) -> None:
+    def __init__(self, result: Any, send: Callable[[], None], waiting: set[str], *, is_in_outbox: bool) -> None:
         self.queue = _BackendQueue(backend=result.backend, name=result.task.queue_name)
         self.is_in_outbox = is_in_outbox
         self.failure: RaftqError | None = None
@@ -156,9 +154,7 @@ def _handle_dropped(tasks: list[_DeferredTask], alias: str, error: BaseException
                 task.commit(alias, {})
 
 
-def after_commit(
-    connections: list[Any], result: Any, send: Callable[[], None], *, is_in_outbox: bool = False
-) -> None:
+def after_commit(connections: list[Any], result: Any, send: Callable[[], None], *, is_in_outbox: bool = False) -> None:
     """Call `send` when the last of the connections commits, and never if one rolls back.
 
     Raises: TransactionManagementError outside `atomic`, where Django reports no commit.

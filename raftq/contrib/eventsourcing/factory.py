@@ -74,9 +74,7 @@ class Factory(InfrastructureFactory[RaftqTrackingRecorder]):
         with suppress(InvalidArgument):
             self.client.close(flush=False, goodbye=False)
 
-    def _class(
-        self, setting: str, base: type[Recorder], given: type[Recorder] | None = None
-    ) -> type[Recorder]:
+    def _class(self, setting: str, base: type[Recorder], given: type[Recorder] | None = None) -> type[Recorder]:
         topic = self.env.get(setting)
         kind = given or (resolve_topic(topic) if topic else base)
         if not issubclass(kind, base):
@@ -97,9 +95,7 @@ class Factory(InfrastructureFactory[RaftqTrackingRecorder]):
         if wrong := [f"{k}={v!r}" for k, v in _REQUIRED.items() if options.get(k) != v]:
             raise InfrastructureFactoryError(f"the queue {name!r} needs {', '.join(wrong)}")
         if options.get("encrypted") and self._names_with_keys.isdisjoint((name, "*")):
-            raise InfrastructureFactoryError(
-                f"the queue {name!r} is encrypted: set {KEYS_VARIABLE} to {name}=KEY"
-            )
+            raise InfrastructureFactoryError(f"the queue {name!r} is encrypted: set {KEYS_VARIABLE} to {name}=KEY")
         if name in self._names_with_keys and not options.get("encrypted"):
             raise InfrastructureFactoryError(
                 f"{KEYS_VARIABLE} has a key for {name!r}, which was created without encryption: "
@@ -121,12 +117,7 @@ class Factory(InfrastructureFactory[RaftqTrackingRecorder]):
             is_encrypted = name in self._names_with_keys or bool(events.options.get("encrypted"))
         try:
             return self.client.create_queue(
-                name,
-                retain="log",
-                index_keys=True,
-                encrypted=is_encrypted,
-                colocate_with=colocate_with,
-                exist_ok=True,
+                name, retain="log", index_keys=True, encrypted=is_encrypted, colocate_with=colocate_with, exist_ok=True
             )
         except QueueExists:
             # Despite `exist_ok`, it is refused if the log's encryption is not the one that was asked for.

@@ -117,9 +117,7 @@ class AggregateHistories:
         self._page_ends: dict[tuple[bytes, int], int] = {}
         """By key and version, the offsets of the last events of recent pages."""
 
-    def search(
-        self, key: bytes, count: int | None, is_enough: Callable[[Messages], bool]
-    ) -> NewestEvents:
+    def search(self, key: bytes, count: int | None, is_enough: Callable[[Messages], bool]) -> NewestEvents:
         """Read `count` of the newest messages, and then more until they are enough."""
         while True:
             newest = self._read_newest(key, count)
@@ -156,9 +154,7 @@ class AggregateHistories:
         # The read includes the earlier page's last event, to check that it is still at that offset.
         after = offset + 1 if selection.desc else offset - 1
         count = min(selection.limit + 1, _COUNT_MAX)
-        history = self._client.read_key(
-            self._log, key, after=after, limit=count, reverse=selection.desc
-        )
+        history = self._client.read_key(self._log, key, after=after, limit=count, reverse=selection.desc)
         if not history.messages or events.version_of(history.messages[0]) != version:
             return None
         return history.messages if self._is_ascending(key, history) else None
@@ -221,9 +217,7 @@ class AggregateHistories:
 
     # --- Seeking in an ascending history -----------------------------------------------------
 
-    def _select_ascending(
-        self, key: bytes, selection: EventSelection, last: BaseMessage
-    ) -> Messages:
+    def _select_ascending(self, key: bytes, selection: EventSelection, last: BaseMessage) -> Messages:
         """Read the selection from the history as it was when `last` ended it."""
         gt = selection.gt
         lte = events.version_of(last)
@@ -277,9 +271,7 @@ class AggregateHistories:
                 low = message
         return _SeekResult(low, high)
 
-    def _read(
-        self, key: bytes, last: BaseMessage, *, after: int, count: int, reverse: bool = False
-    ) -> Messages:
+    def _read(self, key: bytes, last: BaseMessage, *, after: int, count: int, reverse: bool = False) -> Messages:
         """Read where the key is known to have a message.
 
         Raises: _LogReplacedError if there is none, or if it is not in the queue of `last`.

@@ -21,13 +21,7 @@ from raftq.base.ids import Partition, QueueId
 from raftq.base.limits import SECOND
 from raftq.base.wire.reading import LATEST
 from raftq.client.internal.messages import AnyMessage
-from raftq.client.internal.reading import (
-    READ_BYTES,
-    PartitionReader,
-    QueueReads,
-    ReaderStart,
-    UnpackSettings,
-)
+from raftq.client.internal.reading import READ_BYTES, PartitionReader, QueueReads, ReaderStart, UnpackSettings
 from raftq.client.internal.requests import Router
 from raftq.errors import QueueNotFound
 
@@ -70,9 +64,7 @@ class LogPager(Generic[AnyMessage]):
         self._message_bytes = _OVERHEAD_BYTES
         """The mean size of a message in the last page."""
 
-    async def read(
-        self, router: Router, page: LogPageRequest[AnyMessage], seconds: float
-    ) -> list[AnyMessage]:
+    async def read(self, router: Router, page: LogPageRequest[AnyMessage], seconds: float) -> list[AnyMessage]:
         """Return the page, which is empty if it begins beyond the log's end.
 
         Raises: OffsetOutOfRange if it reaches offsets that are no longer retained, QueueNotFound.
@@ -88,9 +80,7 @@ class LogPager(Generic[AnyMessage]):
                     raise
                 info = current
 
-    async def _read(
-        self, router: Router, reads: QueueReads, page: LogPageRequest[AnyMessage]
-    ) -> list[AnyMessage]:
+    async def _read(self, router: Router, reads: QueueReads, page: LogPageRequest[AnyMessage]) -> list[AnyMessage]:
         bounds = await reads.raw_read(_PARTITION, LATEST)
         retained = range(bounds.first_offset, bounds.end_offset)
         stop = retained.stop if page.stop is None else min(page.stop, retained.stop)

@@ -38,13 +38,7 @@ from raftq.contrib.eventsourcing import events
 from raftq.contrib.eventsourcing.heads import UNWRITTEN, KeyHead, RecentHeads
 from raftq.contrib.eventsourcing.histories import AggregateHistories, EventSelection, Messages
 from raftq.contrib.eventsourcing.pages import LogPager, LogPageRequest
-from raftq.errors import (
-    Conflict,
-    CrossGroupTransaction,
-    MessageTooLarge,
-    QueueNotFound,
-    RaftqError,
-)
+from raftq.errors import Conflict, CrossGroupTransaction, MessageTooLarge, QueueNotFound, RaftqError
 
 Result = TypeVar("Result")
 
@@ -177,25 +171,18 @@ class RaftqAggregateRecorder(AggregateRecorder):
         self.log = log
         self._histories = AggregateHistories(client, log)
 
-    def insert_events(
-        self, stored_events: Sequence[StoredEvent], **kwargs: Any
-    ) -> Sequence[int] | None:
+    def insert_events(self, stored_events: Sequence[StoredEvent], **kwargs: Any) -> Sequence[int] | None:
         _insert(self.client, partial(self._prepare, stored_events, **kwargs))
         return None
 
-    def _prepare(
-        self, stored: Sequence[StoredEvent], *, may_recall: bool, **_kwargs: Any
-    ) -> list[_CheckedAppend]:
+    def _prepare(self, stored: Sequence[StoredEvent], *, may_recall: bool, **_kwargs: Any) -> list[_CheckedAppend]:
         if not stored:
             return []
         keys = [events.key_of(event.originator_id) for event in stored]
         versions: dict[bytes, list[int]] = {}
         for key, event in zip(keys, stored, strict=True):
             versions.setdefault(key, []).append(event.originator_version)
-        before = {
-            key: self._checked_head(key, new, may_recall=may_recall)
-            for key, new in versions.items()
-        }
+        before = {key: self._checked_head(key, new, may_recall=may_recall) for key, new in versions.items()}
         after = dict(before)
         headers = []
         for key, event in zip(keys, stored, strict=True):
@@ -203,14 +190,10 @@ class RaftqAggregateRecorder(AggregateRecorder):
             version = event.originator_version
             highest = version if head.highest is None else max(head.highest, version)
             is_ascending = head.is_ascending and head.is_below(version)
-            after[key] = KeyHead(
-                queue_id=None, token=None, highest=highest, is_ascending=is_ascending
-            )
+            after[key] = KeyHead(queue_id=None, token=None, highest=highest, is_ascending=is_ascending)
             headers.append(events.headers_of(event, highest, is_ascending=is_ascending))
         bodies = [event.state for event in stored]
-        return [
-            _CheckedAppend(self.log, bodies, keys, headers, before, after, self._histories.heads)
-        ]
+        return [_CheckedAppend(self.log, bodies, keys, headers, before, after, self._histories.heads)]
 
     def _checked_head(self, key: bytes, new: list[int], *, may_recall: bool) -> KeyHead:
         """Return a head whose history has none of the `new` versions. Raises: IntegrityError."""
@@ -302,18 +285,14 @@ class RaftqApplicationRecorder(RaftqAggregateRecorder, ApplicationRecorder):
                 return None
             return _end_of_events(self.client, log) or None
 
-    def subscribe(
-        self, gt: int | None = None, topics: Sequence[str] = ()
-    ) -> Subscription[ApplicationRecorder]:
+    def subscribe(self, gt: int | None = None, topics: Sequence[str] = ()) -> Subscription[ApplicationRecorder]:
         return RaftqSubscription(self, gt, topics)
 
 
 class RaftqSubscription(Subscription[RaftqApplicationRecorder]):
     """Follows an application's events, and waits through outages."""
 
-    def __init__(
-        self, recorder: RaftqApplicationRecorder, gt: int | None, topics: Sequence[str]
-    ) -> None:
+    def __init__(self, recorder: RaftqApplicationRecorder, gt: int | None, topics: Sequence[str]) -> None:
         super().__init__(recorder, gt, topics)
         self._first = max(gt or 0, 0)
         start = min(self._first, recorder.max_notification_id() or 0)
@@ -329,9 +308,7 @@ class RaftqSubscription(Subscription[RaftqApplicationRecorder]):
                 found = events.notification_of(next(self._reader))
             except RaftqError as error:
                 # An application may close right after it has stopped its subscriptions.
-                raise (
-                    StopIteration if self._has_been_stopped else OperationalError(error)
-                ) from error
+                raise (StopIteration if self._has_been_stopped else OperationalError(error)) from error
             if found.id > self._first and (not self._topics or found.topic in self._topics):
                 return found
         raise StopIteration
@@ -388,9 +365,7 @@ class RaftqProcessRecorder(RaftqApplicationRecorder, RaftqTrackingRecorder, Proc
         RaftqApplicationRecorder.__init__(self, client, log)
         RaftqTrackingRecorder.__init__(self, client, tracking_log)
 
-    def _prepare(
-        self, stored: Sequence[StoredEvent], *, may_recall: bool, **kwargs: Any
-    ) -> list[_CheckedAppend]:
+    def _prepare(self, stored: Sequence[StoredEvent], *, may_recall: bool, **kwargs: Any) -> list[_CheckedAppend]:
         writes = super()._prepare(stored, may_recall=may_recall)
         if (tracking := kwargs.get("tracking")) is not None:
             writes += self._prepare_tracking(tracking, may_recall=may_recall)

@@ -117,9 +117,7 @@ def _dead_lettering(relay_queue: str) -> QueueOptions:
     return {"dead_letter_queue": relay_queue, "on_expiry": "dead_letter"}
 
 
-def new_options(
-    name: str, arguments: Mapping[str, Any], overrides: QueueOptions, relay_queue: str
-) -> QueueOptions:
+def new_options(name: str, arguments: Mapping[str, Any], overrides: QueueOptions, relay_queue: str) -> QueueOptions:
     """Return the options of a new queue. In `relay_queue`, dead letters wait to be routed."""
     given = checked(arguments)
     labels = {key: str(value) for key, value in given.items()}
@@ -150,11 +148,7 @@ def new_options(
 
 
 def changed_options(
-    name: str,
-    arguments: Mapping[str, Any],
-    overrides: QueueOptions,
-    relay_queue: str,
-    config: Mapping[str, Any],
+    name: str, arguments: Mapping[str, Any], overrides: QueueOptions, relay_queue: str, config: Mapping[str, Any]
 ) -> tuple[QueueOptions, list[str]]:
     """Return what a declaration changes in an existing queue, and the arguments that conflict."""
     given, before = checked(arguments), _labels_in(config)
@@ -180,9 +174,7 @@ def changed_options(
             conflicts.append(key)
     is_unlimited = config.get("delivery_limit") == 0 and _LIMIT not in labels
     is_limit_new = _LIMIT in labels and _LIMIT not in before
-    if "delivery_limit" not in overrides and (
-        is_limit_new or (is_unlimited and _delivery_limit(arguments))
-    ):
+    if "delivery_limit" not in overrides and (is_limit_new or (is_unlimited and _delivery_limit(arguments))):
         options["delivery_limit"] = _delivery_limit(arguments)
     if _EXCHANGE in labels and _EXCHANGE not in before:
         labels[KOMBU_NAME_LABEL] = name[:_LABEL_CHARACTERS]

@@ -70,11 +70,7 @@ class Broker:
         self.publisher = Publisher(client, self.queues)
         # Routes dead letters to their exchanges.
         self.relay = KombuRelay(client, self.queues, self.publisher)
-        works = (
-            self.deliveries.keep_alive(),
-            self.queues.maintain(),
-            _watch_shutdown(self._timeouts),
-        )
+        works = (self.deliveries.keep_alive(), self.queues.maintain(), _watch_shutdown(self._timeouts))
         self._tasks = [asyncio.create_task(work) for work in works]
 
     async def _connect(self, seconds: float) -> None:

@@ -14,12 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from amqp.exceptions import (
-    AMQPNotImplementedError,
-    NotFound,
-    PreconditionFailed,
-    RecoverableConnectionError,
-)
+from amqp.exceptions import AMQPNotImplementedError, NotFound, PreconditionFailed, RecoverableConnectionError
 from amqp.protocol import queue_declare_ok_t
 from kombu.transport import base
 
@@ -55,17 +50,13 @@ class _UnackedMessage(NamedTuple):
     def must_run_again(self) -> bool:
         """Whether this is a task that could not publish during an outage."""
         # `worker.current` is this process's Celery worker, if it is one.
-        return worker.current is not None and worker.current.failed_to_publish(
-            str(self.headers.get("id")), self.since
-        )
+        return worker.current is not None and worker.current.failed_to_publish(str(self.headers.get("id")), self.since)
 
 
 class Channel(base.StdChannel):
     """One AMQP channel, with its consumers and unacknowledged messages. kombu requires `connection`."""
 
-    def __init__(
-        self, connection: object, broker: Callable[[], Broker], on_close: Callable[[Any], None]
-    ) -> None:
+    def __init__(self, connection: object, broker: Callable[[], Broker], on_close: Callable[[Any], None]) -> None:
         self.connection = connection
         self.channel_id = next(_ids)
         self.closed = False
@@ -175,9 +166,7 @@ class Channel(base.StdChannel):
         self._broker.run(self._broker.deliveries.flush())
         return self._broker.run(self._broker.queues.purge(self._own(queue)))
 
-    def queue_delete(
-        self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any
-    ) -> None:
+    def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
         broker, queue = self._broker, self._own(queue)
         broker.run(broker.deliveries.flush())
         if if_unused and broker.run(broker.queues.is_in_use(queue)):
@@ -249,12 +238,7 @@ class Channel(base.StdChannel):
                 broker.run_local(broker.deliveries.set_prefetch(subscription, self._prefetch))
 
     def basic_consume(
-        self,
-        queue: str,
-        no_ack: bool,
-        callback: Callable[[Any], object],
-        consumer_tag: str,
-        **_: Any,
+        self, queue: str, no_ack: bool, callback: Callable[[Any], object], consumer_tag: str, **_: Any
     ) -> str:
         broker = self._broker
         consumer_tag = consumer_tag or f"raftq-{next(_ids)}"

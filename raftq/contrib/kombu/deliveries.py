@@ -81,9 +81,7 @@ class UnackedDeliveries:
     Other threads may use `is_busy`, `passed_on`, `ack` and `settle_soon`.
     """
 
-    def __init__(
-        self, client: AsyncClient, inbox: ReadyConsumers, visibility_seconds: float
-    ) -> None:
+    def __init__(self, client: AsyncClient, inbox: ReadyConsumers, visibility_seconds: float) -> None:
         self._client = client
         self._inbox = inbox
         self._visibility = visibility_seconds
@@ -99,9 +97,7 @@ class UnackedDeliveries:
     def is_busy(self) -> bool:
         return bool(self._consumers or self._unacked or self._acks or self._settling)
 
-    async def consume(
-        self, queue: str, settings: QueueSettings, subscription: BasicConsumer, prefetch: int
-    ) -> None:
+    async def consume(self, queue: str, settings: QueueSettings, subscription: BasicConsumer, prefetch: int) -> None:
         consumer = await self._client.consumer(
             queue, prefetch=prefetch, visibility_timeout=self._visibility, reconnect=True
         ).open()

@@ -53,9 +53,7 @@ def install() -> None:
     signals.worker_shutting_down.connect(_on_shutdown, weak=False)
 
 
-def publish_seconds(
-    conf: Any, options: Mapping[str, Any], default_policy: Mapping[str, Any]
-) -> float:
+def publish_seconds(conf: Any, options: Mapping[str, Any], default_policy: Mapping[str, Any]) -> float:
     """How long `apply_async` may take with these settings and options."""
     if given := [options[name] for name in ("timeout", "confirm_timeout") if options.get(name)]:
         return float(min(given))
@@ -75,9 +73,7 @@ def publish_seconds(
     return float(attempt + policy["max_retries"] * (attempt + (policy.get("interval_max", 1) or 0)))
 
 
-def _limited(
-    method: Callable[..., Any], timeout_at: int, default: float | None = None
-) -> Callable[..., Any]:
+def _limited(method: Callable[..., Any], timeout_at: int, default: float | None = None) -> Callable[..., Any]:
     """Wrap a method, so that its argument `timeout` also limits each request to the cluster."""
 
     @wraps(method)

@@ -68,9 +68,7 @@ class LengthLimits:
         else:
             await client.nack(oldest[:count], reject=True, reason=dead_letters.MAX_LENGTH)
 
-    async def _surplus(
-        self, found: QueueDescription, settings: QueueSettings, added: list[int], taken: int = 0
-    ) -> int:
+    async def _surplus(self, found: QueueDescription, settings: QueueSettings, added: list[int], taken: int = 0) -> int:
         """Return how many messages exceed the limits, counting `added` payload sizes and `taken` received ones."""
         limits = [settings.max_length]
         if settings.max_bytes is not None:
@@ -81,18 +79,14 @@ class LengthLimits:
         count = found.ready + taken + len(added)
         return count - min((limit for limit in limits if limit is not None), default=count)
 
-    async def _newest_sizes(
-        self, found: QueueDescription, partition: PartitionDescription, taken: int
-    ) -> list[int]:
+    async def _newest_sizes(self, found: QueueDescription, partition: PartitionDescription, taken: int) -> list[int]:
         count = min(partition.subscriptions[found.subscription].ready + taken, MEASURED_MAX)
         end, key = partition.next_offset, (found.id, partition.partition)
         offsets = range(max(end - count, partition.first_offset), end)
         known = self._sizes.get(key, {})
         sizes = {offset: known[offset] for offset in offsets if offset in known}
         if missing := [offset for offset in offsets if offset not in sizes]:
-            reader = self._client.reader(
-                found.name, partition=partition.partition, start=missing[0], follow=False
-            )
+            reader = self._client.reader(found.name, partition=partition.partition, start=missing[0], follow=False)
             with suppress(OffsetOutOfRange):  # Consumed meanwhile.
                 async for message in reader:
                     sizes[message.offset] = mapping.payload_size(message.body)

@@ -17,9 +17,7 @@ def _argument(option: str) -> str:
     return "x-" + option.replace("_", "-")
 
 
-def changes(
-    arguments: Mapping[str, Any], labels: Mapping[str, str]
-) -> tuple[QueueOptions, dict[str, str]]:
+def changes(arguments: Mapping[str, Any], labels: Mapping[str, str]) -> tuple[QueueOptions, dict[str, str]]:
     """The options that differ from the declaration that `labels` record, and their new labels."""
     options, changed = {}, {}
     for option in DELIVERY_OPTIONS:
@@ -38,6 +36,4 @@ def refuse_with_priorities(options: Mapping[str, Any], remedy: str) -> None:
     """Refuse an option that cannot be combined with priorities. Raises: PreconditionFailed."""
     for option in KEY_OPTIONS:
         if options.get(option):
-            raise PreconditionFailed(
-                f"{_argument(option)} cannot be combined with priorities: {remedy}"
-            )
+            raise PreconditionFailed(f"{_argument(option)} cannot be combined with priorities: {remedy}")

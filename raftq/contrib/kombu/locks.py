@@ -40,9 +40,7 @@ class ExclusiveQueueLocks:
     async def check(self, queue: str) -> None:
         """Refuse a queue whose lock another connection holds. Raises: ResourceLocked."""
         with suppress(QueueNotFound, AccessDenied):
-            if not (queue in self._held or _GENERATED.search(queue)) and await self._is_locked(
-                queue
-            ):
+            if not (queue in self._held or _GENERATED.search(queue)) and await self._is_locked(queue):
                 raise ResourceLocked(f"queue {queue!r} is exclusive to another connection")
 
     async def hold(self, queue: str) -> None:

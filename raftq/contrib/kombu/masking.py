@@ -87,10 +87,7 @@ def _masked_info(connection: Any, values: dict[str, Any]) -> dict[str, Any]:
 
 
 def _masked(values: Mapping[str, Any]) -> dict[str, Any]:
-    return {
-        name: MASK if name in _SECRET_KEYS and value else redact_all(value)
-        for name, value in values.items()
-    }
+    return {name: MASK if name in _SECRET_KEYS and value else redact_all(value) for name, value in values.items()}
 
 
 def _masked_settings(settings: Mapping[Any, Any]) -> dict[Any, Any]:

@@ -60,20 +60,13 @@ class Publisher:
         return await self.send_to(await self.route(exchange, key), body, message)
 
     async def send_to(
-        self,
-        queues: Iterable[str],
-        body: bytes,
-        message: Mapping[str, Any],
-        *,
-        acks: str | None = None,
+        self, queues: Iterable[str], body: bytes, message: Mapping[str, Any], *, acks: str | None = None
     ) -> bool:
         """Send an encoded message to these queues, and return whether any took it. A failure stops no other send."""
         sends = (self._send(queue, body, message, acks=acks) for queue in queues)
         return any(await finish_all(sends))
 
-    async def _send(
-        self, queue: str, body: bytes, message: Mapping[str, Any], *, acks: str | None = None
-    ) -> bool:
+    async def _send(self, queue: str, body: bytes, message: Mapping[str, Any], *, acks: str | None = None) -> bool:
         while True:
             try:
                 settings = await self._queues.settings(queue)
@@ -81,9 +74,7 @@ class Publisher:
                 is_delayed = "deliver_at" in options
                 # With RabbitMQ, a worker would take the task now and keep it however long it waits.
                 if is_delayed and settings.ttl is not None and await self._queues.is_in_use(queue):
-                    options = mapping.send_options(
-                        message, replace(settings, ttl=None), time.time()
-                    )
+                    options = mapping.send_options(message, replace(settings, ttl=None), time.time())
                 if acks is not None:
                     options["acks"] = acks
                 is_bounded = settings.is_bounded and not is_delayed
@@ -102,9 +93,7 @@ class Publisher:
 
     def publish_event(self, message: Mapping[str, Any], exchange: str, key: str) -> None:
         """Publish in the background, so that neither a commit nor an outage stalls a worker."""
-        self._events.append(
-            _PendingEvent(message, exchange, key, mapping.encode(message, exchange, key))
-        )
+        self._events.append(_PendingEvent(message, exchange, key, mapping.encode(message, exchange, key)))
         self._loop.call_soon_threadsafe(self._start_sending)
 
     def _start_sending(self) -> None:

@@ -127,16 +127,12 @@ class DeclaredQueues:
 
     async def _create(self, queue: str, declaration: QueueDeclaration) -> None:
         given = declaration.arguments
-        options = arguments.new_options(
-            queue, given, self._overrides(declaration), self.relay_queue
-        )
+        options = arguments.new_options(queue, given, self._overrides(declaration), self.relay_queue)
         await self._prepare_relay_queue(options)
         with suppress(QueueExists):
             await self._client.create_queue(self.stored_name(queue), **options)
 
-    async def _update(
-        self, queue: str, declaration: QueueDeclaration, config: Mapping[str, Any]
-    ) -> None:
+    async def _update(self, queue: str, declaration: QueueDeclaration, config: Mapping[str, Any]) -> None:
         options, conflicts = arguments.changed_options(
             queue, declaration.arguments, self._overrides(declaration), self.relay_queue, config
         )
@@ -157,10 +153,7 @@ class DeclaredQueues:
         if options.get("dead_letter_queue") == self.relay_queue:
             with suppress(QueueExists):
                 await self._client.create_queue(
-                    self.relay_queue,
-                    delivery_limit=None,
-                    max_message_bytes=16 * MIB,
-                    protected=True,
+                    self.relay_queue, delivery_limit=None, max_message_bytes=16 * MIB, protected=True
                 )
 
     async def mark_consumed(self, queue: str) -> None:
@@ -174,10 +167,7 @@ class DeclaredQueues:
     async def delete(self, queue: str, *, force: bool = True) -> None:
         name = self.stored_name(queue)
         with suppress(QueueNotFound):
-            if (
-                force
-                and (await self.describe(queue)).config.get("dead_letter_queue") == self.relay_queue
-            ):
+            if force and (await self.describe(queue)).config.get("dead_letter_queue") == self.relay_queue:
                 # Otherwise raftq would dead-letter the remaining messages.
                 await self._client.update_queue(name, dead_letter_queue=None)
             await self._client.delete_queue(name, force=force)

@@ -68,10 +68,7 @@ class KombuRelay:
     async def _route_batch(self, wait: float) -> None:
         client = self._client
         messages = await client.receive(
-            self._queues.relay_queue,
-            max_messages=_BATCH,
-            wait=wait,
-            visibility_timeout=_VISIBILITY_SECONDS,
+            self._queues.relay_queue, max_messages=_BATCH, wait=wait, visibility_timeout=_VISIBILITY_SECONDS
         )
         async with self._routing:
             sources: dict[str, QueueSettings] = {}
@@ -84,9 +81,7 @@ class KombuRelay:
                 if problem is None:
                     await dead_letter.ack()
                 else:
-                    log.warning(
-                        "kept a dead letter in %r: %s", dead_letter.queue, printable(problem)
-                    )
+                    log.warning("kept a dead letter in %r: %s", dead_letter.queue, printable(problem))
                     await dead_letter.nack(reject=True, reason=problem)
 
     async def _route(self, dead_letter: Message, sources: dict[str, QueueSettings]) -> str | None:

@@ -31,9 +31,7 @@ def revoked_by(message: Mapping[str, Any]) -> list[str]:
     """The task ids that an outgoing control command revokes on all workers."""
     with suppress(KombuError):
         kind = message["content_type"]
-        command = serialization.loads(
-            message["body"], kind, message["content_encoding"], accept=[kind]
-        )
+        command = serialization.loads(message["body"], kind, message["content_encoding"], accept=[kind])
         match command:
             case {"method": "revoke", "arguments": {"task_id": ids}} if not (
                 command.get("destination") or command.get("pattern")
@@ -64,9 +62,7 @@ class Revocations:
                 await self._client.send_many(self._name, records)
             except QueueNotFound:
                 with suppress(QueueExists):
-                    await self._client.create_queue(
-                        self._name, retain_bytes=_RETAIN_BYTES, protected=True
-                    )
+                    await self._client.create_queue(self._name, retain_bytes=_RETAIN_BYTES, protected=True)
                 await self._client.send_many(self._name, records)
         except AccessDenied as error:
             log.warning("only running workers learn of a revocation: %s", printable(error))

@@ -66,9 +66,7 @@ class PrefetchSlots:
         received = self._received.items()
         self._received = {key: owner for key, owner in received if owner is not subscription}
 
-    def share(
-        self, feeds: Mapping[BasicConsumer, ConsumerFeed[Message]], untracked: int
-    ) -> dict[BasicConsumer, int]:
+    def share(self, feeds: Mapping[BasicConsumer, ConsumerFeed[Message]], untracked: int) -> dict[BasicConsumer, int]:
         """Return how many more messages of each queue could start; negative if some wait.
 
         `untracked` messages of other queues wait for their callbacks. While such queues keep the

@@ -72,9 +72,7 @@ class RoutingTables:
             if queues := {
                 queue
                 for pattern, queue in self.bindings.get(exchange, ())
-                if pattern == key
-                or kind == "fanout"
-                or (kind == "topic" and topic_matches(pattern, key))
+                if pattern == key or kind == "fanout" or (kind == "topic" and topic_matches(pattern, key))
             }:
                 return queues
             for alternate, _ in self.bindings.get(alternate_of(exchange), ())[:1]:
@@ -126,10 +124,7 @@ class Topology:
         except QueueNotFound:
             with suppress(QueueExists):
                 await self._client.create_queue(
-                    self._name,
-                    retain_bytes=_RETAIN_BYTES,
-                    max_message_bytes=16 * MIB,
-                    protected=True,
+                    self._name, retain_bytes=_RETAIN_BYTES, max_message_bytes=16 * MIB, protected=True
                 )
         return await self._read_to_end()
 

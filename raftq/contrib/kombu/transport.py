@@ -43,9 +43,7 @@ class Transport(base.Transport):
     recoverable_connection_errors = (RecoverableConnectionError,)
     channel_errors = (ChannelError,)
     recoverable_channel_errors = ()
-    implements = base.Transport.implements.extend(
-        asynchronous=True, exchange_type=EXCHANGE_TYPES, heartbeats=False
-    )
+    implements = base.Transport.implements.extend(asynchronous=True, exchange_type=EXCHANGE_TYPES, heartbeats=False)
 
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)

@@ -92,9 +92,7 @@ class CeleryWorker:
             self._failures[slot] = monotonic_seconds()
 
     def failed_to_publish(self, task_id: str, since: float) -> bool:
-        return self._failures[0] > since and all(
-            self._failures[slot] > since for slot in _slots(task_id)
-        )
+        return self._failures[0] > since and all(self._failures[slot] > since for slot in _slots(task_id))
 
     def note_shutdown(self) -> None:
         self._is_stopping[0] = 1
@@ -103,9 +101,7 @@ class CeleryWorker:
         """How long a request may still take; None unless the worker is stopping."""
         if self._main == process_id():
             exit_codes = self._state.should_stop, self._state.should_terminate
-            self._is_stopping[0] = any(
-                each is not None and each is not False for each in exit_codes
-            )
+            self._is_stopping[0] = any(each is not None and each is not False for each in exit_codes)
         if not self._is_stopping[0]:
             return None
         return _OUTAGE_GRACE_SECONDS if monotonic_seconds() < self._outage_until else GRACE_SECONDS

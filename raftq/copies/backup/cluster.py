@@ -30,9 +30,7 @@ from raftq.errors import (
 RENEW_SECONDS: Final = ops.BACKUP_LEASE_MICROS / SECOND / 6
 _BYTES_PER_SECOND_MIN: Final = 100_000
 """A link of 1 Mbit/s, less its other traffic. A slower transfer times out."""
-_DOWNLOADS: Final = frozenset(
-    each.name for each in (ops.BACKUP_BATCHES, ops.BACKUP_STATE, ops.BACKUP_USERS)
-)
+_DOWNLOADS: Final = frozenset(each.name for each in (ops.BACKUP_BATCHES, ops.BACKUP_STATE, ops.BACKUP_USERS))
 _GROWTH: Final = 4
 _AT_LIMIT: Final = "a cluster has at most"
 
@@ -76,9 +74,7 @@ class ClusterRequests:
         At a cluster limit, raise InvalidArgument at once.
         """
         try:
-            return await self._router.call(
-                request, self.client.timeout, no_retry=(Busy, StorageFull)
-            )
+            return await self._router.call(request, self.client.timeout, no_retry=(Busy, StorageFull))
         except Busy as error:
             if str(error).startswith(_AT_LIMIT):
                 raise InvalidArgument(str(error)) from error
@@ -88,9 +84,7 @@ class ClusterRequests:
         """Begin to send a request to every node that can be reached. Nobody has to await the task."""
         return self._router.in_background(self._router.tell_all(request, seconds))
 
-    async def _transfer(
-        self, request: ops.Call[ops.Reply], size: int, seconds: float | None
-    ) -> ops.Reply:
+    async def _transfer(self, request: ops.Call[ops.Reply], size: int, seconds: float | None) -> ops.Reply:
         self._bytes_in_flight += size
         try:
             return await self._router.call(
@@ -123,9 +117,7 @@ class ClusterRequests:
             data, page = await self._pages(ops.BACKUP_CATALOG(position=0))
         except ProtocolError as error:
             raise older_nodes.too_old(levels.BACKUPS.requirement) from error
-        self.history.note(
-            page.get("history"), asked_at=asked_at, now=now(), epoch=self._router.epoch
-        )
+        self.history.note(page.get("history"), asked_at=asked_at, now=now(), epoch=self._router.epoch)
         return msgspec.json.decode(data, type=ops.Catalog), page["now"]
 
     async def users(self) -> bytes:

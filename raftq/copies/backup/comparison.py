@@ -87,9 +87,7 @@ async def proven_end(read: BatchReader, partition: Partition, copy: ComparedCopy
     raise ComparisonFailed
 
 
-async def _newest_batch(
-    read: BatchReader, partition: Partition, offsets: range
-) -> ComparedBatch | None:
+async def _newest_batch(read: BatchReader, partition: Partition, offsets: range) -> ComparedBatch | None:
     """The source's last batch that begins below the end of `offsets`.
 
     It is usually among them. Otherwise a binary search finds it, because the source reads only forwards.

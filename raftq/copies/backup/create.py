@@ -23,13 +23,7 @@ from raftq.base.wire import operations as ops
 from raftq.client.client import AsyncClient
 from raftq.client.compat.older_nodes import lacks_field
 from raftq.client.results import require_complete
-from raftq.copies.backup.cluster import (
-    RENEW_SECONDS,
-    ClusterRequests,
-    Progress,
-    no_progress,
-    renewing,
-)
+from raftq.copies.backup.cluster import RENEW_SECONDS, ClusterRequests, Progress, no_progress, renewing
 from raftq.copies.backup.credentials import CredentialProtector
 from raftq.copies.backup.cut import ConsistentCut, FreezeTimeout, Key, partitions_by_group
 from raftq.copies.backup.locks import StoreLock
@@ -46,15 +40,7 @@ from raftq.copies.backup.repository import BackupRepository
 from raftq.copies.backup.saving import PartitionSaver
 from raftq.copies.backup.transfers import Uploads
 from raftq.copies.backup.unfinished import backups_of, restore_notes
-from raftq.errors import (
-    Busy,
-    ClusterMismatch,
-    Corrupted,
-    InvalidArgument,
-    QueueNotFound,
-    RaftqError,
-    SessionExpired,
-)
+from raftq.errors import Busy, ClusterMismatch, Corrupted, InvalidArgument, QueueNotFound, RaftqError, SessionExpired
 
 _ATTEMPTS: Final = 10
 _MISSES_MAX: Final = 3
@@ -81,10 +67,7 @@ async def create(
 
     Raises: RaftqError, OSError.
     """
-    cluster, protector = (
-        ClusterRequests(client),
-        CredentialProtector(repository.store, passphrase, with_users),
-    )
+    cluster, protector = (ClusterRequests(client), CredentialProtector(repository.store, passphrase, with_users))
     catalog, _ = await cluster.catalog()
     protector.choose(has_users=catalog["is_secured"])
     lock = repository.lock("create", cluster.outside.clock.wall, cluster.outside.entropy.bits(64))
@@ -203,9 +186,7 @@ class _BackupRun:
         # Long enough for the backup lease of a command that was killed to expire.
         wait_seconds = self._cluster.client.timeout + ops.BACKUP_LEASE_MICROS / SECOND
         if damaged_files := len(self._uploads.repository.marked):
-            request = ops.BACKUP_LEASE(
-                run=self._number, is_running=True, cut_at=0, damaged_files=damaged_files
-            )
+            request = ops.BACKUP_LEASE(run=self._number, is_running=True, cut_at=0, damaged_files=damaged_files)
             try:
                 await self._cluster.call(request, wait_seconds)
             except InvalidArgument as error:
@@ -290,9 +271,7 @@ class _BackupRun:
 
     def _without_unsettled(self, cut: ConsistentCut, catalog: ops.Catalog) -> ops.Catalog:
         """List the queues that are moving or growing as incomplete. Raises: SessionExpired to try again."""
-        growing = [
-            q for q in catalog["queues"] if q["config"].get("partitions", 1) > len(q["groups"])
-        ]
+        growing = [q for q in catalog["queues"] if q["config"].get("partitions", 1) > len(q["groups"])]
         unsettled = {each["id"]: each["name"] for each in cut.missing + growing}
         self._misses.update(unsettled.keys())
         for number, name in unsettled.items():

@@ -121,9 +121,7 @@ def new_salt() -> bytes:
 
 def derive_key(passphrase: str, salt: bytes) -> bytes:
     secret = unicodedata.normalize("NFC", passphrase).encode("utf-8", "surrogateescape")
-    return bytes(
-        _library("hazmat.primitives.kdf.scrypt").Scrypt(salt=salt, **_SCRYPT).derive(secret)
-    )
+    return bytes(_library("hazmat.primitives.kdf.scrypt").Scrypt(salt=salt, **_SCRYPT).derive(secret))
 
 
 def encrypt(key: bytes, data: bytes, context: bytes) -> bytes:

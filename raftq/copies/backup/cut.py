@@ -43,9 +43,7 @@ class Leadership(NamedTuple):
     """The process's random id, because a cold restore reuses terms. It is 0 before release 0.9.0."""
 
 
-def leadership_of(
-    group: GroupId, reply: ops.BackedUpBatches | ops.CapturedPartitions
-) -> Leadership:
+def leadership_of(group: GroupId, reply: ops.BackedUpBatches | ops.CapturedPartitions) -> Leadership:
     return Leadership(group, reply["term"], reply.get("run", 0))
 
 
@@ -71,19 +69,12 @@ async def read_batches(
 ) -> ops.BackedUpBatches:
     """The first batches in `offsets`, up to the cut; with a `cut` of 0, up to the present end."""
     request = ops.BACKUP_BATCHES(
-        group=group,
-        cut=cut,
-        queue=QueueId(key[0]),
-        partition=key[1],
-        start=offsets.start,
-        stop=offsets.stop,
+        group=group, cut=cut, queue=QueueId(key[0]), partition=key[1], start=offsets.start, stop=offsets.stop
     )
     return await _call_with_level(cluster, request, FEATURE_LEVEL)
 
 
-async def _call_with_level(
-    cluster: ClusterRequests, request: ops.Call[ops.Reply], level: int
-) -> ops.Reply:
+async def _call_with_level(cluster: ClusterRequests, request: ops.Call[ops.Reply], level: int) -> ops.Reply:
     """Send the request with a `level` field, or without it to nodes before release 0.6.0, which refuse it."""
     try:
         return await cluster.call(ops.Call[ops.Reply](request, level=level))
@@ -93,15 +84,11 @@ async def _call_with_level(
     return await cluster.call(request)
 
 
-async def read_state(
-    cluster: ClusterRequests, key: Key, *, group: GroupId, cut: int
-) -> AsyncGenerator[bytes, None]:
+async def read_state(cluster: ClusterRequests, key: Key, *, group: GroupId, cut: int) -> AsyncGenerator[bytes, None]:
     """The state that the cut has captured of a partition, one response at a time."""
     size, is_done = 0, False
     while not is_done:
-        request = ops.BACKUP_STATE(
-            group=group, cut=cut, queue=QueueId(key[0]), partition=key[1], position=size
-        )
+        request = ops.BACKUP_STATE(group=group, cut=cut, queue=QueueId(key[0]), partition=key[1], position=size)
         reply = await cluster.call(request)
         size, is_done = size + len(reply["data"]), reply["done"]
         if reply["data"]:
@@ -132,11 +119,7 @@ class ConsistentCut:
     """One attempt at a consistent cut. `take` and `renew` raise SessionExpired if another attempt is needed."""
 
     def __init__(
-        self,
-        cluster: ClusterRequests,
-        known: Mapping[Key, int] | None = None,
-        *,
-        level: int = FEATURE_LEVEL,
+        self, cluster: ClusterRequests, known: Mapping[Key, int] | None = None, *, level: int = FEATURE_LEVEL
     ) -> None:
         """Partitions that still have their `known` revision are not captured.
 
@@ -256,9 +239,7 @@ class ConsistentCut:
                 await together(self._capture_some(group, [key]) for key in keys)
             return
         for key, bounds, revision in zip(keys, reply["bounds"], reply["revisions"], strict=True):
-            self.partitions[key] = CutPartition(
-                leadership_of(group, reply), reply["log_time"], *bounds, revision
-            )
+            self.partitions[key] = CutPartition(leadership_of(group, reply), reply["log_time"], *bounds, revision)
         for (_, row), following in zip(sent, reply["sequences"], strict=True):
             queue, partition, subscription, *_, sequence = row
             if sequence < following:
@@ -274,8 +255,7 @@ class ConsistentCut:
 
     async def _resume_groups(self) -> None:
         await together(
-            self._cluster.call(ops.BACKUP_RELEASE(group=group, cut=number))
-            for group, number in self.numbers.items()
+            self._cluster.call(ops.BACKUP_RELEASE(group=group, cut=number)) for group, number in self.numbers.items()
         )
 
     async def end(self) -> None:

@@ -119,9 +119,7 @@ def _offsets(rows: list[LostOffsets]) -> str:
     return f"offsets {', '.join(listed)} ({count} in all)"
 
 
-def choose_backup(
-    repository: BackupRepository, name: str | None, *, accept_loss: bool
-) -> tuple[Manifest, list[str]]:
+def choose_backup(repository: BackupRepository, name: str | None, *, accept_loss: bool) -> tuple[Manifest, list[str]]:
     """Read the manifest to restore, by default the newest. With `accept_loss`, that is the newest readable one.
 
     Returns it with the ids of the backups that were passed over.
@@ -153,11 +151,7 @@ class DamageReport:
     """Collects the damage that one restore meets, in its result. Methods block, and raise what the store raises."""
 
     def __init__(
-        self,
-        repository: BackupRepository,
-        manifest: Manifest,
-        losses: RestoreLosses,
-        warnings: list[str],
+        self, repository: BackupRepository, manifest: Manifest, losses: RestoreLosses, warnings: list[str]
     ) -> None:
         self._repository = repository
         self._manifest = manifest
@@ -173,9 +167,7 @@ class DamageReport:
         manifest = self._manifest
         is_needed = needs_users and manifest.credentials in ("plain", "encrypted")
         try:
-            return read_users(
-                self._repository, manifest, passphrase, needs_users=needs_users, corrects=True
-            )
+            return read_users(self._repository, manifest, passphrase, needs_users=needs_users, corrects=True)
         except Corrupted as error:
             if is_needed:
                 self._losses.lost_users = True
@@ -206,9 +198,7 @@ class DamageReport:
                     f"{_problems(each.files)}"
                 )
             if each.has_unverified_times and not each.is_state_lost:
-                self._warnings.append(
-                    f"some messages of {where} may show a wrong time of sending, because of damage"
-                )
+                self._warnings.append(f"some messages of {where} may show a wrong time of sending, because of damage")
         for name in self._repository.corrected:
             self._warnings.append(f"{name} has a flipped bit, which the restore has corrected")
 

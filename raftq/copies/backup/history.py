@@ -21,9 +21,7 @@ class ClusterHistory:
         self._last: ops.NodeHistory | None = None
         self._last_asked_at = 0
 
-    def note(
-        self, report: ops.NodeHistory | None, *, asked_at: int, now: int, epoch: object
-    ) -> None:
+    def note(self, report: ops.NodeHistory | None, *, asked_at: int, now: int, epoch: object) -> None:
         """Take the response to a request from `asked_at`. A node before release 0.9.0 reports None.
 
         `epoch` is replaced whenever a connection to the cluster breaks.

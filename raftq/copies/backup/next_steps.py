@@ -40,11 +40,7 @@ _MOVE_BACKUP: Final = NextStep(
 
 
 def after_restore(
-    left_out: Sequence[Credential],
-    *,
-    store: str,
-    new_cluster: str | None,
-    credentials: str = "plain",
+    left_out: Sequence[Credential], *, store: str, new_cluster: str | None, credentials: str = "plain"
 ) -> list[NextStep]:
     """The steps after a restore.
 

@@ -19,9 +19,7 @@ class PruneResult(NamedTuple):
     objects: int
 
 
-def prune(
-    repository: BackupRepository, keep: int, outside: Outside, *, dry_run: bool = False
-) -> PruneResult:
+def prune(repository: BackupRepository, keep: int, outside: Outside, *, dry_run: bool = False) -> PruneResult:
     """Keep the newest `keep` backups, and those that have what these lack; see `_still_needed`.
 
     Nothing is deleted if one of those lacks an object, or if `verify` has found the newest damaged.
@@ -107,7 +105,5 @@ def _earlier(repository: BackupRepository, name: str, sizes: dict[str, int]) -> 
         manifest = repository.manifest(name)
         check_present(manifest, sizes)
     except Corrupted as error:
-        raise Corrupted(
-            f"{error}, so nothing was pruned; to give up that backup, delete backups/{name}"
-        ) from None
+        raise Corrupted(f"{error}, so nothing was pruned; to give up that backup, delete backups/{name}") from None
     return manifest

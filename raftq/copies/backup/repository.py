@@ -210,6 +210,4 @@ def check_present(manifest: Manifest, sizes: Mapping[str, int]) -> None:
 def check_unmarked(manifest: Manifest, damaged: set[str]) -> None:
     """Raise Corrupted if one of the backup's objects is marked as damaged."""
     if marked := damaged.intersection(manifest.objects()):
-        raise Corrupted(
-            f"objects/{min(marked)} of backup {manifest.name} is damaged; run `raftq backup create`"
-        )
+        raise Corrupted(f"objects/{min(marked)} of backup {manifest.name} is damaged; run `raftq backup create`")

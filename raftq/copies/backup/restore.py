@@ -144,9 +144,7 @@ async def restore(
     """
     cluster, is_whole = ClusterRequests(client), names is None
     if names is None:
-        partial_copies = [
-            each for each in manifest.queues if _lacks_only_dead_letters(manifest, each)
-        ]
+        partial_copies = [each for each in manifest.queues if _lacks_only_dead_letters(manifest, each)]
         names = {each.name: each.name for each in manifest.complete + partial_copies}
     _check_saved(manifest, names)
     if len(set(names.values())) < len(names):
@@ -162,9 +160,7 @@ async def restore(
     is_secured = catalog["is_secured"]
     restores_users = is_whole and with_users
     targets = await run.plan(skip_existing=skip_existing)
-    saved_users = await run.verify(
-        targets, passphrase, needs_users=restores_users, accept_loss=accept_loss
-    )
+    saved_users = await run.verify(targets, passphrase, needs_users=restores_users, accept_loss=accept_loss)
     if restores_users:
         await users.check_grants(cluster, saved_users)
     present = {each.name or "" for each in await client.list_users()} if is_secured else set()
@@ -301,12 +297,7 @@ class _RestoreRun:
         )
 
     async def verify(
-        self,
-        targets: list[_RestoredQueue],
-        passphrase: Passphrases,
-        *,
-        needs_users: bool,
-        accept_loss: bool,
+        self, targets: list[_RestoredQueue], passphrase: Passphrases, *, needs_users: bool, accept_loss: bool
     ) -> SavedUsers:
         """Read the users and all objects of the queues, and put what their damage costs into the result.
 
@@ -327,9 +318,7 @@ class _RestoreRun:
             _check_features(self._verified.features, self._level)
         return saved_users
 
-    async def create(
-        self, targets: list[_RestoredQueue], accounts: users.UserRestore | None
-    ) -> None:
+    async def create(self, targets: list[_RestoredQueue], accounts: users.UserRestore | None) -> None:
         """Create the queues, and with `accounts` their creators.
 
         Imports begin as early as they can: nothing can be colocated with a queue in an import.
@@ -351,9 +340,7 @@ class _RestoreRun:
             for reason, names in without_creator.items()
         ]
 
-    async def _create_as_creator(
-        self, target: _RestoredQueue, accounts: users.UserRestore
-    ) -> str | None:
+    async def _create_as_creator(self, target: _RestoredQueue, accounts: users.UserRestore) -> str | None:
         """Create the queue in the name of its creator, if it had one. Returns why that is impossible."""
         creator = target.saved.creator
         # A copy beside its original must not use up the quota of the live application.
@@ -377,9 +364,7 @@ class _RestoreRun:
         A copy beside its original is not tied to live queues, whose moves it would block.
         """
         taken = set(self._names.values()) - self._names.keys()
-        related = {
-            each[0].id: each for t in targets if (each := self._placement.related.get(t.saved.id))
-        }
+        related = {each[0].id: each for t in targets if (each := self._placement.related.get(t.saved.id))}
         for queues in related.values():
             has_copy = any([await self._original_of(each) for each in queues])
             for saved in queues:
@@ -388,11 +373,7 @@ class _RestoreRun:
                     self._placement.add(saved, queue, ties=name != saved.name or not has_copy)
 
     async def fill(
-        self,
-        targets: list[_RestoredQueue],
-        accounts: users.UserRestore,
-        *,
-        keeps_dead_letter_queue: bool,
+        self, targets: list[_RestoredQueue], accounts: users.UserRestore, *, keeps_dead_letter_queue: bool
     ) -> None:
         self._total = sum(each.saved.size for each in targets)
         for first in range(0, len(targets), _QUEUES_AT_ONCE):
@@ -412,9 +393,7 @@ class _RestoreRun:
         restored = [each for each in self._manifest.queues if each.name in result.queues]
         result.versions_void = any(going_back.hands_out_versions(each.config) for each in restored)
         if restored or self._finished:
-            result.positions_warning = going_back.reused_offsets(
-                "restore", are_versions_void=result.versions_void
-            )
+            result.positions_warning = going_back.reused_offsets("restore", are_versions_void=result.versions_void)
 
     def _postponed(self, target: _RestoredQueue) -> list[tuple[int, int]]:
         """The number of postponed messages and the microseconds, for each partition that has any."""
@@ -446,17 +425,13 @@ class _RestoreRun:
         """Refuse to open a queue with a loss that an interrupted restore has accepted, and this one would not list."""
         for target in targets:
             for number, copy in target.copies.items():
-                if has_other_loss(
-                    copy.stream, self._verified.damage.get((target.saved.id, number))
-                ):
+                if has_other_loss(copy.stream, self._verified.damage.get((target.saved.id, number))):
                     raise MoveFailed(
                         f"the restore of {target.name!r} began with other damage in the backup; "
                         f"delete it with `{queue_command('delete', target.name, '--force')}`, and repeat"
                     )
 
-    async def _fill_unless_switched(
-        self, targets: list[_RestoredQueue], *, keeps_dead_letter_queue: bool
-    ) -> None:
+    async def _fill_unless_switched(self, targets: list[_RestoredQueue], *, keeps_dead_letter_queue: bool) -> None:
         """Import the queues' partitions, leaving out any queue that turns out to be switched already.
 
         An interrupted restore's request to switch a queue can arrive while this restore runs.
@@ -521,12 +496,8 @@ class _RestoreRun:
     async def _create(self, target: _RestoredQueue, creator: str = "") -> ops.QueueDefinition:
         """Create the empty queue. Until it is complete it can be deleted, and has no dead-letter queue."""
         # The link options are those that name another queue.
-        config = {
-            k: v for k, v in target.saved.config.items() if k not in (*LINK_OPTIONS, "protected")
-        }
-        options: dict[str, Any] = exported_options(config) | {
-            "labels": {RESTORE_LABEL: target.note}
-        }
+        config = {k: v for k, v in target.saved.config.items() if k not in (*LINK_OPTIONS, "protected")}
+        options: dict[str, Any] = exported_options(config) | {"labels": {RESTORE_LABEL: target.note}}
         colocation: dict[str, Any] = self._link(target, "colocate_with")
         if colocation and await self._is_shared(target, "colocate_with"):
             reason = f"a copy would keep the live {colocation['colocate_with']!r} from growing"
@@ -535,9 +506,7 @@ class _RestoreRun:
 
         async def create(given: dict[str, Any]) -> None:
             ties = self._placement.ties(target.saved)
-            request = ops.CREATE_QUEUE(
-                name=target.name, config=read_queue_options(given), ties=ties
-            )
+            request = ops.CREATE_QUEUE(name=target.name, config=read_queue_options(given), ties=ties)
             await self._cluster.call(ops.Call(request, creator=creator) if creator else request)
 
         try:
@@ -651,9 +620,4 @@ def _import_key(move: ops.MoveStatus) -> tuple[int, str]:
 
 def _side(move: ops.MoveStatus, part: ops.MovedPartition) -> ops.InMove:
     """Return the fields by which requests name one partition's import."""
-    return {
-        "group": part["target"],
-        "move": move["move"],
-        "queue": part["queue"],
-        "partition": part["partition"],
-    }
+    return {"group": part["target"], "move": move["move"], "queue": part["queue"], "partition": part["partition"]}

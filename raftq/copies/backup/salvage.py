@@ -20,9 +20,7 @@ class SalvagedPiece(NamedTuple):
     """Whether its table is damaged, which has the times at which the batches were sent."""
 
 
-def salvage(
-    repository: BackupRepository, piece: SavedPiece, number: int, log_time: int
-) -> SalvagedPiece:
+def salvage(repository: BackupRepository, piece: SavedPiece, number: int, log_time: int) -> SalvagedPiece:
     """Read what is intact in a piece of this partition, which was captured at `log_time`.
 
     Raises: what the store raises.
@@ -44,9 +42,7 @@ def salvage(
     return SalvagedPiece(encoded, ranges, has_unverified_times)
 
 
-def _is_part_of(
-    piece: SavedPiece, found: list[pieces.CopiedBatch], number: int, data: bytes
-) -> bool:
+def _is_part_of(piece: SavedPiece, found: list[pieces.CopiedBatch], number: int, data: bytes) -> bool:
     """Whether the batches can be this piece's. A file without any damage of its own cannot."""
     with suppress(RaftqError):
         pieces.decode(data, batch.read_header(found[0].data).partition)

@@ -19,14 +19,7 @@ from raftq.broker.queue.moving import backups, pieces, state_stream
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.backup.comparison import ComparedBatch, ComparisonFailed, CopyDiffers, proven_end
-from raftq.copies.backup.cut import (
-    CutPartition,
-    Key,
-    Leadership,
-    leadership_of,
-    read_batches,
-    read_state,
-)
+from raftq.copies.backup.cut import CutPartition, Key, Leadership, leadership_of, read_batches, read_state
 from raftq.copies.backup.manifest import SavedPartition, SavedPiece
 from raftq.copies.backup.transfers import Uploads
 from raftq.copies.backup.verify import importable_parts
@@ -109,9 +102,7 @@ class PartitionSaver:
     The `earlier` pieces are those of the previous backup, and are compared before reuse.
     """
 
-    def __init__(
-        self, cluster: ClusterRequests, uploads: Uploads, key: Key, earlier: list[SavedPiece]
-    ) -> None:
+    def __init__(self, cluster: ClusterRequests, uploads: Uploads, key: Key, earlier: list[SavedPiece]) -> None:
         self._cluster = cluster
         self._uploads = uploads
         self._queue, self._number = QueueId(key[0]), Partition(key[1])
@@ -163,9 +154,7 @@ class PartitionSaver:
         self._pieces = [each for each in self._pieces if each.stop <= proven]
         self._leader = leadership_of(group, now)
 
-    async def _compact(
-        self, earlier: list[SavedPiece], folded: RangeSet, *, splits_first: bool
-    ) -> list[SavedPiece]:
+    async def _compact(self, earlier: list[SavedPiece], folded: RangeSet, *, splits_first: bool) -> list[SavedPiece]:
         """Drop the pieces whose messages are all folded, and rewrite those in which at least half are.
 
         The last one stays, because the next backup continues after it.
@@ -180,9 +169,7 @@ class PartitionSaver:
                 with suppress(Corrupted):  # `finish` notices that it is missing, and copies again.
                     data = await offload(self._without, piece, folded, splits_first)
                     digest = await self._uploads.put(data)
-                    found.append(
-                        SavedPiece(pieces.ranges_of(data, self._number), len(data), digest, live)
-                    )
+                    found.append(SavedPiece(pieces.ranges_of(data, self._number), len(data), digest, live))
         return found + earlier[-1:]
 
     def _without(self, piece: SavedPiece, folded: RangeSet, splits_first: bool) -> bytes:

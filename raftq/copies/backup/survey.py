@@ -117,9 +117,7 @@ class _Survey:
         try:
             self._note(queue, restorable_state(self._repository, queue, number, None))
         except Corrupted:
-            self._damage_of(
-                queue, number
-            )  # `assess` finds out whether the state itself is damaged.
+            self._damage_of(queue, number)  # `assess` finds out whether the state itself is damaged.
 
     def assess(self, queue: SavedQueue) -> None:
         """Work out the loss of each damaged partition of the queue, and note the state that is left."""
@@ -134,11 +132,7 @@ class _Survey:
             self.found.damage[queue.id, damage.number] = damage
             state = restorable_state(self._repository, queue, damage.number, damage)
             self._note(queue, state)
-            if (
-                damage.lost
-                and state.partition.bounds.lost
-                and not compat.can_unfold(state.partition)
-            ):
+            if damage.lost and state.partition.bounds.lost and not compat.can_unfold(state.partition):
                 self._require(queue, levels.KEPT_FILES)
 
     def _find_loss(self, damage: PartitionDamage) -> None:
@@ -161,9 +155,7 @@ class _Survey:
             return
         lost = union(damage.lost)
         for piece in damage.queue.partitions[damage.number].pieces:
-            if piece.digest in self._refusals and any(
-                lost.overlaps(*each) for each in piece.ranges
-            ):
+            if piece.digest in self._refusals and any(lost.overlaps(*each) for each in piece.ranges):
                 raise self._refusals[piece.digest]
 
     def _note(self, queue: SavedQueue, state: DetachedPartition) -> None:

@@ -82,9 +82,7 @@ class UserRestore:
     ) -> None:
         self._cluster = cluster
         self._encoded = saved.users
-        self._saved = {
-            name: msgspec.json.decode(data, type=_SavedUser) for name, data in saved.users.items()
-        }
+        self._saved = {name: msgspec.json.decode(data, type=_SavedUser) for name, data in saved.users.items()}
         self._present = present
         self._queue_counts = queue_counts
         self._may_create = may_create
@@ -183,24 +181,17 @@ def _lacks_quota(user: str, quota: QuotaRow) -> str:
     command = ["raftq", "quota", "set", "--user", user]
     for name, limit in _limits(quota).items():
         command += [f"--{name.replace('_', '-')}", str(limit)]
-    return (
-        f"the quota of user {user!r} was left out, because that user already exists; "
-        f"set it with `{joined(command)}`"
-    )
+    return f"the quota of user {user!r} was left out, because that user already exists; set it with `{joined(command)}`"
 
 
-async def restore_quotas(
-    cluster: ClusterRequests, saved: SavedUsers, names: Mapping[str, str]
-) -> None:
+async def restore_quotas(cluster: ClusterRequests, saved: SavedUsers, names: Mapping[str, str]) -> None:
     """Set the saved quotas of the restored queues. `names` maps their saved names to their new ones."""
     for name, limits in saved.queue_quotas.items():
         if name in names:
             await cluster.call(ops.SET_QUOTA(queue=names[name], **limits))
 
 
-async def restore_settings(
-    cluster: ClusterRequests, manifest: Manifest, catalog: ops.Catalog
-) -> list[str]:
+async def restore_settings(cluster: ClusterRequests, manifest: Manifest, catalog: ops.Catalog) -> list[str]:
     """Restore the cluster settings that still have their default here, and return their names."""
     changes = {
         name: manifest.settings[name]

@@ -36,9 +36,7 @@ class ObjectCheck(NamedTuple):
     run: Callable[[], object]
 
 
-def verify(
-    repository: BackupRepository, manifest: Manifest, progress: Progress = no_progress
-) -> None:
+def verify(repository: BackupRepository, manifest: Manifest, progress: Progress = no_progress) -> None:
     """Read the whole backup, on a loop of its own, and mark the damaged or missing objects for the next backup.
 
     Raises: Corrupted, UnsupportedVersion, and what the store raises.
@@ -73,9 +71,7 @@ def verify(
     raise _damage(manifest, failures, "`raftq backup create`, which copies the damaged part again")
 
 
-def _damage(
-    manifest: Manifest, failures: list[tuple[ObjectCheck, Corrupted]], remedy: str
-) -> Corrupted:
+def _damage(manifest: Manifest, failures: list[tuple[ObjectCheck, Corrupted]], remedy: str) -> Corrupted:
     check, error = failures[0]
     more = f" (and {len(failures) - 1} more)" if len(failures) > 1 else ""
     return Corrupted(
@@ -84,9 +80,7 @@ def _damage(
     )
 
 
-async def failures_of(
-    checks: list[ObjectCheck], progress: Progress
-) -> list[tuple[ObjectCheck, Corrupted]]:
+async def failures_of(checks: list[ObjectCheck], progress: Progress) -> list[tuple[ObjectCheck, Corrupted]]:
     """Run the checks on threads, and return those that failed, in order."""
     done, total = 0, sum(each.size for each in checks)
     found: dict[int, Corrupted] = {}
@@ -135,9 +129,7 @@ def checks_of(
     return found
 
 
-def check_piece(
-    repository: BackupRepository, piece: SavedPiece, number: Partition, after: int
-) -> None:
+def check_piece(repository: BackupRepository, piece: SavedPiece, number: Partition, after: int) -> None:
     """Raise Corrupted unless the piece is intact, and begins at or after the offset `after`."""
     if ranges_of(repository.get(piece.digest), number) != piece.ranges:
         raise Corrupted(f"objects/{piece.digest} has other offsets than the manifest says")
@@ -145,16 +137,12 @@ def check_piece(
         raise Corrupted(f"objects/{piece.digest} is out of order")
 
 
-def importable(
-    repository: BackupRepository, key: tuple[int, int], saved: SavedPartition
-) -> DetachedPartition:
+def importable(repository: BackupRepository, key: tuple[int, int], saved: SavedPartition) -> DetachedPartition:
     """The state to import. Raises: Corrupted, also if it needs a message that the pieces lack."""
     return importable_parts([repository.get(digest) for digest in saved.state], key, saved)
 
 
-def importable_parts(
-    parts: list[bytes], key: tuple[int, int], saved: SavedPartition
-) -> DetachedPartition:
+def importable_parts(parts: list[bytes], key: tuple[int, int], saved: SavedPartition) -> DetachedPartition:
     """As `importable`, given the objects of the state."""
     offsets = RangeSet()
     for piece in saved.pieces:

@@ -19,13 +19,7 @@ from raftq.base.ids import GroupId, Partition
 from raftq.base.wire import operations as ops
 from raftq.client.compat import older_nodes
 from raftq.copies.backup.cluster import ClusterRequests
-from raftq.copies.backup.comparison import (
-    BatchReader,
-    ComparedBatch,
-    ComparisonFailed,
-    CopyDiffers,
-    proven_end,
-)
+from raftq.copies.backup.comparison import BatchReader, ComparedBatch, ComparisonFailed, CopyDiffers, proven_end
 from raftq.copies.backup.cut import Leadership
 from raftq.errors import InvalidArgument, NotInstalled, ProtocolError
 
@@ -96,10 +90,7 @@ class StandbyMessages:
     """
 
     def __init__(
-        self,
-        follow: Callable[[int], Awaitable[ops.FollowedPartition]],
-        followed: ops.FollowedPartition,
-        saved_end: int,
+        self, follow: Callable[[int], Awaitable[ops.FollowedPartition]], followed: ops.FollowedPartition, saved_end: int
     ) -> None:
         self._follow = follow
         last_offset, self._last_checksum = followed["last_batch"]
@@ -109,9 +100,7 @@ class StandbyMessages:
         self._lost: list[tuple[int, int]] = []
         """The offsets whose bodies a recovery of the primary has given up."""
 
-    async def check(
-        self, read: BatchReader, partition: Partition, is_unbroken: Callable[[], Awaitable[bool]]
-    ) -> None:
+    async def check(self, read: BatchReader, partition: Partition, is_unbroken: Callable[[], Awaitable[bool]]) -> None:
         """Check that the primary continues this partition (rule 1). Raises: Diverged, Unproven.
 
         `is_unbroken` asks the `PrimaryHistory`.
@@ -140,9 +129,7 @@ class StandbyMessages:
             if start < end and await self._needed_end(min(stop, end)) > start:
                 raise Diverged(partition)
         if proven < end and proven < await self._needed_end(end):
-            raise Unproven(
-                f"partition {partition} of the primary no longer has messages that the standby needs"
-            )
+            raise Unproven(f"partition {partition} of the primary no longer has messages that the standby needs")
 
     async def _at(self, offset: int) -> ops.FollowedPartition:
         """Ask about one offset. Raises: ComparisonFailed if the node is older than release 0.6.0."""

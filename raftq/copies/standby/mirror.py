@@ -44,11 +44,7 @@ class StandbyMirror:
     """
 
     def __init__(
-        self,
-        source: AsyncClient,
-        target: AsyncClient,
-        patterns: str,
-        target_queue: str | None = None,
+        self, source: AsyncClient, target: AsyncClient, patterns: str, target_queue: str | None = None
     ) -> None:
         primary, selection = ClusterRequests(source), QueueSelection(patterns, target_queue)
         self.progress = StandbyProgress(primary.outside.clock.monotonic)

@@ -18,14 +18,7 @@ from raftq.broker.partition_copy import PartitionCopy
 from raftq.broker.queue.moving import delta, pieces, state_stream
 from raftq.client.compat import older_nodes
 from raftq.copies.backup.cluster import ClusterRequests
-from raftq.copies.backup.cut import (
-    ConsistentCut,
-    Key,
-    Leadership,
-    leadership_of,
-    read_batches,
-    read_state,
-)
+from raftq.copies.backup.cut import ConsistentCut, Key, Leadership, leadership_of, read_batches, read_state
 from raftq.copies.standby.continuity import CannotFollow, Diverged, PrimaryHistory, StandbyMessages
 from raftq.copies.standby.needs import CheckpointNeeds
 from raftq.copies.standby.progress import StandbyProgress
@@ -102,9 +95,7 @@ class FollowedPartition:
     def _count(self, size: int) -> None:
         self._progress.copied_bytes += size
 
-    def located(
-        self, row: ops.StandbyStatus, group: GroupId, clock: int, *, target_level: int
-    ) -> None:
+    def located(self, row: ops.StandbyStatus, group: GroupId, clock: int, *, target_level: int) -> None:
         """Note the standby's status, the partition's group on the primary, and its log time minus monotonic time."""
         self._row = row
         self._group, self._source_time = group, clock
@@ -117,9 +108,7 @@ class FollowedPartition:
             self._has_begun = True
 
     async def _follow(self, single_at: int | None = None) -> ops.FollowedPartition:
-        request = ops.FOLLOW_PARTITION(
-            source_queue=QueueId(self.key[0]), committed=self._first_generation, **self._to
-        )
+        request = ops.FOLLOW_PARTITION(source_queue=QueueId(self.key[0]), committed=self._first_generation, **self._to)
         if single_at is not None:
             request["single_at"] = single_at
         try:
@@ -152,9 +141,7 @@ class FollowedPartition:
             return await self._write(call)
         except ProducerFenced as error:
             refusal = error.__cause__
-            if not isinstance(refusal, InvalidArgument) or not older_nodes.lacks_field(
-                refusal, "lacking_bytes"
-            ):
+            if not isinstance(refusal, InvalidArgument) or not older_nodes.lacks_field(refusal, "lacking_bytes"):
                 raise
         del call["lacking_bytes"]
         return await self._write(call)
@@ -181,12 +168,7 @@ class FollowedPartition:
         first = max(start, self._end or 0)
         reply = await self._read_needed(first, self.needs) if self.needs else None
         if self.needs and reply is None:
-            return {
-                "data": b"",
-                "stop": self.needs.end,
-                "end": self.needs.end,
-                "log_time": log_time,
-            }
+            return {"data": b"", "stop": self.needs.end, "end": self.needs.end, "log_time": log_time}
         if reply is None:
             reply = await self._read_compared(first)
             if reply["data"]:
@@ -223,9 +205,7 @@ class FollowedPartition:
         return None
 
     async def _read(self, offsets: range) -> ops.BackedUpBatches:
-        reply = await read_batches(
-            self._source, self.key, offsets, group=self._group, cut=self._cut
-        )
+        reply = await read_batches(self._source, self.key, offsets, group=self._group, cut=self._cut)
         self._check_level(reply.get("level", 0))
         return reply
 
@@ -293,9 +273,7 @@ class FollowedPartition:
         for part, data in enumerate(delta.encode(state, earlier)):
             position = part * delta.PART_BYTES
             staged = await self._store(
-                ops.STAGE_STATE(
-                    generation=generation, base=base, position=position, data=data, **self._to
-                )
+                ops.STAGE_STATE(generation=generation, base=base, position=position, data=data, **self._to)
             )
             self._target_time = staged["log_time"] - self._now()
             self._count(len(data))
@@ -313,9 +291,7 @@ class FollowedPartition:
             while not (await self._write(request))["saved"]:
                 pass
         except Corrupted as error:
-            raise CannotFollow(
-                f"{error}; promote its standby, or delete it to copy again"
-            ) from error
+            raise CannotFollow(f"{error}; promote its standby, or delete it to copy again") from error
         self._base, self.revision, self._end = (generation, state), at.revision, at.end
         self._compares = False
         return len(state)

@@ -46,9 +46,7 @@ class StandbyPlacement:
     def lacks_record(self, row: ops.StandbyStatus) -> bool:
         """Whether the standby's cluster has yet to record the queue's transactions, so that no move breaks them."""
         ties = self._related.ties(_saved(self._queues[row["source_queue"]]))
-        if (
-            ties is None or not ties["reach"] or "reach" not in row
-        ):  # Nodes before 0.9.0 cannot be told.
+        if ties is None or not ties["reach"] or "reach" not in row:  # Nodes before 0.9.0 cannot be told.
             return False
         other = self._rows.get(ties["used_with"], row)
         return row["reach"] < ties["reach"] or row.get("family") != other.get("family")
@@ -67,12 +65,7 @@ class StandbyPlacement:
 
     def ties(self, queue: ops.CatalogQueue) -> ops.QueueTies:
         """The constraints on a queue's standby. A group of 0 is one that the standby's cluster has yet to choose."""
-        unrelated: ops.QueueTies = {
-            "sets": [],
-            "groups": [0] * len(queue["groups"]),
-            "used_with": 0,
-            "reach": 0,
-        }
+        unrelated: ops.QueueTies = {"sets": [], "groups": [0] * len(queue["groups"]), "used_with": 0, "reach": 0}
         ties = self._related.ties(_saved(queue)) or unrelated
         numbers: dict[tuple[int, int], int] = {}
         sets = []

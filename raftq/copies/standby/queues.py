@@ -52,9 +52,7 @@ _WITHOUT_QUEUE: Final = (
 class StandbyQueues:
     """The standby queues, as one run of the mirror knows and changes them. Methods raise RaftqError."""
 
-    def __init__(
-        self, target: ClusterRequests, selection: QueueSelection, run: int, history: PrimaryHistory
-    ) -> None:
+    def __init__(self, target: ClusterRequests, selection: QueueSelection, run: int, history: PrimaryHistory) -> None:
         self._history = history
         self._target = target
         self._selection = selection
@@ -109,9 +107,7 @@ class StandbyQueues:
                 return await self._create(placement, queue)
         return await self._create(placement, queue)
 
-    async def _create(
-        self, placement: StandbyPlacement, queue: ops.CatalogQueue
-    ) -> ops.StandbyStatus:
+    async def _create(self, placement: StandbyPlacement, queue: ops.CatalogQueue) -> ops.StandbyStatus:
         """Create a standby, still without its dead-letter queue, which may not exist yet.
 
         Raises: CannotFollow.
@@ -131,17 +127,14 @@ class StandbyQueues:
             row = (await self._create_as(queue.get("creator"), request))["standby"]
         except QueueExists as error:
             raise CannotFollow(
-                "the target has a queue of that name, and a mirror overwrites nothing; save its "
-                "messages and delete it"
+                "the target has a queue of that name, and a mirror overwrites nothing; save its messages and delete it"
             ) from error
         except (InvalidArgument, UnsupportedVersion) as error:
             raise CannotFollow(str(error)) from error
         placement.add(row)
         return row
 
-    async def _create_as(
-        self, creator: str | None, request: ops.Call[ops.OneStandby]
-    ) -> ops.OneStandby:
+    async def _create_as(self, creator: str | None, request: ops.Call[ops.OneStandby]) -> ops.OneStandby:
         """Record the creator if the target can. A standby without one is better than none."""
         if creator:
             try:
@@ -156,21 +149,15 @@ class StandbyQueues:
 
         Raises: CannotFollow.
         """
-        base = self.rows[self._selection.target_name(queue["name"])]["queue"]["config"].get(
-            _COLOCATION
-        )
+        base = self.rows[self._selection.target_name(queue["name"])]["queue"]["config"].get(_COLOCATION)
         links: dict[str, Any] = {_COLOCATION: base} if base else {}
         problem = None
         other = queue["config"].get(_FORWARDING)
         if other and self._is_foreign(queue, other):
-            problem = (
-                f"{other!r} is not its standby here, and a renamed copy forwards to no live queue"
-            )
+            problem = f"{other!r} is not its standby here, and a renamed copy forwards to no live queue"
         elif other:
             try:
-                await self._update(
-                    catalog, queue, links | {_FORWARDING: self._selection.target_name(other)}
-                )
+                await self._update(catalog, queue, links | {_FORWARDING: self._selection.target_name(other)})
             except (InvalidArgument, Throttled) as error:
                 problem = str(error)
             else:
@@ -187,9 +174,7 @@ class StandbyQueues:
         is_standby = row and row["source"] == own["source"] and row["state"] in WAITING
         return own["name"] != queue["name"] and not is_standby
 
-    async def _update(
-        self, catalog: ops.Catalog, queue: ops.CatalogQueue, links: dict[str, Any]
-    ) -> None:
+    async def _update(self, catalog: ops.Catalog, queue: ops.CatalogQueue, links: dict[str, Any]) -> None:
         """Give a standby its queue's partitions, configuration and record of transactions."""
         name = self._selection.target_name(queue["name"])
         while (present := len(self.rows[name]["queue"]["partitions"])) < len(queue["groups"]):
@@ -204,32 +189,22 @@ class StandbyQueues:
             await self._send_update(queue, links, present, None)
 
     async def _send_update(
-        self,
-        queue: ops.CatalogQueue,
-        links: dict[str, Any],
-        partitions: int,
-        ties: ops.QueueTies | None,
+        self, queue: ops.CatalogQueue, links: dict[str, Any], partitions: int, ties: ops.QueueTies | None
     ) -> None:
         name = self._selection.target_name(queue["name"])
         known = self.rows[name]["queue"]
         # An interrupted request may have begun to add more partitions.
         partitions = max(partitions, known["config"].get("partitions", 1))
-        request = ops.UPDATE_STANDBY(
-            id=known["id"], run=self._run, config=_config(queue, links, partitions)
-        )
+        request = ops.UPDATE_STANDBY(id=known["id"], run=self._run, config=_config(queue, links, partitions))
         try:
-            reply = await self._target.call_unless_full(
-                ops.Call(request, ties=ties) if ties else request
-            )
+            reply = await self._target.call_unless_full(ops.Call(request, ties=ties) if ties else request)
         except InvalidArgument as error:
             if not older_nodes.lacks_field(error, "ties"):
                 raise
             reply = await self._target.call_unless_full(request)
         self.rows[name] = reply["standby"]
 
-    async def report(
-        self, catalog: ops.Catalog, leaving: ops.StandbyStatus | None = None
-    ) -> list[str]:
+    async def report(self, catalog: ops.Catalog, leaving: ops.StandbyStatus | None = None) -> list[str]:
         """Tell the target's nodes which selected queues have no standby, and which standbys are misplaced.
 
         The queue of `leaving` counts as missing whenever it has no standby. Returns the names of the misplaced ones.
@@ -248,9 +223,7 @@ class StandbyQueues:
         split = []
         if any(queue["family"] for queue in chosen):
             own = set(followed)
-            split = [
-                row for row in self._placement_for(catalog).split() if row["queue"]["id"] in own
-            ]
+            split = [row for row in self._placement_for(catalog).split() if row["queue"]["id"] in own]
         await self._reporter.send(
             {
                 "source": catalog["cluster"],
@@ -261,9 +234,7 @@ class StandbyQueues:
         )
         return [row["name"] for row in split if row["state"] in WAITING]
 
-    async def delete_removed(
-        self, catalog: ops.Catalog, dropped: list[ops.CatalogQueue]
-    ) -> dict[str, str]:
+    async def delete_removed(self, catalog: ops.Catalog, dropped: list[ops.CatalogQueue]) -> dict[str, str]:
         """Delete the standbys of deleted queues. Call it once the others have those queues' last dead letters.
 
         The queues in `dropped` were deleted during the last checkpoint, so the others do not have their
@@ -363,8 +334,7 @@ class StandbyQueues:
     def ahead_of(self, catalog: ops.Catalog) -> list[ops.StandbyStatus]:
         """The standbys with partitions that the primary has lost, or created after this catalog."""
         counts = {  # The configuration has the new count while a queue grows.
-            each["id"]: max(len(each["groups"]), each["config"].get("partitions", 1))
-            for each in catalog["queues"]
+            each["id"]: max(len(each["groups"]), each["config"].get("partitions", 1)) for each in catalog["queues"]
         }
         return [
             row

@@ -109,9 +109,7 @@ async def resend(
     return results
 
 
-async def _resend_queue(
-    source: _Side, target: _Side, row: ops.StandbyStatus, result: ResentQueue
-) -> None:
+async def _resend_queue(source: _Side, target: _Side, row: ops.StandbyStatus, result: ResentQueue) -> None:
     partitions = len(source.queue.groups)
     if len(target.queue.groups) < partitions:
         result.problem = (
@@ -138,21 +136,14 @@ class _PartitionResend:
     """Resends the messages of one partition, in their order, to the same partition of the target."""
 
     def __init__(
-        self,
-        source: _Side,
-        target: _Side,
-        partition: int,
-        state: ops.Unsettled,
-        writer: PartitionWriter,
+        self, source: _Side, target: _Side, partition: int, state: ops.Unsettled, writer: PartitionWriter
     ) -> None:
         self._source = source
         self._target = target
         self._partition = partition
         self._writer = writer
         self._history = OptionHistory.read(state, source.queue.config)
-        self._subscriptions = [
-            name for _, name, *_ in state["subscriptions"] if not name.startswith(HOLD_PREFIX)
-        ]
+        self._subscriptions = [name for _, name, *_ in state["subscriptions"] if not name.startswith(HOLD_PREFIX)]
         self._position = writer.first_sequence
         """The source's offset below which nothing is left to send."""
         self._used_ids: set[bytes] = set()
@@ -210,9 +201,7 @@ class _PartitionResend:
             self._position = run.stop
         return sum(len(run) for run, _ in unsent)
 
-    def _columns(
-        self, stored: StoredBatch, batch: Batch, offsets: range, due_times: dict[int, int]
-    ) -> Columns:
+    def _columns(self, stored: StoredBatch, batch: Batch, offsets: range, due_times: dict[int, int]) -> Columns:
         """Return these messages of the batch, with the times at which they are due and expire."""
         config = self._target.queue.config
         part = slice(offsets.start - stored.base_offset, offsets.stop - stored.base_offset)

@@ -141,9 +141,7 @@ class MirrorRun:
         self._target_level = page.get("level", 0)
         # `KEPT_RUN` marks a standby that has messages which its primary has lost. `WAITING` means not promoted.
         changeable = [row for row in rows if row["run"] != KEPT_RUN]
-        ours = [
-            r for r in changeable if r["source"] == catalog["cluster"] and r["state"] in WAITING
-        ]
+        ours = [r for r in changeable if r["source"] == catalog["cluster"] and r["state"] in WAITING]
         shared.selection.add_dead_letter_queues(ours)
         names = {shared.selection.target_name(q["name"]) for q in shared.selection.of(catalog)}
         for row in ours if shared.run else ():
@@ -182,9 +180,7 @@ class MirrorRun:
         # A queue that is placed with others needs their standbys, so it waits for them.
         # Transactions tie the queues of a `family` to each other.
         for is_tied, most in (False, _PARTITIONS_AT_ONCE), (True, 1):
-            some = [
-                q for q in due if bool(q["family"] or q["config"].get("colocate_with")) == is_tied
-            ]
+            some = [q for q in due if bool(q["family"] or q["config"].get("colocate_with")) == is_tied]
             await at_most(most, (self._guarded(q, self._claim(queues, catalog, q)) for q in some))
         self._followed = dict(sorted(self._followed.items()))
         for each in list(self._followed.values()):
@@ -194,9 +190,7 @@ class MirrorRun:
         for queue in chosen:
             self._measure(catalog, queue, queues.row(queue))
 
-    async def _claim(
-        self, queues: StandbyQueues, catalog: ops.Catalog, queue: ops.CatalogQueue
-    ) -> None:
+    async def _claim(self, queues: StandbyQueues, catalog: ops.Catalog, queue: ops.CatalogQueue) -> None:
         known = queues.row(queue)
         if problem := known and self._shared.diverged.get(known["queue"]["id"]):
             raise CannotFollow(problem)
@@ -212,11 +206,7 @@ class MirrorRun:
         progress.missing_creator = None if has_creator else queue.get("creator") or None
 
     async def _configure(
-        self,
-        queues: StandbyQueues,
-        catalog: ops.Catalog,
-        each: _FollowedQueue,
-        clocks: dict[GroupId, int],
+        self, queues: StandbyQueues, catalog: ops.Catalog, each: _FollowedQueue, clocks: dict[GroupId, int]
     ) -> None:
         warning = await queues.configure(catalog, each.source)
         self._progress.queues[each.source["name"]].warning = warning
@@ -225,18 +215,10 @@ class MirrorRun:
             if number == len(each.partitions):
                 each.partitions.append(
                     FollowedPartition(
-                        self._source,
-                        self._target,
-                        each.row,
-                        number,
-                        self._progress,
-                        self._history,
-                        self._space,
+                        self._source, self._target, each.row, number, self._progress, self._history, self._space
                     )
                 )
-            each.partitions[number].located(
-                each.row, group, clocks[group], target_level=self._target_level
-            )
+            each.partitions[number].located(each.row, group, clocks[group], target_level=self._target_level)
 
     async def _guarded(self, queue: ops.CatalogQueue, work: Awaitable[object]) -> None:
         """Leave the queue out for a while if it cannot be followed, and for good if it was deleted."""
@@ -270,9 +252,7 @@ class MirrorRun:
             if row["queue"]["id"] in self._shared.diverged:
                 await self._queues.keep(row)
 
-    def _measure(
-        self, catalog: ops.Catalog, queue: ops.CatalogQueue, row: ops.StandbyStatus | None
-    ) -> None:
+    def _measure(self, catalog: ops.Catalog, queue: ops.CatalogQueue, row: ops.StandbyStatus | None) -> None:
         progress = self._progress.queues[queue["name"]]
         is_copy = row and (row["source"], row["source_queue"]) == (catalog["cluster"], queue["id"])
         copied = dict(enumerate(row["ends"])) if row and is_copy else {}
@@ -282,9 +262,7 @@ class MirrorRun:
         progress.cut_at = row["cut_at"] - self._history.target_clock if row and is_standby else None
         if is_copy and row and row["state"] == "promoted":
             count = "1 message" if progress.messages == 1 else f"{progress.messages:,} messages"
-            progress.problem = (
-                f"it was promoted; the primary has received {count} that the standby has not"
-            )
+            progress.problem = f"it was promoted; the primary has received {count} that the standby has not"
 
     async def _read_revisions(self, catalog: ops.Catalog) -> dict[GroupId, int]:
         """Fetch each partition's change counter and end. Return each group's log time minus monotonic time."""
@@ -297,9 +275,7 @@ class MirrorRun:
                 request = ops.PARTITION_REVISIONS(group=group, partitions=list(map(list, some)))
                 reply: ops.Revisions
                 try:
-                    reply = await self._source.call(
-                        ops.Call[ops.Revisions](request, level=self._target_level)
-                    )
+                    reply = await self._source.call(ops.Call[ops.Revisions](request, level=self._target_level))
                 except InvalidArgument:  # An older node does not know the field.
                     reply = await self._source.call(request)
                 clocks[group] = reply["log_time"] - self._now()
@@ -313,9 +289,7 @@ class MirrorRun:
     def _partitions(self) -> list[tuple[_FollowedQueue, FollowedPartition]]:
         return [(each, one) for each in self._followed.values() for one in each.partitions]
 
-    async def _each(
-        self, work: Callable[[_FollowedQueue, FollowedPartition], Awaitable[object]]
-    ) -> None:
+    async def _each(self, work: Callable[[_FollowedQueue, FollowedPartition], Awaitable[object]]) -> None:
         steps = (
             self._guarded(each.source, work(each, partition))
             for each, partition in self._partitions()
@@ -325,13 +299,10 @@ class MirrorRun:
 
     def _is_unchanged(self) -> bool:
         return self._is_saved and all(
-            one.revision and one.revision == self._revisions[one.key][0]
-            for _, one in self._partitions()
+            one.revision and one.revision == self._revisions[one.key][0] for _, one in self._partitions()
         )
 
-    async def _checkpoint(
-        self, queues: StandbyQueues, catalog: ops.Catalog
-    ) -> tuple[ops.Catalog, int]:
+    async def _checkpoint(self, queues: StandbyQueues, catalog: ops.Catalog) -> tuple[ops.Catalog, int]:
         """Copy, save and commit a generation. Returns its catalog, and the microseconds to wait."""
         while True:
             with suppress(ShortOfSpace):
@@ -394,11 +365,7 @@ class MirrorRun:
         return catalog, self._pause_after_cut(began, size)
 
     async def _follow_cut(
-        self,
-        queues: StandbyQueues,
-        catalog: ops.Catalog,
-        cut: ConsistentCut,
-        taken: list[ops.CatalogQueue],
+        self, queues: StandbyQueues, catalog: ops.Catalog, cut: ConsistentCut, taken: list[ops.CatalogQueue]
     ) -> None:
         """Follow exactly the queues that the cut has. Raises: Busy if another cut is needed."""
         numbers, since = {each["id"] for each in taken}, self._missing_since
@@ -444,9 +411,7 @@ class MirrorRun:
 
     # --- A standby that is short of space -----------------------------------------------------
 
-    async def _checkpoint_if_room(
-        self, queues: StandbyQueues, catalog: ops.Catalog
-    ) -> tuple[ops.Catalog, int]:
+    async def _checkpoint_if_room(self, queues: StandbyQueues, catalog: ops.Catalog) -> tuple[ops.Catalog, int]:
         """Like `_checkpoint`, with only the needed batches. Raises: StorageFull if those do not fit."""
         pause = await self._read_needs(catalog)
         self._space.begin_attempt(sum(one.lacking_bytes() for _, one in self._partitions()))

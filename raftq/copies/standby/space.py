@@ -122,9 +122,7 @@ class StandbySpace:
         self.is_refused = False
         self._deficit_bytes = 0
 
-    async def stored_bytes(
-        self, row: ops.StandbyStatus, partition: int, ranges: Sequence[tuple[int, int]]
-    ) -> int:
+    async def stored_bytes(self, row: ops.StandbyStatus, partition: int, ranges: Sequence[tuple[int, int]]) -> int:
         """The size of a standby partition's batches within these ranges. Raises: RaftqError."""
         total = 0
         # A node before release 0.9.0 cannot tell, and a standby that is being deleted has nothing to give up.

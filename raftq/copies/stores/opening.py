@@ -24,9 +24,7 @@ def open_s3(url: str) -> S3Store:
     """
     for variable, mode in ignored_encryption(os.environ).items():
         _log.warning(
-            "%s is ignored, so the bucket decides on encryption; set AWS_SERVER_SIDE_ENCRYPTION=%s",
-            variable,
-            mode,
+            "%s is ignored, so the bucket decides on encryption; set AWS_SERVER_SIDE_ENCRYPTION=%s", variable, mode
         )
     settings = read_settings(url, os.environ)
     if not settings.endpoint and (doubt := doubt_about_aws(os.environ)):

@@ -50,9 +50,7 @@ class Bucket:
     def _list(self, prefix: str, options: Mapping[str, str]) -> ListingPage:
         # Without the encoding, one foreign key with a control character makes the XML invalid.
         query = {"list-type": "2", "prefix": prefix, "encoding-type": "url", **options}
-        return self._send(
-            S3Request("GET", query=query), lambda reply: replies.page_of(reply, prefix)
-        )
+        return self._send(S3Request("GET", query=query), lambda reply: replies.page_of(reply, prefix))
 
     def get(self, key: str) -> bytes:
         request = S3Request("GET", key, headers=self._settings.customer_key_headers)
@@ -99,12 +97,7 @@ class Bucket:
         return self._send(request, replies.etag_of)
 
     def complete_upload(
-        self,
-        key: str,
-        upload_id: str,
-        etags: Sequence[str],
-        size: int,
-        condition: Mapping[str, str],
+        self, key: str, upload_id: str, etags: Sequence[str], size: int, condition: Mapping[str, str]
     ) -> None:
         parts = "".join(
             f"<Part><PartNumber>{number}</PartNumber><ETag>{escape(etag, quote=False)}</ETag></Part>"

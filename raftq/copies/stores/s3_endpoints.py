@@ -29,10 +29,7 @@ class AwsEndpoints(NamedTuple):
         unresolved = import_botocore("exceptions").EndpointProviderError
         try:
             endpoint = _rules(service).resolve_endpoint(
-                Region=self.region,
-                UseFIPS=self.uses_fips,
-                UseDualStack=self.uses_dual_stack,
-                **parameters,
+                Region=self.region, UseFIPS=self.uses_fips, UseDualStack=self.uses_dual_stack, **parameters
             )
         except unresolved as error:
             raise InvalidArgument(
@@ -47,9 +44,7 @@ def import_botocore(module: str) -> Any:
     try:
         return import_module(f"botocore.{module}")
     except ImportError as error:
-        raise NotInstalled(
-            "s3:// needs the package botocore: pip install '.[s3]' in a checkout"
-        ) from error
+        raise NotInstalled("s3:// needs the package botocore: pip install '.[s3]' in a checkout") from error
 
 
 @cache

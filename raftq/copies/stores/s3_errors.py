@@ -188,9 +188,7 @@ def named_region(headers: Mapping[str, str], body: bytes) -> str:
     return next((name for name in names if re.fullmatch(r"[\w-]{1,32}", name, re.ASCII)), "")
 
 
-def refusal(
-    method: str, reply: ErrorReply, settings: S3Settings, bucket_region: str
-) -> RequestError:
+def refusal(method: str, reply: ErrorReply, settings: S3Settings, bucket_region: str) -> RequestError:
     status, code = reply.status, reply.code
     if code:
         kind, advice = _meaning(status, code, reply.message)

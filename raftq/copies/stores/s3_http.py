@@ -18,15 +18,7 @@ from urllib.parse import quote, urlencode, urljoin, urlsplit
 from raftq.base.limits import KIB
 from raftq.base.redaction import printable
 from raftq.copies.stores.s3_endpoints import import_botocore
-from raftq.copies.stores.s3_errors import (
-    EXPIRED,
-    WRONG_REGION,
-    RequestError,
-    named_region,
-    read_error,
-    refusal,
-    stall,
-)
+from raftq.copies.stores.s3_errors import EXPIRED, WRONG_REGION, RequestError, named_region, read_error, refusal, stall
 from raftq.copies.stores.s3_pools import ConnectionPools
 from raftq.copies.stores.s3_roles import S3Credentials
 from raftq.copies.stores.s3_settings import DEFAULT_REGION, S3Settings
@@ -37,9 +29,7 @@ _REDIRECTS: Final = frozenset({301, 302, 303, 307, 308})
 _REDIRECTS_MAX: Final = 5
 _BYTES_PER_SECOND_MIN: Final = 32 * KIB
 """For all of a store's transfers together. A slower server counts as stalled."""
-_ERROR_OR_PAGE: Final = re.compile(
-    rb"\s*(<\?xml[^>]*>\s*)?<(Error|!doctype|html|head|body|h1)\b", re.IGNORECASE
-)
+_ERROR_OR_PAGE: Final = re.compile(rb"\s*(<\?xml[^>]*>\s*)?<(Error|!doctype|html|head|body|h1)\b", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -107,11 +97,7 @@ class S3Connections:
         secrets = (keys.secret_key, keys.token, self._settings.customer_key)
         failure = read_error(reply.status, reply.body, secrets)
         region = named_region(reply.headers, reply.body)
-        if (
-            settings.is_region_tentative
-            and failure.code in WRONG_REGION
-            and region == DEFAULT_REGION
-        ):
+        if settings.is_region_tentative and failure.code in WRONG_REGION and region == DEFAULT_REGION:
             corrected = settings.in_default_region()
             self._bucket_url = corrected.bucket_url
             self._settings = corrected
@@ -208,10 +194,7 @@ class S3Connections:
             return stall(self._settings)
         # What a server sent in place of HTTP may repeat the request's credentials.
         reason = str(cause) if isinstance(cause, OSError) else type(cause).__name__
-        return RequestError(
-            ConnectionFailed,
-            f"the connection to {self._settings.server} failed: {printable(reason)}",
-        )
+        return RequestError(ConnectionFailed, f"the connection to {self._settings.server} failed: {printable(reason)}")
 
     def _seconds_for(self, size: int) -> float:
         """The limit for transferring `size` bytes, on a link that is shared with the other requests."""

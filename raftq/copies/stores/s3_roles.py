@@ -79,10 +79,7 @@ class S3Credentials:
             return self._settings
         keys = self.current()
         return replace(
-            self._settings,
-            access_key=keys.access_key,
-            secret_key=keys.secret_key,
-            session_token=keys.token or "",
+            self._settings, access_key=keys.access_key, secret_key=keys.secret_key, session_token=keys.token or ""
         )
 
     def _fetch(self) -> Any:
@@ -124,9 +121,7 @@ def _is_lasting(error: Exception) -> bool:
 
 
 def _no_role(kind: type[RaftqError], reason: str) -> RequestError:
-    return RequestError(
-        kind, f"cannot get the credentials of this machine's role: {printable(reason)}"
-    )
+    return RequestError(kind, f"cannot get the credentials of this machine's role: {printable(reason)}")
 
 
 def _source(settings: S3Settings, pools: ConnectionPools) -> Any:
@@ -166,9 +161,7 @@ def _of_instance(settings: S3Settings, variables: dict[str, str]) -> Any:
     return import_module("botocore.credentials").InstanceMetadataProvider(fetcher).load()
 
 
-def _assume_role(
-    settings: S3Settings, pools: ConnectionPools, variables: dict[str, str]
-) -> dict[str, str]:
+def _assume_role(settings: S3Settings, pools: ConnectionPools, variables: dict[str, str]) -> dict[str, str]:
     """Exchange the web identity for credentials.
 
     botocore's own client would ignore the system's authorities and raftq's timeout, and would fail

@@ -27,9 +27,7 @@ _ENDPOINTS: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", _PROFILE_ENDPOIN
 _IGNORE_ENDPOINT: Final = "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS"
 _METADATA_ENDPOINTS: Final = ("AWS_EC2_METADATA_SERVICE_ENDPOINT", "AWS_METADATA_ENDPOINT")
 _ENCRYPTION: Final = "x-amz-server-side-encryption"
-_CONDITIONAL_HOST: Final = re.compile(
-    r"(.+\.)?s3\.[\w.-]*amazonaws\.com|.+\.r2\.cloudflarestorage\.com"
-)
+_CONDITIONAL_HOST: Final = re.compile(r"(.+\.)?s3\.[\w.-]*amazonaws\.com|.+\.r2\.cloudflarestorage\.com")
 _BUCKET: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,254}")
 
 
@@ -228,9 +226,7 @@ def _location(url: str) -> tuple[str, str]:
         )
     parts = prefix.removesuffix("/").split("/") if prefix else []
     if any(part in {"", ".", ".."} or "\\" in part or not part.isprintable() for part in parts):
-        raise InvalidArgument(
-            "an S3 prefix cannot have control characters, backslashes, '//', '.' or '..'"
-        )
+        raise InvalidArgument("an S3 prefix cannot have control characters, backslashes, '//', '.' or '..'")
     return bucket, "".join(f"{part}/" for part in parts)
 
 
@@ -239,9 +235,7 @@ def _endpoint(variables: Mapping[str, str], *names: str) -> str:
     for name in names:
         if name in variables:
             if not _is_endpoint(text := variables[name].rstrip("/")):
-                raise InvalidArgument(
-                    f"{name} must be https://HOST[:PORT] or http://HOST[:PORT]; unset it for AWS"
-                )
+                raise InvalidArgument(f"{name} must be https://HOST[:PORT] or http://HOST[:PORT]; unset it for AWS")
             return text
     return ""
 

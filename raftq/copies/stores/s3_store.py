@@ -130,9 +130,7 @@ class S3Store:
                 return get()
             except RequestError as error:
                 if error.is_missing:
-                    raise FileNotFoundError(
-                        f"cannot read {self}/{name}: it does not exist"
-                    ) from None
+                    raise FileNotFoundError(f"cannot read {self}/{name}: it does not exist") from None
                 raise
 
         return self._request("read", name, partial(self._retried, get_existing))
@@ -299,11 +297,7 @@ class S3Store:
             raise error.explained(verb, f"{self}/{name}") from None
 
     def _retried(
-        self,
-        attempt: Callable[[], Result],
-        *,
-        uploading: str = "",
-        unless: frozenset[str] = frozenset(),
+        self, attempt: Callable[[], Result], *, uploading: str = "", unless: frozenset[str] = frozenset()
     ) -> Result:
         """Repeat an attempt after a transient failure, and once after a stall.
 

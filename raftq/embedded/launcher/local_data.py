@@ -69,9 +69,7 @@ def members(directory: Path) -> dict[str, Address]:
 
 
 def _identity(path: Path) -> dict[str, Any]:
-    fields: dict[str, Any] = cbor2.loads(
-        small_file.decode(small_file.corrected(path.read_bytes()), str(path))
-    )
+    fields: dict[str, Any] = cbor2.loads(small_file.decode(small_file.corrected(path.read_bytes()), str(path)))
     return fields
 
 

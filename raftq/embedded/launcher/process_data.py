@@ -69,9 +69,7 @@ def retire_surplus(data: Path, name: str, count: int) -> None:
 
 def _too_few_text(data: Path, name: str, members: list[int], count: int) -> str:
     names = [process_name(name, number) for number in members]
-    commands = " && ".join(
-        raftq_command("cluster remove", each, options=["--wait"]) for each in names
-    )
+    commands = " && ".join(raftq_command("cluster remove", each, options=["--wait"]) for each in names)
     return (
         f"{data} also holds {', '.join(names)}, which the cluster still counts on; start this node with "
         f"--processes {members[-1]}. To go down to {count}, then run this, and restart it: {commands}"

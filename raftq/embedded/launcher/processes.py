@@ -85,9 +85,7 @@ class Processes:
         self._port = port
         self._groups = groups
         self._log_level = log_level
-        self._erasure_options = (
-            [] if erase_within is None else ["--erase-within", str(erase_within)]
-        )
+        self._erasure_options = [] if erase_within is None else ["--erase-within", str(erase_within)]
         self._running: dict[str, subprocess.Popen[bytes]] = {}
         self._listening: set[str] = set()
         self._log_begin: dict[str, int] = {}
@@ -131,15 +129,12 @@ class Processes:
             found = await free_addresses(RealNetwork(), RealEntropy(), 3 * count + len(taken))
             free = [address for address in found if address not in taken][: 3 * count]
             rows = [free[:count], free[count : 2 * count], free[2 * count :]]
-        rows[1] = [
-            members.get(name, address) for name, address in zip(self.names, rows[1], strict=True)
-        ]
+        rows[1] = [members.get(name, address) for name, address in zip(self.names, rows[1], strict=True)]
         self._check_no_overlap({*rows[0], *rows[2]} & set(members.values()))
         self._check_ports([address for row in rows for address in row], peers=bool(members))
         texts = [[format_address(address) for address in row] for row in rows]
         self.addresses = {
-            name: NodeAddresses(*columns)
-            for name, columns in zip(self.names, zip(*texts, strict=True), strict=True)
+            name: NodeAddresses(*columns) for name, columns in zip(self.names, zip(*texts, strict=True), strict=True)
         }
 
     def _check_no_overlap(self, addresses: set[Address]) -> None:
@@ -218,9 +213,7 @@ class Processes:
         members = members or [f"n{number}" for number in range(1, int(present[-1][1:]) + 1)]
         cluster = f"{self.data} holds a cluster of the nodes {', '.join(members)}"
         if members != list(self.names):
-            raise InvalidArgument(
-                f"{cluster}; start it with --nodes {len(members)}, or use another directory"
-            )
+            raise InvalidArgument(f"{cluster}; start it with --nodes {len(members)}, or use another directory")
         missing = [name for name in members if name not in present]
         if found.superseded:
             names = ", ".join(found.superseded)
@@ -241,9 +234,7 @@ class Processes:
         """Start a node, or start it again after it was killed or stopped. Returns at once."""
         assert not self.is_running(name), f"{name} is running"
         own = {
-            key: value
-            for key, value in os.environ.items()
-            if key == "RAFTQ_EVENT_LOOP" or not key.startswith("RAFTQ_")
+            key: value for key, value in os.environ.items() if key == "RAFTQ_EVENT_LOOP" or not key.startswith("RAFTQ_")
         }
         if self._admin_password:
             own["RAFTQ_ADMIN_PASSWORD"] = self._admin_password
@@ -378,8 +369,7 @@ class Processes:
             if passed >= seconds:
                 name, reasons = next(iter(missing.items()))
                 raise NoQuorum(
-                    f"{name} was not ready within {seconds:g} s: {'; '.join(reasons)}; "
-                    f"see {self.log_path(name)}",
+                    f"{name} was not ready within {seconds:g} s: {'; '.join(reasons)}; see {self.log_path(name)}",
                     outcome="not_applied",
                 )
             await asyncio.sleep(_POLL_SECONDS)

@@ -163,9 +163,7 @@ class Supervisor:
             if loop.time() - started_at >= STABLE_SECONDS:
                 pauses = RESTART_SECONDS.pauses()
             pause = next(pauses)
-            _log.error(
-                "process exited; restarting it", process=child.name, status=status, seconds=pause
-            )
+            _log.error("process exited; restarting it", process=child.name, status=status, seconds=pause)
             await self._sleep(pause)
         self._children.remove(child)
         self._report_if_ready()
@@ -173,9 +171,7 @@ class Supervisor:
 
     def _report_if_ready(self) -> None:
         is_listening = any(each.listening for each in self._children)
-        has_settled = all(
-            each.listening or each.has_failed or each.has_to_join for each in self._children
-        )
+        has_settled = all(each.listening or each.has_failed or each.has_to_join for each in self._children)
         if is_listening and has_settled:
             self._service.ready()
 

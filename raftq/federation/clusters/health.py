@@ -200,8 +200,7 @@ async def _status(registry: Registry, name: str, *, is_brief: bool = False) -> C
         nodes=running,
         queues=len(queues),
         messages=sum(
-            max((each.depth + each.dead for each in queue.subscriptions.values()), default=0)
-            for queue in queues
+            max((each.depth + each.dead for each in queue.subscriptions.values()), default=0) for queue in queues
         ),
         backlog_bytes=backlog,
         publish_rate=round(rate, 1),
@@ -213,9 +212,7 @@ async def least_utilized(registry: Registry, avoid: Iterable[str] = ()) -> str:
     """Return the best cluster for a new queue. Those in `avoid` are the last resort."""
     names = [name for name, each in (await registry.list_clusters()).items() if not each.draining]
     if not names:
-        raise InvalidArgument(
-            "no cluster accepts queues; add one with `raftq federation add NAME CLUSTER_URL`"
-        )
+        raise InvalidArgument("no cluster accepts queues; add one with `raftq federation add NAME CLUSTER_URL`")
     rows = await asyncio.gather(*(_status(registry, name, is_brief=True) for name in names))
     avoided = list(avoid)
     working = [row for row in rows if row.error is None]

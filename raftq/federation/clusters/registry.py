@@ -18,13 +18,7 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from raftq.base.placement.federation import (
-    ClusterRecord,
-    Destination,
-    Layout,
-    QueueRecord,
-    unknown_cluster,
-)
+from raftq.base.placement.federation import ClusterRecord, Destination, Layout, QueueRecord, unknown_cluster
 from raftq.base.placement.shards import ShardMap
 from raftq.base.redaction import printable
 from raftq.base.single_flight import SingleFlight
@@ -131,9 +125,7 @@ class Registry:
 
     def after_fork(self) -> Self:
         """A registry for a forked child, with the same logins and layouts and new connections."""
-        new = type(self)(
-            self._url, self._home_options, self._overrides, self._kind, self._wrap_settler
-        )
+        new = type(self)(self._url, self._home_options, self._overrides, self._kind, self._wrap_settler)
         new.resources.router.cluster = self.resources.router.cluster
         queues = {name: (row, self._checked_at(name)) for name, (row, _) in self._queues.items()}
         new.clusters, new._queues = dict(self.clusters), queues  # noqa: SLF001
@@ -177,9 +169,7 @@ class Registry:
         record = self.cluster(name)
         if name not in self._members:
             options = self.options_for(name, record.url)
-            self._members[name] = MemberClient(
-                record, self._kind, self._wrap_settler, options, self.member_at
-            )
+            self._members[name] = MemberClient(record, self._kind, self._wrap_settler, options, self.member_at)
             self._members[name].keep_open = self.keep_open
         return self._members[name]
 
@@ -263,9 +253,7 @@ class Registry:
     def _learn_clusters(self, reply: ops.Registry) -> list[QueueRecord]:
         """Cache a response's clusters and shard map, and return its queues."""
         if self.shards and "map" in reply and reply["map"]["home"] != self.shards.home:
-            raise ClusterMismatch(
-                "a former shard now belongs to another federation; use another URL"
-            )
+            raise ClusterMismatch("a former shard now belongs to another federation; use another URL")
         for cluster in msgspec.convert(reply["clusters"], list[ClusterRecord]):
             self.learn_cluster(cluster)
         if "map" in reply and self._routes.learn(reply["map"]):
@@ -313,9 +301,7 @@ class Registry:
             raise unknown_cluster(name, clusters)
         return clusters[name]
 
-    async def list_queues(
-        self, *, first_page: bool = False, seconds: float = 0
-    ) -> list[QueueRecord]:
+    async def list_queues(self, *, first_page: bool = False, seconds: float = 0) -> list[QueueRecord]:
         """List the federated queues. `seconds` replaces the timeout for each page.
 
         Raises: Busy if a shard is unreachable.
@@ -360,9 +346,7 @@ class Registry:
         read, cursor = self._queues[name][1], self._cursors.get(self._routes.owner(name))
         return max(read, cursor.checked_at(name)) if cursor else read
 
-    async def _keep_fresh(
-        self, name: str, key: str, refresh: Callable[[str, str], Coroutine[Any, Any, None]]
-    ) -> None:
+    async def _keep_fresh(self, name: str, key: str, refresh: Callable[[str, str], Coroutine[Any, Any, None]]) -> None:
         """Start the task `key` if the record is due, and wait briefly for it if the record is stale."""
         if name in self._queues and (age := self.now() - self._checked_at(name)) > REFRESH_SECONDS:
             if key not in self._refreshing or self._refreshing[key][0].cancelled():
@@ -455,9 +439,7 @@ class Registry:
 
     async def write(self, name: str, revision: int, layout: Layout | None) -> int:
         """Store a layout by compare-and-swap, and return the new revision. Raises: Busy after a conflict."""
-        request = ops.PUT_FEDERATION_QUEUE(
-            name=name, revision=revision, layout=msgspec.to_builtins(layout)
-        )
+        request = ops.PUT_FEDERATION_QUEUE(name=name, revision=revision, layout=msgspec.to_builtins(layout))
         new = (await self._call(request))["revision"]
         if new is None:
             raise Busy(f"another client changed queue {name!r} meanwhile; check it and retry")
@@ -478,9 +460,7 @@ class Registry:
             try:
                 await member.run(write_notes(home, member, name, layout, is_new=is_new))
             except RaftqError as error:
-                log.info(
-                    "%r has not noted the layout of %r: %s", member.name, name, printable(error)
-                )
+                log.info("%r has not noted the layout of %r: %s", member.name, name, printable(error))
 
         await together(note_on(self.member(each)) for each in layout.parts)
 
@@ -500,6 +480,5 @@ class Registry:
         tasks = [task for task, _ in self._refreshing.values()] + list(self._watches.values())
         await cancel_all(tasks)
         await asyncio.gather(
-            *(each.shut_down(flush=flush, goodbye=goodbye) for each in self._members.values()),
-            *self._replaced.values(),
+            *(each.shut_down(flush=flush, goodbye=goodbye) for each in self._members.values()), *self._replaced.values()
         )

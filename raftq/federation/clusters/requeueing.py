@@ -72,7 +72,5 @@ async def _attempt(member: MemberClient, name: str, queue: QueueId, *, goodbye: 
     ]  # fmt: skip
     if info.id != number:
         return await holder.moved_to(name, number) is None
-    replies = await together(
-        holder.run(holder.call_group(each, holder.allow(_SECONDS_MAX))) for each in requests
-    )
+    replies = await together(holder.run(holder.call_group(each, holder.allow(_SECONDS_MAX))) for each in requests)
     return sum(each["partitions"] for each in replies) >= len(info.groups)

@@ -66,10 +66,7 @@ class ShardRoutes:
         return sorted(alive, key=lambda each: max(self._avoided_until.get(each, 0), now))
 
     async def call(
-        self,
-        request: ops.Call[ops.Reply],
-        client_of: Callable[[str], ClusterClient],
-        seconds: float,
+        self, request: ops.Call[ops.Reply], client_of: Callable[[str], ClusterClient], seconds: float
     ) -> ops.Reply:
         """Send the request to the owner of its `name`, and after a failure to the other clusters in turn.
 

@@ -12,21 +12,14 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, cast
 
-from raftq.base.placement.federation import (
-    MAX_CLUSTERS,
-    Layout,
-    Preference,
-    note_cursors,
-    note_seal,
-)
+from raftq.base.placement.federation import MAX_CLUSTERS, Layout, Preference, note_cursors, note_seal
 from raftq.base.reserved_names import LAYOUT_CURSOR_PREFIX
 from raftq.base.wire import operations as ops
 from raftq.errors import AccessDenied
 from raftq.federation.member import MemberClient
 
 _NOTE: Final = re.compile(
-    LAYOUT_CURSOR_PREFIX
-    + r"([0-9]{1,3}|none)-of-([1-9][0-9]{0,2})-(order|availability)-([0-9a-f]{16})"
+    LAYOUT_CURSOR_PREFIX + r"([0-9]{1,3}|none)-of-([1-9][0-9]{0,2})-(order|availability)-([0-9a-f]{16})"
 )
 
 
@@ -41,9 +34,7 @@ class SlotMarker(NamedTuple):
     prefer: Preference
 
 
-async def write_notes(
-    home: str, member: MemberClient, name: str, layout: Layout, *, is_new: bool
-) -> None:
+async def write_notes(home: str, member: MemberClient, name: str, layout: Layout, *, is_new: bool) -> None:
     """Bring the markers of the member's part up to date. `home` is the id of the home cluster."""
     wanted = set(note_cursors(home, member.record, layout))
     try:
@@ -58,15 +49,11 @@ async def write_notes(
         await member.call(ops.DROP_CURSOR(name=name, cursor=cursor))
 
 
-def read_notes(
-    home: str, member: MemberClient, part: int, cursors: Iterable[str]
-) -> list[SlotMarker]:
+def read_notes(home: str, member: MemberClient, part: int, cursors: Iterable[str]) -> list[SlotMarker]:
     """Return the markers among a queue's cursors that were written for this very queue."""
     seal = note_seal(home, member.record, part)
     notes = (
-        SlotMarker(
-            None if each[1] == "none" else int(each[1]), int(each[2]), cast("Preference", each[3])
-        )
+        SlotMarker(None if each[1] == "none" else int(each[1]), int(each[2]), cast("Preference", each[3]))
         for each in map(_NOTE.fullmatch, sorted(cursors))
         if each and each[4] == seal
     )

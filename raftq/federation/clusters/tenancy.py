@@ -47,9 +47,7 @@ async def check_quotas(source: MemberClient, target: MemberClient, name: str) ->
             )
 
 
-async def create_part(
-    source: MemberClient, target: MemberClient, name: str, options: Mapping[str, Any]
-) -> QueueId:
+async def create_part(source: MemberClient, target: MemberClient, name: str, options: Mapping[str, Any]) -> QueueId:
     """Create the queue on `target`, in the name of its creator on `source` if possible."""
     creator = (await source.get_queue(name)).creator
     if creator and creator != (await target.whoami()).name:

@@ -49,11 +49,7 @@ class DuplicateFinder:
         """For guessing: the log time at which each id within the window was first used, oldest first."""
 
     async def among(
-        self,
-        batches: Sequence[StoredBatch],
-        offsets: range,
-        history: OptionHistory,
-        removed: OffsetSet = NO_OFFSETS,
+        self, batches: Sequence[StoredBatch], offsets: range, history: OptionHistory, removed: OffsetSet = NO_OFFSETS
     ) -> set[int]:
         """Return those of `offsets` in these batches that are duplicates, and not `removed`."""
         with_ids = list(_dedup_ids(batches, offsets, removed))
@@ -68,9 +64,7 @@ class DuplicateFinder:
         last_page = records.pages[-1]
         if last_page.get("recorded_from") is None:
             # A node of release 0.2.0 does not say where its list is complete, so that is inferred.
-            forgotten = compat.forgotten_discards(
-                last_page, self.holds, drops=self._drops_on_overflow
-            )
+            forgotten = compat.forgotten_discards(last_page, self.holds, drops=self._drops_on_overflow)
             records.recorded_from = forgotten.start
 
         recorded = records.duplicates_within(start, stop)
@@ -106,9 +100,7 @@ class DuplicateFinder:
         return False
 
 
-def _dedup_ids(
-    batches: Sequence[StoredBatch], offsets: range, removed: OffsetSet
-) -> Iterator[_BatchIds]:
+def _dedup_ids(batches: Sequence[StoredBatch], offsets: range, removed: OffsetSet) -> Iterator[_BatchIds]:
     """Yield the ids of each batch that has any among `offsets`."""
     for stored in batches:
         if not read_header(stored.data).flags & DEDUP:

@@ -18,10 +18,7 @@ class PagedRanges:
     """
 
     def __init__(
-        self,
-        listed: Callable[[Any], Sequence[Sequence[int]]],
-        start: int = 0,
-        stop: int | None = None,
+        self, listed: Callable[[Any], Sequence[Sequence[int]]], start: int = 0, stop: int | None = None
     ) -> None:
         self.ranges: list[range] = []
         self.pages: list[Any] = []
@@ -38,7 +35,5 @@ class PagedRanges:
         stop = self._stop = page["end"] if self._stop is None else self._stop
         listed = self._listed(page)
         self.pages.append(page)
-        self.ranges += [
-            range(low, min(high, stop)) for low, high in listed if low < min(high, stop)
-        ]
+        self.ranges += [range(low, min(high, stop)) for low, high in listed if low < min(high, stop)]
         self._start = max((high for _, high in listed), default=stop)

@@ -54,14 +54,7 @@ LONG_AGO: Final = DELAY_MICROS_MAX + 1
 class RepublishingCopy:
     """Copies one partition. `position` is the next source offset. After an error, make a new one."""
 
-    def __init__(
-        self,
-        source: Side,
-        target: Side,
-        partition: int,
-        name: str,
-        on_copied: Callable[[int], None],
-    ) -> None:
+    def __init__(self, source: Side, target: Side, partition: int, name: str, on_copied: Callable[[int], None]) -> None:
         self._source, self._from = source
         self._target, self.target_queue = target
         self._name = name
@@ -100,9 +93,7 @@ class RepublishingCopy:
     async def open(self, first: "RepublishingCopy | None" = None) -> Self:
         """Fence an earlier copier, unless `first`, the copy of partition 0, has been fenced itself."""
         deciding = None if first is None else first._writer  # noqa: SLF001
-        self._writer = await self._target.writer(
-            self.target_queue, self.partition, self._name, first=deciding
-        )
+        self._writer = await self._target.writer(self.target_queue, self.partition, self._name, first=deciding)
         self.position = self._writer.first_sequence
         return self
 
@@ -140,9 +131,7 @@ class RepublishingCopy:
     async def _note_duplicates(self, stretch: Stretch) -> Stretch:
         """Find a fetched range's duplicates at once, because the source forgets those that it removes."""
         self._fetched_duplicates.append(
-            await self.duplicates.among(
-                stretch.batches, stretch.offsets, self.history, stretch.removed
-            )
+            await self.duplicates.among(stretch.batches, stretch.offsets, self.history, stretch.removed)
         )
         return stretch
 
@@ -161,9 +150,7 @@ class RepublishingCopy:
         has_delays = any(map(self._has_delays, batches))
         if has_delays or self._cancellations.may_be_ready:
             end = batches[-1].base_offset + read_header(batches[-1].data).count
-            await self._cancellations.find(
-                self.position, min(end, offsets.stop), may_be_scheduled=has_delays
-            )
+            await self._cancellations.find(self.position, min(end, offsets.stop), may_be_scheduled=has_delays)
         if self._from.config.get("retain") == "log":
             batches = list(rejoined(batches, self.history))  # Rebuilds batches that were split.
         for stored in batches:
@@ -257,9 +244,7 @@ class RepublishingCopy:
 
     async def _first_copies(self, span: range) -> Sequence[tuple[int, range]]:
         """The first few copied batches in `span`, each as its offset and its source offsets."""
-        async with aclosing(
-            self._target.raw_batches(self.target_queue, self.partition, span)
-        ) as responses:
+        async with aclosing(self._target.raw_batches(self.target_queue, self.partition, span)) as responses:
             async for response in responses:
                 if copies := [
                     (stored.base_offset, range(header.sequence, header.sequence + header.count))
@@ -275,9 +260,7 @@ class RepublishingCopy:
             f"{self.partition} were removed before they were copied"
         )
 
-    async def _write(
-        self, stored: StoredBatch, batch: Batch, offsets: range, duplicates: set[int]
-    ) -> None:
+    async def _write(self, stored: StoredBatch, batch: Batch, offsets: range, duplicates: set[int]) -> None:
         """Copy the batch's messages at `offsets`, and declare any gap between `position` and them."""
         config = self.target_queue.config
         options = self.history.at(stored.base_offset)
@@ -317,9 +300,7 @@ class RepublishingCopy:
         if not (cancelled or usual):
             return columns
         dues = enumerate(columns.due or [0] * len(columns.bodies), self.position)
-        return columns._replace(
-            due=[DELAY_MICROS_MAX if at in cancelled else due or usual for at, due in dues]
-        )
+        return columns._replace(due=[DELAY_MICROS_MAX if at in cancelled else due or usual for at, due in dues])
 
     def _new_ids(self, ids: list[bytes]) -> list[bytes | None] | None:
         """Return the dedup ids to copy.
@@ -343,9 +324,7 @@ def copied_columns(batch: Batch, appended: int, options: PublishOptions, part: s
     return Columns(
         batch.bodies(start, stop),
         batch.keys(start, stop) if flags & KEYS else None,
-        EncodedHeaders(map(encode_headers, batch.headers(start, stop)))
-        if flags & HEADERS
-        else None,
+        EncodedHeaders(map(encode_headers, batch.headers(start, stop))) if flags & HEADERS else None,
         list(batch.times[part]),
         list(batch.priorities[part]),
         None,

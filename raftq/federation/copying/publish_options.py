@@ -29,8 +29,7 @@ class PublishOptions(NamedTuple):
         lifetimes = [each.message_ttl_us for each in every]
         return self._replace(
             message_ttl_us=max(lifetimes) if all(lifetimes) else 0,
-            dedup_window_us=self.dedup_window_us
-            or max((each.dedup_window_us for each in others), default=0),
+            dedup_window_us=self.dedup_window_us or max((each.dedup_window_us for each in others), default=0),
             max_message_bytes=max(each.max_message_bytes for each in every),
         )
 
@@ -72,10 +71,7 @@ class OptionHistory(NamedTuple):
             return cls(PublishOptions.of(config), [(page["end"], None)])
         return cls(
             PublishOptions(*page["options"]),
-            [
-                (stop, PublishOptions(*each) if each else None)
-                for stop, each in page["earlier_options"]
-            ],
+            [(stop, PublishOptions(*each) if each else None) for stop, each in page["earlier_options"]],
             page["lead"],
         )
 

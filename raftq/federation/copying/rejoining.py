@@ -9,16 +9,7 @@ against its `retain_bytes`, and expire messages that the source retains.
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from raftq.base.batch import (
-    DEDUP,
-    HEADERS,
-    KEYS,
-    Batch,
-    EncodedHeaders,
-    encode,
-    encode_headers,
-    read_header,
-)
+from raftq.base.batch import DEDUP, HEADERS, KEYS, Batch, EncodedHeaders, encode, encode_headers, read_header
 from raftq.base.limits import MIB
 from raftq.client.partitions import StoredBatch
 from raftq.federation.copying.publish_options import OptionHistory

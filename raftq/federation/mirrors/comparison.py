@@ -57,9 +57,7 @@ class _Undelivered(NamedTuple):
     """An unreceived copy below this offset may have been acknowledged."""
 
 
-def _ending_of(
-    copy: _ComparedMessage, undelivered: _Undelivered, folded_below: int
-) -> tuple[bool, bool]:
+def _ending_of(copy: _ComparedMessage, undelivered: _Undelivered, folded_below: int) -> tuple[bool, bool]:
     """For a copy that should be withdrawn, return whether no consumer gets it, and whether that is only assumed."""
     if copy.offset < folded_below:
         return True, True
@@ -75,10 +73,7 @@ def _joined(runs: list[CopiedRun], run: CopiedRun) -> CopiedRun:
     if last.source.stop != run.source.start or last.target.stop != run.target.start:
         return run
     runs.pop()
-    return CopiedRun(
-        source=range(last.source.start, run.source.stop),
-        target=range(last.target.start, run.target.stop),
-    )
+    return CopiedRun(source=range(last.source.start, run.source.stop), target=range(last.target.start, run.target.stop))
 
 
 def _messages(stored: StoredBatch, history: OptionHistory) -> Iterator[_ComparedMessage]:
@@ -139,9 +134,7 @@ class MirrorComparison:
         found, runs = Counter[str](), list[CopiedRun]()
         page = await partition_state(self._target, self._copy.name, self._partition)
         history = OptionHistory.read(page, self._copy.config)
-        async with aclosing(
-            self._target.stretches(self._copy, self._partition, offsets)
-        ) as stretches:
+        async with aclosing(self._target.stretches(self._copy, self._partition, offsets)) as stretches:
             async for stretch in stretches:  # A range of offsets, with its batches and deletions.
                 copies: dict[int, _ComparedMessage] = {}
                 for stored in stretch.batches:
@@ -164,9 +157,7 @@ class MirrorComparison:
                     found += await self._look_up(copies, ended, page.get("folded_below", 0))
         return found, runs
 
-    async def _undelivered(
-        self, copies: dict[int, _ComparedMessage], *, is_reported: bool
-    ) -> _Undelivered:
+    async def _undelivered(self, copies: dict[int, _ComparedMessage], *, is_reported: bool) -> _Undelivered:
         offsets = [each.offset for each in copies.values()]
         start, stop = min(offsets), max(offsets) + 1
         if not is_reported:
@@ -224,23 +215,15 @@ class MirrorComparison:
                         elif is_withdrawn and not has_ended:
                             has_ended, is_assumed = _ending_of(copy, undelivered, folded_below)
                         states = {"is_withdrawn": is_withdrawn, "has_ended": has_ended}
-                        can_follow = (
-                            cancellations.may_be_ready and original.offset in cancellations.pending
-                        )
+                        can_follow = cancellations.may_be_ready and original.offset in cancellations.pending
                         finding = self._finding(original, copy, can_follow=can_follow, **states)
-                        if (
-                            copy.offset in undelivered.uncertain
-                            and original.content == copy.content
-                        ):
+                        if copy.offset in undelivered.uncertain and original.content == copy.content:
                             finding = "unverified"
                         found["unverified" if is_assumed and finding == "matched" else finding] += 1
         if copies:
             end = (await source.bounds(queue))[partition].stop
             skipped = await source.skipped(queue, partition)
-            found.update(
-                "unverified" if offset < end and offset not in skipped else "foreign"
-                for offset in copies
-            )
+            found.update("unverified" if offset < end and offset not in skipped else "foreign" for offset in copies)
         return found
 
     def _finding(

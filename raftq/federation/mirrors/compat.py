@@ -53,9 +53,7 @@ class SubscriptionHold:
         self._has_warned = False
         self._positions: list[int] = []
 
-    async def check(
-        self, config: Mapping[str, Any], fetch_page: Callable[[], Awaitable[ops.Unsettled]]
-    ) -> None:
+    async def check(self, config: Mapping[str, Any], fetch_page: Callable[[], Awaitable[ops.Unsettled]]) -> None:
         """Raise UnsupportedVersion if a new mirror would need a subscription that harms the source queue."""
         if config.get("retain") == "log" or (harm := _harm(config)) is None:
             return
@@ -85,9 +83,7 @@ class SubscriptionHold:
         for name in self.names:
             await self._source.unsubscribe(self._queue, name)
 
-    async def secure(
-        self, config: Mapping[str, Any], page: ops.Unsettled, positions: list[int]
-    ) -> None:
+    async def secure(self, config: Mapping[str, Any], page: ops.Unsettled, positions: list[int]) -> None:
         """Keep the messages from `positions` on, like `RetentionHold.secure`.
 
         A queue with retain="log" needs no subscription for that.
@@ -97,9 +93,7 @@ class SubscriptionHold:
         if (harm := _harm(config)) and not self._has_warned:
             self._has_warned = True
             log.warning(
-                "the mirror's subscription on %r can %s; upgrade the source to feature level 3",
-                self._queue,
-                harm,
+                "the mirror's subscription on %r can %s; upgrade the source to feature level 3", self._queue, harm
             )
         if not self._is_subscribed:
             starts = dict(page["starts"])

@@ -30,9 +30,7 @@ class FirstPass:
         return self._recorded
 
     async def begin(self, partitions: set[int]) -> None:
-        await together(
-            self._commit(FIRST_PASS_CURSOR, each, 0) for each in sorted(partitions - self._recorded)
-        )
+        await together(self._commit(FIRST_PASS_CURSOR, each, 0) for each in sorted(partitions - self._recorded))
         self._recorded |= partitions
 
     async def skip_to(self, partition: int, offset: int) -> None:
@@ -40,9 +38,7 @@ class FirstPass:
             await self._commit(MIRRORED_FROM_CURSOR, partition, offset)
 
     async def _commit(self, cursor: str, partition: int, offset: int) -> None:
-        await self._target.call(
-            ops.COMMIT_CURSOR(name=self._queue, cursor=cursor, partition=partition, offset=offset)
-        )
+        await self._target.call(ops.COMMIT_CURSOR(name=self._queue, cursor=cursor, partition=partition, offset=offset))
 
     async def end(self) -> None:
         if self._recorded:

@@ -129,7 +129,5 @@ class RetentionHold:
 
     async def _set(self, positions: list[int]) -> None:
         offsets = [list(pair) for pair in enumerate(positions)]
-        await self._source.call(
-            ops.SET_HOLD(name=self._queue, hold=self.name, target=self._target, offsets=offsets)
-        )
+        await self._source.call(ops.SET_HOLD(name=self._queue, hold=self.name, target=self._target, offsets=offsets))
         self._positions = positions

@@ -36,11 +36,7 @@ class MirrorLineage:
     async def upstream(self) -> set[str] | None:
         """The source and every queue that is mirrored into it; None if the target is one of them."""
         (client, queue), (source_id, target_id) = self._source, await self._own_ids()
-        cursors = [
-            name
-            for name in await client.cursors(queue.name)
-            if name.startswith(UPSTREAM_CURSOR_PREFIX)
-        ]
+        cursors = [name for name in await client.cursors(queue.name) if name.startswith(UPSTREAM_CURSOR_PREFIX)]
         found = {source_id, *(name.rpartition("-")[2] for name in cursors)}
         return None if target_id in found else found
 
@@ -53,9 +49,7 @@ class MirrorLineage:
         present = {name for name in await client.cursors(queue.name) if name.startswith(prefix)}
         wanted = {prefix + each for each in upstream}
         for name in sorted(wanted - present):
-            await client.call(
-                ops.COMMIT_CURSOR(name=queue.name, cursor=name, partition=0, offset=0)
-            )
+            await client.call(ops.COMMIT_CURSOR(name=queue.name, cursor=name, partition=0, offset=0))
         for name in sorted(present - wanted):
             await client.call(ops.DROP_CURSOR(name=queue.name, cursor=name))
         self._recorded = upstream

@@ -22,13 +22,7 @@ from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
 from raftq.client.partitions import PartitionClient
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.errors import (
-    InvalidArgument,
-    OffsetOutOfRange,
-    QueueNotEmpty,
-    QueueNotFound,
-    RaftqError,
-)
+from raftq.errors import InvalidArgument, OffsetOutOfRange, QueueNotEmpty, QueueNotFound, RaftqError
 from raftq.federation.copying.cancellations import has_delayed
 from raftq.federation.copying.origin import origin
 from raftq.federation.copying.partition import RepublishingCopy, open_copies
@@ -217,9 +211,7 @@ class Mirror:
                 return False
             if checks:
                 is_delayed = await has_delayed(self._target, self._target_queue)
-                await together(
-                    copy.copy_cancellations(may_be_scheduled=is_delayed) for copy in session.copies
-                )
+                await together(copy.copy_cancellations(may_be_scheduled=is_delayed) for copy in session.copies)
                 await session.hold.advance(session.positions)
             if once:
                 return await self._catch_up(session)
@@ -265,9 +257,7 @@ class Mirror:
         session.queue = queue
         for copy, page in zip(copies, pages, strict=True):
             copy.note_source_state(page)
-        work = [
-            (c, page) for c, page in zip(copies, pages, strict=True) if c.position < page["end"]
-        ]
+        work = [(c, page) for c, page in zip(copies, pages, strict=True) if c.position < page["end"]]
         options = PublishOptions.of(queue.config)
         for copy, page in work:
             copy.history = self._history(session, copy.partition, page)
@@ -280,17 +270,13 @@ class Mirror:
         except InvalidArgument:  # A queue that has grown cannot get its dedup_window back.
             relaxed["dedup_window_us"] = queue.config.get("dedup_window_us", 0)
             session.target_queue = await follow(target, session.target_queue, relaxed)
-        await together(
-            self._advance(copy, session.target_queue, page["end"]) for copy, page in work
-        )
+        await together(self._advance(copy, session.target_queue, page["end"]) for copy, page in work)
         self._starting.difference_update(copy.partition for copy in copies)
         await session.first_pass.end()
         session.target_queue = await follow(target, session.target_queue, queue.config)
         return True
 
-    def _history(
-        self, session: _MirrorSession, partition: int, page: ops.Unsettled
-    ) -> OptionHistory:
+    def _history(self, session: _MirrorSession, partition: int, page: ops.Unsettled) -> OptionHistory:
         """Return the publish options of a partition's messages.
 
         For unknown ones, assume those that lose nothing.
@@ -440,8 +426,7 @@ class Mirror:
         if queue.config.get("keep_last") or queue.config.get("forget_keys"):
             return
         if queue.config.get("index_keys") and (
-            queue.config.get("retain") != "log"
-            or any(each.start for each in await self._source.bounds(queue))
+            queue.config.get("retain") != "log" or any(each.start for each in await self._source.bounds(queue))
         ):
             raise InvalidArgument(
                 f"{queue.name!r} does not retain all its messages, so a mirror would lose versions of "

@@ -36,9 +36,7 @@ async def create(target: ClusterClient, name: str, config: Mapping[str, Any]) ->
     await target.create_queue(name, **options)
 
 
-async def _within_level(
-    target: ClusterClient, name: str, options: dict[str, Any]
-) -> dict[str, Any]:
+async def _within_level(target: ClusterClient, name: str, options: dict[str, Any]) -> dict[str, Any]:
     """Leave out the options that the target's feature level lacks. `follow` adds them once it is upgraded."""
     if options.keys().isdisjoint(_NEEDING_INDEX) or await target.has(levels.REMOVAL):
         return options
@@ -92,9 +90,7 @@ async def follow(target: ClusterClient, queue: QueueInfo, config: Mapping[str, A
         # The target keeps the names of its own filters, so no update could make the labels equal.
         config = {**config, FILTERS_KEY: queue.config.get(FILTERS_KEY)}
     wanted, present = _changeable(config), _changeable(queue.config)
-    changes: dict[str, Any] = {
-        n: wanted.get(n) for n in wanted | present if wanted.get(n) != present.get(n)
-    }
+    changes: dict[str, Any] = {n: wanted.get(n) for n in wanted | present if wanted.get(n) != present.get(n)}
     if not queue.config.get("index_keys"):
         changes = _without_removal(changes)
     changes = await _within_level(target, queue.name, changes)

@@ -45,13 +45,7 @@ class _LossError(Exception):
 
 
 async def check_move(
-    name: str,
-    sources: list[MemberClient],
-    target: MemberClient,
-    *,
-    is_merge: bool,
-    is_exact: bool,
-    redrive: bool,
+    name: str, sources: list[MemberClient], target: MemberClient, *, is_merge: bool, is_exact: bool, redrive: bool
 ) -> None:
     """Check the move of the parts on `sources`, in this order, to `target`.
 
@@ -86,13 +80,9 @@ async def check_move(
             info = await source.current_queue(name)
             for row in queue.partitions:
                 has_dead = any(each.dead for each in row.subscriptions.values())
-                await _PartitionCheck(source, info, row.partition, config, load).run(
-                    has_dead=has_dead
-                )
+                await _PartitionCheck(source, info, row.partition, config, load).run(has_dead=has_dead)
         except _LossError as loss:
-            raise InvalidArgument(
-                f"queue {name!r} cannot leave cluster {source.name!r}: {loss}"
-            ) from None
+            raise InvalidArgument(f"queue {name!r} cannot leave cluster {source.name!r}: {loss}") from None
 
 
 async def _check_dependents(source: MemberClient, name: str) -> None:
@@ -123,9 +113,7 @@ def _check_queue(queue: QueueDescription, *, redrive: bool) -> None:
 
 def _check_merge(source: Mapping[str, Any], target: Mapping[str, Any]) -> None:
     if any(each.get("retain") == "log" or "overflow" in each for each in (source, target)):
-        raise _LossError(
-            "merging two parts would redeliver or drop messages; choose another cluster"
-        )
+        raise _LossError("merging two parts would redeliver or drop messages; choose another cluster")
     for option in _SAME_IN_A_MERGE:
         if source.get(option) != target.get(option):
             raise _LossError(f"the parts differ in {option}; choose another cluster")
@@ -135,12 +123,7 @@ class _PartitionCheck:
     """Checks one partition against the target's `config`, and adds its messages to `load`."""
 
     def __init__(
-        self,
-        source: MemberClient,
-        queue: QueueInfo,
-        partition: int,
-        config: Mapping[str, Any],
-        load: Load,
+        self, source: MemberClient, queue: QueueInfo, partition: int, config: Mapping[str, Any], load: Load
     ) -> None:
         self._source = source
         self._queue = queue
@@ -175,23 +158,17 @@ class _PartitionCheck:
         if self._expired:
             await self._check_expired(has_dead=has_dead)
 
-    async def _needed(
-        self, field: Literal["ranges", "discarded"] = "ranges"
-    ) -> tuple[list[range], ops.Unsettled]:
+    async def _needed(self, field: Literal["ranges", "discarded"] = "ranges") -> tuple[list[range], ops.Unsettled]:
         """Every page of one field of `unsettled`, and the first response."""
         request = ops.UNSETTLED(start=0, name=self._queue.name, partition=self._partition)
         listed = await PagedRanges(itemgetter(field)).fetch(self._source, request)
         return listed.ranges, listed.pages[0]
 
-    async def _batches(
-        self, ranges: list[range]
-    ) -> AsyncGenerator[tuple[StoredBatch, Batch, slice], None]:
+    async def _batches(self, ranges: list[range]) -> AsyncGenerator[tuple[StoredBatch, Batch, slice], None]:
         """Each part of a batch that lies in `ranges`."""
         at, position = 0, None
         whole = range(ranges[0].start, ranges[-1].stop) if ranges else range(0)
-        async with aclosing(
-            self._source.raw_batches(self._queue, self._partition, whole)
-        ) as responses:
+        async with aclosing(self._source.raw_batches(self._queue, self._partition, whole)) as responses:
             async for response in responses:
                 for stored in response:
                     batch, base = Batch(bytes(stored.data)), stored.base_offset
@@ -234,9 +211,7 @@ class _PartitionCheck:
         for offset, end in enumerate(ends or (), base + part.start):
             if 0 < end <= now:
                 continues = self._expired and self._expired[-1].stop == offset
-                self._expired.append(
-                    range(self._expired.pop().start if continues else offset, offset + 1)
-                )
+                self._expired.append(range(self._expired.pop().start if continues else offset, offset + 1))
 
     async def _check_expired(self, *, has_dead: bool) -> None:
         """Refuse messages whose copies would expire on arrival, although the source still delivers them.
@@ -244,11 +219,7 @@ class _PartitionCheck:
         A redriven message outlives its time to live on the source, but not as a copy.
         """
         config = self._config
-        if (
-            self._is_log
-            and config.get("dead_letter_queue")
-            and config.get("on_expiry") != "discard"
-        ):
+        if self._is_log and config.get("dead_letter_queue") and config.get("on_expiry") != "discard":
             raise _LossError(
                 "its expired history would reach the dead_letter_queue; set on_expiry=discard for the move"
             )
@@ -267,16 +238,12 @@ class _PartitionCheck:
         columns = (batch.column(name) for name in _LENGTHS)
         bodies, *others = (() if each is None else each[part] for each in columns)
         if (longest := max(bodies)) > self._options.max_message_bytes:
-            raise _LossError(
-                f"it has a message of {longest} bytes; raise max_message_bytes to that"
-            )
+            raise _LossError(f"it has a message of {longest} bytes; raise max_message_bytes to that")
         added = {"max_messages": len(bodies), "max_bytes": sum(map(sum, (bodies, *others)))}
         for limit, amount in added.items():
             self._load[self._partition, limit] += amount
             if 0 < self._share(limit) < self._load[self._partition, limit]:
-                raise _LossError(
-                    f"the messages to copy exceed {limit} on the target; raise it for the move"
-                )
+                raise _LossError(f"the messages to copy exceed {limit} on the target; raise it for the move")
 
     def _check_growth(self, stored: StoredBatch, batch: Batch, part: slice) -> None:
         """Refuse copies that exceed `retain_bytes`. They are larger, because each stores its own delay and expiry."""
@@ -290,9 +257,7 @@ class _PartitionCheck:
         self._sizes[0] += len(stored.data)
         self._sizes[1] += len(copy)
         if self._sizes[1] > max(self._sizes[0], self._share("retain_bytes")):
-            raise _LossError(
-                "the copies of its unacknowledged messages exceed retain_bytes; raise it for the move"
-            )
+            raise _LossError("the copies of its unacknowledged messages exceed retain_bytes; raise it for the move")
 
     def _share(self, limit: str) -> int:
         """This partition's part of a limit of the target; 0 is no limit."""

@@ -19,14 +19,7 @@ from raftq.base.reserved_names import MOVE_LABEL
 from raftq.base.text.commands import raftq_command
 from raftq.base.wire import operations as ops
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.errors import (
-    AccessDenied,
-    Busy,
-    ConnectionFailed,
-    QueueNotFound,
-    RaftqError,
-    Timeout,
-)
+from raftq.errors import AccessDenied, Busy, ConnectionFailed, QueueNotFound, RaftqError, Timeout
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.clusters.tenancy import copy_quota
 from raftq.federation.member import MemberClient, log
@@ -74,9 +67,7 @@ async def import_of(member: MemberClient, queue: int) -> ops.MoveStatus | None:
     return None
 
 
-async def copy_config(
-    target: MemberClient, queue: QueueId, config: Mapping[str, Any], attempt: int | None
-) -> None:
+async def copy_config(target: MemberClient, queue: QueueId, config: Mapping[str, Any], attempt: int | None) -> None:
     """Give an import the source's configuration. With an `attempt` it stays marked and deletable."""
     copied = {k: v for k, v in config.items() if k not in ("colocate_with", _LABEL_OPTION)}
     if attempt is not None:
@@ -166,9 +157,7 @@ async def remove_copy(queue: QueueRecord, target: MemberClient) -> None:
         await target.call(ops.DELETE_QUEUE(name=queue.name, force=True, id=copy.id))
 
 
-async def finish(
-    registry: Registry, queue: QueueRecord, *, is_source_lost: bool = False
-) -> QueueRecord:
+async def finish(registry: Registry, queue: QueueRecord, *, is_source_lost: bool = False) -> QueueRecord:
     """Carry out a decided move. If either cluster has cancelled its side, the source stays instead."""
     move, name = queue.layout.move, queue.name
     assert move is not None
@@ -179,10 +168,7 @@ async def finish(
     if old is not None:
         found = await source.departure(name, old.id)
         destination = found.destination
-        if not destination or (destination.cluster_id, destination.queue) != (
-            target.record.id,
-            new,
-        ):
+        if not destination or (destination.cluster_id, destination.queue) != (target.record.id, new):
             old = None  # The name belongs to a newer queue.
         elif not found.has_left:
             switch = imported is not None and imported["phase"] != "cancelled"
@@ -201,9 +187,7 @@ async def finish(
     return await _without_move(registry, queue)
 
 
-async def _complete_config(
-    registry: Registry, source: MemberClient | None, target: MemberClient, name: str
-) -> None:
+async def _complete_config(registry: Registry, source: MemberClient | None, target: MemberClient, name: str) -> None:
     """Copy the source's configuration a last time. It is final, because the source now refuses updates."""
     copy = await target.current_queue(name)
     config = ((source and await find_queue(source, name)) or copy).config

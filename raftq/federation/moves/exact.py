@@ -32,13 +32,7 @@ from raftq.base.wire import operations as ops
 from raftq.broker.partition_copy import PartitionCopy, copy_partitions
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import once_activated
-from raftq.errors import (
-    Busy,
-    InvalidArgument,
-    QueueExists,
-    QueueNotFound,
-    RaftqError,
-)
+from raftq.errors import Busy, InvalidArgument, QueueExists, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.clusters.tenancy import create_part
 from raftq.federation.copying.origin import record_origin
@@ -153,9 +147,7 @@ class ExactMove:
         return False
 
     def _has_moved(self, queue: QueueRecord) -> bool:
-        return (
-            self._target.name in queue.layout.parts and self._source.name not in queue.layout.parts
-        )
+        return self._target.name in queue.layout.parts and self._source.name not in queue.layout.parts
 
     def _cancelled(self) -> Busy:
         return Busy(f"the move of queue {self._name!r} was cancelled meanwhile; repeat it")
@@ -193,18 +185,14 @@ class ExactMove:
         self._has_copy = True
         if self._pauses_delivery and not has_export:
             log.warning(
-                "pausing the delivery of %r for its move, because clients of an older release "
-                "receive from it",
-                name,
+                "pausing the delivery of %r for its move, because clients of an older release receive from it", name
             )
             self._report("waiting for consumers")
             await wait_for_consumers(self._registry, source, name)
         destination = target.destination(new.id, self._queue.revision)
         note = f"cluster {target.name!r}"
         # The export is the source's side of the move, and the import the target's.
-        request = ops.BEGIN_EXPORT(
-            name=name, id=old.id, note=note, destination=msgspec.to_builtins(destination)
-        )
+        request = ops.BEGIN_EXPORT(name=name, id=old.id, note=note, destination=msgspec.to_builtins(destination))
         export = (await source.call(request))["move"]
         # Whoever cancels after this check finds the export.
         if (await self._registry.fetch(name)).revision != self._queue.revision:
@@ -239,9 +227,7 @@ class ExactMove:
         found = await source.departure(name, self._queue.layout.parts[source.name], probe=True)
         if not (found.is_fenced or found.has_left):
             self.needs_pause = True
-            raise Busy(
-                f"a client of an older release has begun to receive from {name!r}; repeat the move"
-            )
+            raise Busy(f"a client of an older release has begun to receive from {name!r}; repeat the move")
 
     async def _follow_config(self, new: QueueInfo, config: ops.StoredConfig) -> None:
         """Copy a changed configuration while an error can still cancel the move. `ending.finish` copies it again."""
@@ -269,9 +255,7 @@ class ExactMove:
     async def _send(self, member: MemberClient, request: ops.Call[Any]) -> Any:
         if not self._is_fencing:
             return await member.call_group(request, member.timeout)
-        return await member.run(
-            member.call_group(request, min(member.timeout, member.allow(_FENCED_SECONDS)))
-        )
+        return await member.run(member.call_group(request, min(member.timeout, member.allow(_FENCED_SECONDS))))
 
     async def _yield_to_others(self, partition: int) -> None:
         """Back off before sending a partition's state again.
@@ -287,18 +271,11 @@ class ExactMove:
         source, target = self._source.name, self._target.name
         layout = self._queue.layout.replacing(source, target, new.id)
         move = Move(source, target, "switching")
-        return await self._registry.update(
-            self._queue, parts=layout.parts, slots=layout.slots, move=move
-        )
+        return await self._registry.update(self._queue, parts=layout.parts, slots=layout.slots, move=move)
 
 
 def _side(move: ops.MoveStatus, part: ops.MovedPartition, group: Any) -> ops.InMove:
-    return {
-        "group": group,
-        "move": move["move"],
-        "queue": part["queue"],
-        "partition": part["partition"],
-    }
+    return {"group": group, "move": move["move"], "queue": part["queue"], "partition": part["partition"]}
 
 
 async def held_messages(member: MemberClient, name: str) -> int:
@@ -307,6 +284,4 @@ async def held_messages(member: MemberClient, name: str) -> int:
         rows = (await member.describe_queue(name)).partitions
     except QueueNotFound:  # It has moved on already.
         return 0
-    return sum(
-        max((s.depth + s.dead for s in row.subscriptions.values()), default=0) for row in rows
-    )
+    return sum(max((s.depth + s.dead for s in row.subscriptions.values()), default=0) for row in rows)

@@ -26,13 +26,7 @@ from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.errors import (
-    Busy,
-    OffsetOutOfRange,
-    ProtocolError,
-    QueueNotEmpty,
-    QueueNotFound,
-)
+from raftq.errors import Busy, OffsetOutOfRange, ProtocolError, QueueNotEmpty, QueueNotFound
 from raftq.federation.clusters.registry import STALE_SECONDS, Registry
 from raftq.federation.clusters.tenancy import copy_quota, create_part
 from raftq.federation.copying.cancellations import has_delayed
@@ -55,9 +49,7 @@ async def adopt_copy(target: MemberClient, name: str) -> int:
     queue = await target.describe_queue(name)
     if MOVE_GUARD_PREFIX in queue.subscriptions:
         # If the source was lost, the copy may not have reached every subscription's start.
-        for each in [s for s in queue.subscriptions if s != MOVE_GUARD_PREFIX] or [
-            DEFAULT_SUBSCRIPTION
-        ]:
+        for each in [s for s in queue.subscriptions if s != MOVE_GUARD_PREFIX] or [DEFAULT_SUBSCRIPTION]:
             await target.subscribe(name, each, start="latest")
         await target.unsubscribe(name, MOVE_GUARD_PREFIX)
     return queue.id
@@ -67,13 +59,9 @@ async def is_unfinished_copy(target: MemberClient, name: str) -> bool:
     return MOVE_GUARD_PREFIX in (await target.describe_queue(name)).subscriptions
 
 
-async def close_part(
-    source: MemberClient, name: str, queue: int, destination: Destination | None
-) -> None:
+async def close_part(source: MemberClient, name: str, queue: int, destination: Destination | None) -> None:
     """Redirect direct senders to `destination`, or with None accept them again. Needs feature level 3."""
-    request = ops.CLOSE_QUEUE(
-        name=name, id=QueueId(queue), destination=msgspec.to_builtins(destination)
-    )
+    request = ops.CLOSE_QUEUE(name=name, id=QueueId(queue), destination=msgspec.to_builtins(destination))
     with suppress(ProtocolError, QueueNotFound):
         await source.call(request)
 
@@ -94,12 +82,7 @@ class RepublishingMove:
     """One run of a move; `copied` counts its messages."""
 
     def __init__(
-        self,
-        registry: Registry,
-        queue: QueueRecord,
-        source: str,
-        target: str,
-        progress: Progress | None,
+        self, registry: Registry, queue: QueueRecord, source: str, target: str, progress: Progress | None
     ) -> None:
         self.copied = 0
         self._registry = registry
@@ -128,9 +111,7 @@ class RepublishingMove:
         await self._switch()
         new = await adopt_copy(target, self._name)
         layout = self._queue.layout.replacing(source.name, target.name, new)
-        return await self._registry.update(
-            self._queue, parts=layout.parts, slots=layout.slots, move=None
-        )
+        return await self._registry.update(self._queue, parts=layout.parts, slots=layout.slots, move=None)
 
     async def _enter(self, phase: Phase) -> None:
         move = Move(self._source.name, self._target.name, phase)
@@ -192,28 +173,20 @@ class RepublishingMove:
         old = await source.current_queue(name)
         if (await target.get_queue(name)).partitions < len(old.groups):
             await target.update_queue(name, partitions=len(old.groups))
-        new, producer = (
-            await target.current_queue(name),
-            f"move/{await source.cluster_id()}/{old.id}",
-        )
+        new, producer = (await target.current_queue(name), f"move/{await source.cluster_id()}/{old.id}")
         copies = [
             RepublishingCopy((source, old), (target, new), partition, producer, self._count)
             for partition in range(len(old.groups))
         ]
         await open_copies(copies)
         bounds_of_source = await source.bounds(old)
-        await together(
-            self._copy_partition(old, each, bounds_of_source[each.partition].start)
-            for each in copies
-        )
+        await together(self._copy_partition(old, each, bounds_of_source[each.partition].start) for each in copies)
         is_delayed = await has_delayed(target, name)
         await together(each.copy_cancellations(may_be_scheduled=is_delayed) for each in copies)
         if old.config.get("retain") == "log":
             await self._copy_cursors(old, new, copies)
 
-    async def _copy_cursors(
-        self, old: QueueInfo, new: QueueInfo, copies: list[RepublishingCopy]
-    ) -> None:
+    async def _copy_cursors(self, old: QueueInfo, new: QueueInfo, copies: list[RepublishingCopy]) -> None:
         """Copy a log's cursors, so that each stays as many messages behind the end as it was."""
         ends = await self._target.bounds(new)
         for name, cursor in (await self._source.reads(old).cursors()).items():

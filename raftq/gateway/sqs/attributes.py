@@ -38,12 +38,7 @@ _FIFO_CHOICES: Final = {
 }
 """The first choice is the default."""
 _CHOICES: Final = {"FifoQueue": _FLAG, MANAGED_SSE: _FLAG, **_FIFO_CHOICES}
-_LABELLED: Final = (
-    "MaximumMessageSize",
-    "ReceiveMessageWaitTimeSeconds",
-    *_FIFO_CHOICES,
-    *sse.NAMES,
-)
+_LABELLED: Final = ("MaximumMessageSize", "ReceiveMessageWaitTimeSeconds", *_FIFO_CHOICES, *sse.NAMES)
 _DOCUMENTS: Final = ("Policy", redrive.POLICY, redrive.ALLOW)
 _UNSHOWN: Final = {"FifoQueue": "false", sse.KEY_REUSE: sse.DEFAULT_KEY_REUSE}
 """The defaults of attributes that `describe` may leave out. For any other, the default is ""."""
@@ -54,9 +49,7 @@ COUNTS: Final = {
     "ApproximateNumberOfMessagesNotVisible": "in_flight",
     "ApproximateNumberOfMessagesDelayed": "delayed",
 }
-NAMES: Final = frozenset(
-    ("All", "QueueArn", KMS_KEY, *_DOCUMENTS, *_TIMES, *COUNTS, *_RANGES, *_CHOICES)
-)
+NAMES: Final = frozenset(("All", "QueueArn", KMS_KEY, *_DOCUMENTS, *_TIMES, *COUNTS, *_RANGES, *_CHOICES))
 
 
 def unknown(name: str) -> SqsError:
@@ -115,9 +108,7 @@ def describe(call: SqsCall, queue: SqsQueue) -> dict[str, str]:
     if queue.is_fifo:
         values["FifoQueue"] = "true"
         values |= {name: queue.setting(name) or each[0] for name, each in _FIFO_CHOICES.items()}
-    values |= (
-        sse.describe(queue) | redrive.describe(call, queue) | permissions.describe(call, queue)
-    )
+    values |= sse.describe(queue) | redrive.describe(call, queue) | permissions.describe(call, queue)
     return {name: str(value) for name, value in values.items()}
 
 
@@ -133,9 +124,7 @@ def differences(call: SqsCall, queue: SqsQueue, values: Mapping[str, str]) -> li
     return [name for name, text in values.items() if not is_equal(name, text)]
 
 
-def labels_for(
-    call: SqsCall, queue: SqsQueue | None, values: Mapping[str, str]
-) -> dict[str, str | None]:
+def labels_for(call: SqsCall, queue: SqsQueue | None, values: Mapping[str, str]) -> dict[str, str | None]:
     """The label changes that normalized attributes stand for. `queue` is None for a new one."""
     labels = {SQS_LABEL_PREFIX + name: values[name] or None for name in _LABELLED if name in values}
     if values.get(sse.KEY_REUSE) == sse.DEFAULT_KEY_REUSE:

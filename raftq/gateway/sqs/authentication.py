@@ -82,9 +82,7 @@ class Authenticator:
         else:
             self._failures.failed(host, now)
         if (suppressed := self._repeats.due((host, error.name), now=now)) is not None:
-            _log.warning(
-                "authentication failed", client=host, code=error.name, suppressed=suppressed
-            )
+            _log.warning("authentication failed", client=host, code=error.name, suppressed=suppressed)
         return error
 
     async def is_valid(self, signature: Signature | None) -> bool:
@@ -99,6 +97,4 @@ class Authenticator:
 
 
 def _throttled() -> SqsError:
-    return SqsError(
-        "RequestThrottled", "Too many failed signatures from this address; check the access key."
-    )
+    return SqsError("RequestThrottled", "Too many failed signatures from this address; check the access key.")

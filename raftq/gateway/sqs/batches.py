@@ -5,9 +5,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from raftq.gateway.sqs.call import Json, SqsCall
-from raftq.gateway.sqs.errors import (
-    SqsError,
-)
+from raftq.gateway.sqs.errors import SqsError
 
 MAX_BATCH: Final = 10
 _ENTRY_ID: Final = re.compile(r"[A-Za-z0-9_-]{1,80}")

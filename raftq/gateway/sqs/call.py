@@ -63,9 +63,7 @@ class QueueCache:
         self._entry.cache_clear()
 
 
-async def _fetch_entry(
-    client: GatewayClient, name: str, _replaces: float | None
-) -> tuple[float, SqsQueue]:
+async def _fetch_entry(client: GatewayClient, name: str, _replaces: float | None) -> tuple[float, SqsQueue]:
     """Fetch a queue for the cache. `_replaces` is in the key, so all who reject an entry share its successor."""
     asked_at = asyncio.get_running_loop().time()
     return asked_at, await fetch(client, name)
@@ -182,6 +180,4 @@ class SqsCall:
 
     def require_key(self, queue: SqsQueue) -> None:
         if (queue.is_encrypted or queue.is_marked) and not self.settings.has_key(queue.name):
-            raise SqsError(
-                "KmsNotFound", "The queue is encrypted; give the gateway --encryption-key-file."
-            )
+            raise SqsError("KmsNotFound", "The queue is encrypted; give the gateway --encryption-key-file.")

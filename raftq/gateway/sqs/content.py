@@ -27,9 +27,7 @@ _FORBIDDEN: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 _NAME: Final = re.compile(r"(?!aws\.|amazon\.|raftq-dead-)[\w-]+(\.[\w-]+)*", re.IGNORECASE)
 _DATA_TYPE: Final = re.compile(r"(String|Number|Binary)(\..{1,249})?")
-_NUMBER: Final = re.compile(
-    r"[+-]?(\d{1,200}(\.\d{0,200})?|\.\d{1,200})([eE][+-]?\d{1,3})?", re.ASCII
-)
+_NUMBER: Final = re.compile(r"[+-]?(\d{1,200}(\.\d{0,200})?|\.\d{1,200})([eE][+-]?\d{1,3})?", re.ASCII)
 
 
 class MessageAttribute(RequestShape, omit_defaults=True):
@@ -48,9 +46,7 @@ class MessageAttribute(RequestShape, omit_defaults=True):
 
 def check_text(text: str) -> None:
     if found := _FORBIDDEN.search(text):
-        raise SqsError(
-            "InvalidMessageContents", f"The message has the invalid character #x{ord(found[0]):X}."
-        )
+        raise SqsError("InvalidMessageContents", f"The message has the invalid character #x{ord(found[0]):X}.")
 
 
 def mark_surrogates(text: str) -> str:
@@ -80,17 +76,13 @@ def attributes_md5(attributes: Mapping[str, MessageAttribute]) -> str:
 
 
 def attributes_size(attributes: Mapping[str, MessageAttribute]) -> int:
-    return sum(
-        len((name + each.data_type).encode() + each.data) for name, each in attributes.items()
-    )
+    return sum(len((name + each.data_type).encode() + each.data) for name, each in attributes.items())
 
 
 def to_headers(attributes: Mapping[str, MessageAttribute]) -> Headers:
     """Validate message attributes, and return them as raftq headers. Raises: SqsError."""
     if len(attributes) > MAX_ATTRIBUTES or attributes_size(attributes) > MAX_ATTRIBUTE_BYTES:
-        raise invalid(
-            f"A message has at most {MAX_ATTRIBUTES} attributes of {MAX_ATTRIBUTE_BYTES} bytes in all."
-        )
+        raise invalid(f"A message has at most {MAX_ATTRIBUTES} attributes of {MAX_ATTRIBUTE_BYTES} bytes in all.")
     headers: Headers = {}
     for name, each in attributes.items():
         if len(name) > 256 or not _NAME.fullmatch(name):
@@ -101,9 +93,7 @@ def to_headers(attributes: Mapping[str, MessageAttribute]) -> Headers:
             raise invalid(f"The type of attribute {name!r} must be String, Number or Binary.")
         value = each.binary_value if kind[1] == "Binary" else each.string_value
         if not value or (each.binary_value and each.string_value):
-            raise invalid(
-                f"Message (user) attribute '{name}' must contain a non-empty value of type '{kind[1]}'."
-            )
+            raise invalid(f"Message (user) attribute '{name}' must contain a non-empty value of type '{kind[1]}'.")
         if _FORBIDDEN.search(each.data_type + (each.string_value or "")):
             raise invalid(f"The attribute {name!r} has an invalid character.")
         if kind[1] == "Number" and not _is_number(str(value)):
@@ -119,9 +109,7 @@ def _is_number(text: str) -> bool:
         return False
     number = Decimal(text)
     digits = bytes(number.as_tuple().digits).strip(b"\0")
-    return not digits or (
-        len(digits) <= 38 and Decimal("1e-128") <= abs(number) <= Decimal("1e126")
-    )
+    return not digits or (len(digits) <= 38 and Decimal("1e-128") <= abs(number) <= Decimal("1e126"))
 
 
 def from_headers(headers: Headers, patterns: tuple[str, ...]) -> dict[str, MessageAttribute]:
@@ -130,11 +118,7 @@ def from_headers(headers: Headers, patterns: tuple[str, ...]) -> dict[str, Messa
     attributes = {}
     for name, value in headers.items():
         is_wanted = "All" in patterns or name in patterns or name.startswith(prefixes)
-        if (
-            not is_wanted
-            or name.startswith((SQS_HEADER_PREFIX, DEAD_HEADER_PREFIX))
-            or value in (None, "", b"")
-        ):
+        if not is_wanted or name.startswith((SQS_HEADER_PREFIX, DEAD_HEADER_PREFIX)) or value in (None, "", b""):
             continue
         kind = str(headers.get(SQS_TYPE_HEADER_PREFIX + name, ""))
         if isinstance(value, bytes):

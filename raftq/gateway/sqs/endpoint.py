@@ -177,9 +177,7 @@ class SqsEndpoint:
             async with asyncio.timeout(RECHECK_SECONDS):
                 await request.receive()
                 return
-        await race(
-            [lambda: self._abandoned(request, None), lambda: self._authenticator.revoked(signature)]
-        )
+        await race([lambda: self._abandoned(request, None), lambda: self._authenticator.revoked(signature)])
 
     def _spawn(self, user: str | None, work: Coroutine[Any, Any, None]) -> None:
         """Start background work for a request, and keep the user's client open until the work ends."""
@@ -226,9 +224,7 @@ def _refuse_other_sites(request: Request) -> None:
     if "authorization" in headers and headers["authorization"].startswith("AWS"):
         return
     site = headers.get("sec-fetch-site")
-    is_browser = (
-        headers.get("user-agent", "").startswith("Mozilla/") and "accept-language" in headers
-    )
+    is_browser = headers.get("user-agent", "").startswith("Mozilla/") and "accept-language" in headers
     if site != "none" and (site or is_browser or "origin" in headers):
         raise SqsError("AccessDenied", "Web pages cannot use an open cluster; use an SQS client.")
 

@@ -87,9 +87,7 @@ def invalid_value(parameter: str, value: object, reason: str) -> SqsError:
 
 
 def bad_attribute(name: str, reason: str) -> SqsError:
-    return SqsError(
-        "InvalidAttributeValue", f"Invalid value for the parameter {name}. Reason: {reason}"
-    )
+    return SqsError("InvalidAttributeValue", f"Invalid value for the parameter {name}. Reason: {reason}")
 
 
 def missing(parameter: str) -> SqsError:
@@ -105,9 +103,7 @@ def check_range(name: str, value: int | None, low: int, high: int) -> None:
 def check_token(name: str, value: str | None) -> None:
     if value is not None and not _TOKEN.fullmatch(value):
         raise invalid_value(
-            name,
-            value,
-            f"{name} can only include alphanumeric and punctuation characters. 1 to 128 in length.",
+            name, value, f"{name} can only include alphanumeric and punctuation characters. 1 to 128 in length."
         )
 
 

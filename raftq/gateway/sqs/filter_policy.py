@@ -67,9 +67,7 @@ def _strings(name: str, values: object) -> list[Exact]:
 
 
 def _unsupported(what: str) -> SqsError:
-    return bad_attribute(
-        POLICY, f'{what} is not supported. List exact strings, as in {{"region": ["eu", "us"]}}.'
-    )
+    return bad_attribute(POLICY, f'{what} is not supported. List exact strings, as in {{"region": ["eu", "us"]}}.')
 
 
 def describe(wanted: Filter | None) -> dict[str, str]:

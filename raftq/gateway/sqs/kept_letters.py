@@ -78,14 +78,10 @@ def _position(message: BaseMessage) -> tuple[str, int]:
     return partition_name(message, message.partition), message.offset
 
 
-async def read_ready(
-    client: AsyncClient, queue: str, ends: Mapping[int, int]
-) -> AsyncIterator[list[WalkedMessage]]:
+async def read_ready(client: AsyncClient, queue: str, ends: Mapping[int, int]) -> AsyncIterator[list[WalkedMessage]]:
     """Yield pages of the ready messages below each partition's end, even those that no receive gets to."""
     messages = await MessageWalker.open(client, queue)
     for partition, end in ends.items():
-        steps = messages.walk(
-            partition, range(end), tried=None, keeps=lambda each: each.state == "ready"
-        )
+        steps = messages.walk(partition, range(end), tried=None, keeps=lambda each: each.state == "ready")
         async for step in steps:
             yield step.found

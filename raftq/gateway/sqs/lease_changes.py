@@ -38,11 +38,7 @@ class LeaseChanger:
         return await self._change(_LeaseChange(client, subscription, handles, timeouts=None))
 
     async def set_timeouts(
-        self,
-        client: GatewayClient,
-        subscription: SqsSubscription,
-        handles: Sequence[str],
-        timeouts: Sequence[int],
+        self, client: GatewayClient, subscription: SqsSubscription, handles: Sequence[str], timeouts: Sequence[int]
     ) -> list[LeaseResult]:
         return await self._change(_LeaseChange(client, subscription, handles, timeouts))
 
@@ -94,9 +90,7 @@ class _LeaseChangeSender:
     async def send_alone(self, change: _LeaseChange, _waited_us: int, /) -> list[LeaseResult]:
         return await _send(change)
 
-    async def send_together(
-        self, members: Sequence[SharedCall[_LeaseChange, list[LeaseResult]]], /
-    ) -> None:
+    async def send_together(self, members: Sequence[SharedCall[_LeaseChange, list[LeaseResult]]], /) -> None:
         changes = [member.item for member in members]
         handles = [handle for change in changes for handle in change.handles]
         merged = changes[0]._replace(handles=handles)

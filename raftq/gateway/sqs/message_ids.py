@@ -13,9 +13,7 @@ from raftq.jobs.calls.names import sqs_id_at
 
 def message_id(queue: SqsQueue, partition: object, offset: object) -> str:
     """Derive the id from the position, so messages of non-SQS clients have one too, and duplicates share it."""
-    return sqs_id_at(
-        f"{queue.name} {queue.id} {queue.setting('CreatedTimestamp')}", partition, offset
-    )
+    return sqs_id_at(f"{queue.name} {queue.id} {queue.setting('CreatedTimestamp')}", partition, offset)
 
 
 def sequence_number(partition: int, offset: int) -> str:
@@ -28,16 +26,11 @@ async def original_id(call: SqsCall, queue: SqsQueue, message: BaseMessage) -> s
     For a dead letter of a queue that a native client created, that works only while that queue exists.
     """
     headers = message.headers
-    if (
-        len(first := str(headers.get(DEAD_HEADER_PREFIX + "first-position", "")).rsplit(" ", 2))
-        == 3
-    ):
+    if len(first := str(headers.get(DEAD_HEADER_PREFIX + "first-position", "")).rsplit(" ", 2)) == 3:
         return sqs_id_at(first[0], partition_name(message, first[1]), first[2])
     if DEAD_HEADER_PREFIX + "offset" in headers:
         with suppress(QueueNotFound, AccessDenied):
-            source = await call.cache.get(
-                call.client, str(headers.get(DEAD_HEADER_PREFIX + "queue"))
-            )
+            source = await call.cache.get(call.client, str(headers.get(DEAD_HEADER_PREFIX + "queue")))
             if source.number("CreatedTimestamp") <= message.timestamp:
                 return message_id(
                     source,

@@ -96,9 +96,7 @@ def _active(queue: SqsQueue, handle: str) -> _MoveRecord | None:
 async def _store(call: SqsCall, source: SqsQueue, task: _MoveRecord) -> bool:
     """Write the record, unless it has changed since `source` was read."""
     return await call.client.update_labels(
-        source.name,
-        {task.label: task.encoded()},
-        expected={task.label: source.labels.get(task.label)},
+        source.name, {task.label: task.encoded()}, expected={task.label: source.labels.get(task.label)}
     )
 
 
@@ -107,8 +105,7 @@ async def _resource(call: SqsCall, name: str, parameter: str = "SourceArn") -> S
         return await fetch(call.client, name)
     except QueueNotFound:
         raise SqsError(
-            "ResourceNotFoundException",
-            f"The resource that you specified for the {parameter} parameter doesn't exist.",
+            "ResourceNotFoundException", f"The resource that you specified for the {parameter} parameter doesn't exist."
         ) from None
 
 
@@ -116,12 +113,7 @@ class _MoveTaskRunner:
     """Runs one move task: receives the dead letters in batches, republishes them, and records its progress."""
 
     def __init__(
-        self,
-        call: SqsCall,
-        source: SqsQueue,
-        task: _MoveRecord,
-        origins: list[str],
-        ends: dict[int, int],
+        self, call: SqsCall, source: SqsQueue, task: _MoveRecord, origins: list[str], ends: dict[int, int]
     ) -> None:
         self._call = call
         self._source = source
@@ -220,9 +212,7 @@ class _MoveTaskRunner:
                     return "CANCELLED"
                 if not letters:
                     break
-                for name, group in groupby(
-                    letters[:size], lambda each: self._destination(each.message)
-                ):
+                for name, group in groupby(letters[:size], lambda each: self._destination(each.message)):
                     way = await self._return_to(name)  # It sends dead letters to that queue.
                     self._kept.count(await return_from_log(client, way, list(group), self._count))
                 del letters[:size]
@@ -262,19 +252,13 @@ class _MoveTaskRunner:
         return self._task.destination or (origin if origin in self._origins else None)
 
 
-async def _run(
-    call: SqsCall, source: SqsQueue, task: _MoveRecord, origins: list[str], ends: dict[int, int]
-) -> None:
+async def _run(call: SqsCall, source: SqsQueue, task: _MoveRecord, origins: list[str], ends: dict[int, int]) -> None:
     opening = call.task_client(source.name) if call.task_client else nullcontext(call.client)
     async with opening as client:
-        await _MoveTaskRunner(
-            dataclasses.replace(call, client=client), source, task, origins, ends
-        ).run()
+        await _MoveTaskRunner(dataclasses.replace(call, client=client), source, task, origins, ends).run()
 
 
-def _check_permissions(
-    user: User, source: str, destination: str | None, origins: list[str]
-) -> None:
+def _check_permissions(user: User, source: str, destination: str | None, origins: list[str]) -> None:
     """Refuse a task whose user's grants would let it move nothing. Raises: AccessDenied."""
     may_send = any(user.may("send", each) for each in ([destination] if destination else origins))
     if not user.may("receive", source) or (destination and not may_send):
@@ -297,9 +281,7 @@ async def start_message_move_task(call: SqsCall, request: _StartMoveRequest) -> 
     rate = request.max_number_of_messages_per_second
     check_range("MaxNumberOfMessagesPerSecond", rate, 1, 500)
     if subscription_moves.is_subscription(call, request.source_arn):  # Such as `orders~billing`.
-        return await subscription_moves.start(
-            call, request.source_arn, request.destination_arn, rate
-        )
+        return await subscription_moves.start(call, request.source_arn, request.destination_arn, rate)
     source = await _resource(call, call.name_in_arn(request.source_arn))
     call.require_key(source)
     if not (origins := await call.sources_of(source)):
@@ -323,8 +305,7 @@ async def start_message_move_task(call: SqsCall, request: _StartMoveRequest) -> 
     task = _MoveRecord(number, int(now * 1000), int(now), destination, rate, described.ready)
     if any(each.status in _ACTIVE for each in earlier) or not await _store(call, source, task):
         raise invalid(
-            "There is already a task running. Only one active task is allowed for a source queue "
-            "arn at a given time."
+            "There is already a task running. Only one active task is allowed for a source queue arn at a given time."
         )
     call.spawn(_run(call, source, task, origins, ends))
     return {"TaskHandle": task.handle(source)}

@@ -117,9 +117,7 @@ def describe(call: SqsCall, queue: SqsQueue) -> dict[str, str]:
 
 def labels_for(queue: SqsQueue | None, text: str) -> dict[str, str | None]:
     """The label changes that replace the whole policy."""
-    added = (
-        [SQS_LABEL_PREFIX + _PREFIX + label for label in queue.settings(_PREFIX)] if queue else []
-    )
+    added = [SQS_LABEL_PREFIX + _PREFIX + label for label in queue.settings(_PREFIX)] if queue else []
     return dict.fromkeys(added) | documents.changes(queue, _DOCUMENT, text)
 
 
@@ -211,9 +209,7 @@ async def revoke_except(call: SqsCall, queue: SqsQueue, kept: Grants) -> None:
     for user, permission in sorted(unneeded):
         if user in users:
             with suppress(InvalidArgument):  # A wider grant, which is not the policy's, allows it.
-                await call.client.revoke(
-                    user, [permission], queues=queue.name, keep_subscriptions=True
-                )
+                await call.client.revoke(user, [permission], queues=queue.name, keep_subscriptions=True)
 
 
 # --- Operations --------------------------------------------------------------------------------

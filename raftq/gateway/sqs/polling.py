@@ -144,9 +144,7 @@ class _WaitingPoll:
 class _Poller:
     """Fetches and watches for polls that differ only in their wait times and counts."""
 
-    def __init__(
-        self, source: GatewayLeaseSource, first_poll: Poll, spawn: _Spawn, sizes: _FetchSizes
-    ) -> None:
+    def __init__(self, source: GatewayLeaseSource, first_poll: Poll, spawn: _Spawn, sizes: _FetchSizes) -> None:
         self._sizes = sizes
         self._source = source
         self._visibility_timeout = first_poll.visibility_timeout
@@ -291,9 +289,7 @@ class _Poller:
         # This is cleared before the fetch, so that a notice that arrives during it is not lost.
         self._may_have_messages = False
         leases = await self._source.lease(
-            max_messages=wanted,
-            visibility_timeout=self._visibility_timeout,
-            request_id=request_id,
+            max_messages=wanted, visibility_timeout=self._visibility_timeout, request_id=request_id
         )
         size = _size_of(leases)
         self._sizes.record(claim.owner, size)
@@ -369,9 +365,7 @@ class Pollers:
         poller = self._by_group.get(batching_group)
         if poller is None:
             source = lease_source(client, subscription.queue.name, subscription.name)
-            poller = self._by_group[batching_group] = _Poller(
-                source, poll, self._spawn, self._sizes
-            )
+            poller = self._by_group[batching_group] = _Poller(source, poll, self._spawn, self._sizes)
         waiter = _WaitingPoll(poll, claim)
         leaving = asyncio.create_task(abandoned())
         leaving.add_done_callback(lambda _: waiter.respond([]))
@@ -420,9 +414,7 @@ class Pollers:
         await cancel_all(self._tasks)
 
 
-def _batching_group_of(
-    client: GatewayClient, subscription: SqsSubscription, poll: Poll
-) -> Hashable:
+def _batching_group_of(client: GatewayClient, subscription: SqsSubscription, poll: Poll) -> Hashable:
     """Return a key that is equal for polls which share a poller (rules 2 and 3)."""
     queue = subscription.queue
     if queue.is_fifo or poll.visibility_timeout == 0:

@@ -150,18 +150,14 @@ class _RoundSender:
     async def send_alone(self, sending: _SendRound, _waited_us: int, /) -> list[Published]:
         return await _publish_alone(sending)
 
-    async def send_together(
-        self, members: Sequence[SharedCall[_SendRound, list[Published]]], /
-    ) -> Resend | None:
+    async def send_together(self, members: Sequence[SharedCall[_SendRound, list[Published]]], /) -> Resend | None:
         first = members[0].item
         messages = [message for member in members for message in member.item.messages]
         bodies = [message.body for message in messages]
         outcomes: list[Published]
         try:
             outcomes = list(
-                await first.client.send_many(
-                    first.queue.name, bodies, acks="quorum", **_options_of(messages)
-                )
+                await first.client.send_many(first.queue.name, bodies, acks="quorum", **_options_of(messages))
             )
         except RaftqError as error:
             outcomes = _outcomes_in(error, len(messages))

@@ -17,16 +17,7 @@ from raftq.base.reserved_names import SQS_CREATED_LABEL, SQS_LABEL_PREFIX
 from raftq.base.security.permissions import User, names_subscription
 from raftq.errors import InvalidArgument, QueueExists, QueueNotFound, UnsupportedVersion
 from raftq.gateway.listing import queue_names
-from raftq.gateway.sqs import (
-    attributes,
-    content,
-    filter_policy,
-    permissions,
-    redrive,
-    scopes,
-    sse,
-    subscriptions,
-)
+from raftq.gateway.sqs import attributes, content, filter_policy, permissions, redrive, scopes, sse, subscriptions
 from raftq.gateway.sqs.call import Json, QueueRequest, RequestShape, SqsCall
 from raftq.gateway.sqs.errors import SqsError, bad_attribute, check_range, invalid, missing
 from raftq.gateway.sqs.sqs_queue import MANAGED_SSE, MAX_MESSAGE_BYTES, SqsQueue
@@ -37,9 +28,7 @@ MAX_LABELS: Final = 64
 MAX_RESULTS: Final = 1000
 DEDUPLICATION_SECONDS: Final = 300
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,80}|[A-Za-z0-9_-]{1,75}\.fifo")
-_BAD_NAME: Final = (
-    "Can only include alphanumeric characters, hyphens, or underscores. 1 to 80 in length"
-)
+_BAD_NAME: Final = "Can only include alphanumeric characters, hyphens, or underscores. 1 to 80 in length"
 _MODIFIED: Final = SQS_LABEL_PREFIX + "LastModifiedTimestamp"
 _log = logger("raftq.gateway")
 
@@ -59,9 +48,7 @@ async def create_queue(call: SqsCall, request: _CreateQueueRequest) -> Json:
         raise invalid(_BAD_NAME)
     is_fifo = name.endswith(".fifo")
     if is_fifo != (request.attributes.get("FifoQueue", "").lower() == "true"):
-        raise invalid(
-            f"{_BAD_NAME}. A FIFO queue needs both the attribute FifoQueue and a name ending in .fifo."
-        )
+        raise invalid(f"{_BAD_NAME}. A FIFO queue needs both the attribute FifoQueue and a name ending in .fifo.")
     values = attributes.normalize(request.attributes, is_fifo=is_fifo, is_new=True)
     attributes.check_combination(values)
     _check_tags(request.tags)
@@ -84,9 +71,7 @@ async def create_queue(call: SqsCall, request: _CreateQueueRequest) -> Json:
 
 def _exists_with_other(attribute: str) -> SqsError:
     return SqsError(
-        "QueueNameExists",
-        "A queue already exists with the same name and a different value for attribute "
-        + attribute,
+        "QueueNameExists", "A queue already exists with the same name and a different value for attribute " + attribute
     )
 
 
@@ -104,9 +89,7 @@ async def _subscribe(call: SqsCall, request: _CreateQueueRequest) -> Json:
     subscription = await call.subscription(sqs_name)
     queue = subscription.queue
     wanted = filter_policy.parse(request.attributes)
-    shared = {
-        key: text for key, text in request.attributes.items() if key not in filter_policy.NAMES
-    }
+    shared = {key: text for key, text in request.attributes.items() if key not in filter_policy.NAMES}
     values = attributes.normalize(shared, is_fifo=queue.is_fifo, is_new=True)
     _require_same_attributes(call, queue, values)
     if not request.tags.items() <= _tags(queue).items():
@@ -128,21 +111,15 @@ async def _subscribe(call: SqsCall, request: _CreateQueueRequest) -> Json:
     return {"QueueUrl": call.url(sqs_name)}
 
 
-async def _require_same_filter(
-    call: SqsCall, names: subscriptions.SubscriptionNames, wanted: Filter | None
-) -> None:
+async def _require_same_filter(call: SqsCall, names: subscriptions.SubscriptionNames, wanted: Filter | None) -> None:
     """Raise the error that SQS clients expect if the subscription exists with another filter."""
     found = await call.client.describe_queue(names.queue)
     existing = found.filters.get(names.subscription)
-    if names.subscription in found.subscriptions and encode_filter(existing) != encode_filter(
-        wanted
-    ):
+    if names.subscription in found.subscriptions and encode_filter(existing) != encode_filter(wanted):
         raise _exists_with_other(filter_policy.POLICY)
 
 
-async def _create(
-    call: SqsCall, request: _CreateQueueRequest, values: dict[str, str], *, is_fifo: bool
-) -> None:
+async def _create(call: SqsCall, request: _CreateQueueRequest, values: dict[str, str], *, is_fifo: bool) -> None:
     name, settings = request.queue_name, call.settings
     defaults = {"MessageRetentionPeriod": str(attributes.DEFAULT_RETENTION), redrive.POLICY: ""}
     if settings.encrypt_by_default and settings.has_key(name):
@@ -209,9 +186,7 @@ async def purge_queue(call: SqsCall, request: QueueRequest) -> None:
     for purge in (call.client.purge_queue, call.client.purge_leases, call.client.purge_queue):
         call.messages += await purge(subscription.queue.name, subscription=subscription.name)
     if await _purges_dead_letters(call, subscription):
-        call.messages += await call.client.purge_dead(
-            subscription.queue.name, subscription=subscription.name
-        )
+        call.messages += await call.client.purge_dead(subscription.queue.name, subscription=subscription.name)
 
 
 async def _purges_dead_letters(call: SqsCall, subscription: subscriptions.SqsSubscription) -> bool:
@@ -274,16 +249,12 @@ async def set_queue_attributes(call: SqsCall, request: _SetAttributesRequest) ->
     if options:
         await call.client.update_queue(queue.name, **options)
     # That label records a change of the DeduplicationScope.
-    has_room = (
-        max(len({*each, scopes.CHANGED_LABEL}) for each in (kept, queue.labels)) <= MAX_LABELS
-    )
+    has_room = max(len({*each, scopes.CHANGED_LABEL}) for each in (kept, queue.labels)) <= MAX_LABELS
     await scopes.set_labels(call, queue, labels, has_room=has_room)
     await permissions.grant(call, queue.name, grants)
 
 
-async def _changed_options(
-    call: SqsCall, queue: SqsQueue, values: dict[str, str]
-) -> dict[str, Any]:
+async def _changed_options(call: SqsCall, queue: SqsQueue, values: dict[str, str]) -> dict[str, Any]:
     """Return the queue options that the attributes change, and prepare its dead-letter queues for them."""
     policy = values.get(redrive.POLICY, "")
     target = await redrive.target_of(call, queue.name, policy, is_fifo=queue.is_fifo)
@@ -327,9 +298,7 @@ async def _page(
     except ValueError:
         raise invalid("Invalid NextToken value.") from None
     size = request.max_results or MAX_RESULTS
-    rest = await queue_names(
-        call.client, prefix=prefix, after=after, limit=size + 1, dead_letter_queue=target
-    )
+    rest = await queue_names(call.client, prefix=prefix, after=after, limit=size + 1, dead_letter_queue=target)
     page = rest[:size]
     token = page[-1].encode().hex() if len(rest) > len(page) else ""
     return [call.url(name) for name in page], _unless_empty("NextToken", token)

@@ -13,10 +13,7 @@ from raftq.gateway.memory import MemoryOwner
 from raftq.gateway.sqs import attributes, content, subscriptions
 from raftq.gateway.sqs.batches import MAX_BATCH
 from raftq.gateway.sqs.call import Json, QueueRequest, SqsCall
-from raftq.gateway.sqs.errors import (
-    check_range,
-    check_token,
-)
+from raftq.gateway.sqs.errors import check_range, check_token
 from raftq.gateway.sqs.message_ids import original_id, sequence_number
 from raftq.gateway.sqs.polling import Poll
 from raftq.gateway.sqs.sqs_queue import SqsQueue
@@ -61,17 +58,12 @@ async def receive_message(call: SqsCall, request: _ReceiveMessageRequest) -> Jso
     # Charge the response's memory to this user and queue.
     call.response_claim.owner = MemoryOwner(call.user, queue.name)
     try:
-        leases = await call.pollers.receive(
-            call.client, subscription, poll, call.abandoned, call.response_claim
-        )
+        leases = await call.pollers.receive(call.client, subscription, poll, call.abandoned, call.response_claim)
     except InvalidArgument:  # The cluster has no error of its own for a missing subscription.
         await subscriptions.require_existing(call.client, subscription)
         raise
     call.messages = len(leases)
-    found = [
-        await _received(call, queue, each, request.message_attribute_names, system)
-        for each in leases
-    ]
+    found = [await _received(call, queue, each, request.message_attribute_names, system) for each in leases]
     return {"Messages": found} if found else {}
 
 
@@ -100,9 +92,7 @@ async def _received(
 def _system_attributes(call: SqsCall, queue: SqsQueue, lease: Lease, own_id: str) -> Json:
     message, headers = lease.message, lease.message.headers
     # A message in a dead-letter queue has its history in the source queue in headers.
-    earlier = headers.get(
-        DEAD_HEADER_PREFIX + "total-deliveries", headers.get(DEAD_HEADER_PREFIX + "delivery-count")
-    )
+    earlier = headers.get(DEAD_HEADER_PREFIX + "total-deliveries", headers.get(DEAD_HEADER_PREFIX + "delivery-count"))
     first_us = headers.get(DEAD_HEADER_PREFIX + "first-delivered")
     values: Json = {
         "SenderId": call.settings.account,
@@ -113,11 +103,7 @@ def _system_attributes(call: SqsCall, queue: SqsQueue, lease: Lease, own_id: str
             first_us if type(first_us) is int else round(lease.first_delivered_at * SECOND)
         )
         // 1000,
-        **{
-            name: headers[SQS_HEADER_PREFIX + name]
-            for name in _STORED
-            if SQS_HEADER_PREFIX + name in headers
-        },
+        **{name: headers[SQS_HEADER_PREFIX + name] for name in _STORED if SQS_HEADER_PREFIX + name in headers},
     }
     if message.key:
         values["MessageGroupId"] = message.key.decode(errors="backslashreplace")

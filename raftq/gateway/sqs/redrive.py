@@ -35,9 +35,7 @@ class _RedrivePolicy(msgspec.Struct, rename="camel", forbid_unknown_fields=True)
     max_receive_count: int | None = None
 
 
-class _RedriveAllowPolicy(
-    msgspec.Struct, rename="camel", forbid_unknown_fields=True, omit_defaults=True
-):
+class _RedriveAllowPolicy(msgspec.Struct, rename="camel", forbid_unknown_fields=True, omit_defaults=True):
     redrive_permission: Literal["allowAll", "denyAll", "byQueue"]
     source_queue_arns: Annotated[tuple[str, ...], msgspec.Meta(max_length=10)] | None = None
 
@@ -116,9 +114,7 @@ def _given_text(call: SqsCall, queue: SqsQueue, words: list[str]) -> str:
         return ""
 
 
-def labels_for(
-    call: SqsCall, queue: SqsQueue | None, values: Mapping[str, str]
-) -> dict[str, str | None]:
+def labels_for(call: SqsCall, queue: SqsQueue | None, values: Mapping[str, str]) -> dict[str, str | None]:
     """The label changes that normalized attributes stand for."""
     labels: dict[str, str | None] = {}
     if (text := values.get(POLICY)) is not None:
@@ -128,9 +124,7 @@ def labels_for(
     if (text := values.get(ALLOW)) is not None:
         words = _words(call, text) if text else []
         lines = dict(enumerate(wrap(" ".join(words), 256, break_on_hyphens=False)))
-        labels |= {
-            f"{SQS_LABEL_PREFIX}{ALLOW}:{part}": lines.get(part) for part in range(_ALLOW_LABELS)
-        }
+        labels |= {f"{SQS_LABEL_PREFIX}{ALLOW}:{part}": lines.get(part) for part in range(_ALLOW_LABELS)}
         is_usual = not text or json.loads(text) == json.loads(_allow_text(call, words))
         labels |= documents.changes(queue, _ALLOW_TEXT, "" if is_usual else text)
     return labels

@@ -72,9 +72,7 @@ class XmlFormat(NamedTuple):
     def result(self, operation: str, result: Json, request_id: str) -> bytes:
         if messages := result.get("Messages"):
             result = {"Messages": [content.fit_for_xml(each) for each in messages]}
-        return _document(
-            f"{operation}Response", _envelope(operation, result, request_id), operation
-        )
+        return _document(f"{operation}Response", _envelope(operation, result, request_id), operation)
 
     def error(self, error: SqsError, request_id: str) -> bytes:
         if error.name == "UnknownOperationException":
@@ -101,9 +99,7 @@ XML: Final = XmlFormat()
 QUERY_JSON: Final = QueryJsonFormat()
 
 
-def refusal(
-    headers: Iterable[tuple[bytes, bytes]], status: int, code: str, message: str
-) -> tuple[str, bytes]:
+def refusal(headers: Iterable[tuple[bytes, bytes]], status: int, code: str, message: str) -> tuple[str, bytes]:
     """The media type and body of an HTTP-level error, in a form that the client can parse."""
     if not dict(headers).get(b"content-type", b"").lower().startswith(FORM.encode()):
         return QUERY_JSON.media_type, msgspec.json.encode({"__type": code, "message": message})

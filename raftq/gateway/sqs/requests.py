@@ -7,16 +7,7 @@ from typing import Any, Final, get_type_hints
 import msgspec
 from starlette.requests import Request
 
-from raftq.gateway.sqs import (
-    forms,
-    moves,
-    permissions,
-    queues,
-    receiving,
-    replies,
-    sending,
-    settling,
-)
+from raftq.gateway.sqs import forms, moves, permissions, queues, receiving, replies, sending, settling
 from raftq.gateway.sqs.content import mark_surrogates
 from raftq.gateway.sqs.errors import SqsError, invalid, missing
 

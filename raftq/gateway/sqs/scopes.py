@@ -58,9 +58,7 @@ async def original_in_other_scope(
     """
     is_bare = _is_per_group(queue)
     other = _form(group=group, dedup_id=dedup_id, is_per_group=not is_bare)
-    return await original_in(
-        call.client, queue.name, key=group.encode(), dedup_id=other, compares_key=is_bare
-    )
+    return await original_in(call.client, queue.name, key=group.encode(), dedup_id=other, compares_key=is_bare)
 
 
 async def outlast_predecessor(queue: SqsQueue) -> None:
@@ -73,9 +71,7 @@ async def outlast_predecessor(queue: SqsQueue) -> None:
         await asyncio.sleep(CACHE_AGE_SECONDS)
 
 
-async def set_labels(
-    call: SqsCall, queue: SqsQueue, labels: Mapping[str, str | None], *, has_room: bool
-) -> None:
+async def set_labels(call: SqsCall, queue: SqsQueue, labels: Mapping[str, str | None], *, has_room: bool) -> None:
     """Change labels, which may include the scope. `has_room` says whether `CHANGED_LABEL` fits as well.
 
     If they include it, this waits for the gateways' caches to expire, even if the scope does not change:

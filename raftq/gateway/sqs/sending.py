@@ -21,15 +21,7 @@ from raftq.gateway.sqs import attributes, content, scopes
 from raftq.gateway.sqs.batches import Outcome, batch_result, check_batch, single_result
 from raftq.gateway.sqs.call import Json, QueueRequest, RequestShape, SqsCall
 from raftq.gateway.sqs.content import MessageAttribute
-from raftq.gateway.sqs.errors import (
-    SqsError,
-    check_range,
-    check_token,
-    invalid,
-    invalid_value,
-    missing,
-    translate,
-)
+from raftq.gateway.sqs.errors import SqsError, check_range, check_token, invalid, invalid_value, missing, translate
 from raftq.gateway.sqs.message_ids import message_id, sequence_number
 from raftq.gateway.sqs.publishing import NO_DELAY, OutgoingMessage
 from raftq.gateway.sqs.sqs_queue import MAX_MESSAGE_BYTES, SqsQueue
@@ -88,8 +80,7 @@ def _validate(queue: SqsQueue, message: _MessageFields) -> None:
         raise missing("MessageBody")
     if message.size > queue.max_message_bytes:
         raise invalid(
-            "One or more parameters are invalid. "
-            f"Reason: Message must be shorter than {queue.max_message_bytes} bytes."
+            f"One or more parameters are invalid. Reason: Message must be shorter than {queue.max_message_bytes} bytes."
         )
     content.check_text(message.body.decode())
     check_range("DelaySeconds", message.delay_seconds, 0, attributes.MAX_DELAY)
@@ -102,18 +93,11 @@ def _validate(queue: SqsQueue, message: _MessageFields) -> None:
         raise invalid_value("MessageDeduplicationId", message.message_deduplication_id, _WRONG_TYPE)
     for name, each in message.message_system_attributes.items():
         is_short = 0 < len(each.string_value or "") <= 512
-        if (name, each) != (
-            "AWSTraceHeader",
-            MessageAttribute("String", each.string_value),
-        ) or not is_short:
-            raise invalid(
-                "The only system attribute is AWSTraceHeader, a String of 1 to 512 characters."
-            )
+        if (name, each) != ("AWSTraceHeader", MessageAttribute("String", each.string_value)) or not is_short:
+            raise invalid("The only system attribute is AWSTraceHeader, a String of 1 to 512 characters.")
 
 
-def _prepare(
-    call: SqsCall, queue: SqsQueue, message: _MessageFields, position: int
-) -> OutgoingMessage:
+def _prepare(call: SqsCall, queue: SqsQueue, message: _MessageFields, position: int) -> OutgoingMessage:
     _validate(queue, message)
     body, group = message.body, message.message_group_id
     headers = content.to_headers(message.message_attributes)
@@ -157,9 +141,7 @@ async def _originals(
     return {position: each for position, each in zip(messages, found, strict=True) if each}
 
 
-async def _send(
-    call: SqsCall, queue: SqsQueue, messages: Sequence[_MessageFields]
-) -> list[Outcome]:
+async def _send(call: SqsCall, queue: SqsQueue, messages: Sequence[_MessageFields]) -> list[Outcome]:
     call.require_key(queue)
     outcomes: dict[int, Outcome] = {}
     valid: dict[int, OutgoingMessage] = {}
@@ -212,8 +194,7 @@ async def send_message_batch(call: SqsCall, request: _SendBatchRequest) -> Json:
     if size > MAX_MESSAGE_BYTES:
         raise SqsError(
             "BatchRequestTooLong",
-            f"Batch requests cannot be longer than {MAX_MESSAGE_BYTES} bytes. "
-            f"You have sent {size} bytes.",
+            f"Batch requests cannot be longer than {MAX_MESSAGE_BYTES} bytes. You have sent {size} bytes.",
         )
     for entry in request.entries:  # Unlike other faults of an entry, these fail the whole batch.
         try:
@@ -223,7 +204,4 @@ async def send_message_batch(call: SqsCall, request: _SendBatchRequest) -> Json:
     return batch_result(call, request.entries, await _send(call, queue, request.entries))
 
 
-OPERATIONS: Final = (
-    send_message,
-    send_message_batch,
-)
+OPERATIONS: Final = (send_message, send_message_batch)

@@ -10,11 +10,7 @@ from raftq.client.internal.deliveries import LeaseResult
 from raftq.gateway.sqs import attributes, subscriptions
 from raftq.gateway.sqs.batches import Outcome, batch_result, check_batch, single_result
 from raftq.gateway.sqs.call import Json, QueueRequest, RequestShape, SqsCall
-from raftq.gateway.sqs.errors import (
-    SqsError,
-    invalid_value,
-    missing,
-)
+from raftq.gateway.sqs.errors import SqsError, invalid_value, missing
 from raftq.gateway.sqs.subscriptions import SqsSubscription
 
 
@@ -46,8 +42,7 @@ class _ChangeBatchRequest(QueueRequest):
 def _outcome(result: LeaseResult, handle: str, *, is_delete: bool, is_fifo: bool) -> Outcome:
     if result == "invalid":
         return SqsError(
-            "ReceiptHandleIsInvalid",
-            f'The input receipt handle "{handle:.600}" is not a valid receipt handle.',
+            "ReceiptHandleIsInvalid", f'The input receipt handle "{handle:.600}" is not a valid receipt handle.'
         )
     if result == "expired" and is_fifo:
         return invalid_value("ReceiptHandle", handle, "The receipt handle has expired.")
@@ -59,17 +54,13 @@ def _outcome(result: LeaseResult, handle: str, *, is_delete: bool, is_fifo: bool
     return SqsError("MessageNotInflight", "The message is not in flight with this receipt handle.")
 
 
-async def _check_subscription(
-    call: SqsCall, subscription: SqsSubscription, results: list[LeaseResult]
-) -> None:
+async def _check_subscription(call: SqsCall, subscription: SqsSubscription, results: list[LeaseResult]) -> None:
     """Check that the subscription exists if every handle was "gone" or "invalid". Raises: QueueNotFound."""
     if set(results) <= {"gone", "invalid"}:
         await subscriptions.require_existing(call.client, subscription)
 
 
-async def _delete(
-    call: SqsCall, url: str, entries: Sequence[_DeleteMessageRequest | _DeleteEntry]
-) -> list[Outcome]:
+async def _delete(call: SqsCall, url: str, entries: Sequence[_DeleteMessageRequest | _DeleteEntry]) -> list[Outcome]:
     subscription = await call.subscription(url, cached=True)
     queue = subscription.queue
     handles = [entry.receipt_handle for entry in entries]
@@ -81,9 +72,7 @@ async def _delete(
     ]
 
 
-async def _change(
-    call: SqsCall, url: str, entries: Sequence[_ChangeVisibilityRequest | _ChangeEntry]
-) -> list[Outcome]:
+async def _change(call: SqsCall, url: str, entries: Sequence[_ChangeVisibilityRequest | _ChangeEntry]) -> list[Outcome]:
     subscription = await call.subscription(url, cached=True)
     queue = subscription.queue
     most = attributes.MAX_VISIBILITY
@@ -99,9 +88,7 @@ async def _change(
         if entry.visibility_timeout is not None and 0 <= entry.visibility_timeout <= most
     }
     handles = [entries[position].receipt_handle for position in timeouts]
-    results = await call.lease_changer.set_timeouts(
-        call.client, subscription, handles, list(timeouts.values())
-    )
+    results = await call.lease_changer.set_timeouts(call.client, subscription, handles, list(timeouts.values()))
     await _check_subscription(call, subscription, results)
     for position, handle, result in zip(timeouts, handles, results, strict=True):
         outcomes[position] = _outcome(result, handle, is_delete=False, is_fifo=queue.is_fifo)
@@ -126,9 +113,4 @@ async def change_message_visibility_batch(call: SqsCall, request: _ChangeBatchRe
     return batch_result(call, entries, await _change(call, request.queue_url, entries))
 
 
-OPERATIONS: Final = (
-    change_message_visibility,
-    change_message_visibility_batch,
-    delete_message,
-    delete_message_batch,
-)
+OPERATIONS: Final = (change_message_visibility, change_message_visibility_batch, delete_message, delete_message_batch)

@@ -66,17 +66,14 @@ class Signature(NamedTuple):
             text = _PRESIGNED.format(*(query.get(f"X-Amz-{name}") for name in _PRESIGNED_FIELDS))
             stamp, lifetime = query.get("X-Amz-Date", ""), _lifetime(query.get("X-Amz-Expires"))
         else:
-            raise SqsError(
-                "MissingAuthenticationToken", "Sign the request with AWS Signature Version 4."
-            )
+            raise SqsError("MissingAuthenticationToken", "Sign the request with AWS Signature Version 4.")
         match = _AUTHORIZATION.fullmatch(text)
         names = match[4].split(";") if match else []
         required = {"host", "x-amz-target"} if is_json else {"host"}
         # A long header that is named many times would take long to hash.
         if not match or not required <= set(names) or len(set(names)) < len(names):
             raise SqsError(
-                "IncompleteSignature",
-                f"Use {_ALGORITHM} for the service sqs, and sign Host and any X-Amz-Target once.",
+                "IncompleteSignature", f"Use {_ALGORITHM} for the service sqs, and sign Host and any X-Amz-Target once."
             )
         try:
             signed_at = datetime.strptime(stamp, "%Y%m%dT%H%M%S%z").timestamp()
@@ -92,10 +89,7 @@ class Signature(NamedTuple):
     def verify(self, key: bytes, request: Request, body: bytes, public: PublicAddress) -> None:
         """Check a request against the derived signing key. Raises: SqsError."""
         headers, names = request.headers, self.signed_headers.split(";")
-        values = {
-            name: ",".join([" ".join(value.split()) for value in headers.getlist(name)])
-            for name in names
-        }
+        values = {name: ",".join([" ".join(value.split()) for value in headers.getlist(name)]) for name in names}
         query, body_hash = _canonical(request.scope["query_string"]), sha256(body).hexdigest()
         scope = f"{self.date}/{self.region}/sqs/aws4_request"
         for host, path in public.originals(values["host"], quote(request.scope["raw_path"])):

@@ -81,8 +81,7 @@ async def _source(call: SqsCall, arn: str) -> SqsSubscription:
         await require_existing(call.client, source)
     except QueueNotFound:
         raise SqsError(
-            "ResourceNotFoundException",
-            "The resource that you specified for the SourceArn parameter doesn't exist.",
+            "ResourceNotFoundException", "The resource that you specified for the SourceArn parameter doesn't exist."
         ) from None
     return source
 

@@ -58,9 +58,7 @@ def is_valid_name(subscription: str) -> bool:
 async def describe(client: GatewayClient, subscription: SqsSubscription) -> QueueDescription:
     """Return the subscription's counts. Raises: QueueNotFound, also if a selected subscription does not exist."""
     try:
-        description = await client.describe_queue(
-            subscription.queue.name, subscription=subscription.name
-        )
+        description = await client.describe_queue(subscription.queue.name, subscription=subscription.name)
     except InvalidArgument:
         if subscription.is_selected:
             raise QueueNotFound from None

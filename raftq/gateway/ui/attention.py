@@ -36,11 +36,7 @@ def _urgency(name: str, subscription: SubscriptionStats) -> _Urgency:
 def most_urgent(queue: QueueStats) -> str:
     """The name of the subscription that most needs attention."""
     subscriptions = without_unused_backlog(queue).subscriptions
-    return max(
-        subscriptions,
-        key=lambda name: _urgency(name, subscriptions[name]),
-        default=DEFAULT_SUBSCRIPTION,
-    )
+    return max(subscriptions, key=lambda name: _urgency(name, subscriptions[name]), default=DEFAULT_SUBSCRIPTION)
 
 
 class FailingSubscription(NamedTuple):

@@ -14,12 +14,7 @@ _TONES: Final = {
     **dict.fromkeys(("delayed", "in_flight", "indexing"), ""),
     **dict.fromkeys(("no_leader", "disk_full", "failing"), "bad"),
 }
-_LIMITS: Final = (
-    "max_in_flight",
-    "max_in_flight_per_key",
-    "delivery_rate",
-    "delivery_rate_per_key",
-)
+_LIMITS: Final = ("max_in_flight", "max_in_flight_per_key", "delivery_rate", "delivery_rate_per_key")
 _TITLES: Final = {"no_credit": "Waiting for consumers", "handing_out": "Delivering"}
 _ADVICE: Final = re.compile(
     r"\. Resume it with `raftq queue resume [^`]*`"
@@ -46,9 +41,7 @@ def banner(reason: Reason) -> Banner:
     quotes_an_error = code in {"failing", "delayed"}
     text = reason.text if quotes_an_error else _ADVICE.sub("", reason.text)
     if code in _LIMITS:
-        return Banner(
-            tone, "At a limit", text.replace(f"{code}=", f"{OPTIONS[code].title} of ", 1), ("edit",)
-        )
+        return Banner(tone, "At a limit", text.replace(f"{code}=", f"{OPTIONS[code].title} of ", 1), ("edit",))
     return Banner(tone, title, text, _actions(reason))
 
 

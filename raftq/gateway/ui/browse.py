@@ -15,13 +15,7 @@ from raftq.base.limits import MIB, OFFSET_MAX, SECOND
 from raftq.client.internal.messages import BaseMessage, detach
 from raftq.client.internal.reading import READ_BYTES
 from raftq.client.internal.requests import older_nodes, router_of
-from raftq.client.message_walk import (
-    MessageStateRange,
-    MessageWalker,
-    StatePage,
-    UnreadableMessages,
-    WalkedMessage,
-)
+from raftq.client.message_walk import MessageStateRange, MessageWalker, StatePage, UnreadableMessages, WalkedMessage
 from raftq.errors import ProtocolError, RaftqError
 
 MAX_MESSAGES: Final = 50_000
@@ -131,11 +125,7 @@ class MessageBrowser:
         return page
 
     async def _scan(
-        self,
-        walk: MessageWalker,
-        start: SearchPosition,
-        last_partition: int,
-        states: Container[str],
+        self, walk: MessageWalker, start: SearchPosition, last_partition: int, states: Container[str]
     ) -> AsyncGenerator[tuple[SearchPosition, PeekedMessage | None]]:
         """Yield each message, and between requests only the position, so that the search can stop there."""
         for partition in range(start.partition, min(last_partition + 1, walk.partitions)):
@@ -181,18 +171,14 @@ class MessageBrowser:
         return None
 
 
-async def _rows_in(
-    states: Container[str], walk: MessageWalker, partition: int, start: int
-) -> StatePage:
+async def _rows_in(states: Container[str], walk: MessageWalker, partition: int, start: int) -> StatePage:
     """Return one page of the offset ranges that are in one of `states`, from the offset `start` on."""
     try:
         page = await walk.states_from(partition, start, fetches_errors=False)
     except ProtocolError as error:
         if not older_nodes.lacks_operation(error):
             raise
-        return StatePage(
-            [MessageStateRange(start, OFFSET_MAX, UNKNOWN)], OFFSET_MAX, has_more=False
-        )
+        return StatePage([MessageStateRange(start, OFFSET_MAX, UNKNOWN)], OFFSET_MAX, has_more=False)
     rows = [row for row in page.rows if _is_among(row, states)]
     if FINISHED in states:
         finished = await walk.finished_between(partition, range(start, page.stop), page.rows)

@@ -38,11 +38,7 @@ async def page(visit: Visit, params: Params) -> Context:
         offset = after if row.partition == first else None
         while may_peek and counts and counts.dead and len(letters) <= _page_length(letters):
             found = await client.dead_letters(
-                name,
-                subscription=subscription,
-                partition=row.partition,
-                after_offset=offset,
-                limit=1,
+                name, subscription=subscription, partition=row.partition, after_offset=offset, limit=1
             )
             if not found:
                 break
@@ -70,9 +66,7 @@ def _page_length(letters: list[DeadLetter]) -> int:
     return pages.MESSAGES_PER_PAGE
 
 
-async def details(
-    visit: Visit, name: str, subscription: str, found: list[PeekedMessage]
-) -> list[DeadLetter | None]:
+async def details(visit: Visit, name: str, subscription: str, found: list[PeekedMessage]) -> list[DeadLetter | None]:
     """For each message, its error and deliveries if it is a dead letter and they can be read."""
 
     async def letter(peeked: PeekedMessage) -> DeadLetter | None:
@@ -95,9 +89,7 @@ async def details(
 def _after_redrive(params: Params, count: int, flows: int = 0) -> str:
     """Return the URL to go to: the search that found the message, or else the list of dead letters."""
     search = dict(parse_qsl(params.get("search", "")))
-    query: dict[str, str] = {
-        key: search[key] for key in ("id", "q", "view", "partition", "from") if key in search
-    }
+    query: dict[str, str] = {key: search[key] for key in ("id", "q", "view", "partition", "from") if key in search}
     query["subscription"] = params.get("subscription", DEFAULT_SUBSCRIPTION)
     if flows:
         query["flows"] = str(flows)
@@ -123,10 +115,7 @@ async def move_one(visit: Visit, params: Params) -> str:
     partition, offset = integer(params, "partition"), integer(params, "offset")
     if partition is None or offset is None:
         raise InvalidArgument("give the partition and offset of a message")
-    subscription, position = (
-        params.get("subscription", DEFAULT_SUBSCRIPTION),
-        SearchPosition(partition, offset),
-    )
+    subscription, position = (params.get("subscription", DEFAULT_SUBSCRIPTION), SearchPosition(partition, offset))
     await visit.require_same_queue(params["name"], integer(params, "queue_id"))
     count = await single_redrive.redrive(visit, params["name"], subscription, position)
     return _after_redrive(params, count)

@@ -20,9 +20,7 @@ _REQUEST_SECONDS: Final = 2.0
 class FilterMarker:
     """Gives the state "filtered" to the results of a `MessageBrowser`. It caches each partition's filters."""
 
-    def __init__(
-        self, client: AsyncClient, queue: str, subscription: str, wanted: Filter | None
-    ) -> None:
+    def __init__(self, client: AsyncClient, queue: str, subscription: str, wanted: Filter | None) -> None:
         self._router = router_of(client)
         self._queue = queue
         self._subscription = subscription
@@ -45,9 +43,7 @@ class FilterMarker:
         """Fetch the subscription's past filters in a partition. Return None if its leader does not respond."""
         seconds = self._router.allow(_REQUEST_SECONDS)
         try:
-            found = await changed_filter(
-                self._router, self._queue, self._subscription, partition, seconds
-            )
+            found = await changed_filter(self._router, self._queue, self._subscription, partition, seconds)
         except RaftqError as error:
             if not error.retriable:
                 raise

@@ -25,9 +25,7 @@ def csrf_token(request: Request, nonce: str) -> str:
     return hmac.new(session.encode(), nonce.encode(), "sha256").hexdigest()
 
 
-async def read_form(
-    request: Request, public_url: str | None, max_bytes: int, claim: MemoryClaim
-) -> dict[str, str]:
+async def read_form(request: Request, public_url: str | None, max_bytes: int, claim: MemoryClaim) -> dict[str, str]:
     """The posted fields. Raises: HTTPException unless they come from one of our own pages; Busy."""
     if not _is_same_origin(request, public_url):
         raise HTTPException(403, "Requests from other sites are not accepted.")
@@ -42,9 +40,7 @@ async def read_form(
         raise HTTPException(400, f"A form can have at most {_MAX_FIELDS} fields.")
     form = dict(parse_qsl(body.decode(errors="replace"), keep_blank_values=True))
     nonce = request.cookies.get(CSRF_COOKIE)
-    if not nonce or not hmac.compare_digest(
-        form.get("csrf", "").encode(), csrf_token(request, nonce).encode()
-    ):
+    if not nonce or not hmac.compare_digest(form.get("csrf", "").encode(), csrf_token(request, nonce).encode()):
         raise HTTPException(403, "The form has expired. Allow cookies, reload it and try again.")
     return form
 

@@ -46,14 +46,10 @@ def problems(status: ops.Status) -> Iterator[ClusterProblem]:
         yield ClusterProblem("warn", "No leader", f"No leader is known for {_groups(electing)}.")
     if down := [node["name"] for node in status["nodes"] if not node["up"]]:
         title = "1 node is down" if len(down) == 1 else f"{len(down)} nodes are down"
-        yield ClusterProblem(
-            "bad", title, f"{', '.join(down)} cannot be reached from {status['node']}."
-        )
+        yield ClusterProblem("bad", title, f"{', '.join(down)} cannot be reached from {status['node']}.")
     for node in status["nodes"]:
         if node["up"] and node["load"] and node["load"]["is_full"]:
-            yield ClusterProblem(
-                "bad", "Disk full", f"{node['name']} has no room for new messages."
-            )
+            yield ClusterProblem("bad", "Disk full", f"{node['name']} has no room for new messages.")
     for group in status["groups"]:
         if trouble := group["quarantined"] or group["health"]:
             yield ClusterProblem("warn", "Damaged replica", f"Group {group['group']}: {trouble}")

@@ -39,9 +39,7 @@ class ReplayLimiter:
             name = parse_name(text)  # A position, a job's id or an SQS message id.
             if isinstance(name, NamedPosition) and name.partition is None:
                 name = name._replace(partition=partition)
-            partition, offset = await found_in_time(
-                find_past_position(visit.client, params["name"], name)
-            )
+            partition, offset = await found_in_time(find_past_position(visit.client, params["name"], name))
         events: list[dict[str, Any]] = []
         if offset is not None:
             if self._slots.locked():
@@ -51,9 +49,7 @@ class ReplayLimiter:
                 events = await asyncio.to_thread(asyncio.run, replay)
         return context | {"partition": partition, "offset": offset, "events": events}
 
-    async def _replay(
-        self, token: str, queue: str, partition: int, offset: int
-    ) -> list[dict[str, Any]]:
+    async def _replay(self, token: str, queue: str, partition: int, offset: int) -> list[dict[str, Any]]:
         options = self._settings.client_options
         url = parse_url(self._settings.url).with_login(user="", token=token).private_url
         trust = options.get("ssl_context") or options.get("tls_ca")
@@ -61,7 +57,5 @@ class ReplayLimiter:
             async with asyncio.timeout(_REPLAY_SECONDS), Cluster(url, tls_ca=trust) as source:
                 events = await history(source, queue, offset, partition=partition)
         except TimeoutError:
-            raise Timeout(
-                f"the replay did not finish in {_REPLAY_SECONDS} s; use `raftq queue history`"
-            ) from None
+            raise Timeout(f"the replay did not finish in {_REPLAY_SECONDS} s; use `raftq queue history`") from None
         return [event.to_map() for event in events]

@@ -49,9 +49,7 @@ async def listing(visit: Visit, params: Params) -> Context:
     }
 
 
-async def _unfinished_jobs(
-    scan: JobScan, legs: list[ScanLeg], selection: JobSelection, params: Params
-) -> Context:
+async def _unfinished_jobs(scan: JobScan, legs: list[ScanLeg], selection: JobSelection, params: Params) -> Context:
     """Return a page of the jobs that wait, run or are dead. The scan resumes at `offset` in `ScanLeg` `leg`."""
     start = ListingCursor(integer(params, "leg") or 0, integer(params, "offset") or 0)
     found = JobListing(start, max_bytes=PAGE_BYTES)
@@ -63,9 +61,7 @@ async def _unfinished_jobs(
     with suppress(TimeoutError):  # The journal of a flow with many steps takes a while to read.
         async with asyncio.timeout(_ACTIVITY_SECONDS):
             own = legs[-1].messages  # The legs through a dead-letter queue come first.
-            details = await together(
-                own.detail_at(job.place.partition, job.place.offset) for job in running
-            )
+            details = await together(own.detail_at(job.place.partition, job.place.offset) for job in running)
             holders = {job.id: each.holder for job, each in zip(running, details, strict=True)}
             # Their progress and pending aborts.
             situations = await read_activity(scan.client, selection.queue, running)

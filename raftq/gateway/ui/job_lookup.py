@@ -25,9 +25,7 @@ def selection_of(params: Params, states: tuple[str, ...]) -> JobSelection:
 
 
 async def find_requested_job(visit: Visit, params: Params) -> JobDetails:
-    return await found_in_time(
-        find_job(visit.client, params.get("id", ""), params.get("queue") or None)
-    )
+    return await found_in_time(find_job(visit.client, params.get("id", ""), params.get("queue") or None))
 
 
 async def found_in_time(search: Awaitable[_Found]) -> _Found:
@@ -35,6 +33,4 @@ async def found_in_time(search: Awaitable[_Found]) -> _Found:
     with suppress(TimeoutError):
         async with asyncio.timeout(_FIND_SECONDS):
             return await search
-    raise JobNotFound(
-        f"the id was not found within {_FIND_SECONDS:g} s; `raftq job show` searches without a limit"
-    )
+    raise JobNotFound(f"the id was not found within {_FIND_SECONDS:g} s; `raftq job show` searches without a limit")

@@ -67,14 +67,9 @@ async def overview(visit: Visit, params: Params) -> Context:
     ]
     tasks.sort(key=lambda each: (-each.failing, each.queue, each.task))
     hidden = {
-        target
-        for each in readable
-        if (target := each.dead_letter_queue) and not visit.user.may("receive", target)
+        target for each in readable if (target := each.dead_letter_queue) and not visit.user.may("receive", target)
     }
-    partial = {
-        queue: _partial_states(census, queues.get(queue), hidden)
-        for queue in {each.queue for each in tasks}
-    }
+    partial = {queue: _partial_states(census, queues.get(queue), hidden) for queue in {each.queue for each in tasks}}
     gaps = [each for each in census.coverage.values() if not each.is_complete]
     partial_totals = set[str]().union(*partial.values())
     if any(each.unreadable or not each.examined.total() for each in gaps):
@@ -101,15 +96,11 @@ async def overview(visit: Visit, params: Params) -> Context:
         "gaps": gaps,
         "possibly_incomplete": not name and is_possibly_incomplete(all_stats),
         "hidden": sorted(hidden | (queues.keys() - {each.name for each in readable})),
-        "searches": [
-            each for each in searches if each.seen_tasks or each.unreadable or not each.examined
-        ],
+        "searches": [each for each in searches if each.seen_tasks or each.unreadable or not each.examined],
         "looks_further": looks_further,
         "schedules": schedules,
         "schedule_problems": found.problems,
-        "without_worker": [
-            each.name for each in readable if each.name in shown_queues and lacks_worker(each)
-        ],
+        "without_worker": [each.name for each in readable if each.name in shown_queues and lacks_worker(each)],
         "is_live": examined <= _LIVE_MESSAGES_MAX and not looks_further,
         "refresh_seconds": "" if is_quick else _SLOW_REFRESH_SECONDS,
         "unconfirmed_count": len(census.unconfirmed),

@@ -13,9 +13,7 @@ from raftq.base.wire.cursors import cursor_lag
 from raftq.client.internal.requests import fetch_pages
 
 
-async def lags_among_removed(
-    client: AsyncClient, queue: QueueDescription
-) -> dict[tuple[str, int], int]:
+async def lags_among_removed(client: AsyncClient, queue: QueueDescription) -> dict[tuple[str, int], int]:
     """Ask the leaders for the exact lags, by cursor and partition, if messages were deleted from within the log.
 
     Leaders of release 0.6.0 report none. Raises: RaftqError.
@@ -32,9 +30,7 @@ async def lags_among_removed(
 
 
 def cursor_rows(
-    queue: QueueDescription,
-    cursors: Mapping[str, Mapping[int, int]],
-    exact_lags: Mapping[tuple[str, int], int],
+    queue: QueueDescription, cursors: Mapping[str, Mapping[int, int]], exact_lags: Mapping[tuple[str, int], int]
 ) -> list[tuple[str, int, int, int]]:
     """The name, partition, offset and lag of readers' cursors."""
     is_log = queue.config.get("retain") == "log"

@@ -11,9 +11,7 @@ FETCHED_MAX: Final = 10_000
 """A cluster with more queues is at feature level 4, so its nodes accept `search` and `in_use`."""
 
 
-async def fetch(
-    client: AsyncClient, fields: ops.GetStats, enough: int | None = None
-) -> list[QueueStats]:
+async def fetch(client: AsyncClient, fields: ops.GetStats, enough: int | None = None) -> list[QueueStats]:
     """The matching queues by id: all, or at least `enough`. Raises: RaftqError."""
     found: Listing[QueueStats] = Listing()
     while True:

@@ -34,9 +34,7 @@ def contains(message: BaseMessage, wanted: str) -> bool:
     """Whether the body, the key or a header has the `folded` text, as stored or as JSON means it."""
     if not wanted:
         return True
-    for part in chain(
-        _windows(message.body), (message.key, *message.headers, *message.headers.values())
-    ):
+    for part in chain(_windows(message.body), (message.key, *message.headers, *message.headers.values())):
         if part is None:
             continue
         text = part.decode(errors="replace") if isinstance(part, bytes) else str(part)

@@ -134,9 +134,7 @@ async def page(visit: Visit, params: Params) -> Context:
     }
 
 
-async def _find(
-    visit: Visit, queue: SqsQueue, subscription: str, wanted: str, start: SearchPosition
-) -> SearchPage:
+async def _find(visit: Visit, queue: SqsQueue, subscription: str, wanted: str, start: SearchPosition) -> SearchPage:
     """Find the message that `wanted` names, in any notation. A search for an SQS id continues from `start`."""
     browser, everything = MessageBrowser(visit.client, queue.name, subscription), VIEWS["log"][1]
     name = parse_name(wanted)
@@ -150,11 +148,7 @@ async def _find(
         position = _position(f"{partition}:{offset}", queue)
     if position is not None:
         page = await browser.search(
-            position,
-            last_partition=position.partition,
-            states=everything,
-            matches=_containing(""),
-            limit=1,
+            position, last_partition=position.partition, states=everything, matches=_containing(""), limit=1
         )
         found = [each for each in page.found if each.message.offset == position.offset]
         return SearchPage(found, unavailable=page.unavailable)
@@ -210,8 +204,7 @@ async def send_form(visit: Visit, params: Params) -> Context:
         "target": queue,
         "is_native": type_of(queue) == "native",  # Not an SQS queue.
         # On a marked queue, the gateway encrypts.
-        "lacks_key": (queue.is_encrypted or queue.is_marked)
-        and not visit.call.settings.has_key(queue.name),
+        "lacks_key": (queue.is_encrypted or queue.is_marked) and not visit.call.settings.has_key(queue.name),
         "sent": sent if _MESSAGE_ID.fullmatch(sent) else None,
         "is_duplicate": "duplicate" in params,
     }
@@ -256,8 +249,6 @@ async def send(visit: Visit, params: Params) -> str:
         MessageGroupId=key or None,
         MessageDeduplicationId=dedup_id or None,
         DelaySeconds=None if seconds is None else int(seconds),
-        MessageAttributes={
-            name: {"DataType": "String", "StringValue": text} for name, text in attributes.items()
-        },
+        MessageAttributes={name: {"DataType": "String", "StringValue": text} for name, text in attributes.items()},
     )
     return _sent_url(queue, result["MessageId"], is_duplicate=visit.call.is_duplicate)

@@ -39,9 +39,7 @@ class PageMemory:
         """Wait for a page's memory, and apply its bounds to the reads within the block. Raises: Busy."""
         claim = MemoryClaim(self._ordinary, MemoryOwner(user, "/ui"))
         size = PAGE_BYTES_MAX if reads_messages else 0
-        allowance = ReadAllowance(
-            self._large, wait_seconds=_WAIT_SECONDS, history_bytes_max=_HISTORY_BYTES_MAX
-        )
+        allowance = ReadAllowance(self._large, wait_seconds=_WAIT_SECONDS, history_bytes_max=_HISTORY_BYTES_MAX)
         try:
             if not await self._ordinary.reserve(claim, size, seconds=_WAIT_SECONDS):
                 raise overloaded()

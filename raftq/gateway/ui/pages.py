@@ -47,18 +47,14 @@ _ORDERS: Final[dict[str, Callable[[QueueStats], float]]] = {
     "name": lambda _: 0,
     "depth": lambda queue: -queue.depth,
     "age": lambda queue: -max((s.oldest_age for s in queue.subscriptions.values()), default=0),
-    "dead": lambda queue: (
-        -sum(s.dead for s in queue.subscriptions.values()) - (queue.dead_letter_queue_depth or 0)
-    ),
+    "dead": lambda queue: -sum(s.dead for s in queue.subscriptions.values()) - (queue.dead_letter_queue_depth or 0),
 }
 
 
 def _totals(queues: Sequence[QueueStats], parts: Sequence[SubscriptionStats]) -> dict[str, Any]:
     """Sum the figures of subscriptions. `dead` includes each dead-letter queue once, however many share it."""
     totals = {name: sum(getattr(part, name) for part in parts) for name in _SUMMED}
-    targets = {
-        q.dead_letter_queue: q.dead_letter_queue_depth for q in queues if q.dead_letter_queue
-    }
+    targets = {q.dead_letter_queue: q.dead_letter_queue_depth for q in queues if q.dead_letter_queue}
     targets |= {queue.name: queue.depth for queue in queues if queue.dead_letter_sources}
     return totals | {
         "retrying": sum(part.retrying or 0 for part in parts),
@@ -77,9 +73,7 @@ def _with_now(points: list[Point], totals: dict[str, Any]) -> list[Point]:
     return [*points, [round(time.time(), 1), *figures]]
 
 
-def _without_lost_targets(
-    visit: Visit, queues: list[QueueStats], known: list[QueueStats]
-) -> list[QueueStats]:
+def _without_lost_targets(visit: Visit, queues: list[QueueStats], known: list[QueueStats]) -> list[QueueStats]:
     """Unlink dead-letter queues that are deleted or unused, so that they show as empty and not as unknown."""
     if is_possibly_incomplete(known):
         return queues
@@ -103,9 +97,7 @@ async def _lost_target(visit: Visit, queue: QueueStats) -> str | None:
     return None
 
 
-async def _within(
-    seconds: float | None, stats: Awaitable[list[QueueStats]]
-) -> list[QueueStats] | None:
+async def _within(seconds: float | None, stats: Awaitable[list[QueueStats]]) -> list[QueueStats] | None:
     """Await statistics, or return None after a timeout or an outage. The page still shows why."""
     try:
         async with asyncio.timeout(seconds):
@@ -140,9 +132,7 @@ async def queues_in_use(visit: Visit) -> list[QueueStats]:
     return stats
 
 
-async def _by_age(
-    visit: Visit, search: str, after: int, in_use: list[QueueStats] | None
-) -> Context:
+async def _by_age(visit: Visit, search: str, after: int, in_use: list[QueueStats] | None) -> Context:
     """Return one page of a cluster with many queues, in order of creation. `after` is a queue id."""
     fetch = many_queues.fetch(visit.client, {"search": search, "after": after}, QUEUES_PER_PAGE + 1)
     if (found := await _within(_STATS_SECONDS, fetch)) is None:
@@ -159,9 +149,7 @@ async def _by_age(
 
 def _is_in_background(queue: QueueStats) -> bool:
     """Return whether raftq has created the queue for itself, and it needs no attention."""
-    if not (
-        is_application_log(queue.name) or holds_flows(queue.name) or queue.name in SYSTEM_QUEUES
-    ):
+    if not (is_application_log(queue.name) or holds_flows(queue.name) or queue.name in SYSTEM_QUEUES):
         return False
     is_troubled = any(
         each.dead or each.is_failing or each.held_by or (each.ready and not each.consumers)
@@ -181,9 +169,7 @@ async def queues(sampler: StatsSampler, visit: Visit, params: Params) -> Context
     status = await visit.client.status()
     stats = await _all_stats(visit, status)
     # A log's "default" subscription has an unused backlog if nobody consumes it.
-    found = [
-        without_unused_backlog(each) for each in stats or () if search.lower() in each.name.lower()
-    ]
+    found = [without_unused_backlog(each) for each in stats or () if search.lower() in each.name.lower()]
     found.sort(key=_ORDERS[order])
     totals = _totals(found, [part for each in found for part in each.subscriptions.values()])
     totals["unavailable"] += stats is None
@@ -234,8 +220,7 @@ async def cluster(visit: Visit, _params: Params) -> Context:
     local = {group["group"]: group for group in status["groups"]}
     groups: dict[int, object] = {group["group"]: group for group in status.get("placement", ())}
     groups |= {
-        number: group | {"nodes": [replica["node"] for replica in group["replicas"]]}
-        for number, group in local.items()
+        number: group | {"nodes": [replica["node"] for replica in group["replicas"]]} for number, group in local.items()
     }
     return {
         "status": status,

@@ -9,13 +9,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
-from raftq.errors import (
-    AccessDenied,
-    InvalidArgument,
-    QueueExists,
-    QueueNotFound,
-    UnsupportedVersion,
-)
+from raftq.errors import AccessDenied, InvalidArgument, QueueExists, QueueNotFound, UnsupportedVersion
 from raftq.gateway.settings import ANY_QUEUE
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 from raftq.gateway.ui.forms import require_confirmation
@@ -73,16 +67,12 @@ def _split(visit: Visit, kind: str, edited: Options, before: Options) -> tuple[O
             value = options.pop(each.name)
             if value is None or value != int(value):
                 raise InvalidArgument(f"{each.label} of an SQS queue is a whole number of seconds")
-            attributes[each.attribute] = (
-                each.text(value) if each.kind == "flag" else str(int(value))
-            )
+            attributes[each.attribute] = each.text(value) if each.kind == "flag" else str(int(value))
     if kind != "native" and edited.keys() & {"dead_letter_queue", "delivery_limit"}:
         target = options.pop("dead_letter_queue", before["dead_letter_queue"])
         limit = options.pop("delivery_limit", before["delivery_limit"])
         if bool(target) != bool(limit) and (target or "delivery_limit" in edited):
-            raise InvalidArgument(
-                "an SQS queue needs both a dead-letter queue and maximum deliveries, or neither"
-            )
+            raise InvalidArgument("an SQS queue needs both a dead-letter queue and maximum deliveries, or neither")
         policy = {"deadLetterTargetArn": visit.call.arn(target or ""), "maxReceiveCount": limit}
         attributes["RedrivePolicy"] = json.dumps(policy) if target else ""
     return attributes, options
@@ -129,13 +119,9 @@ async def _limit_new_queue(visit: Visit, name: str, options: Options) -> None:
 async def _editable(visit: Visit, name: str) -> tuple[str, list[QueueSetting], Options]:
     summary = await visit.client.get_queue(name)
     queue = SqsQueue(summary)
-    can_switch = (
-        queue.is_from_gateway and not queue.is_encrypted and visit.call.settings.has_key(name)
-    )
+    can_switch = queue.is_from_gateway and not queue.is_encrypted and visit.call.settings.has_key(name)
     settings = [
-        each
-        for each in applicable(type_of(queue))
-        if not each.is_fixed or (each.name == "encrypted" and can_switch)
+        each for each in applicable(type_of(queue)) if not each.is_fixed or (each.name == "encrypted" and can_switch)
     ]
     return type_of(queue), settings, values_of(summary)
 
@@ -192,11 +178,7 @@ async def delete_form(visit: Visit, params: Params) -> Context:
     if is_log and retained is None and not context["queue"].unavailable_partitions:  # Older nodes.
         found = await visit.client.describe_queue(summary.name)
         retained = sum(each.next_offset - each.first_offset for each in found.partitions)
-    return context | {
-        "is_protected": summary.config.get("protected"),
-        "is_log": is_log,
-        "retained": retained or 0,
-    }
+    return context | {"is_protected": summary.config.get("protected"), "is_log": is_log, "retained": retained or 0}
 
 
 async def purge(visit: Visit, params: Params) -> str:

@@ -127,10 +127,7 @@ _BASIC: Final = (
     ),
     _setting(OPTIONS["encrypted"], "SqsManagedSseEnabled"),
 )
-_ALL: Final = (
-    *_BASIC,
-    *(_setting(each) for each in BY_GROUP if all(each.name != basic.name for basic in _BASIC)),
-)
+_ALL: Final = (*_BASIC, *(_setting(each) for each in BY_GROUP if all(each.name != basic.name for basic in _BASIC)))
 _SHOWN_ONLY: Final = (
     *("min_partitions", "max_partitions", "partition_size", "colocate_with", "dedicated"),
     *("reorder_window", "paused"),
@@ -156,11 +153,7 @@ def applicable(kind: str) -> list[QueueSetting]:
     if kind == "native":
         return [each for each in SETTINGS if each.name not in _SQS_ONLY]
     # A standard queue is always fair, and a FIFO queue serves its groups in its own way.
-    left_out = (
-        *_SET_BY_SQS,
-        "fair",
-        *(KEY_LIMITS if kind == "fifo" else ("content_deduplication",)),
-    )
+    left_out = (*_SET_BY_SQS, "fair", *(KEY_LIMITS if kind == "fifo" else ("content_deduplication",)))
     return [each for each in SETTINGS if each.name not in left_out]
 
 

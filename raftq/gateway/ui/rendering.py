@@ -19,13 +19,7 @@ from raftq.jobs.calls.flow_queues import holds_flows
 from raftq.jobs.calls.flows.overview import holds_plan, listed_arguments
 from raftq.jobs.calls.job_queues import NO_WORKER_FOR_FLOWS
 from raftq.jobs.calls.reading import call_in, listed_task
-from raftq.jobs.calls.seen import (
-    arguments_text,
-    cause_of_letter,
-    job_id_of,
-    labeled_arguments,
-    value_text,
-)
+from raftq.jobs.calls.seen import arguments_text, cause_of_letter, job_id_of, labeled_arguments, value_text
 
 SECURITY_HEADERS: Final = {
     "Content-Security-Policy": (
@@ -49,9 +43,7 @@ def queue_url(name: str, tab: str = "", **query: object) -> str:
 
 def jobs_url(page: str = "", **query: object) -> str:
     """Return the URL of a Jobs page, without parameters that are None. A task's name can have lone surrogates."""
-    given = {
-        name: str(value)[:_PARAMETER_LENGTH] for name, value in query.items() if value is not None
-    }
+    given = {name: str(value)[:_PARAMETER_LENGTH] for name, value in query.items() if value is not None}
     path = f"/ui/jobs/{page}".rstrip("/")
     return f"{path}?{urlencode(given, safe=':', errors='backslashreplace')}" if given else path
 
@@ -75,9 +67,7 @@ def preview(value: object, limit: int = _PREVIEW_LENGTH) -> str:
 
 def _sentence(text: str) -> str:
     starts_with_name = "_" in text.partition(" ")[0]
-    return (text if starts_with_name else text[:1].upper() + text[1:]) + "." * (
-        not text.endswith(".")
-    )
+    return (text if starts_with_name else text[:1].upper() + text[1:]) + "." * (not text.endswith("."))
 
 
 def _split_commands(text: str) -> list[str]:
@@ -162,6 +152,4 @@ def _templates(prefix: str) -> Environment:
 def render(page: str, context: dict[str, Any], prefix: str = "") -> str:
     """Render a page's template. `prefix` is the path that comes before /ui in links."""
     text = _templates(prefix).get_template(f"{page}.html").render(context, page=page)
-    return text.encode(
-        errors="backslashreplace"
-    ).decode()  # A response cannot have lone surrogates.
+    return text.encode(errors="backslashreplace").decode()  # A response cannot have lone surrogates.

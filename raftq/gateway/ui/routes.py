@@ -37,34 +37,11 @@ from raftq.errors import (
     Throttled,
 )
 from raftq.gateway.clients import GatewayClients
-from raftq.gateway.memory import (
-    GatewayMemory,
-    MemoryClaim,
-    MemoryOwner,
-    counted,
-    overloaded,
-)
+from raftq.gateway.memory import GatewayMemory, MemoryClaim, MemoryOwner, counted, overloaded
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.errors import SqsError
-from raftq.gateway.ui import (
-    dead_letters,
-    job_actions,
-    job_list,
-    job_run,
-    jobs,
-    messages,
-    pages,
-    queue_forms,
-    users,
-)
-from raftq.gateway.ui.forms import (
-    CSRF_COOKIE,
-    MAX_FORM_BYTES,
-    SESSION_COOKIE,
-    csrf_token,
-    read_form,
-    return_path,
-)
+from raftq.gateway.ui import dead_letters, job_actions, job_list, job_run, jobs, messages, pages, queue_forms, users
+from raftq.gateway.ui.forms import CSRF_COOKIE, MAX_FORM_BYTES, SESSION_COOKIE, csrf_token, read_form, return_path
 from raftq.gateway.ui.history import ReplayLimiter
 from raftq.gateway.ui.page_memory import PageMemory
 from raftq.gateway.ui.rendering import SECURITY_HEADERS, render
@@ -173,9 +150,7 @@ class Dashboard:
             return Route(root + path, partial(self._handle, handler, limit), methods=[method])
 
         queue, user = "/queues/{name}", "/users/{name}"
-        front = _DashboardPage(
-            "queues", partial(pages.queues, self._sampler), works_without_quorum=True
-        )
+        front = _DashboardPage("queues", partial(pages.queues, self._sampler), works_without_quorum=True)
         shown = {
             "": front,
             "/": front,
@@ -234,12 +209,7 @@ class Dashboard:
         return [
             *(route("GET", path, partial(self._page, page)) for path, page in shown.items()),
             *(
-                route(
-                    "POST",
-                    path,
-                    partial(self._act, act, shown[form]),
-                    limits.get(path, MAX_FORM_BYTES),
-                )
+                route("POST", path, partial(self._act, act, shown[form]), limits.get(path, MAX_FORM_BYTES))
                 for path, (act, form) in actions.items()
             ),
             route("GET", "/login", self._login_form),
@@ -296,9 +266,7 @@ class Dashboard:
                 spawn=self._spawn,
             )
 
-    def _reserving_memory(
-        self, page: _DashboardPage, visit: Visit
-    ) -> AbstractAsyncContextManager[None]:
+    def _reserving_memory(self, page: _DashboardPage, visit: Visit) -> AbstractAsyncContextManager[None]:
         reads_messages = page.template in _READS_MESSAGES
         return self._reading.reserved(visit.user.name, reads_messages=reads_messages)
 
@@ -316,9 +284,7 @@ class Dashboard:
             context["done"] = _DONE.get(params.get("done", ""))
             return self._html(request, page.template, context, 400 if "error" in context else 200)
 
-    async def _act(
-        self, act: _Action, form: _DashboardPage, request: Request, params: Params
-    ) -> Response:
+    async def _act(self, act: _Action, form: _DashboardPage, request: Request, params: Params) -> Response:
         """Run a form's action. If it is refused, show the form again, with the error and what was typed."""
         async with self._visit(request) as visit, self._reserving_memory(form, visit):
             try:
@@ -389,14 +355,10 @@ class Dashboard:
             self._set_cookie(response, SESSION_COOKIE, session, seconds, self._prefix)
         return response
 
-    def _set_cookie(
-        self, response: Response, name: str, value: str, seconds: int | None, prefix: str
-    ) -> None:
+    def _set_cookie(self, response: Response, name: str, value: str, seconds: int | None, prefix: str) -> None:
         settings = self._settings
         secure = bool(settings.tls_cert) or (settings.public_url or "").startswith("https:")
-        response.set_cookie(
-            name, value, seconds, path=f"{prefix}/ui", secure=secure, httponly=True, samesite="lax"
-        )
+        response.set_cookie(name, value, seconds, path=f"{prefix}/ui", secure=secure, httponly=True, samesite="lax")
 
 
 def _status_of(error: RaftqError | SqsError) -> int:

@@ -50,9 +50,7 @@ class StatsSampler:
                 task.cancel()
                 await asyncio.wait([task])
 
-    async def read(
-        self, queues: Sequence[QueueStats] | None, subscription: str | None = None
-    ) -> list[Point]:
+    async def read(self, queues: Sequence[QueueStats] | None, subscription: str | None = None) -> list[Point]:
         """The history of queues that the visitor's own client has returned, or of all queues."""
         return await asyncio.to_thread(self._samples.read, time.time(), queues, subscription)
 

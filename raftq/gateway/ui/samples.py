@@ -85,9 +85,7 @@ class SampleStore:
 
     def add(self, now: float, queues: Sequence[QueueStats] | None) -> None:
         """Store one sample of all queues; None if the cluster did not respond."""
-        deepest_first = sorted(
-            map(without_unused_backlog, queues or ()), key=lambda queue: -queue.depth
-        )
+        deepest_first = sorted(map(without_unused_backlog, queues or ()), key=lambda queue: -queue.depth)
         rows = {key: row for queue in deepest_first for key, row in _rows(queue)}
         rows = {(_TOTAL, _TOTAL): _UNKNOWN if queues is None else _total(rows)} | rows
         with self._lock, self._database as database:
@@ -102,17 +100,13 @@ class SampleStore:
                 stored = [(*at, *key, *row) for key, row in rows.items() if key in admitted]
                 database.executemany(_ADD_FIGURES, stored)
                 if queues is None or len(stored) < len(rows):
-                    database.execute(
-                        "UPDATE intervals SET is_full = 1 WHERE step = ? AND time = ?", at
-                    )
+                    database.execute("UPDATE intervals SET is_full = 1 WHERE step = ? AND time = ?", at)
                 # Times in the future remain from before the clock was set back.
                 for statement in _FORGET:
                     database.execute(statement, (step, 0, now - kept))
                     database.execute(statement, (step, at[1] + 1, inf))
 
-    def read(
-        self, now: float, queues: Sequence[QueueStats] | None, subscription: str | None = None
-    ) -> list[Point]:
+    def read(self, now: float, queues: Sequence[QueueStats] | None, subscription: str | None = None) -> list[Point]:
         """The sums over these queues, or over all, of one subscription or all. Oldest first."""
         keys = [_TOTAL] if queues is None else [_queue_key(queue) for queue in queues]
         chosen = {"queues": json.dumps(keys), "subscription": subscription and _key(subscription)}
@@ -120,8 +114,7 @@ class SampleStore:
         boundary += COARSE_SECONDS
         with self._lock:
             intervals = self._database.execute(
-                "SELECT * FROM intervals WHERE (step = ?) = (time >= ?) AND time BETWEEN ? AND ?"
-                " ORDER BY time",
+                "SELECT * FROM intervals WHERE (step = ?) = (time >= ?) AND time BETWEEN ? AND ? ORDER BY time",
                 (FINE_SECONDS, boundary, now - _KEPT_SECONDS[COARSE_SECONDS], now),
             ).fetchall()
             if len(self._points) > _CACHED_POINTS:

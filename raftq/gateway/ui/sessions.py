@@ -80,9 +80,7 @@ class VisitorSessions:
                     await session.client.revoke_token(cookie)
 
     @asynccontextmanager
-    async def open(
-        self, cookie: str, *, status_only: bool = False
-    ) -> AsyncIterator[VisitorSession]:
+    async def open(self, cookie: str, *, status_only: bool = False) -> AsyncIterator[VisitorSession]:
         """Connect as the visitor. Raises: AuthenticationFailed if the cluster has users and the cookie is invalid.
 
         Without a quorum, nodes serve the status but not `whoami`; `status_only` tolerates that.
@@ -107,16 +105,12 @@ class VisitorSessions:
             async with asyncio.timeout(self._clients.allow(_TIMEOUT_SECONDS)):
                 return await self._clients.is_open()
         except TimeoutError:
-            raise Timeout(
-                "the cluster does not respond; check that its nodes are running"
-            ) from None
+            raise Timeout("the cluster does not respond; check that its nodes are running") from None
 
     @asynccontextmanager
     async def _client(self, user: str, secret: str) -> AsyncIterator[AsyncClient]:
         # A token works as a password. Empty strings override the gateway's own login.
-        client = self._clients.create(
-            user=user, password=secret, token=None, timeout=_TIMEOUT_SECONDS
-        )
+        client = self._clients.create(user=user, password=secret, token=None, timeout=_TIMEOUT_SECONDS)
         try:
             yield client
         finally:

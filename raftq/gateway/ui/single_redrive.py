@@ -98,11 +98,7 @@ async def _obstacle(visit: Visit, queue: SqsQueue, subscription: str) -> str:
         return False
 
     page = await MessageBrowser(visit.client, queue.name, subscription).search(
-        SearchPosition(0, 0),
-        last_partition=queue.partitions - 1,
-        states=("ready",),
-        matches=nothing,
-        limit=1,
+        SearchPosition(0, 0), last_partition=queue.partitions - 1, states=("ready",), matches=nothing, limit=1
     )
     if page.unreadable:
         return (
@@ -119,11 +115,7 @@ async def _requeue(call: SqsCall, messages: list[Message]) -> None:
 
 
 async def _receive_up_to(
-    call: SqsCall,
-    queue: SqsQueue,
-    subscription: str,
-    position: SearchPosition,
-    received: list[Message],
+    call: SqsCall, queue: SqsQueue, subscription: str, position: SearchPosition, received: list[Message]
 ) -> Message:
     """Receive until the message at `position` arrives, and return it. Every message is added to `received`."""
     size, deadline = 0, time.monotonic() + _MAX_SECONDS
@@ -148,6 +140,4 @@ async def _receive_up_to(
             if (each.partition, each.offset) == position:
                 return each
             size += len(each.body)
-    raise InvalidArgument(
-        "too many messages are ahead of this one, so nothing was moved; redrive the whole queue"
-    )
+    raise InvalidArgument("too many messages are ahead of this one, so nothing was moved; redrive the whole queue")

@@ -37,9 +37,7 @@ class Visit:
     token: str
     call: SqsCall
 
-    def require(
-        self, permission: str, queue: str | None = None, subscription: str | None = None
-    ) -> None:
+    def require(self, permission: str, queue: str | None = None, subscription: str | None = None) -> None:
         """Refuse to show a page or form for which the visitor lacks the permission. Raises: AccessDenied."""
         if not self.user.may(permission, queue, subscription):
             where = f" on queue {queue!r}" if queue else ""

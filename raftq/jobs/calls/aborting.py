@@ -8,14 +8,7 @@ from typing import Any
 
 from raftq.client.internal.requests import BaseClient
 from raftq.errors import InvalidArgument
-from raftq.jobs.calls.aborts import (
-    ABORTABLE,
-    WAIT_SECONDS,
-    AbortState,
-    abort,
-    abort_log,
-    grants_to_abort,
-)
+from raftq.jobs.calls.aborts import ABORTABLE, WAIT_SECONDS, AbortState, abort, abort_log, grants_to_abort
 from raftq.jobs.calls.flows.abort import abort_flow, grants_to_abort_flow
 from raftq.jobs.calls.flows.journal import FlowJournal
 from raftq.jobs.calls.flows.overview import holds_plan
@@ -26,9 +19,7 @@ from raftq.jobs.calls.seen import SeenJob
 from raftq.worker.grants import NeededGrant, require_grants
 
 
-async def abort_job(
-    client: BaseClient[Any], job: SeenJob, *, seconds: float | None = WAIT_SECONDS
-) -> AbortState:
+async def abort_job(client: BaseClient[Any], job: SeenJob, *, seconds: float | None = WAIT_SECONDS) -> AbortState:
     """Abort the job, and wait up to `seconds` for it to stop. Raises: RaftqError."""
     if job.state not in ABORTABLE:
         return "cancelled" if job.state == "cancelled" else "ended"

@@ -37,9 +37,7 @@ def abort_log(client: BaseClient[Any], application: ApplicationInfo) -> AbortLog
     return JobLog(client, application, ABORTS_LOG, JobRecord, retention="365d")
 
 
-async def abort(
-    log: AbortLog, job: JobRef, receipt: Receipt, *, seconds: float | None
-) -> AbortState:
+async def abort(log: AbortLog, job: JobRef, receipt: Receipt, *, seconds: float | None) -> AbortState:
     """Abort the job with this receipt, and wait up to `seconds` for it to stop. Raises: RaftqError."""
     client, queue = log.client, job.place.queue
     [status] = await client.message_status(queue, receipt)

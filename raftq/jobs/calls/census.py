@@ -136,10 +136,7 @@ class JobCensus:
         queues = list(self.coverage.values())[:_QUEUES_MAX]
         await _within(_FAILING_SECONDS, [self._count_failing(queue) for queue in queues])
         backlogs = [
-            self._count(queue, leg)
-            for queue in queues
-            for leg in queue.open_legs or ()
-            if not _is_urgent(queue, leg)
+            self._count(queue, leg) for queue in queues for leg in queue.open_legs or () if not _is_urgent(queue, leg)
         ]
         await _within(_BACKLOG_SECONDS, backlogs)
 
@@ -150,9 +147,7 @@ class JobCensus:
         """
         with_jobs = {queue for queue, _ in self.tasks}
         searches = sorted(self.successes.values(), key=lambda each: each.queue not in with_jobs)
-        await _within(
-            seconds, [self._count_finished(each, messages_max) for each in searches[:_QUEUES_MAX]]
-        )
+        await _within(seconds, [self._count_finished(each, messages_max) for each in searches[:_QUEUES_MAX]])
         await _within(seconds, [self._confirm_successes()])
 
     async def _confirm_successes(self) -> None:
@@ -172,9 +167,7 @@ class JobCensus:
     async def _count_finished(self, search: SuccessSearch, messages_max: int) -> None:
         with suppress(RaftqError):
             async with aclosing(search.steps()) as steps:
-                while search.examined < (
-                    messages_max if search.seen_tasks else _FINISHED_FOREIGN_MAX
-                ):
+                while search.examined < (messages_max if search.seen_tasks else _FINISHED_FOREIGN_MAX):
                     async with self._request_slots:
                         jobs = await anext(steps, None)
                     if jobs is None:
@@ -198,9 +191,7 @@ class JobCensus:
         """Count the jobs of one leg. A leg that fails or is cut short stays in `open_legs`."""
         assert queue.open_legs is not None
         # Requests that wait for a missing leader must not use up the request slots of other queues.
-        request_slots = (
-            asyncio.Semaphore() if queue.stats.unavailable_partitions else self._request_slots
-        )
+        request_slots = asyncio.Semaphore() if queue.stats.unavailable_partitions else self._request_slots
         walks = asyncio.Semaphore() if queue.stats.unavailable_partitions else self._walks
         with suppress(RaftqError):
             async with walks, aclosing(self._scan.walk(leg)) as steps:

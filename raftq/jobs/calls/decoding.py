@@ -22,12 +22,7 @@ _VALUE_BYTES: Final = 100
 """About the most memory that one decoded value takes."""
 _START_BYTES: Final = 4 * KIB
 _CONTAINER: Final = re.compile(rb"[\[{]")
-_STRICT_SPELLINGS: Final = (
-    (b"NaN", b"0e0"),
-    (b"Infinity", b"0e000000"),
-    (b"\\ud", b"\\u0"),
-    (b"\\uD", b"\\u0"),
-)
+_STRICT_SPELLINGS: Final = ((b"NaN", b"0e0"), (b"Infinity", b"0e000000"), (b"\\ud", b"\\u0"), (b"\\uD", b"\\u0"))
 """What only `json` reads, each with text of the same length that msgspec reads too."""
 
 
@@ -78,10 +73,7 @@ def abridged(body: bytes, kind: type[msgspec.Struct]) -> bytes:
     """
     if not is_large(body):
         return body
-    fields = (
-        b'"%s":%s' % (name.encode(), _abridged_field(text))
-        for name, text in _field_texts(body, kind).items()
-    )
+    fields = (b'"%s":%s' % (name.encode(), _abridged_field(text)) for name, text in _field_texts(body, kind).items())
     return b"{%s}" % b",".join(fields)
 
 

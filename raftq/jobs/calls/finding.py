@@ -209,11 +209,7 @@ class JobFinder:
         return queues
 
     async def _first(
-        self,
-        legs: Iterable[ScanLeg],
-        matches: Callable[[SeenJob], bool],
-        *,
-        skips_foreign: bool = False,
+        self, legs: Iterable[ScanLeg], matches: Callable[[SeenJob], bool], *, skips_foreign: bool = False
     ) -> SeenJob | None:
         """Return the first match in these partition scans. `skips_foreign` gives up on one that finds no jobs."""
         for leg in legs:
@@ -228,9 +224,7 @@ class JobFinder:
                         break
         return None
 
-    async def _among_newest(
-        self, messages: MessageWalker, matches: Callable[[SeenJob], bool]
-    ) -> SeenJob | None:
+    async def _among_newest(self, messages: MessageWalker, matches: Callable[[SeenJob], bool]) -> SeenJob | None:
         """Return the newest matching message in any state. Dropped duplicates count only if there is no other."""
         copies = []
         rows = (await self._client.describe_queue(messages.name)).partitions[: messages.partitions]
@@ -263,9 +257,7 @@ def _is_original(job: SeenJob, duplicate: ResultRecord) -> bool:
     return is_same_queue and duplicate.original == job.call.shared_id(job.place.offset)
 
 
-def _remembered(
-    job_id: str, place: MessageLocation, records: list[ResultRecord]
-) -> JobDetails | None:
+def _remembered(job_id: str, place: MessageLocation, records: list[ResultRecord]) -> JobDetails | None:
     """Describe a job of which only records are left."""
     last = latest_record(each for each in records if each.place == place)
     if last is None:

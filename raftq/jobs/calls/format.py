@@ -141,9 +141,7 @@ def with_arguments_of(call: Call, body: bytes) -> Call:
     return msgspec.structs.replace(call, args=own.args, kwargs=own.kwargs)
 
 
-def with_names(
-    body: bytes, names: tuple[str, ...], others: tuple[str, ...], bytes_max: int
-) -> bytes:
+def with_names(body: bytes, names: tuple[str, ...], others: tuple[str, ...], bytes_max: int) -> bytes:
     """Return an encoded call with its `argument_names`, and then its `other_parameters`, as far as they fit."""
     for field, value in ("argument_names", names), ("other_parameters", others):
         if value:

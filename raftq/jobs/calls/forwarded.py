@@ -149,9 +149,7 @@ class SubscriptionReturn:
         returner = await open_return(self.client, holder=self.holder, queue=self.origin.queue)
         returner = replace(returner, is_exclusive=True)
         subscription = await _sole_subscription(self.client, self.holder)
-        messages = await MessageWalker.open(
-            self.client, self.holder, only=self.origin.has, subscription=subscription
-        )
+        messages = await MessageWalker.open(self.client, self.holder, only=self.origin.has, subscription=subscription)
         rows = (await self.client.describe_queue(self.holder)).partitions
         total = sum(row.next_offset - row.first_offset for row in rows)
         if not self.dry_run:
@@ -159,9 +157,7 @@ class SubscriptionReturn:
         searched = 0
         for row in rows:
             offsets = range(row.next_offset)
-            steps = messages.walk(
-                row.partition, offsets, tried=None, keeps=lambda each: each.state != "dead"
-            )
+            steps = messages.walk(row.partition, offsets, tried=None, keeps=lambda each: each.state != "dead")
             async for step in steps:
                 self.unreadable += step.unreadable
                 await self._return(returner, step.found)

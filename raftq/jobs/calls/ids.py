@@ -14,9 +14,7 @@ from raftq.client.internal.messages import BaseMessage
 from raftq.errors import JobNotFound
 from raftq.jobs.calls.format import Call, call_id
 
-_FORMAT: Final = re.compile(
-    r"([\w.-]{1,80}):(0|[1-9]\d{0,3}):(0|[1-9]\d{0,17}):(.{1,64})", re.ASCII | re.DOTALL
-)
+_FORMAT: Final = re.compile(r"([\w.-]{1,80}):(0|[1-9]\d{0,3}):(0|[1-9]\d{0,17}):(.{1,64})", re.ASCII | re.DOTALL)
 
 
 class JobId(NamedTuple):
@@ -51,9 +49,7 @@ class JobId(NamedTuple):
     @classmethod
     def of(cls, call: Call, message: BaseMessage) -> Self:
         token = call_id(call, message)
-        return cls.at(
-            call, token, queue=message.queue, partition=message.partition, offset=message.offset
-        )
+        return cls.at(call, token, queue=message.queue, partition=message.partition, offset=message.offset)
 
     def __str__(self) -> str:
         return f"{self.queue}:{self.partition}:{self.offset}:{self.token}"

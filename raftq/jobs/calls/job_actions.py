@@ -79,13 +79,9 @@ class RetryOrCancel:
             messages = await MessageWalker.open(self.client, selection.queue)
             states = (*selection.states, "running")
             selection = selection._replace(states=states)
-            legs = [
-                ScanLeg(messages, partition, states) for partition in range(messages.partitions)
-            ]
+            legs = [ScanLeg(messages, partition, states) for partition in range(messages.partitions)]
         if scan.denied:
-            raise AccessDenied(
-                f"the dead jobs are in the queue {scan.denied[0]!r}, which needs the receive permission"
-            )
+            raise AccessDenied(f"the dead jobs are in the queue {scan.denied[0]!r}, which needs the receive permission")
         legs = await self._up_to_now(legs)
         # A cancellation needs the same grant for each job, so the first is refused or none.
         if self.action == "retry" and not self.dry_run:
@@ -103,9 +99,7 @@ class RetryOrCancel:
                     "give the queue's key with encryption_keys"
                 )
 
-    async def _check_retries(
-        self, scan: JobScan, legs: list[ScanLeg], selection: JobSelection
-    ) -> None:
+    async def _check_retries(self, scan: JobScan, legs: list[ScanLeg], selection: JobSelection) -> None:
         """Scan once without changes, because a late job can need other grants than the first (rule 5)."""
         if (await current_user(self.client)).may("admin"):
             return
@@ -135,10 +129,7 @@ class RetryOrCancel:
         for name in dict.fromkeys(leg.messages.name for leg in legs):
             for row in (await self.client.describe_queue(name)).partitions:
                 ends[name, row.partition] = row.next_offset
-        return [
-            leg._replace(offsets=range(ends.get((leg.messages.name, leg.partition), 0)))
-            for leg in legs
-        ]
+        return [leg._replace(offsets=range(ends.get((leg.messages.name, leg.partition), 0))) for leg in legs]
 
     def applies_to(self, job: SeenJob) -> bool:
         # A job is gone once its queue has forwarded or purged its dead letter.
@@ -188,9 +179,7 @@ class RetryOrCancel:
     async def _why_not_cancel(self, job: SeenJob) -> str:
         """Return why the job must not be cancelled (rule 4), or "" if it may be."""
         try:
-            return (
-                _FLOW_HAS_BEGUN if holds_plan(job) and await has_begun(self.client, job.id) else ""
-            )
+            return _FLOW_HAS_BEGUN if holds_plan(job) and await has_begun(self.client, job.id) else ""
         except AccessDenied as error:
             return f"the flow may have begun, and its journal cannot be read: {error}"
 
@@ -202,9 +191,7 @@ class RetryOrCancel:
             return len(jobs)
         return await self.client.cancel(queue, receipts, ready=True)
 
-    async def _send_back(
-        self, queue: str, dead_letter_queue: str, jobs: list[SeenJob]
-    ) -> dict[JobId, JobId]:
+    async def _send_back(self, queue: str, dead_letter_queue: str, jobs: list[SeenJob]) -> dict[JobId, JobId]:
         """Move jobs from their dead-letter queue back to `queue` (rule 3), and return their new ids."""
         returner = await open_return(self.client, holder=dead_letter_queue, queue=queue)
         sent: Sent = {}
@@ -218,9 +205,7 @@ class RetryOrCancel:
             self.changed += len(jobs) - len(kept)
         else:
             await check_removal(self.client, dead_letter_queue)
-            kept = await return_from_log(
-                self.client, returner, [job.held for job in jobs], note_removed
-            )
+            kept = await return_from_log(self.client, returner, [job.held for job in jobs], note_removed)
         self.kept.update(kept.values())
         return {
             job.id: job._replace(place=MessageLocation(queue, receipt.partition, receipt.offset)).id

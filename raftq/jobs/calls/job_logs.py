@@ -97,13 +97,7 @@ class JobLog(Generic[Record]):
     """The log of aborts or of progress, with one record for each job. Its methods raise `RaftqError`."""
 
     def __init__(
-        self,
-        client: BaseClient[Any],
-        application: ApplicationInfo,
-        name: str,
-        kind: type[Record],
-        *,
-        retention: str,
+        self, client: BaseClient[Any], application: ApplicationInfo, name: str, kind: type[Record], *, retention: str
     ) -> None:
         self.client = client
         self.name = application.prefix + name
@@ -122,9 +116,7 @@ class JobLog(Generic[Record]):
         """Return the log. If it is missing, create it, encrypted if the job's `queue` or another log is."""
         found = await self.find() or await self._create(queue)
         if not found.config.get("index_keys"):
-            raise InvalidArgument(
-                f"the log {self.name!r} lacks index_keys; delete it, or use another queue_prefix"
-            )
+            raise InvalidArgument(f"the log {self.name!r} lacks index_keys; delete it, or use another queue_prefix")
         return found
 
     async def _create(self, queue: QueueSummary) -> QueueSummary:
@@ -182,11 +174,7 @@ class JobLog(Generic[Record]):
         body = json.dumps(msgspec.to_builtins(record), separators=(",", ":")).encode()
         [receipt] = await tracing.nested(
             lambda: self.client.append(
-                self.name,
-                [body],
-                keys=key,
-                expected_versions={key: version},
-                expected_queue_id=log.id,
+                self.name, [body], keys=key, expected_versions={key: version}, expected_queue_id=log.id
             )
         )
         return receipt.version

@@ -24,11 +24,7 @@ from raftq import MessageStatus
 from raftq.base.endings import CANCELLED, FORMER_DEAD_LETTERS
 from raftq.client.message_walk import MessageStateRange
 
-JOB_STATES_BY_MESSAGE_STATE: Final = {
-    "delayed": "scheduled",
-    "in_flight": "running",
-    "acked": "succeeded",
-}
+JOB_STATES_BY_MESSAGE_STATE: Final = {"delayed": "scheduled", "in_flight": "running", "acked": "succeeded"}
 """The states that have another name for a job than for its message."""
 
 Status = MessageStatus | MessageStateRange
@@ -64,9 +60,7 @@ class JobState(Generic[Record]):
     record: Record | None = None
 
 
-def job_state(
-    status: Status, own: Sequence[Record] = (), copies: Sequence[Record] = ()
-) -> JobState[Record]:
+def job_state(status: Status, own: Sequence[Record] = (), copies: Sequence[Record] = ()) -> JobState[Record]:
     """Return a job's state. `copies` are the records of its call at other positions. Both are oldest first."""
     state = _by_records(status, own) if status.state in {"acked", "unknown"} else None
     state = state or _by_queue(status, own)

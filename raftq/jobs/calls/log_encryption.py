@@ -23,9 +23,7 @@ from raftq.jobs.calls.ownership import QueuesByName, belongs_to, by_name, labele
 _FOR_FLOWS: Final = (FLOWS_QUEUE, JOURNAL_LOG)
 
 
-def has_encrypted_sibling(
-    queues: Iterable[QueueSummary], *, prefix: str, log: str, sources: Collection[str]
-) -> bool:
+def has_encrypted_sibling(queues: Iterable[QueueSummary], *, prefix: str, log: str, sources: Collection[str]) -> bool:
     """Return whether the application's new `log` must be encrypted, given the queues that exist.
 
     `sources` has the full names of the queues whose jobs are known to use that log.
@@ -48,9 +46,7 @@ def _is_own(prefix: str, queue: str, queues: QueuesByName) -> bool:
     return has_evidence and belongs_to(prefix, queue, queues)
 
 
-async def must_encrypt(
-    client: QueueClient[Any], *, prefix: str, log: str, sources: Collection[str]
-) -> bool:
+async def must_encrypt(client: QueueClient[Any], *, prefix: str, log: str, sources: Collection[str]) -> bool:
     """Apply `has_encrypted_sibling` to the cluster. Raises: RaftqError."""
     queues = await client.list_queues()
     if is_possibly_incomplete(queues):

@@ -15,14 +15,7 @@ PROGRESS_LOG: Final = "raftq-progress"
 SCHEDULES_LOG: Final = "raftq-schedules"
 FAILURES_LOG: Final = "raftq-failures"
 JOURNAL_LOG: Final = "raftq-journal"
-APPLICATION_LOGS: Final = (
-    RESULTS_LOG,
-    ABORTS_LOG,
-    PROGRESS_LOG,
-    SCHEDULES_LOG,
-    FAILURES_LOG,
-    JOURNAL_LOG,
-)
+APPLICATION_LOGS: Final = (RESULTS_LOG, ABORTS_LOG, PROGRESS_LOG, SCHEDULES_LOG, FAILURES_LOG, JOURNAL_LOG)
 
 FLOWS_QUEUE: Final = flow_queues.NAME
 """Has one message for each flow. These are jobs, but they stay in flight while they wait for their steps."""

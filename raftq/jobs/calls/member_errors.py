@@ -43,9 +43,7 @@ class MemberErrors:
     the application's, so a job that cannot be compared counts only in a declared or labeled queue.
     """
 
-    def __init__(
-        self, client: BaseClient[Any], application: ApplicationInfo, *, is_passed_on: bool = False
-    ) -> None:
+    def __init__(self, client: BaseClient[Any], application: ApplicationInfo, *, is_passed_on: bool = False) -> None:
         self._is_passed_on = is_passed_on
         self._client = client
         self._application = application
@@ -92,9 +90,7 @@ class MemberErrors:
                 return MessageStatus("unknown")
             detail = await messages.detail_at(job.partition, job.offset)
             return MessageStatus("unknown", detail.reason, detail.error, detail.delivery_count)
-        if user.may("send", job.queue) and (
-            self._queues.surely_has(job.queue) or not self._is_passed_on
-        ):
+        if user.may("send", job.queue) and (self._queues.surely_has(job.queue) or not self._is_passed_on):
             [status] = await self._client.message_status(job.queue, [(job.partition, job.offset)])
             return status
         return MessageStatus("unknown")
@@ -119,9 +115,7 @@ class MemberErrors:
         return "" if record is None else record.error
 
 
-async def with_member_errors(
-    client: BaseClient[Any], queue: str, letters: list[DeadLetter]
-) -> list[DeadLetter]:
+async def with_member_errors(client: BaseClient[Any], queue: str, letters: list[DeadLetter]) -> list[DeadLetter]:
     """Return a queue's dead letters. If they are flows, their errors get those of their members."""
     if not holds_flows(queue):
         return letters

@@ -57,9 +57,7 @@ def parse_name(text: str) -> Name:
         return SqsId(text.lower())
     with suppress(JobNotFound):
         return JobId.parse(text)
-    raise InvalidArgument(
-        f"{text!r:.60} is neither the id of a job or a message, nor a PARTITION/OFFSET such as 0/17"
-    )
+    raise InvalidArgument(f"{text!r:.60} is neither the id of a job or a message, nor a PARTITION/OFFSET such as 0/17")
 
 
 def sqs_id_at(queue: str, partition: object, offset: object) -> str:

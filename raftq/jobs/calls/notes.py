@@ -119,9 +119,7 @@ def last_noted_ticks(notes: Iterable[StoredNote]) -> dict[tuple[str, str], TickN
     return dict(ticks)
 
 
-async def read_failure(
-    client: BaseClient[Any], log: str, job_id: str, *, since: float
-) -> FailureNote | None:
+async def read_failure(client: BaseClient[Any], log: str, job_id: str, *, since: float) -> FailureNote | None:
     """Return the job's last note, if it was written after `since`. Raises: RaftqError."""
     found = None
     wanted = call_digest(job_id)

@@ -108,9 +108,7 @@ class ResultRecord(msgspec.Struct, kw_only=True):
         return None
 
 
-async def read_records(
-    client: BaseClient[Any], log: str, *, token: str, call_id: str
-) -> list[ResultRecord]:
+async def read_records(client: BaseClient[Any], log: str, *, token: str, call_id: str) -> list[ResultRecord]:
     """Return a job's records of both kinds, oldest first. Raises: RaftqError."""
     records = []
     for key in (token, f"django:{call_id}"):
@@ -181,9 +179,7 @@ class ResultLogs:
             self._queues = by_name(self._listed)
         return self._listed
 
-    async def read(
-        self, queue: str | None, token: str, call_id: str
-    ) -> tuple[list[ResultRecord], str]:
+    async def read(self, queue: str | None, token: str, call_id: str) -> tuple[list[ResultRecord], str]:
         """Return a job's records, or else the reason why a log that may have some cannot be read."""
         await self.listed_queues()
         problem, queues = "", self._queues
@@ -205,11 +201,7 @@ class ResultLogs:
             self._unreadable[log] = f"the log of results cannot be read: {error}"
             return []
         prefix = log.removesuffix(RESULTS_LOG)
-        return [
-            each
-            for each in records
-            if each.place is None or belongs_to(prefix, each.place.queue, self._queues)
-        ]
+        return [each for each in records if each.place is None or belongs_to(prefix, each.place.queue, self._queues)]
 
     async def may_read(self, queue: str) -> bool:
         """Return whether the queue's application has a log that the user may read.
@@ -235,9 +227,7 @@ class ResultLogs:
             records: list[ResultRecord] = []
             if job.place.queue in readable:
                 records, _ = await self.read(job.place.queue, job.token, job.call_id)
-            return job, state_at(
-                job.place, MessageStatus("acked"), records, job.stored_call_id
-            ).name
+            return job, state_at(job.place, MessageStatus("acked"), records, job.stored_call_id).name
 
         for start in range(0, len(jobs), _JOBS_AT_ONCE):
             for each in await together(map(read_state, jobs[start : start + _JOBS_AT_ONCE])):

@@ -107,10 +107,7 @@ async def recent_position(client: AsyncClient, queue: str, sqs_id: str) -> tuple
     rows = (await client.describe_queue(queue)).partitions
     # A group that is restarted empty begins its offsets at a multiple of `GENERATION_OFFSETS`.
     newest_first = zip_longest(
-        *(
-            islice(range(row.next_offset - 1, -1, -1), row.next_offset % GENERATION_OFFSETS)
-            for row in rows
-        )
+        *(islice(range(row.next_offset - 1, -1, -1), row.next_offset % GENERATION_OFFSETS) for row in rows)
     )
     positions = (
         (row.partition, offset)

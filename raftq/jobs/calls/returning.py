@@ -132,9 +132,7 @@ def _build_copies(
         subscription = _subscription_of(letter, queue)
         if subscription and _died_as_foreign(letter, queue, subscription, existing or ()):
             continue
-        headers = {
-            name: value for name, value in letter.headers.items() if is_copied("header", name)
-        }
+        headers = {name: value for name, value in letter.headers.items() if is_copied("header", name)}
         is_one_of_several = existing is None or (subscription in existing and len(existing) > 1)
         may_supersede = letter.key and config.get("keep_last")
         if subscription and is_one_of_several and not may_supersede:
@@ -153,9 +151,7 @@ def _subscription_of(letter: BaseMessage, queue: str) -> str | None:
     return subscription if is_from_queue and isinstance(subscription, str) else None
 
 
-def _died_as_foreign(
-    letter: BaseMessage, queue: str, subscription: str, existing: Collection[str]
-) -> bool:
+def _died_as_foreign(letter: BaseMessage, queue: str, subscription: str, existing: Collection[str]) -> bool:
     if letter.headers.get(FOREIGN_HEADER) is True:
         return True
     # A node of 0.6.0 sets no flag, but forwards the marker.

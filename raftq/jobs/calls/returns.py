@@ -75,9 +75,7 @@ class DeadLetterReturner:
         """Return the dead letters that `run` would keep, and change nothing."""
         return _refused(await self._copies_of(letters))
 
-    async def run(
-        self, letters: Sequence[BaseMessage], remove: Callable[[Sent], Awaitable[None]]
-    ) -> Kept:
+    async def run(self, letters: Sequence[BaseMessage], remove: Callable[[Sent], Awaitable[None]]) -> Kept:
         """Send the copies, `remove` the dead letters that are no longer needed, and return the others."""
         copies = await self._copies_of(letters)
         kept = _refused(copies)
@@ -175,9 +173,7 @@ class DeadLetterReturner:
         partition = letter.partition if cluster is None else f"{cluster}/{letter.partition}"
         return f"moved {self.source.id} {partition} {letter.offset}"
 
-    async def _missed(
-        self, receipts: dict[BaseMessage, Receipt], copies: dict[BaseMessage, DeadLetterCopy]
-    ) -> Kept:
+    async def _missed(self, receipts: dict[BaseMessage, Receipt], copies: dict[BaseMessage, DeadLetterCopy]) -> Kept:
         """Return the dead letters whose stored copies have not reached their subscriptions."""
         if not isinstance(self.client, AsyncClient):
             return {}  # A federation's queues have no filters.
@@ -189,9 +185,7 @@ class DeadLetterReturner:
         queue = self.target.name
         for receiver, own in by_receiver.items():
             try:
-                statuses = await self.client.message_status(
-                    queue, own.values(), subscription=receiver
-                )
+                statuses = await self.client.message_status(queue, own.values(), subscription=receiver)
             except UnsupportedVersion:
                 continue  # Such a node has no filters.
             except InvalidArgument:

@@ -21,12 +21,7 @@ REFUSALS: Final = {
 }
 """The states in which a delayed job cannot run now, each with the reason."""
 
-_JOB_STATES: Final = {
-    "in_flight": "running",
-    "delayed": "retrying",
-    "settled": "succeeded",
-    "released": "unknown",
-}
+_JOB_STATES: Final = {"in_flight": "running", "delayed": "retrying", "settled": "succeeded", "released": "unknown"}
 """The states that have another name for a job than for its message."""
 
 
@@ -72,9 +67,7 @@ class RunNow:
         for queue, jobs in by_queue.items():
             await self._wake(queue, list(jobs.values()))
 
-    async def run_retrying(
-        self, queue: str, task: str | None, on_progress: Callable[[], None] = lambda: None
-    ) -> None:
+    async def run_retrying(self, queue: str, task: str | None, on_progress: Callable[[], None] = lambda: None) -> None:
         """Wake each job of a queue, or of one of its tasks, that waits for a retry.
 
         It ends at the offsets at which the queue ended when it began, or new failures could keep it running.

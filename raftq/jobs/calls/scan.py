@@ -23,14 +23,7 @@ from raftq.jobs.calls.log_names import is_application_log
 from raftq.jobs.calls.member_errors import MemberErrors
 from raftq.jobs.calls.reading import begins_like_call, call_in
 from raftq.jobs.calls.records import ResultLogs
-from raftq.jobs.calls.seen import (
-    MessageLocation,
-    SeenJob,
-    died_as_job,
-    forwarded,
-    in_own_queue,
-    origin_of,
-)
+from raftq.jobs.calls.seen import MessageLocation, SeenJob, died_as_job, forwarded, in_own_queue, origin_of
 
 FOREIGN_MAX: Final = 2_000
 """Unless it is named, a queue that begins with this many messages that are not jobs is taken to have none."""
@@ -136,12 +129,7 @@ class JobScan:
         self._member_errors: dict[str, MemberErrors] = {}
 
     async def legs(
-        self,
-        queue: str,
-        states: Collection[str],
-        *,
-        stats: QueueStats | None = None,
-        unordered_max: int = 0,
+        self, queue: str, states: Collection[str], *, stats: QueueStats | None = None, unordered_max: int = 0
     ) -> list[ScanLeg]:
         """Return the legs that find all of a queue's jobs in these states. Its `stats` save a request.
 
@@ -210,9 +198,7 @@ class JobScan:
             held = held._replace(detail=await self._meaning_of_ack(held, origin))
         return in_own_queue(call, held)
 
-    async def _meaning_of_ack(
-        self, held: WalkedMessage, origin: MessageLocation | None
-    ) -> MessageStateRange:
+    async def _meaning_of_ack(self, held: WalkedMessage, origin: MessageLocation | None) -> MessageStateRange:
         """Return the state to show for an acknowledged message.
 
         Two kinds are acknowledged without running, and must not count as successes: a dead letter that was
@@ -225,11 +211,7 @@ class JobScan:
         return held.detail
 
     async def fill(
-        self,
-        listing: JobListing,
-        legs: Sequence[ScanLeg],
-        selection: JobSelection,
-        limit: int | None,
+        self, listing: JobListing, legs: Sequence[ScanLeg], selection: JobSelection, limit: int | None
     ) -> None:
         """Add jobs from `listing.next` on, up to `limit`. The listing stays valid if this is cancelled."""
         listed = set()  # A job that changes its state can be in two legs.
@@ -249,10 +231,7 @@ class JobScan:
                         listing.jobs.append(await self._with_member_errors(job))
                         listing.body_bytes += job.kept_bytes
                 listing.next = ListingCursor(number, found.stop)
-                if (
-                    not listing.seen_tasks
-                    and listing.examined + listing.unreadable > listing.foreign_max
-                ):
+                if not listing.seen_tasks and listing.examined + listing.unreadable > listing.foreign_max:
                     return
             listing.next = ListingCursor(number + 1)
         listing.next = None

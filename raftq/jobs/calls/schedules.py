@@ -27,13 +27,7 @@ from raftq.jobs.calls.format import is_tick
 from raftq.jobs.calls.ids import JobId
 from raftq.jobs.calls.job_queues import lacks_worker
 from raftq.jobs.calls.log_names import SCHEDULES_LOG
-from raftq.jobs.calls.notes import (
-    HEARTBEAT_SECONDS,
-    ScheduleNote,
-    StoredNote,
-    last_noted_ticks,
-    read_worker_notes,
-)
+from raftq.jobs.calls.notes import HEARTBEAT_SECONDS, ScheduleNote, StoredNote, last_noted_ticks, read_worker_notes
 from raftq.jobs.calls.ownership import by_name, owner_of
 from raftq.jobs.calls.reading import call_in
 from raftq.jobs.calls.records import ResultLogs, state_at
@@ -97,9 +91,7 @@ class SeenSchedule:
         return None
 
 
-def noted_schedules(
-    notes: Sequence[StoredNote], now: float, limit: int | None = None
-) -> list[SeenSchedule]:
+def noted_schedules(notes: Sequence[StoredNote], now: float, limit: int | None = None) -> list[SeenSchedule]:
     """Return each schedule as the newest running worker has it, or else the newest of all."""
 
     def is_running(stored: StoredNote) -> bool:
@@ -162,9 +154,7 @@ class ScheduleSearch:
     def schedules(self) -> list[SeenSchedule]:
         return [self._found[key] for key in sorted(self._found)]
 
-    async def read_notes(
-        self, queues: Mapping[str, QueueStats], all_queues: Iterable[QueueSummary]
-    ) -> None:
+    async def read_notes(self, queues: Mapping[str, QueueStats], all_queues: Iterable[QueueSummary]) -> None:
         """Add the schedules that workers have noted. A log's notes count only for its application's queues."""
         listed = by_name(all_queues)
         by_log: dict[str, dict[str, QueueStats]] = {}
@@ -206,11 +196,7 @@ class ScheduleSearch:
         """Correct a last tick that was acknowledged, if its record shows no success."""
         tick = schedule.last_tick
         with suppress(RaftqError):
-            if (
-                tick
-                and tick.state == "succeeded"
-                and await self._results.may_read(schedule.note.queue)
-            ):
+            if tick and tick.state == "succeeded" and await self._results.may_read(schedule.note.queue):
                 queue, partition, offset, token = JobId.parse(tick.job_id)
                 records, _ = await self._results.read(queue, token, token)
                 place = MessageLocation(queue, partition, offset)
@@ -259,10 +245,7 @@ async def _newest_ticks(messages: MessageWalker) -> dict[str, SeenJob]:
                 message = held.message
                 if is_tick(message) and not origin_of(message) and (call := call_in(message.body)):
                     name = str(message.headers[SCHEDULE_HEADER])[:MAX_SHOWN_NAME]
-                    if (
-                        name not in newest
-                        or newest[name].held.message.timestamp < message.timestamp
-                    ):
+                    if name not in newest or newest[name].held.message.timestamp < message.timestamp:
                         detach(message)
                         newest[name] = in_own_queue(call, held)
                         kept_bytes += newest[name].kept_bytes

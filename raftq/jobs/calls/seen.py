@@ -30,11 +30,7 @@ STATES: Final = ("ready", "scheduled", "running", "retrying", "dead")
 LISTED_STATES: Final = (*STATES, "succeeded")
 WAITING: Final = ("ready", "scheduled", "retrying")
 
-_OUTCOMES: Final = {
-    "nacked": "failed",
-    "rejected": "failed",
-    "expired": "timed out",
-}
+_OUTCOMES: Final = {"nacked": "failed", "rejected": "failed", "expired": "timed out"}
 
 
 class MessageLocation(NamedTuple):
@@ -147,9 +143,7 @@ class SeenJob(NamedTuple):
 
 def in_own_queue(call: Call, held: WalkedMessage) -> SeenJob:
     message = held.message
-    return SeenJob(
-        call, held, MessageLocation(message.queue, message.partition, message.offset), held.detail
-    )
+    return SeenJob(call, held, MessageLocation(message.queue, message.partition, message.offset), held.detail)
 
 
 def origin_of(message: BaseMessage) -> MessageLocation | None:

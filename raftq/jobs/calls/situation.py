@@ -106,9 +106,7 @@ async def read_situation(client: AsyncClient, details: JobDetails) -> JobSituati
     return situation
 
 
-async def read_activity(
-    client: AsyncClient, queue: str, jobs: Sequence[SeenJob]
-) -> list[JobSituation]:
+async def read_activity(client: AsyncClient, queue: str, jobs: Sequence[SeenJob]) -> list[JobSituation]:
     """Return only the progress and the pending aborts of some of a queue's jobs."""
     if not jobs:
         return []
@@ -118,9 +116,7 @@ async def read_activity(
         application = await find_application(client, queue)
         user = await client.whoami()
     except RaftqError as error:
-        return [
-            JobSituation(problems=[f"progress and aborts cannot be read: {error}"]) for _ in jobs
-        ]
+        return [JobSituation(problems=[f"progress and aborts cannot be read: {error}"]) for _ in jobs]
     reports = progress_log(client, application)
     aborts = abort_log(client, application)
     denied = [log.name for log in (aborts, reports) if not user.may("receive", log.name)]
@@ -129,16 +125,12 @@ async def read_activity(
         situation = JobSituation()
         reference = JobRef.of_seen(job)
         if denied and job.state == "running":
-            situation.problems.append(
-                f"aborts and progress need the receive permission on {' and '.join(denied)}"
-            )
+            situation.problems.append(f"aborts and progress need the receive permission on {' and '.join(denied)}")
         try:
             if aborts.name not in denied and job.state in ABORTABLE:
                 situation.is_abort_pending = await aborts.record_of(reference) is not None
             first = first_job(job.held.message)
-            if reports.name not in denied and (
-                progress := await read_progress(reports, reference, first)
-            ):
+            if reports.name not in denied and (progress := await read_progress(reports, reference, first)):
                 # A list shows no cursors, and together they could be large.
                 situation.progress = progress if len(jobs) == 1 else replace(progress, cursor=None)
         except RaftqError as error:
@@ -174,9 +166,7 @@ async def _read_steps(client: AsyncClient, job: SeenJob, plan: FlowPlan) -> JobS
     if has_ended and journal.state == FlowState():  # It never began, or its journal was removed.
         return JobSituation(flow=plan_overview(plan, "unknown"))
     flow = await read_overview(journal, plan, has_succeeded=False)
-    situation = JobSituation(
-        flow=flow, progress=flow.progress, is_abort_pending=flow.is_aborted and not has_ended
-    )
+    situation = JobSituation(flow=flow, progress=flow.progress, is_abort_pending=flow.is_aborted and not has_ended)
     if flow.unasked_queues and not has_ended:
         queues = ", ".join(flow.unasked_queues)
         situation.problems.append(

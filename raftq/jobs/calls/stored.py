@@ -24,9 +24,7 @@ class StoredMessage(NamedTuple):
     It still has a status, but must not be shown."""
 
 
-async def read_stored(
-    client: BaseClient[Any], queue: str, *, partition: int, offset: int
-) -> StoredMessage | None:
+async def read_stored(client: BaseClient[Any], queue: str, *, partition: int, offset: int) -> StoredMessage | None:
     """Return the decrypted message at a position, or None if the log lacks it. Raises: RaftqError."""
     router = router_of(client)
     info = await router.recent_queue(queue, client.timeout)
@@ -43,9 +41,7 @@ async def read_stored(
     if not stored.base_offset <= offset < stored.base_offset + batch.count:
         return None
     # The two zeros are the delivery and the delivery count, which a read does not have.
-    source = BatchSource(
-        reader_target(info, number), client, batch, stored, 0, 0, start, Offset(start + 1)
-    )
+    source = BatchSource(reader_target(info, number), client, batch, stored, 0, 0, start, Offset(start + 1))
     [message] = messages_of(source, BaseMessage)
     if (decrypt := await reads.opener()) is not None:
         message.body = decrypt(message.body)

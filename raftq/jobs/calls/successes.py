@@ -107,11 +107,7 @@ class SuccessSearch:
         # A partition that is read from its first offset on lacks nothing, however young it is.
         partitions = self._unread or ()
         cut = [each.newest_at for each in partitions if each.offsets]
-        cut += [
-            each.newest_at
-            for each in partitions
-            if each.offsets.start and each.newest_at < math.inf
-        ]
+        cut += [each.newest_at for each in partitions if each.offsets.start and each.newest_at < math.inf]
         oldest = min((each.newest_at for each in partitions), default=math.inf)
         since = max(cut, default=oldest)
         return None if since == math.inf else since
@@ -160,9 +156,7 @@ class SuccessSearch:
         unread.newest_at = oldest_at
         unread.window = _STEP_MESSAGES_MAX if rows else 2 * unread.window
         if body_bytes:
-            unread.step = min(
-                4 * unread.step, _STEP_MESSAGES_MAX, 1 + count * _STEP_BYTES // body_bytes
-            )
+            unread.step = min(4 * unread.step, _STEP_MESSAGES_MAX, 1 + count * _STEP_BYTES // body_bytes)
         return successes
 
     async def _confirmed(self, acknowledged: list[SeenJob]) -> list[SeenJob]:

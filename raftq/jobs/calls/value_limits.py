@@ -57,9 +57,7 @@ def check_values(
             if isinstance(value, _TEXTS):
                 size += len(value)
             elif isinstance(value, _CONTAINERS) and len(open_containers) > max_nesting:
-                raise NestedTooDeeply(
-                    f"it is nested too deeply: a value has at most {max_nesting} levels"
-                )
+                raise NestedTooDeeply(f"it is nested too deeply: a value has at most {max_nesting} levels")
             elif isinstance(value, _CONTAINERS) and value:
                 size += 2 * len(value)  # Each item has a character and a separator.
                 parts = chain(value, value.values()) if isinstance(value, dict) else iter(value)

@@ -45,12 +45,7 @@ class MessageWaker:
     """Wakes messages of one subscription. Its methods raise `RaftqError`."""
 
     def __init__(
-        self,
-        client: BaseClient[Any],
-        queue: str,
-        *,
-        subscription: str = DEFAULT_SUBSCRIPTION,
-        dry_run: bool = False,
+        self, client: BaseClient[Any], queue: str, *, subscription: str = DEFAULT_SUBSCRIPTION, dry_run: bool = False
     ) -> None:
         self.is_paused = False
         self.raised_groups: set[int] = set()
@@ -86,9 +81,7 @@ class MessageWaker:
                     outcomes[QueuePosition(partition, offset)] = outcome
         return [outcomes.get(position, _UNKNOWN) for position in located.positions]
 
-    async def _wake_page(
-        self, queue: QueueInfo, partition: int, offsets: list[int]
-    ) -> dict[int, WakeOutcome]:
+    async def _wake_page(self, queue: QueueInfo, partition: int, offsets: list[int]) -> dict[int, WakeOutcome]:
         before = await self._request(queue, partition, offsets, delivery_count=None)
         self.is_paused = before["paused"]
         outcomes = _outcomes_in(before)

@@ -70,9 +70,7 @@ def _as_created(name: str, options: dict[str, Any], unused_id: int) -> QueueSumm
     return QueueSummary(name, unused_id, stored, config.partitions, "active")
 
 
-def _queue(
-    name: str, deployment: Deployment, facts: DeploymentFacts, queues: _Queues
-) -> Iterator[Finding]:
+def _queue(name: str, deployment: Deployment, facts: DeploymentFacts, queues: _Queues) -> Iterator[Finding]:
     settings = deployment.settings
     queue = queues.get(name)
     if queue is None:
@@ -165,9 +163,7 @@ def _flows(settings: Settings, queues: _Queues) -> Iterator[Finding]:
             yield Finding("problem", "unfit_queue", journal.name, text)
 
 
-def _schedules(
-    deployment: Deployment, facts: DeploymentFacts, queues: _Queues
-) -> Iterator[Finding]:
+def _schedules(deployment: Deployment, facts: DeploymentFacts, queues: _Queues) -> Iterator[Finding]:
     for schedule in deployment.schedules:
         problem = None
         if queue := queues.get(schedule.queue):

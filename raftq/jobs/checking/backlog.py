@@ -57,9 +57,7 @@ class Backlog:
         for message in messages:
             self.add_body(message.body, deployment, partial(JobId.of, message=message))
 
-    def add_body(
-        self, body: bytes, deployment: Deployment, id_of: Callable[[Call], object]
-    ) -> None:
+    def add_body(self, body: bytes, deployment: Deployment, id_of: Callable[[Call], object]) -> None:
         self.read += 1
         # A dead job that is retried meanwhile was not counted.
         self.total = max(self.total, self.read)
@@ -118,9 +116,7 @@ class Backlog:
         )
         remedy = misfit.remedy
         if misfit.kind == "problem" and not self.is_outbox and _PLAIN_NAME.fullmatch(group.task):
-            cancel = raftq_command(
-                "job cancel", options=["--queue", self.queue, "--task", group.task]
-            )
+            cancel = raftq_command("job cancel", options=["--queue", self.queue, "--task", group.task])
             remedy += f". Or drop all waiting jobs of the task with `{cancel}`"
         return Finding(misfit.kind, misfit.name, self.queue, text, remedy)
 

@@ -18,13 +18,7 @@ from raftq.base.security.permissions import User
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.client.message_walk import MessageStateRange, MessageWalker
-from raftq.errors import (
-    AccessDenied,
-    InvalidArgument,
-    InvalidQueueName,
-    QueueNotFound,
-    UnsupportedVersion,
-)
+from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound, UnsupportedVersion
 from raftq.jobs.calls.log_names import CREATE_FLAGS, FLOWS_QUEUE, JOURNAL_LOG
 from raftq.jobs.calls.seen import died_as_job, origin_of
 from raftq.jobs.checking.backlog import Backlog, OptionalBacklog
@@ -56,9 +50,7 @@ class DeploymentFacts:
     """The tallies of dead jobs and of results, which do not count as unfinished jobs."""
 
 
-async def gather(
-    client: QueueClient[Any], deployment: Deployment, progress: Progress
-) -> DeploymentFacts:
+async def gather(client: QueueClient[Any], deployment: Deployment, progress: Progress) -> DeploymentFacts:
     """Read everything that `assess` needs. Raises: RaftqError."""
     facts = DeploymentFacts()
     if isinstance(client, BaseClient):
@@ -88,10 +80,7 @@ async def gather(
 
 
 async def _gather_dead(
-    client: BaseClient[Any],
-    deployment: Deployment,
-    facts: DeploymentFacts,
-    queues: list[QueueDescription],
+    client: BaseClient[Any], deployment: Deployment, facts: DeploymentFacts, queues: list[QueueDescription]
 ) -> None:
     """Add the dead jobs of these queues, also those in dead-letter queues. Somebody may retry them."""
     assert facts.user is not None
@@ -211,11 +200,7 @@ async def _read_all(
     progress: Progress,
 ) -> list[Backlog]:
     backlogs = [
-        Backlog(
-            queue.name,
-            _depth(queue, deployment.subscription),
-            is_encrypted=bool(queue.config.get("encrypted")),
-        )
+        Backlog(queue.name, _depth(queue, deployment.subscription), is_encrypted=bool(queue.config.get("encrypted")))
         for queue in queues
     ]
     report = partial(_report, progress, backlogs)

@@ -25,9 +25,7 @@ from raftq.jobs.core.settings import RESULTS_LOG
 from raftq.jobs.flows.consumer import NEEDED_GRANTS
 
 
-def grant_findings(
-    deployment: Deployment, facts: DeploymentFacts, *, has_results: bool
-) -> Iterator[Finding]:
+def grant_findings(deployment: Deployment, facts: DeploymentFacts, *, has_results: bool) -> Iterator[Finding]:
     user = facts.user
     if user is None:
         text = "each cluster of a federation has its own grants; check each with its own URL"
@@ -54,8 +52,7 @@ def _missing_logs(deployment: Deployment, facts: DeploymentFacts, user: User) ->
         queue = prefix + name
         if queue in facts.missing and not user.may("manage", queue):
             text = (
-                f"{queue!r} is needed for {feature}, but does not exist, "
-                f"and the user {user.name!r} may not create it"
+                f"{queue!r} is needed for {feature}, but does not exist, and the user {user.name!r} may not create it"
             )
             is_encrypted = deployment.settings.encrypts_logs or has_encrypted_sibling(
                 facts.queues.values(), prefix=prefix, log=name, sources=facts.queues.keys()
@@ -77,14 +74,10 @@ def _optional_logs(deployment: Deployment) -> Iterator[tuple[str, str]]:
         yield FLOWS_QUEUE, "flows"
 
 
-def _needs(
-    deployment: Deployment, facts: DeploymentFacts, *, has_results: bool
-) -> Iterator[WorkerPermission]:
+def _needs(deployment: Deployment, facts: DeploymentFacts, *, has_results: bool) -> Iterator[WorkerPermission]:
     settings = deployment.settings
     for name in deployment.work.queue_names:
-        yield WorkerPermission(
-            "receive", settings.queue(name), "run its jobs", deployment.subscription
-        )
+        yield WorkerPermission("receive", settings.queue(name), "run its jobs", deployment.subscription)
     for schedule in deployment.schedules:
         yield WorkerPermission("send", schedule.queue, f"send the ticks of {schedule.name}")
     if has_results:
@@ -97,9 +90,7 @@ def _needs(
             continue
         yield WorkerPermission("manage", settings.queue(name), "create that queue")
         if target := settings.given_for(name).get("dead_letter_queue"):
-            yield WorkerPermission(
-                "send", target, "create a queue that forwards its dead letters there"
-            )
+            yield WorkerPermission("send", target, "create a queue that forwards its dead letters there")
             if target in facts.missing:
                 yield WorkerPermission("manage", target, "create that queue")
     yield from deployment.needs()
@@ -133,14 +124,10 @@ def _optional_needs(deployment: Deployment, facts: DeploymentFacts) -> Iterator[
         if deployment.has_progress:
             yield WorkerPermission(permission, prefix + PROGRESS_LOG, "keep the progress of jobs")
         if deployment.work.schedules:
-            yield WorkerPermission(
-                permission, prefix + SCHEDULES_LOG, "record its schedules for the Jobs page"
-            )
+            yield WorkerPermission(permission, prefix + SCHEDULES_LOG, "record its schedules for the Jobs page")
     for name in deployment.work.queue_names:
         yield WorkerPermission("send", prefix + name, aborting)
-    yield WorkerPermission(
-        "send", prefix + FAILURES_LOG, "record where in the code a job has failed"
-    )
+    yield WorkerPermission("send", prefix + FAILURES_LOG, "record where in the code a job has failed")
     if takes_flows(deployment, facts):
         yield WorkerPermission("manage", prefix + JOURNAL_LOG, "remove the journals of ended flows")
     elif deployment.has_flows and prefix + FLOWS_QUEUE not in facts.missing:
@@ -161,8 +148,6 @@ def _remedy(user: User, needs: list[WorkerPermission]) -> str:
     commands = []
     for queue in dict.fromkeys(need.queue for need in needs):
         permissions = [need.permission for need in needs if need.queue == queue]
-        grant = raftq_command(
-            "user grant", user.name or "", *permissions, options=["--queues", queue]
-        )
+        grant = raftq_command("user grant", user.name or "", *permissions, options=["--queues", queue])
         commands.append(f"`{grant}`")
     return f"As an administrator, run {' and '.join(commands)}"

@@ -55,10 +55,7 @@ def for_cluster(report: CheckReport, url: str | None) -> CheckReport:
     def completed(text: str) -> str:
         return _COMMAND.sub(lambda found: f"`{with_options(found[1], ['--url', address])}`", text)
 
-    findings = [
-        each._replace(text=completed(each.text), remedy=completed(each.remedy))
-        for each in report.findings
-    ]
+    findings = [each._replace(text=completed(each.text), remedy=completed(each.remedy)) for each in report.findings]
     return replace(report, findings=findings)
 
 
@@ -78,7 +75,6 @@ def report_lines(report: CheckReport) -> Iterator[str]:
 
 def report_json(report: CheckReport) -> dict[str, Any]:
     findings = {
-        key: [each._asdict() for each in report.findings if each.kind == kind]
-        for kind, key in _JSON_KEYS.items()
+        key: [each._asdict() for each in report.findings if each.kind == kind] for kind, key in _JSON_KEYS.items()
     }
     return {**findings, "jobs_read": report.jobs_read, "jobs_total": report.jobs_total}

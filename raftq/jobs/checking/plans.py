@@ -86,9 +86,7 @@ class FlowBacklog(Backlog):
                 await at_most(_JOURNALS_AT_ONCE, map(count, misfits))
                 report()
 
-    def _find_incompatible(
-        self, plans: Iterable[WalkedMessage], deployment: Deployment
-    ) -> list[_IncompatibleCalls]:
+    def _find_incompatible(self, plans: Iterable[WalkedMessage], deployment: Deployment) -> list[_IncompatibleCalls]:
         """Return the flows that have a call which could not run. Only their journals need to be read."""
         found = []
         for held in plans:
@@ -161,9 +159,7 @@ class FlowBacklog(Backlog):
 def _as_sent(planned: PlannedCall) -> Call:
     """Return the call as its worker will get it. Raises: MalformedTask."""
     return replace(
-        planned.call,
-        argument_names=list(planned.argument_names),
-        other_parameters=list(planned.other_parameters),
+        planned.call, argument_names=list(planned.argument_names), other_parameters=list(planned.other_parameters)
     )
 
 

@@ -44,12 +44,8 @@ _LOOKUP_TIMEOUT_SECONDS: Final = 2.0
 """How long an outage may hold up the jobs of an application that may have no aborts at all."""
 _SWEEP_SECONDS: Final = Backoff(first=1.0, limit=15.0)
 
-_LACKS_PERMISSION: Final = (
-    "aborted, but its worker needs the send permission on the queue to cancel it"
-)
-_HAS_OTHER_SUBSCRIPTIONS: Final = (
-    "aborted; it can be cancelled only if no other subscription has received it"
-)
+_LACKS_PERMISSION: Final = "aborted, but its worker needs the send permission on the queue to cancel it"
+_HAS_OTHER_SUBSCRIPTIONS: Final = "aborted; it can be cancelled only if no other subscription has received it"
 
 
 class AbortWatch:

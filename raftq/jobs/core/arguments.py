@@ -129,9 +129,7 @@ def foreseen_behind(task: DeclaredTask, call: Call) -> InnerRefusal | None:
     return refusal_inside(task.function, len(call.args) + task.takes_context, tuple(call.kwargs))
 
 
-def _misfit(
-    function: Callable[..., Any], task: DeclaredTask, call: Call, *, may_lack_arguments: bool
-) -> str | None:
+def _misfit(function: Callable[..., Any], task: DeclaredTask, call: Call, *, may_lack_arguments: bool) -> str | None:
     positional = len(call.args) + task.takes_context
     problem = _certain_error(function, positional, tuple(call.kwargs), may_lack_arguments)
     return problem and f"{task.name!r} does not take this call: {problem}"

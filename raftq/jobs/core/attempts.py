@@ -34,10 +34,7 @@ def call_or_reject(message: BlockingMessage) -> Call:
 
 
 def job_options(
-    message: BaseMessage,
-    options_of: Callable[[Call], TaskOptions],
-    *,
-    caps_queue_backoff: bool = False,
+    message: BaseMessage, options_of: Callable[[Call], TaskOptions], *, caps_queue_backoff: bool = False
 ) -> JobOptions:
     try:
         call = decode(message.body)
@@ -71,9 +68,7 @@ def _has_no_attempt_left(message: BaseMessage, delivery_limit: int | None) -> bo
     return has_uncounted_delivery and is_suspect and has_reached_limit
 
 
-def wait_for_newer_worker(
-    call: Call, message: BlockingMessage, problem: str, timeout: float
-) -> None:
+def wait_for_newer_worker(call: Call, message: BlockingMessage, problem: str, timeout: float) -> None:
     """Raise `Postponed`, which requeues the call, unless it has waited long enough and must fail."""
     delay = unknown_task_delay(call, message, timeout)
     if delay is not None:

@@ -62,9 +62,7 @@ def argument_hints(
     function: Callable[..., Any], positional_count: int, keywords: tuple[str, ...]
 ) -> dict[int | str, list[TypeHint]]:
     """Return the annotations of the parameters that each argument may reach, by position or keyword."""
-    found: dict[int | str, dict[str, TypeHint]] = {
-        slot: {} for slot in (*range(positional_count), *keywords)
-    }
+    found: dict[int | str, dict[str, TypeHint]] = {slot: {} for slot in (*range(positional_count), *keywords)}
     with suppress(TypeError, ValueError):  # The call does not fit, or there is no signature.
         for inner, call in innermost_calls(function, _call_of_shape(positional_count, keywords)):
             for slot, parameter in _parameters_reached(inner, call):
@@ -152,9 +150,7 @@ class InnerRefusal(NamedTuple):
 
 
 @lru_cache(1024)
-def refusal_inside(
-    function: Callable[..., Any], positional: int, keywords: tuple[str, ...]
-) -> InnerRefusal | None:
+def refusal_inside(function: Callable[..., Any], positional: int, keywords: tuple[str, ...]) -> InnerRefusal | None:
     """Return the refusal, if the function inside takes none of the calls that its decorators may make."""
     try:
         errors = [
@@ -186,9 +182,7 @@ def _hint(annotation: Any, function: Callable[..., Any]) -> TypeHint:
     return ANY if annotation is Parameter.empty else TypeHint(annotation, owner)
 
 
-def _parameters_reached(
-    inner: Callable[..., Any], call: CallArguments
-) -> Iterator[tuple[int | str, Parameter]]:
+def _parameters_reached(inner: Callable[..., Any], call: CallArguments) -> Iterator[tuple[int | str, Parameter]]:
     signature = signature_of(inner, follow_wrapped=True)
     passed = {name: value for name, value in call.kwargs.items() if value is not SUPPLIED}
     try:
@@ -202,9 +196,7 @@ def _parameters_reached(
             sources = list(value)
         elif parameter.kind is Parameter.VAR_KEYWORD:
             sources = list(value.values())
-        yield from (
-            (source.slot, parameter) for source in sources if isinstance(source, _CallerArgument)
-        )
+        yield from ((source.slot, parameter) for source in sources if isinstance(source, _CallerArgument))
 
 
 def _call_of_shape(positional_count: int, keywords: tuple[str, ...]) -> CallArguments:
@@ -241,10 +233,7 @@ def _readings(
 
 
 def _reading(
-    inner: Callable[..., Any],
-    inner_call: CallArguments,
-    call: CallArguments,
-    names: tuple[str, ...],
+    inner: Callable[..., Any], inner_call: CallArguments, call: CallArguments, names: tuple[str, ...]
 ) -> dict[str, Any]:
     """Map `names` to arguments, given that `call` reaches `inner` as `inner_call`. Raises: TypeError."""
     signature = signature_of(inner, follow_wrapped=True)

@@ -23,12 +23,7 @@ class ClientThread(BaseBlockingClient[Any]):
     `federated` builds the client of a federation from the options, in place of a cluster's. Raises: InvalidArgument.
     """
 
-    def __init__(
-        self,
-        url: str | None,
-        options: dict[str, Any],
-        federated: Callable[..., Any] | None = None,
-    ) -> None:
+    def __init__(self, url: str | None, options: dict[str, Any], federated: Callable[..., Any] | None = None) -> None:
         build = federated or partial(BaseClient, url, BlockingMessage)
         super().__init__(partial(build, **options))
         announce_outages(self._inner)  # It logs a warning as soon as it has to wait.

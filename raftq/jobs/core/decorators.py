@@ -201,9 +201,7 @@ class _WrapperSource:
                     ast.Attribute(owner, "setdefault"), [ast.Constant(str(keyword)), _]
                 ) if isinstance(self._argument(owner), dict):
                     self._added_keywords[keyword] = SUPPLIED
-                case ast.Call(ast.Attribute(owner, "update"), _, keywords) if isinstance(
-                    self._argument(owner), dict
-                ):
+                case ast.Call(ast.Attribute(owner, "update"), _, keywords) if isinstance(self._argument(owner), dict):
                     self._added_keywords |= {each.arg: SUPPLIED for each in keywords if each.arg}
 
     def calls(self, depth: int) -> Iterator[CallArguments]:
@@ -237,8 +235,7 @@ class _WrapperSource:
         is_plain = all(use[-1].opname in {"BUILD_MAP", "CALL_FUNCTION_EX"} for use in calls)
         # `function(session, *args)` on another branch would extend a list by them.
         is_extended = any(
-            step.argval == args and following.opname == "LIST_EXTEND"
-            for step, following in pairwise(steps)
+            step.argval == args and following.opname == "LIST_EXTEND" for step, following in pairwise(steps)
         )
         if not calls or not is_plain or is_extended:
             raise _UnclearSource
@@ -282,9 +279,7 @@ class _WrapperSource:
         if isinstance(callee, ast.Call) and not callee.args:
             callee = callee.func
         found = self._lookup(callee)
-        calls_application = type(found) is partial or inspect.getattr_static(
-            found, "__wrapped__", None
-        )
+        calls_application = type(found) is partial or inspect.getattr_static(found, "__wrapped__", None)
         return _package(found) in _TRANSPARENT_PACKAGES and not calls_application
 
     def _arguments(self, positional: list[ast.expr], keywords: list[ast.keyword]) -> CallArguments:

@@ -34,9 +34,7 @@ _Result = TypeVar("_Result")
 class FederatedMonitor:
     """A `JobMonitor` with one `ApplicationMonitor` for each cluster."""
 
-    def __init__(
-        self, client: WorkerClient, settings: Settings, queue_names: Sequence[str]
-    ) -> None:
+    def __init__(self, client: WorkerClient, settings: Settings, queue_names: Sequence[str]) -> None:
         self._client = client
         self._settings = settings
         self._queue_names = queue_names
@@ -95,16 +93,12 @@ class FederatedMonitor:
     async def last_error(self, message: BaseMessage) -> str:
         return await self._on_own(message, lambda monitor: monitor.last_error(message)) or ""
 
-    def progress_store(
-        self, message: BaseMessage, is_held: Callable[[], Awaitable[bool]]
-    ) -> ProgressStore:
+    def progress_store(self, message: BaseMessage, is_held: Callable[[], Awaitable[bool]]) -> ProgressStore:
         del message, is_held
         raise AssertionError("only Django's tasks run in a federation, and they have no progress")
 
     async def _on_own(
-        self,
-        message: BaseMessage,
-        work: Callable[[ApplicationMonitor], Coroutine[Any, Any, _Result]],
+        self, message: BaseMessage, work: Callable[[ApplicationMonitor], Coroutine[Any, Any, _Result]]
     ) -> _Result | None:
         """Ask the cluster that has delivered the message. Return None if it is down or has no part."""
         for member, monitor in self._monitors.items():
@@ -112,9 +106,7 @@ class FederatedMonitor:
                 return await _unless_down(member, work(monitor))
         return None
 
-    async def _on_all(
-        self, work: Callable[[ApplicationMonitor], Coroutine[Any, Any, None]]
-    ) -> None:
+    async def _on_all(self, work: Callable[[ApplicationMonitor], Coroutine[Any, Any, None]]) -> None:
         monitors = list(self._monitors.items())
         await together(_unless_down(member, work(monitor)) for member, monitor in monitors)
 

@@ -16,14 +16,7 @@ from raftq.base.reserved_names import FIRST_JOB_HEADER
 from raftq.client.internal.requests import BaseClient, router_of
 from raftq.client.internal.settings import Start
 from raftq.client.message_walk import Choice, MessageWalker
-from raftq.errors import (
-    AccessDenied,
-    Conflict,
-    OffsetOutOfRange,
-    ProtocolError,
-    QueueNotFound,
-    RaftqError,
-)
+from raftq.errors import AccessDenied, Conflict, OffsetOutOfRange, ProtocolError, QueueNotFound, RaftqError
 from raftq.jobs.calls.job_logs import JobLog, JobRecord, Record, runnable_job
 from raftq.jobs.calls.progress import first_job
 from raftq.jobs.calls.queue_lookup import may_exist
@@ -43,9 +36,7 @@ class LogTail(Generic[Record]):
         self._queue_id: int | None = None
         self._position = 0
 
-    async def read(
-        self, found: QueueSummary, *, follow: bool
-    ) -> AsyncGenerator[tuple[Record, float]]:
+    async def read(self, found: QueueSummary, *, follow: bool) -> AsyncGenerator[tuple[Record, float]]:
         """Yield each record with the time of its write. The record at which the caller stops is yielded again.
 
         Raises: RaftqError.
@@ -129,12 +120,7 @@ class RecordRenewer(Generic[Record]):
     """
 
     def __init__(
-        self,
-        log: JobLog[Record],
-        queues: Container[str],
-        *,
-        removes_ended: bool = False,
-        follows_letters: bool = False,
+        self, log: JobLog[Record], queues: Container[str], *, removes_ended: bool = False, follows_letters: bool = False
     ) -> None:
         self._log = log
         self._queues = queues
@@ -185,9 +171,7 @@ class RecordRenewer(Generic[Record]):
                     await self._renew(found, record, letters, may_remove=may_remove)
         return letters.has_scanned
 
-    async def _renew(
-        self, found: QueueSummary, record: Record, letters: ForwardedJobs, *, may_remove: bool
-    ) -> None:
+    async def _renew(self, found: QueueSummary, record: Record, letters: ForwardedJobs, *, may_remove: bool) -> None:
         is_runnable = await runnable_job(self._log.client, record.live_job) is not None
         if not is_runnable and not (self._follows_letters and await letters.has(record)):
             if may_remove:

@@ -30,9 +30,7 @@ def application_with(settings: Settings) -> ApplicationInfo:
 class ApplicationMonitor:
     """A `JobMonitor` for the jobs in these queues of an application."""
 
-    def __init__(
-        self, client: BaseClient[Any], settings: Settings, queue_names: Sequence[str]
-    ) -> None:
+    def __init__(self, client: BaseClient[Any], settings: Settings, queue_names: Sequence[str]) -> None:
         queues = [settings.queue(name) for name in queue_names]
         application = application_with(settings)
         aborts = abort_log(client, application)
@@ -70,9 +68,7 @@ class ApplicationMonitor:
                 return without_given_up(held.detail.error)
         return ""
 
-    def progress_store(
-        self, message: BaseMessage, is_held: Callable[[], Awaitable[bool]]
-    ) -> AttemptProgress:
+    def progress_store(self, message: BaseMessage, is_held: Callable[[], Awaitable[bool]]) -> AttemptProgress:
         """Return one attempt's store. `is_held` confirms that this worker still has the job in flight."""
         return AttemptProgress(self._progress, _job_in(message), first_job(message), is_held)
 

@@ -28,14 +28,7 @@ from raftq.base.task_groups import cancel_all
 from raftq.client import tracing
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
-from raftq.errors import (
-    AccessDenied,
-    ConnectionFailed,
-    InvalidArgument,
-    QueueNotFound,
-    RaftqError,
-    Throttled,
-)
+from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, QueueNotFound, RaftqError, Throttled
 from raftq.jobs.calls.borrowed_keys import borrow_key
 from raftq.jobs.calls.format import MalformedTask, call_id_at, decode
 from raftq.jobs.calls.ids import JobId
@@ -80,9 +73,7 @@ _START_SECONDS: Final = 5.0
 class _NoteLog:
     """Creates and appends to the failure log or the schedule log, for a worker that uses `queues`."""
 
-    def __init__(
-        self, client: BaseClient[Any], settings: Settings, kind: str, queues: Sequence[str]
-    ) -> None:
+    def __init__(self, client: BaseClient[Any], settings: Settings, kind: str, queues: Sequence[str]) -> None:
         self.name = settings.queue_prefix + kind  # The prefix tells a cluster's applications apart.
         self.queues = queues
         self._client = client
@@ -96,9 +87,7 @@ class _NoteLog:
     def is_refused(self) -> bool:
         """Whether a write was refused recently, so that another would only repeat the error."""
         refused_at = self._refused_at
-        return (
-            refused_at is not None and ambient.monotonic_seconds() - refused_at < HEARTBEAT_SECONDS
-        )
+        return refused_at is not None and ambient.monotonic_seconds() - refused_at < HEARTBEAT_SECONDS
 
     @contextmanager
     def ignoring_errors(self) -> Iterator[None]:
@@ -115,9 +104,7 @@ class _NoteLog:
             return
         if self._refused_at is None:
             log.info(
-                "`raftq job` and the dashboard will lack this worker's notes in %r: %s",
-                self.name,
-                escape(str(error)),
+                "`raftq job` and the dashboard will lack this worker's notes in %r: %s", self.name, escape(str(error))
             )
         self._refused_at = ambient.monotonic_seconds()
 
@@ -245,9 +232,7 @@ class _FailureWriter:
 class _ScheduleWriter:
     """Periodically writes the worker's schedules, each with its last run."""
 
-    def __init__(
-        self, client: BaseClient[Any], notes: _NoteLog, schedules: Sequence[TaskSchedule]
-    ) -> None:
+    def __init__(self, client: BaseClient[Any], notes: _NoteLog, schedules: Sequence[TaskSchedule]) -> None:
         self._client = client
         self._log = notes
         self._worker = ambient.random_hex(8)
@@ -316,9 +301,7 @@ class _ScheduleWriter:
         if tick is None or tick.has_succeeded:
             return
         job_id = JobId.parse(tick.job_id)
-        stored = await read_stored(
-            self._client, note.queue, partition=job_id.partition, offset=job_id.offset
-        )
+        stored = await read_stored(self._client, note.queue, partition=job_id.partition, offset=job_id.offset)
         if stored is not None and job_id_of(stored.message) == job_id and note.last_tick is tick:
             self._unfinished[note.name] = stored.receipt
 
@@ -372,11 +355,7 @@ class NoteWriters:
     """Writes one worker's notes from its creation until `close`, on the client's thread."""
 
     def __init__(
-        self,
-        client: BaseClient[Any],
-        settings: Settings,
-        queue_names: Sequence[str],
-        schedules: Sequence[TaskSchedule],
+        self, client: BaseClient[Any], settings: Settings, queue_names: Sequence[str], schedules: Sequence[TaskSchedule]
     ) -> None:
         consumed = [settings.queue(name) for name in queue_names]
         used = sorted({*consumed, *(each.schedule.queue for each in schedules)})
@@ -386,10 +365,7 @@ class NoteWriters:
         self._failures_log = failures_log
         self._failures = _FailureWriter(failures_log)
         self._schedules = _ScheduleWriter(client, schedules_log, schedules)
-        self._tasks = [
-            asyncio.create_task(self._failures.run()),
-            asyncio.create_task(self._schedules.run()),
-        ]
+        self._tasks = [asyncio.create_task(self._failures.run()), asyncio.create_task(self._schedules.run())]
 
     async def show_prefix(self) -> None:
         """Let tools find the application's prefix. If that takes long, it goes on in the background."""

@@ -79,11 +79,7 @@ class AttemptProgress:
     """The `ProgressStore` of one attempt. `first` is the job of which it is a copy, if any."""
 
     def __init__(
-        self,
-        log: CheckedProgressLog,
-        job: JobRef,
-        first: JobRef | None,
-        is_held: Callable[[], Awaitable[bool]],
+        self, log: CheckedProgressLog, job: JobRef, first: JobRef | None, is_held: Callable[[], Awaitable[bool]]
     ) -> None:
         self._log = log
         self._job = job

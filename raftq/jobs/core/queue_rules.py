@@ -31,11 +31,7 @@ def queue_findings(queue: QueueSummary, settings: Settings, work: Workload) -> I
 
 
 def result_log_findings(results: QueueSummary, settings: Settings) -> Iterator[Finding]:
-    wanted = {
-        "retain_seconds": settings.results_ttl,
-        "forget_keys": True,
-        **settings.results_options,
-    }
+    wanted = {"retain_seconds": settings.results_ttl, "forget_keys": True, **settings.results_options}
     return _differences(results, wanted, f"the log of results, {results.name!r},")
 
 
@@ -54,9 +50,7 @@ def _differences(queue: QueueSummary, given: dict[str, Any], subject: str) -> It
     if "labels" in options:
         # An update replaces all labels, and must keep those of raftq and others.
         options["labels"] = {**queue.options.get("labels", {}), **(options["labels"] or {})}
-    changes = {
-        name: value for name, value in options.items() if any(differences(queue, {name: value}))
-    }
+    changes = {name: value for name, value in options.items() if any(differences(queue, {name: value}))}
     found = list(differences(queue, changes))
     for option in FEDERATED_QUEUE_OPTIONS:
         wanted = given.get(option)
@@ -92,10 +86,7 @@ def _lacking_options(queue: QueueSummary, tasks: Sequence[DeclaredTask]) -> Iter
         wanted = task.options.delivery_limit or 0
         if 0 < limit < wanted:
             highest = max(each.options.delivery_limit or 0 for each in tasks)
-            text = (
-                f"the queue {queue.name!r} has a delivery_limit of {limit}, so {task.name} cannot "
-                f"have its {wanted}"
-            )
+            text = f"the queue {queue.name!r} has a delivery_limit of {limit}, so {task.name} cannot have its {wanted}"
             remedy = how_to_change(queue, {"delivery_limit": highest})
             yield Finding("note", "options", queue.name, text, remedy)
         if task.needs_dedup_window and not queue.config.get("dedup_window_us"):
@@ -118,9 +109,7 @@ def _keyless_tenants(queue: QueueSummary, tasks: Sequence[DeclaredTask]) -> Iter
         yield Finding("note", "keys", queue.name, text, remedy)
 
 
-def _time_limits(
-    queue: QueueSummary, tasks: Sequence[DeclaredTask], work: Workload
-) -> Iterator[Finding]:
+def _time_limits(queue: QueueSummary, tasks: Sequence[DeclaredTask], work: Workload) -> Iterator[Finding]:
     unenforced = []
     for task in tasks:
         hard_limit = task.options.max_handling_time or work.time_limit(queue)

@@ -35,8 +35,7 @@ REFRESH_SECONDS: Final = 10.0
 """How long cached options are trusted. The client does not notice a queue that is recreated with others."""
 
 NOT_ORDERED_BY_KEY: Final = (
-    "is not ordered by key, so two workers can run tasks with one key at once; use a new queue "
-    'with "ordering": "key"'
+    'is not ordered by key, so two workers can run tasks with one key at once; use a new queue with "ordering": "key"'
 )
 
 _INSTANT_SECONDS: Final = 1 / SECOND
@@ -86,10 +85,7 @@ class TaskQueues:
     """
 
     def __init__(
-        self,
-        client: QueueClient[Any],
-        settings: Settings,
-        new_queue: Callable[[str], dict[str, Any]],
+        self, client: QueueClient[Any], settings: Settings, new_queue: Callable[[str], dict[str, Any]]
     ) -> None:
         self.settings = settings
         self._client = client
@@ -130,10 +126,7 @@ class TaskQueues:
         call = outgoing.call
         if outgoing.has_declared_key:
             self.require_keys(queue, call.task)
-        options: MessageOptions = {
-            "priority": level_in(queue, call.priority),
-            "acks": outgoing.acks,
-        }
+        options: MessageOptions = {"priority": level_in(queue, call.priority), "acks": outgoing.acks}
         if outgoing.delay is not None or call.run_after is not None or outgoing.expires is not None:
             options["delay"], options["deliver_at"], options["ttl"] = _timing(queue, outgoing)
         if outgoing.dedup_id is not None:
@@ -141,18 +134,14 @@ class TaskQueues:
         body = _body_in(queue, outgoing, self.settings.log)
         return OneMessage(body, _key_in(queue, outgoing), outgoing.headers, options)
 
-    async def send_many(
-        self, queue_name: str, calls: Sequence[OutgoingCall]
-    ) -> list[Receipt | RaftqError]:
+    async def send_many(self, queue_name: str, calls: Sequence[OutgoingCall]) -> list[Receipt | RaftqError]:
         """Return each call's receipt or error. It tries again only if none can have been stored."""
         results = await self._send_many_once(queue_name, calls)
         if all(isinstance(each, RaftqError) and deserves_second_try(each) for each in results):
             return await self._send_many_once(queue_name, calls)
         return results
 
-    async def _send_many_once(
-        self, queue_name: str, calls: Sequence[OutgoingCall]
-    ) -> list[Receipt | RaftqError]:
+    async def _send_many_once(self, queue_name: str, calls: Sequence[OutgoingCall]) -> list[Receipt | RaftqError]:
         try:
             receipts = await self._send_many(await self.summary(queue_name), calls)
         except RaftqError as error:
@@ -163,9 +152,7 @@ class TaskQueues:
             await self.refresh(queue_name)
         return list(receipts)
 
-    async def _send_many(
-        self, queue: QueueSummary, calls: Sequence[OutgoingCall]
-    ) -> Sequence[Receipt]:
+    async def _send_many(self, queue: QueueSummary, calls: Sequence[OutgoingCall]) -> Sequence[Receipt]:
         if keyed := next((each for each in calls if each.has_declared_key), None):
             self.require_keys(queue, keyed.call.task)
         timings = [_timing(queue, each) for each in calls]
@@ -207,10 +194,7 @@ class TaskQueues:
         return bool(known.config.get("encrypted"))
 
     def is_stale(self, queue_name: str) -> bool:
-        return (
-            ambient.monotonic_seconds() - self._read_at.get(queue_name, -math.inf)
-            >= REFRESH_SECONDS
-        )
+        return ambient.monotonic_seconds() - self._read_at.get(queue_name, -math.inf) >= REFRESH_SECONDS
 
     def forget(self, queue_name: str) -> None:
         self._queues.pop(queue_name, None)
@@ -277,9 +261,7 @@ class _Timing(NamedTuple):
     def as_delay(self) -> "_Timing":
         if self.deliver_at is None:
             return self
-        return _Timing(
-            delay=max(self.deliver_at - ambient.wall_seconds(), _INSTANT_SECONDS), ttl=self.ttl
-        )
+        return _Timing(delay=max(self.deliver_at - ambient.wall_seconds(), _INSTANT_SECONDS), ttl=self.ttl)
 
 
 def _timing(queue: QueueSummary, outgoing: OutgoingCall) -> _Timing:
@@ -351,9 +333,7 @@ async def provide_log(
         return await client.get_queue(prefix + log)
 
 
-async def _find_queue(
-    client: QueueClient[Any], name: str, *, awaits_deletion: bool
-) -> QueueSummary | None:
+async def _find_queue(client: QueueClient[Any], name: str, *, awaits_deletion: bool) -> QueueSummary | None:
     with suppress(QueueNotFound):
         queue = await client.get_queue(name)
         if not awaits_deletion or queue.state not in {"sealing", "deleting"}:
@@ -379,9 +359,7 @@ def check_size(body: bytes, max_message_bytes: Size | None, *, added_bytes: int 
     limit = parse_size(max_message_bytes or DEFAULT_MESSAGE_BYTES, "max_message_bytes")
     size = len(body) + added_bytes
     if size > limit:
-        raise MessageTooLarge(
-            f"the task has {size} bytes, and its queue's max_message_bytes is {limit}"
-        )
+        raise MessageTooLarge(f"the task has {size} bytes, and its queue's max_message_bytes is {limit}")
 
 
 def takes_delays(options: Mapping[str, Any]) -> bool:
@@ -406,9 +384,7 @@ def _body_in(queue: QueueSummary, outgoing: OutgoingCall, log: logging.Logger) -
     added_bytes = MARKED_OVERHEAD_BYTES if queue.config.get("encrypted") else 0
     bytes_max = limit - added_bytes
     if len(outgoing.body) <= bytes_max:
-        return with_names(
-            outgoing.body, outgoing.argument_names, outgoing.other_parameters, bytes_max
-        )
+        return with_names(outgoing.body, outgoing.argument_names, outgoing.other_parameters, bytes_max)
     body = shortest_body(outgoing.call, outgoing.body)
     if len(body) > limit or body == outgoing.body:
         return outgoing.body

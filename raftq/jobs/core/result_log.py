@@ -45,10 +45,7 @@ class ResultLog:
     """Creates, writes and reads the result log. A `queue_name` is that of the job's queue."""
 
     def __init__(
-        self,
-        client: BaseClient[Any],
-        queues: TaskQueues,
-        declared_sources: Callable[[], Iterable[str]] = tuple,
+        self, client: BaseClient[Any], queues: TaskQueues, declared_sources: Callable[[], Iterable[str]] = tuple
     ) -> None:
         """`declared_sources` returns the names of all queues whose tasks are known to use the log."""
         self._declared_sources = declared_sources
@@ -87,9 +84,7 @@ class ResultLog:
         settings = self._queues.settings
         prefix = settings.queue_prefix
         sources = [*encrypted_queues, *(prefix + name for name in self._declared_sources())]
-        return await provide_log(
-            self._client, prefix, RESULTS_LOG, settings.new_results_log, sources
-        )
+        return await provide_log(self._client, prefix, RESULTS_LOG, settings.new_results_log, sources)
 
     def forget(self) -> None:
         """Drop the cached log, so that the next `provide` looks it up again."""
@@ -99,9 +94,7 @@ class ResultLog:
         """Check that this client may write to the log. Raises: AccessDenied."""
         await check_may_send(self._client, self.name)
 
-    async def write(
-        self, queue_name: str, key: str, record: bytes, shorten: Shorten, *further: Shorten
-    ) -> None:
+    async def write(self, queue_name: str, key: str, record: bytes, shorten: Shorten, *further: Shorten) -> None:
         """Return once a majority has stored the record, or its first short form that fits. Raises: RaftqError."""
         try:
             await self._append(queue_name, key, record)
@@ -111,9 +104,7 @@ class ResultLog:
             else:
                 await self._append(queue_name, key, shorten(error))
 
-    async def write_until_stored(
-        self, queue_name: str, key: str, record: bytes, *shorten: Shorten
-    ) -> None:
+    async def write_until_stored(self, queue_name: str, key: str, record: bytes, *shorten: Shorten) -> None:
         """Retry `write` with backoff until it succeeds, whatever the error (rule 1)."""
         for pause in _RETRY_SECONDS.pauses():
             try:

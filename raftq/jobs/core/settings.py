@@ -15,12 +15,7 @@ from raftq.base.limits import SECOND
 from raftq.base.queue_options import KEY_OPTIONS
 from raftq.base.text.parsing import duration_us
 from raftq.base.wire.control import check_queue_name
-from raftq.client.internal.settings import (
-    KEYS_VARIABLE,
-    ClientOptions,
-    read_keys,
-    read_queue_options,
-)
+from raftq.client.internal.settings import KEYS_VARIABLE, ClientOptions, read_keys, read_queue_options
 from raftq.errors import InvalidArgument
 from raftq.jobs.calls.flows.plan import PLAN_BYTES_MAX
 
@@ -61,9 +56,7 @@ class Settings:
         known = (*own, *_CLIENT_OPTIONS)
         for name in given:
             if name not in known:
-                raise InvalidArgument(
-                    f"there is no option {name!r}; choose from {', '.join(known)}"
-                )
+                raise InvalidArgument(f"there is no option {name!r}; choose from {', '.join(known)}")
         values = {name: given[name] for name in own if name in given}
         values["client"] = {name: given[name] for name in _CLIENT_OPTIONS if name in given}
         for name in values.keys() & {"unknown_task_timeout", "results_ttl"}:
@@ -89,9 +82,7 @@ class Settings:
         for given in (self.queue_options, *self.queues.values()):
             read_queue_options({name: given[name] for name in given if name not in ignored})
         if read_queue_options(self.results_options).get("keep_last"):
-            raise InvalidArgument(
-                "results_options cannot have keep_last, which would remove results"
-            )
+            raise InvalidArgument("results_options cannot have keep_last, which would remove results")
         if not self.results_ttl:
             raise InvalidArgument("results_ttl is above 0 seconds")
 
@@ -112,9 +103,7 @@ class Settings:
         """
         queue = self.queue(queue_name)
         if queue_name in self._keys and queue not in self._keys:
-            raise InvalidArgument(
-                f"encryption_keys takes the names in the cluster; write {queue!r} for {queue_name!r}"
-            )
+            raise InvalidArgument(f"encryption_keys takes the names in the cluster; write {queue!r} for {queue_name!r}")
 
     def given_for(self, queue_name: str) -> dict[str, Any]:
         """The options that the settings give a queue."""

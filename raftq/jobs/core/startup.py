@@ -37,16 +37,12 @@ async def prepare_queues(queues: TaskQueues, work: Workload) -> dict[str, float]
         time_limits[queue.name] = work.time_limit(queue)
     for each in work.schedules:
         each.schedule.adapt_to = partial(
-            each.set_level_and_key,
-            queues=queues,
-            may_get_own_key=work.may_get_own_key(each.queue_name),
+            each.set_level_and_key, queues=queues, may_get_own_key=work.may_get_own_key(each.queue_name)
         )
     return time_limits
 
 
-async def prepare_results(
-    results: ResultLog, settings: Settings, queue_names: Sequence[str]
-) -> None:
+async def prepare_results(results: ResultLog, settings: Settings, queue_names: Sequence[str]) -> None:
     """Create the result log. Raises: RaftqError if the worker could not store these queues' results."""
     queue = await through_outage(partial(results.provide, queue_names))
     await through_outage(results.check_access)

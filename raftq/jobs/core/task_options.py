@@ -27,12 +27,7 @@ from raftq.jobs.core.binding import (
     parameters_reached,
     sent_parameters,
 )
-from raftq.jobs.core.template_fields import (
-    arguments_in,
-    field_values,
-    is_single_field,
-    numbered_values,
-)
+from raftq.jobs.core.template_fields import arguments_in, field_values, is_single_field, numbered_values
 from raftq.jobs.values.value_free import value_free_text, with_value_free
 from raftq.worker.loading import signature_of
 
@@ -73,9 +68,7 @@ class TaskOptions:
         if values.get("soft_time_limit") == 0:
             raise InvalidArgument("soft_time_limit is above 0 seconds, or None for no limit")
         if values.get("soft_time_limit", 0) >= values.get("max_handling_time", math.inf):
-            raise InvalidArgument(
-                "soft_time_limit is below max_handling_time, so that the task has time to clean up"
-            )
+            raise InvalidArgument("soft_time_limit is below max_handling_time, so that the task has time to clean up")
         return cls(**values)
 
     def for_worker(self) -> dict[str, Any]:
@@ -111,15 +104,11 @@ class DeclaredTask:
 
     def parameters_reached(self, call: Call) -> tuple[str, ...]:
         """Return the parameter of each positional argument, such as "user" or "*rest", up to the first in doubt."""
-        return parameters_reached(
-            self.function, len(call.args), tuple(call.kwargs), takes_context=self.takes_context
-        )
+        return parameters_reached(self.function, len(call.args), tuple(call.kwargs), takes_context=self.takes_context)
 
     def sent_parameters(self, call: Call) -> SentParameters:
         """Return the names that this task sends with the call."""
-        return sent_parameters(
-            self.function, len(call.args), tuple(call.kwargs), takes_context=self.takes_context
-        )
+        return sent_parameters(self.function, len(call.args), tuple(call.kwargs), takes_context=self.takes_context)
 
     def check_templates(self) -> None:
         """Refuse a template that names an argument which the task does not take. Raises: InvalidArgument."""
@@ -152,9 +141,7 @@ class DeclaredTask:
             return None
         return scoped_dedup_id(value, queue_name=self.queue_name, task_name=self.name)
 
-    def _render(
-        self, template: Any, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> bytes | None:
+    def _render(self, template: Any, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes | None:
         if template is None:
             return None
         value = template
@@ -178,17 +165,13 @@ class DeclaredTask:
             with_value_free(error, f"{value_free}, not this {type(value).__name__}")
             raise
 
-    def _fill_key(
-        self, template: str, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> str:
+    def _fill_key(self, template: str, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         """Fill in a key. If a decorator makes it ambiguous, follow the signature: other tasks may share the key."""
         candidates = self._candidates(template, name, args, kwargs)
         values = candidates[0] if len(candidates) == 1 else self._by_signature(args, kwargs)
         return self._format(template, numbered_values(values), values, [*args, *kwargs.values()])
 
-    def _fill_id(
-        self, template: str, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> str | None:
+    def _fill_id(self, template: str, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
         """Fill in an id. If a decorator makes the fields ambiguous, the id includes every possible reading.
 
         So different calls never share one.
@@ -216,9 +199,7 @@ class DeclaredTask:
             return None
         return texts[0] if len(set(texts)) == 1 else ascii(texts)
 
-    def _is_none_a_value(
-        self, template: str, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> bool:
+    def _is_none_a_value(self, template: str, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
         """Whether None in an id says what the call is about, as in `digest(team=None)` for all teams.
 
         It does if the call passes no other argument, so that only equal calls share the id. But a `dedup_id`
@@ -230,15 +211,11 @@ class DeclaredTask:
             return False
         # Markers in place of the arguments show how many of them the template names.
         marker = object()
-        marked = self._candidates(
-            template, name, [marker] * len(args), dict.fromkeys(kwargs, marker)
-        )
+        marked = self._candidates(template, name, [marker] * len(args), dict.fromkeys(kwargs, marker))
         counts = {sum(value is marker for value in values.values()) for values in marked}
         return counts == {len(args) + len(kwargs)}
 
-    def _is_missing(
-        self, template: str, name: str, values: Mapping[str, Any], *, means_none: bool = False
-    ) -> bool:
+    def _is_missing(self, template: str, name: str, values: Mapping[str, Any], *, means_none: bool = False) -> bool:
         """Whether every field of an id is None. The text "None" would make duplicates of all such calls."""
         are_none = [value is None for value in field_values(template, values)]
         is_missing = all(are_none) and not means_none
@@ -252,9 +229,7 @@ class DeclaredTask:
         """Return the values that the template may mean; none if only a decorator knows them."""
         fields = arguments_in(template, name)
         try:
-            candidates = candidate_values(
-                self.function, fields, args, kwargs, takes_context=self.takes_context
-            )
+            candidates = candidate_values(self.function, fields, args, kwargs, takes_context=self.takes_context)
         except SuppliedArgument:
             candidates = []
         if len(candidates) != 1:
@@ -268,9 +243,7 @@ class DeclaredTask:
         numbered = {str(position): value for position, value in enumerate(bound.args)}
         return {**numbered, **bound.arguments, **kwargs}
 
-    def _format(
-        self, template: str, numbered: list[Any], named: dict[str, Any], arguments: list[Any]
-    ) -> str:
+    def _format(self, template: str, numbered: list[Any], named: dict[str, Any], arguments: list[Any]) -> str:
         """Fill in a template for a call with these arguments."""
         del arguments
         return template.format(*numbered, **named)

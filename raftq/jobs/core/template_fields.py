@@ -16,9 +16,7 @@ def arguments_in(template: object, option: str) -> tuple[str, ...]:
     if template is None or callable(template) or (template and isinstance(template, bytes)):
         return ()
     if not template or not isinstance(template, str):
-        raise InvalidArgument(
-            f'{option} is text such as "order-{{order_id}}", or a function, not {shown(template)}'
-        )
+        raise InvalidArgument(f'{option} is text such as "order-{{order_id}}", or a function, not {shown(template)}')
     try:
         return tuple(_fields(template).values())
     except ValueError as error:
@@ -34,9 +32,7 @@ def numbered_values(values: Mapping[str, Any]) -> list[Any]:
 def field_values(template: str, values: Mapping[str, Any]) -> list[Any]:
     """Return what each field stands for, such as the id for "{order.id}"."""
     return [
-        values[field]
-        if field in values
-        else Formatter().get_field(field, numbered_values(values), values)[0]
+        values[field] if field in values else Formatter().get_field(field, numbered_values(values), values)[0]
         for field in _fields(template)
     ]
 

@@ -19,9 +19,7 @@ _NEEDS_MAIN_THREAD: Final = (
 )
 
 
-def call_with_soft_limit(
-    call: Callable[[], object], seconds: float, *, name: str, is_async: bool
-) -> object:
+def call_with_soft_limit(call: Callable[[], object], seconds: float, *, name: str, is_async: bool) -> object:
     """Call a task under its soft time limit. If the result is awaitable, the caller must await it."""
     limit = SoftLimit(seconds, name)
     if is_async:

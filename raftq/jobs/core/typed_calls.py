@@ -50,9 +50,7 @@ class _Argument(NamedTuple):
     slot: _Slot
     functions: _Functions
 
-    def refusal(
-        self, kind: type[InvalidCall], what: str, cause: Exception, advice: str = ""
-    ) -> InvalidCall:
+    def refusal(self, kind: type[InvalidCall], what: str, cause: Exception, advice: str = "") -> InvalidCall:
         """Return the error that says what is wrong with it, with the value-free text for an encrypted task."""
         name = self.slot + 1 if isinstance(self.slot, int) else self.slot
         subject = f"argument {name!r} of {self.call.task}"
@@ -161,9 +159,7 @@ def types_digest(function: Callable[..., Any], positional: int, keywords: tuple[
     return shape_digest(labeled)
 
 
-def fill_template(
-    template: str, numbered: list[Any], named: dict[str, Any], arguments: list[Any]
-) -> str:
+def fill_template(template: str, numbered: list[Any], named: dict[str, Any], arguments: list[Any]) -> str:
     """Fill in a template. Only a typed argument changes the format: plain keys are equal in every release."""
     if kind_of(arguments) == TYPED:  # Some argument is not plain JSON.
         return format_typed(template, numbered, named)
@@ -183,9 +179,7 @@ def _is_plain(call: Call) -> bool:
         return False
 
 
-def _write_typed(
-    value: Any, hints: Sequence[TypeHint], *, is_remote: bool
-) -> tuple[Any, _ShapeJson]:
+def _write_typed(value: Any, hints: Sequence[TypeHint], *, is_remote: bool) -> tuple[Any, _ShapeJson]:
     """Return a value's JSON and shape. The extended format is used only if the basic one does not round-trip."""
     with suppress(Exception):
         return _write_checked(value, hints, is_remote=is_remote, is_extended=False)
@@ -227,9 +221,7 @@ def _hinted_shape(value: Any, hints: Sequence[TypeHint], *, is_remote: bool) -> 
     return None
 
 
-def _read_checked(
-    data: Any, shape: _ShapeJson | None, hints: Sequence[TypeHint], *, is_typed: bool
-) -> Any:
+def _read_checked(data: Any, shape: _ShapeJson | None, hints: Sequence[TypeHint], *, is_typed: bool) -> Any:
     """Decode one argument. A sender of release 0.7.0 gives no `shape`."""
     sent = None if shape is None else msgspec.convert(shape, Shape)
     if sent is None:
@@ -245,9 +237,7 @@ def _read_checked(
     return value
 
 
-def _read_for_on_failure(
-    data: Any, shape: _ShapeJson | None, hints: Sequence[TypeHint], *, is_typed: bool
-) -> Any:
+def _read_for_on_failure(data: Any, shape: _ShapeJson | None, hints: Sequence[TypeHint], *, is_typed: bool) -> Any:
     """Read one argument, also a model that has become invalid. Otherwise that failure would go unreported."""
     try:
         return _read_checked(data, shape, hints, is_typed=is_typed)

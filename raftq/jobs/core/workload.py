@@ -21,9 +21,7 @@ class TaskSchedule(NamedTuple):
     priority: int
     schedule: Schedule
 
-    def set_level_and_key(
-        self, queue: QueueSummary, *, queues: TaskQueues, may_get_own_key: bool
-    ) -> None:
+    def set_level_and_key(self, queue: QueueSummary, *, queues: TaskQueues, may_get_own_key: bool) -> None:
         """Adapt the priority and key of scheduled runs to the queue, which may be recreated with other options."""
         if self.schedule.key is not None:
             queues.require_keys(queue, self.task_name)
@@ -55,9 +53,7 @@ class Workload(NamedTuple):
     def tasks_on(self, *queue_names: str) -> list[DeclaredTask]:
         """The tasks that are declared or scheduled for these queues."""
         scheduled = {each.task_name for each in self.schedules if each.queue_name in queue_names}
-        return [
-            task for task in self.tasks if task.queue_name in queue_names or task.name in scheduled
-        ]
+        return [task for task in self.tasks if task.queue_name in queue_names or task.name in scheduled]
 
     def time_limit(self, queue: QueueSummary) -> float:
         """The `max_handling_time` of the queue's tasks that have none, or 0."""

@@ -51,8 +51,7 @@ class JournalCleanup:
             return
         if not user.may("manage", self._journal):
             log.warning(
-                "this worker cannot remove the journals of ended flows; unless another does, grant "
-                "it manage on %r",
+                "this worker cannot remove the journals of ended flows; unless another does, grant it manage on %r",
                 self._journal,
             )
             return
@@ -77,9 +76,7 @@ class JournalCleanup:
 
     async def _remove_if_ended(self, key: bytes, newest: float) -> None:
         with suppress(InvalidArgument):  # Another program or a later release has written it.
-            history = await self._client.read_key(
-                self._journal, records_key(key), limit=1, reverse=True
-            )
+            history = await self._client.read_key(self._journal, records_key(key), limit=1, reverse=True)
             for last in history.messages:
                 if stored_at(last) > newest or await self._can_run(decode_record(last).plan_at):
                     return

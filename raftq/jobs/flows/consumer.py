@@ -74,9 +74,7 @@ class FlowConsumer:
     def __init__(self, client: BaseClient[Any], settings: Settings, tasks: TaskRegistry) -> None:
         self._client = client
         self._settings = settings
-        self._application = application_with(settings)._replace(
-            declared_queues=tasks.declared_queues
-        )
+        self._application = application_with(settings)._replace(declared_queues=tasks.declared_queues)
         self._name = settings.queue(FLOWS_QUEUE)
         self._queues = TaskQueues(client, settings, partial(tasks.new_queue, settings))
         self._results = ResultLog(client, self._queues)
@@ -182,9 +180,7 @@ class FlowConsumer:
     async def _check_dead_flows(self, services: RunnerServices, journal: QueueSummary) -> None:
         """Journal the successes of dead flows, and return when the next pass is due."""
         try:
-            await save_dead_flows(
-                self._client, self._application, journal, self._targets, self._results
-            )
+            await save_dead_flows(self._client, self._application, journal, self._targets, self._results)
         except RaftqError as error:
             if not error.retriable and not isinstance(error, QueueNotFound):
                 _warn(f"cannot record the successes of dead flows: {describe(error)}")
@@ -227,9 +223,7 @@ class FlowConsumer:
         self._leases.remove(lease)
         self._successes.pop(lease, None)
 
-    async def _handle_delivery(
-        self, services: RunnerServices, journal: QueueSummary, lease: FlowLease
-    ) -> None:
+    async def _handle_delivery(self, services: RunnerServices, journal: QueueSummary, lease: FlowLease) -> None:
         message = lease.message
         with suppress(RaftqError):  # The visibility timeout requeues it.
             try:
@@ -245,9 +239,7 @@ class FlowConsumer:
                 reason = sendable(str(problem))
                 await self._client.nack([message], delay=delay, count=False, reason=reason)
 
-    async def _run_flow(
-        self, services: RunnerServices, log_of_flows: QueueSummary, lease: FlowLease
-    ) -> None:
+    async def _run_flow(self, services: RunnerServices, log_of_flows: QueueSummary, lease: FlowLease) -> None:
         """Run one delivered flow. Raises: MalformedTask, WorkerFull, and LeaveToOthers for any other error."""
         message = lease.message
         try:

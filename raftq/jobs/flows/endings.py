@@ -19,19 +19,15 @@ NO_RECORD: Final = "unknown"
 
 FORGOTTEN: Final = "forgotten"
 _FORGOTTEN_TEXT: Final = (
-    "raftq has neither the job nor its result: its queue was deleted, or it has ended longer ago "
-    "than results_ttl"
+    "raftq has neither the job nor its result: its queue was deleted, or it has ended longer ago than results_ttl"
 )
 _NO_OUTCOME: Final = "no_outcome"
 _NO_OUTCOME_TEXT: Final = (
-    "it was acknowledged, but its outcome was not stored within unknown_task_timeout, or is older "
-    "than results_ttl"
+    "it was acknowledged, but its outcome was not stored within unknown_task_timeout, or is older than results_ttl"
 )
 
 
-def ending_of(
-    job_id: str, call: Call, status: MessageStatus, records: Sequence[bytes]
-) -> JobOutcome | FailedMember:
+def ending_of(job_id: str, call: Call, status: MessageStatus, records: Sequence[bytes]) -> JobOutcome | FailedMember:
     """Return the outcome of a job that has succeeded, or else its failure.
 
     The failure lacks the job's error, because those who may read the flow's error need no grant on its queue.

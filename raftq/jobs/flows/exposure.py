@@ -41,9 +41,7 @@ class ExposureCheck:
         calls = [*plan.calls, *filter(None, [plan.on_failure])]
         return await self.of_calls(calls, plan, journal)
 
-    async def of_calls(
-        self, calls: Iterable[PlannedCall], plan: FlowPlan, journal: QueueSummary
-    ) -> str | None:
+    async def of_calls(self, calls: Iterable[PlannedCall], plan: FlowPlan, journal: QueueSummary) -> str | None:
         """Return why one of these calls of the plan must not be sent, nor its result recorded, or None."""
         declared = self._tasks.declared_queues()
         for name in dict.fromkeys(call.queue for call in calls):
@@ -74,9 +72,7 @@ class ExposureCheck:
             return seen.is_encrypted
         with suppress(QueueNotFound):
             queue = await self._client.get_queue(self._settings.queue(name))
-            self._seen[name] = _SeenQueue(
-                bool(queue.config.get("encrypted")), ambient.monotonic_seconds()
-            )
+            self._seen[name] = _SeenQueue(bool(queue.config.get("encrypted")), ambient.monotonic_seconds())
             return self._seen[name].is_encrypted
         if name in (FLOWS_QUEUE, RESULTS_LOG):  # It will be as encrypted as its siblings.
             return True

@@ -33,9 +33,7 @@ class Flow:
     flow may be stored; it is never stored in part.
     """
 
-    def __init__(
-        self, tasks: TaskRegistry, settings: Settings, backend: Callable[[], JobBackend]
-    ) -> None:
+    def __init__(self, tasks: TaskRegistry, settings: Settings, backend: Callable[[], JobBackend]) -> None:
         self._tasks = tasks
         self._settings = settings
         self._backend = backend  # Returns the cluster's client, or the recorder of `Jobs.testing`.
@@ -60,14 +58,10 @@ class Flow:
             InvalidArgument: The flow is not stored.
         """
         if self._job is None:
-            raise InvalidArgument(
-                "a flow has its job once its `with` block has ended and stored it"
-            )
+            raise InvalidArgument("a flow has its job once its `with` block has ended and stored it")
         return self._job
 
-    def add(
-        self, task: Task[Arguments, Any], /, *args: Arguments.args, **kwargs: Arguments.kwargs
-    ) -> None:
+    def add(self, task: Task[Arguments, Any], /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> None:
         """Add a call to the current step. Later changes to its arguments have no effect.
 
         In a plain `with` block, a queue's first call may ask the cluster about it, for at most two seconds.
@@ -89,9 +83,7 @@ class Flow:
         else:
             self._step_sizes.append(1)
 
-    def then(
-        self, task: Task[Arguments, Any], /, *args: Arguments.args, **kwargs: Arguments.kwargs
-    ) -> None:
+    def then(self, task: Task[Arguments, Any], /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> None:
         """Begin the next step with a call. It raises as `add` does.
 
         Args:
@@ -102,9 +94,7 @@ class Flow:
         self._append(task, args, kwargs)
         self._step_sizes.append(1)
 
-    def on_failure(
-        self, task: Task[Arguments, Any], /, *args: Arguments.args, **kwargs: Arguments.kwargs
-    ) -> None:
+    def on_failure(self, task: Task[Arguments, Any], /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> None:
         """Set the one call that is enqueued each time the flow fails. An abort is no failure. It raises as `add` does.
 
         Args:
@@ -119,20 +109,15 @@ class Flow:
     def _append(self, task: Task[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if len(self._calls) >= CALLS_MAX:
             raise MessageTooLarge(
-                f"a flow has at most {CALLS_MAX} calls; give each call several items, or let a task "
-                "start the next flow"
+                f"a flow has at most {CALLS_MAX} calls; give each call several items, or let a task start the next flow"
             )
         self._calls.append(self._plan_call(task, args, kwargs))
 
-    def _plan_call(
-        self, task: Task[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> PlannedCall:
+    def _plan_call(self, task: Task[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> PlannedCall:
         if not self._is_open:
             raise InvalidArgument("add calls inside the block: `with jobs.flow() as flow:`")
         if not isinstance(task, Task) or task._tasks is not self._tasks:  # noqa: SLF001
-            raise InvalidArgument(
-                f"a flow takes a task of its own `Jobs`, and then the arguments, not {shown(task)}"
-            )
+            raise InvalidArgument(f"a flow takes a task of its own `Jobs`, and then the arguments, not {shown(task)}")
         check_task(task._definition)  # noqa: SLF001
         outgoing = task._outgoing(args, kwargs)  # noqa: SLF001
         queue = self._settings.queue(outgoing.queue_name)

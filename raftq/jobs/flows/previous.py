@@ -107,9 +107,7 @@ class PreviousSteps:
     async def _load(self, flow: InFlow, job_of: JobOfRecord) -> _CachedStep:
         results, last_stored = await self._read(flow)
         if not results:  # No step is empty.
-            raise JobNotFound(
-                f"the flow {flow['id']} has ended, and raftq no longer has its journal"
-            )
+            raise JobNotFound(f"the flow {flow['id']} has ended, and raftq no longer has its journal")
         jobs = [job_of(result) for result in results]
         return _CachedStep(jobs, last_stored, sum(map(len, results)) + len(jobs) * _BYTES_PER_JOB)
 

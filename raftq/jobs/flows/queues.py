@@ -120,9 +120,7 @@ class FlowSender:
         elif encrypted:
             raise unencrypted(flows.name, self._application.prefix + encrypted[0])
         plan = replace(plan, encrypted_queues=encrypted, journal_id=self._journal_id)
-        return await self._client.send(
-            flows.name, plan_body(call, plan, flows.config), acks="quorum"
-        )
+        return await self._client.send(flows.name, plan_body(call, plan, flows.config), acks="quorum")
 
     async def _check_members(self, plan: FlowPlan) -> tuple[str, ...]:
         """Create the members' queues, and return the names of the encrypted ones."""
@@ -174,9 +172,7 @@ class FlowSender:
                 self._results.forget()  # An operator may replace it.
                 raise unencrypted(results.name, application.prefix + encrypted[0])
 
-    async def _require_key_for_first_log(
-        self, application: ApplicationInfo, sources: Collection[str]
-    ) -> None:
+    async def _require_key_for_first_log(self, application: ApplicationInfo, sources: Collection[str]) -> None:
         """Refuse a sender without a key that would create the first encrypted log (rule 3). Raises: AccessDenied."""
         prefix = application.prefix
         key_names = self._queues.settings.key_names()
@@ -226,11 +222,7 @@ def journal_problem(journal: QueueSummary) -> str | None:
 
 
 async def _provide(
-    client: BaseClient[Any],
-    application: ApplicationInfo,
-    name: str,
-    new_log: NewLog,
-    sources: Collection[str],
+    client: BaseClient[Any], application: ApplicationInfo, name: str, new_log: NewLog, sources: Collection[str]
 ) -> QueueSummary:
     prefix = application.prefix
     queue = prefix + name
@@ -247,8 +239,7 @@ async def _provide(
         # This user may be unable to see the encrypted queue.
         caution = "" if is_encrypted else ", with --encrypted if any queue of the application is"
         raise AccessDenied(
-            f"this user may not use or create {queue!r}; an administrator can grant that, and run "
-            f"`{command}`{caution}"
+            f"this user may not use or create {queue!r}; an administrator can grant that, and run `{command}`{caution}"
         ) from error
 
 

@@ -93,8 +93,7 @@ class RecordedFlow:
 
     def _die(self, jobs: list[RecordedMember]) -> None:
         failed = [
-            FailedMember(id=job.id, task=job.task_name, reason=job.now.reason, error=job.now.error)
-            for job in jobs
+            FailedMember(id=job.id, task=job.task_name, reason=job.now.reason, error=job.now.error) for job in jobs
         ]
         cause = describe_failures(len(self.steps) - 1, failed)
         self._ending = FinishedJob(MessageStatus("dead", REJECTED, cause), None)

@@ -93,9 +93,7 @@ class _FlowFailed(Exception):
 class FlowRunner:
     """Advances one flow during one delivery of its plan."""
 
-    def __init__(
-        self, services: RunnerServices, journal: FlowJournal, plan: FlowPlan, lease: FlowLease
-    ) -> None:
+    def __init__(self, services: RunnerServices, journal: FlowJournal, plan: FlowPlan, lease: FlowLease) -> None:
         self._services = services
         self._client = services.client
         self._journal = journal
@@ -259,9 +257,7 @@ class FlowRunner:
             for member in rest.unrecorded:
                 self._services.targets.require_declared(member.planned.queue)
             await self._wait_for_outcome(rest.unrecorded[0])
-            rest.failed += [
-                without_outcome(str(each.id), each.planned.call) for each in rest.unrecorded
-            ]
+            rest.failed += [without_outcome(str(each.id), each.planned.call) for each in rest.unrecorded]
         if rest.failed:
             raise _FlowFailed(describe_failures(step, rest.failed), rest)
         return None
@@ -394,9 +390,5 @@ class FlowRunner:
     async def _store(self, outcome: JobOutcome) -> None:
         record = outcome.encode()
         await self._services.results.write(
-            FLOWS_QUEUE,
-            self._journal.flow.token,
-            record,
-            lambda _: without_shape(record),
-            outcome.encode_short,
+            FLOWS_QUEUE, self._journal.flow.token, record, lambda _: without_shape(record), outcome.encode_short
         )

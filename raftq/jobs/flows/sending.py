@@ -200,9 +200,7 @@ def send_error(error: RaftqError) -> CannotSend | Unsent:
 class FlowCalls:
     """Sends the calls of one flow. Its methods raise `CannotSend`, `Unsent`, or the journal's `RaftqError`."""
 
-    def __init__(
-        self, targets: TargetQueues, journal: FlowJournal, plan: FlowPlan, lease: FlowLease
-    ) -> None:
+    def __init__(self, targets: TargetQueues, journal: FlowJournal, plan: FlowPlan, lease: FlowLease) -> None:
         self._targets = targets
         self._journal = journal
         self._plan = plan
@@ -238,9 +236,7 @@ class FlowCalls:
         await self._lease.to_the_end(self._send_part(step, part, queues))
         return SentPart(queues=used_queues, full_queues=full_queues)
 
-    async def _send_part(
-        self, step: int, members: list[int], queues: dict[str, QueueSummary]
-    ) -> None:
+    async def _send_part(self, step: int, members: list[int], queues: dict[str, QueueSummary]) -> None:
         window = min(queue.config["dedup_window_us"] for queue in queues.values()) / SECOND
         journal = self._journal
         if self._may_have_lost_records() and self._age() > window / 2:
@@ -260,8 +256,7 @@ class FlowCalls:
         receipts: dict[int, Receipt] = {}
         async with asyncio.timeout(seconds):
             errors = await together(
-                self._send_to(name, queue, step, members, receipts)
-                for name, queue in queues.items()
+                self._send_to(name, queue, step, members, receipts) for name, queue in queues.items()
             )
         problems = [error for found in errors for error in found]
         is_complete = not is_resend and all(each.outcome == "not_applied" for each in problems)
@@ -286,12 +281,7 @@ class FlowCalls:
         return now(self._journal.client) - self._lease.message.timestamp
 
     async def _send_to(
-        self,
-        queue_name: str,
-        queue: QueueSummary,
-        step: int,
-        members: Sequence[int],
-        receipts: dict[int, Receipt],
+        self, queue_name: str, queue: QueueSummary, step: int, members: Sequence[int], receipts: dict[int, Receipt]
     ) -> list[RaftqError]:
         """Send one queue's members until an error, which later ones of its key must not overtake."""
         own = [member for member in members if self._plan.calls[member].queue == queue_name]
@@ -322,9 +312,7 @@ class FlowCalls:
         """Send the `on_failure` call for the flow's current failure, at least once, as for a task."""
         planned = self._plan.on_failure
         assert planned is not None
-        if problem := await self._targets.exposure.of_calls(
-            [planned], self._plan, self._journal.log
-        ):
+        if problem := await self._targets.exposure.of_calls([planned], self._plan, self._journal.log):
             raise CannotSend(problem)
         queues = await self._targets.check([planned.queue], self._plan)
         await self._targets.count_fitting(queues[planned.queue], [planned])
@@ -334,9 +322,7 @@ class FlowCalls:
         outgoing = outgoing_of(planned, call, dedup_id=call_id, headers=self._headers)
         # The errors of encrypted jobs must not be stored in the clear.
         if queues[planned.queue].config.get("encrypted") or not await self._has_encrypted_failure():
-            errors = MemberErrors(
-                self._journal.client, self._journal.application, is_passed_on=True
-            )
+            errors = MemberErrors(self._journal.client, self._journal.application, is_passed_on=True)
             cause = await errors.added_to(cause)
         failure = Failure(job_id=str(self._journal.flow), task=FLOW_TASK, error=cause)
         outgoing = with_failure(outgoing, failure, call_bytes_max(queues[planned.queue].config))

@@ -54,9 +54,7 @@ class RemainingMembers:
 class FlowSuccesses:
     """Adds one flow's successes to its journal, as deferred records. Its methods raise `RaftqError`."""
 
-    def __init__(
-        self, journal: FlowJournal, plan: FlowPlan, targets: TargetQueues, results: ResultLog
-    ) -> None:
+    def __init__(self, journal: FlowJournal, plan: FlowPlan, targets: TargetQueues, results: ResultLog) -> None:
         self.journal = journal
         self._plan = plan
         self._targets = targets
@@ -88,9 +86,7 @@ class FlowSuccesses:
         members = self.members()
         await self._targets.require_grants(members)
         statuses = await statuses_of(self.journal, members)
-        rest = RemainingMembers(
-            [each for each in members if statuses[each.number].state in UNFINISHED]
-        )
+        rest = RemainingMembers([each for each in members if statuses[each.number].state in UNFINISHED])
         ended = [each for each in members if statuses[each.number].state not in UNFINISHED]
         if ended:
             await self.scan.catch_up()
@@ -114,9 +110,7 @@ class FlowSuccesses:
     def _is_ack_enough(self, member: FlowMember) -> bool:
         """Return whether another program runs the task. A worker that lacks its queue cannot know that."""
         tasks, planned = self._targets.tasks, member.planned
-        if (
-            self.journal.state.death is not None
-        ):  # The outcome may have expired, and been its cause.
+        if self.journal.state.death is not None:  # The outcome may have expired, and been its cause.
             return False
         return planned.queue in tasks.declared_queues() and tasks.get(planned.call.task) is None
 
@@ -178,9 +172,7 @@ async def save_dead_flows(
     plans = await MessageWalker.open(client, queue.name)
     for row in queue.partitions[: plans.partitions]:
         offsets = range(row.next_offset)
-        pages = plans.walk(
-            row.partition, offsets, tried="dead", keeps=lambda each: each.state == "dead"
-        )
+        pages = plans.walk(row.partition, offsets, tried="dead", keeps=lambda each: each.state == "dead")
         async for page in pages:
             for message in (each.message for each in page.found):
                 # Another worker or the next pass may be able to do it.

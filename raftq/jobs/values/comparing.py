@@ -16,15 +16,7 @@ import msgspec
 from raftq.jobs.values import refusals
 from raftq.jobs.values.hints import TypeHint
 from raftq.jobs.values.identical import are_identical
-from raftq.jobs.values.kinds import (
-    JSON_SCALARS,
-    PLAIN,
-    WRITTEN_AS_TEXT,
-    fields_of,
-    is_model,
-    is_record,
-    kind_of,
-)
+from raftq.jobs.values.kinds import JSON_SCALARS, PLAIN, WRITTEN_AS_TEXT, fields_of, is_model, is_record, kind_of
 from raftq.jobs.values.model_classes import serialized_fields, withheld_fields
 from raftq.jobs.values.models import UNSET_KEY
 from raftq.jobs.values.reading import read
@@ -179,9 +171,7 @@ def _is_readable_form(sent: Any, received: Any) -> bool:
         return False
     for is_extended in (False, True):
         with suppress(Misfit):
-            sent_data, received_data = write(
-                [sent, received], is_exact=False, is_extended=is_extended
-            )
+            sent_data, received_data = write([sent, received], is_exact=False, is_extended=is_extended)
             if sent_data == received_data:
                 return True
     return False

@@ -112,9 +112,7 @@ class TypeHint:
     def _own_variables(self) -> dict[Any, "TypeHint"]:
         parameters = getattr(self.origin, "__parameters__", ())
         arguments = [
-            self.variables.get(each.annotation, each)
-            if isinstance(each.annotation, TypeVar)
-            else each
+            self.variables.get(each.annotation, each) if isinstance(each.annotation, TypeVar) else each
             for each in self.arguments()
         ]
         return dict(zip(parameters, arguments, strict=False))

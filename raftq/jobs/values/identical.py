@@ -29,10 +29,7 @@ def are_identical(sent: list[Any], received: list[Any]) -> bool:
     if len(distinct) == 1:
         return _are_identical_instances(classes[0], sent, received)
     return all(
-        are_identical(
-            [each for each in sent if type(each) is cls],
-            [each for each in received if type(each) is cls],
-        )
+        are_identical([each for each in sent if type(each) is cls], [each for each in received if type(each) is cls])
         for cls in distinct
     )
 

@@ -82,9 +82,7 @@ class ShapeMatcher:
         return self._known[key][1]
 
     def _is_plain(self, ref: Ref) -> bool:
-        return all(
-            self._shape.node(each).kind in PLAIN_KINDS for each in self._shape.reachable(ref)
-        )
+        return all(self._shape.node(each).kind in PLAIN_KINDS for each in self._shape.reachable(ref))
 
     def _fit(self, data: Any, node: ShapeNode) -> int:
         if data is None or isinstance(data, ChosenUnionMember) or node.kind in {UNTYPED, UNREAD}:

@@ -90,18 +90,12 @@ def serialized_fields(cls: Any) -> frozenset[str]:
     """The fields whose JSON the application's own serializers may write."""
     decorators = cls.__pydantic_decorators__
     named = {name for each in decorators.field_serializers.values() for name in each.info.fields}
-    covers_all = (
-        "*" in named or decorators.model_serializers or cls.model_config.get("json_encoders")
-    )
+    covers_all = "*" in named or decorators.model_serializers or cls.model_config.get("json_encoders")
     return frozenset(
         name
         for name, field in declared_fields(cls).items()
         if not field.exclude
-        and (
-            covers_all
-            or name in named
-            or _has_any([field.annotation, *field.metadata], _SERIALIZERS)
-        )
+        and (covers_all or name in named or _has_any([field.annotation, *field.metadata], _SERIALIZERS))
     )
 
 
@@ -110,9 +104,7 @@ def converted_fields(cls: Any) -> list[str]:
     decorators = cls.__pydantic_decorators__
     early = [each for each in decorators.field_validators.values() if each.info.mode != "after"]
     named = {name for each in early for name in each.info.fields}
-    covers_all = "*" in named or any(
-        each.info.mode != "after" for each in decorators.model_validators.values()
-    )
+    covers_all = "*" in named or any(each.info.mode != "after" for each in decorators.model_validators.values())
     return [
         name
         for name, field in declared_fields(cls).items()
@@ -129,8 +121,7 @@ def withheld_fields(cls: Any) -> frozenset[str]:
 
 def _has_any(annotations: list[Any], class_names: frozenset[str]) -> bool:
     return any(
-        type(each).__name__ in class_names or _has_any(list(get_args(each)), class_names)
-        for each in annotations
+        type(each).__name__ in class_names or _has_any(list(get_args(each)), class_names) for each in annotations
     )
 
 

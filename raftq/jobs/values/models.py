@@ -140,6 +140,4 @@ def fields_at_default(value: Any) -> list[str]:
     """The unset fields that have their constant default. A dataclass of pydantic does not know which are set."""
     given = getattr(value, "model_fields_set", ())
     defaults = constant_defaults(type(value))
-    return [
-        name for name in defaults if name not in given and getattr(value, name) == defaults[name]
-    ]
+    return [name for name in defaults if name not in given and getattr(value, name) == defaults[name]]

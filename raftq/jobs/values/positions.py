@@ -54,9 +54,7 @@ class JsonPosition(NamedTuple):
             self.unset.moves[path] = str(own_step)
         return self._replace(path=path)
 
-    def at_key(
-        self, sent_key: Any, sent: ShapeNode, own_key: Any, own: ShapeNode
-    ) -> "JsonPosition":
+    def at_key(self, sent_key: Any, sent: ShapeNode, own_key: Any, own: ShapeNode) -> "JsonPosition":
         """Return the position of a dict's value. An enum key is in the path by name or by value, as `str` shows it."""
         own_key = own_key.data if isinstance(own_key, ChosenUnionMember) else own_key
         if self.unset is not None and (step := _full_name(sent_key, sent)) in self.unset.steps:
@@ -65,6 +63,4 @@ class JsonPosition(NamedTuple):
 
 
 def _full_name(data: Any, enum: ShapeNode) -> str | None:
-    return next(
-        (f"{enum.name}.{name}" for name, value in enum.members.items() if value == data), None
-    )
+    return next((f"{enum.name}.{name}" for name, value in enum.members.items() if value == data), None)

@@ -63,9 +63,7 @@ def read(data: Any, *hints: TypeHint, is_extended: bool = False) -> Any:
 
 def read_translated(data: Any, *hints: TypeHint, is_extended: bool, accepts_defaults: bool) -> Any:
     """Like `read`, for JSON in which `translating.py` may have put the markers of `markers.py`."""
-    state = _ReadState(
-        is_extended=is_extended, accepts_defaults=accepts_defaults, has_directions=True
-    )
+    state = _ReadState(is_extended=is_extended, accepts_defaults=accepts_defaults, has_directions=True)
     return _one_of(_readers(hints), data, state)
 
 
@@ -89,8 +87,8 @@ class _ReadState:
     accepts_invalid: bool = False
     """A model that refuses its JSON is built without its validators."""
     checks_zones: bool = True
-    tried: dict[tuple[int, "_AnnotationReader"], tuple[Any, Any, Exception | None]] = (
-        dataclasses.field(default_factory=dict)
+    tried: dict[tuple[int, "_AnnotationReader"], tuple[Any, Any, Exception | None]] = dataclasses.field(
+        default_factory=dict
     )
     """What a member of a union has made of a part of the JSON: that part, and a value or an error.
     Without it, each level of a recursive union would double the time."""
@@ -177,9 +175,7 @@ def _compile_composite(hint: TypeHint) -> _Function:
         return _expecting(dict, cls, _typed_dict(hint) if is_typed_dict(cls) else _mapping(hint))
     if issubclass(cls, tuple):
         is_named = hasattr(cls, "_fields")
-        return _expecting(
-            list | FieldsByName, cls, _named_tuple(hint) if is_named else _tuple(hint)
-        )
+        return _expecting(list | FieldsByName, cls, _named_tuple(hint) if is_named else _tuple(hint))
     if cls in _COLLECTIONS:
         [item_hint] = hint.arguments() or [ANY]
         return _expecting(list, cls, _collection(_COLLECTIONS[cls], item_hint))
@@ -221,9 +217,7 @@ def _one_of(members: list[_AnnotationReader], data: Any, state: _ReadState) -> A
             except Exception as failure:
                 state.tried[key] = data, None, failure.with_traceback(None)
         # Equal scalars can be one object, and their values must not be.
-        _, value, error = (
-            state.tried[key] if isinstance(data, dict | list) else state.tried.pop(key)
-        )
+        _, value, error = state.tried[key] if isinstance(data, dict | list) else state.tried.pop(key)
         if error is None:
             values.append(value)
         else:
@@ -331,10 +325,7 @@ def _follow_directions(data: Any, state: _ReadState) -> Any:
     if isinstance(data, list):
         return [_follow_directions(item, state) for item in data]
     if isinstance(data, dict):
-        return {
-            _follow_directions(key, state): _follow_directions(item, state)
-            for key, item in data.items()
-        }
+        return {_follow_directions(key, state): _follow_directions(item, state) for key, item in data.items()}
     return data
 
 
@@ -367,16 +358,12 @@ def _record(hint: TypeHint) -> _Function:
 
 def _typed_dict(hint: TypeHint) -> _Function:
     readers, other = _field_readers(hint), _reader(ANY)
-    return lambda data, state: {
-        name: readers.get(name, other).read(item, state) for name, item in data.items()
-    }
+    return lambda data, state: {name: readers.get(name, other).read(item, state) for name, item in data.items()}
 
 
 def _mapping(hint: TypeHint) -> _Function:
     keys, items = _readers([*hint.arguments(), ANY, ANY][:2])
-    return lambda data, state: {
-        _key(keys, key, state): items.read(item, state) for key, item in data.items()
-    }
+    return lambda data, state: {_key(keys, key, state): items.read(item, state) for key, item in data.items()}
 
 
 def _key(reader: _AnnotationReader, key: str | ParsedKey, state: _ReadState) -> Any:
@@ -418,9 +405,7 @@ def _named_tuple(hint: TypeHint) -> _Function:
     return read_named_tuple
 
 
-def _by_position(
-    cls: type, readers: list[_AnnotationReader], data: list[Any], state: _ReadState
-) -> list[Any]:
+def _by_position(cls: type, readers: list[_AnnotationReader], data: list[Any], state: _ReadState) -> list[Any]:
     if len(readers) != len(data):
         raise Misfit(f"expected {len(readers)} items in {cls.__name__}, not {len(data)}")
     return [reader.read(item, state) for reader, item in zip(readers, data, strict=True)]

@@ -3,12 +3,10 @@
 from typing import Final
 
 ANNOTATE: Final = (
-    "Annotate the parameter or field with the value's own type, or pass plain JSON, such as an "
-    "object's id"
+    "Annotate the parameter or field with the value's own type, or pass plain JSON, such as an object's id"
 )
 LOAD_IN_TASK: Final = (
-    "Secrets, and excluded or private fields, are not sent: pass an id, "
-    "and load the value in the task"
+    "Secrets, and excluded or private fields, are not sent: pass an id, and load the value in the task"
 )
 USE_UTC: Final = "Convert it to UTC"
 KEEP_UNCHANGED: Final = (
@@ -26,9 +24,7 @@ TELL_APART: Final = (
 CONVERT: Final = "Convert it to a dataclass, a model or plain JSON, or pass an object's id"
 FLATTEN: Final = "Pass a flatter value, without cycles"
 SEND_PLAIN: Final = "Plain JSON needs no annotation"
-UNDESCRIBED: Final = (
-    "its classes have changed, and max_message_bytes has left no room to describe the old ones"
-)
+UNDESCRIBED: Final = "its classes have changed, and max_message_bytes has left no room to describe the old ones"
 
 
 class Misfit(TypeError, ValueError):

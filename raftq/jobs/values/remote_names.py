@@ -34,7 +34,5 @@ def _meanings(node: ShapeNode) -> dict[str, Any]:
 def warn_of_other_names(sent_class: str, own_class: str) -> None:
     """Warn once, because a member that was replaced by another looks the same as one that was renamed."""
     log.warning(
-        "a remote sender's %.200r has a name that %r lacks, so it is read by value or position",
-        sent_class,
-        own_class,
+        "a remote sender's %.200r has a name that %r lacks, so it is read by value or position", sent_class, own_class
     )

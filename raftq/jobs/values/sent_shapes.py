@@ -179,9 +179,7 @@ def _annotation_by_place(cls: type, instances: list[Any]) -> Any:
     annotations = tuple(map(_annotation_of, columns.values()))
     is_uniform = len(set(annotations)) == 1
     if not issubclass(cls, dict):
-        return (
-            GenericAlias(list, annotations[0]) if is_uniform else GenericAlias(tuple, annotations)
-        )
+        return GenericAlias(list, annotations[0]) if is_uniform else GenericAlias(tuple, annotations)
     if is_uniform:
         return GenericAlias(dict, (str, annotations[0]))
     return _typed_dict(tuple(columns), annotations)
@@ -200,16 +198,13 @@ def _words(data: Any) -> frozenset[str]:
 @lru_cache(256)
 def _vocabulary(local: LocalShape) -> frozenset[str]:
     """The words in JSON that show the use of a field, a member or a choice."""
-    return _words(
-        [[*node.fields, *node.members.values(), *node.choices] for node in local.shape.nodes]
-    )
+    return _words([[*node.fields, *node.members.values(), *node.choices] for node in local.shape.nodes])
 
 
 @lru_cache(1024)
 def _pruned(local: LocalShape, words: frozenset[str], *, keeps_numbering: bool) -> dict[str, Any]:
     nodes = [
-        node if keeps_numbering and _is_numbered(node) else _pruned_node(node, words)
-        for node in local.shape.nodes
+        node if keeps_numbering and _is_numbered(node) else _pruned_node(node, words) for node in local.shape.nodes
     ]
     return dict(msgspec.to_builtins(_without_unreachable(replace(local.shape, nodes=nodes))))
 
@@ -223,9 +218,7 @@ def _pruned_node(node: ShapeNode, words: frozenset[str]) -> ShapeNode:
         members = {name: data for name, data in node.members.items() if _words(data) <= words}
         return replace(node, members=members)
     if node.kind in RECORDS:  # The names stay, because they tell the classes of a union apart.
-        fields = {
-            name: ref if _words(name) <= words else UNTYPED for name, ref in node.fields.items()
-        }
+        fields = {name: ref if _words(name) <= words else UNTYPED for name, ref in node.fields.items()}
         return replace(node, fields=fields)
     return replace(node, choices=[data for data in node.choices if _words(data) <= words])
 

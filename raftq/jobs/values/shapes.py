@@ -205,16 +205,10 @@ class LocalShape:
         self._constraints += model_classes.constraints_of(cls)
         if is_model(cls):
             return self._model(cls, field_hints(hint))
-        if (
-            is_record(cls)
-            or is_typed_dict(cls)
-            or (issubclass(cls, tuple) and hasattr(cls, "_fields"))
-        ):
+        if is_record(cls) or is_typed_dict(cls) or (issubclass(cls, tuple) and hasattr(cls, "_fields")):
             kind, _ = _fields(hint)
             hints = field_hints(hint)
-            fields = {
-                name: self._add(each, is_in_model=is_in_model) for name, each in hints.items()
-            }
+            fields = {name: self._add(each, is_in_model=is_in_model) for name, each in hints.items()}
             return ShapeNode(kind, cls.__name__, fields=fields, defaults=self._defaults(cls))
         kind, arguments = _collection(hint)
         parts = [self._add(each, is_in_model=is_in_model) for each in arguments]
@@ -238,9 +232,7 @@ class LocalShape:
             return ShapeNode("RootModel", cls.__name__, list(fields.values()))
         defaults = self._defaults(cls)
         allows_extra = cls.model_config.get("extra") == "allow"
-        return ShapeNode(
-            "model", cls.__name__, fields=fields, defaults=defaults, allows_extra=allows_extra
-        )
+        return ShapeNode("model", cls.__name__, fields=fields, defaults=defaults, allows_extra=allows_extra)
 
 
 _UNKNOWN_HINT: Final = TypeHint(UNKNOWN)

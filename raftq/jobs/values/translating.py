@@ -18,12 +18,7 @@ from itertools import chain, repeat
 from typing import Any
 
 from raftq.jobs.values.comparing import check_no_field_dropped
-from raftq.jobs.values.enums import (
-    has_namesake,
-    keeps_members,
-    translate_member,
-    translate_remote_member,
-)
+from raftq.jobs.values.enums import has_namesake, keeps_members, translate_member, translate_remote_member
 from raftq.jobs.values.hints import ANY, TypeHint
 from raftq.jobs.values.kinds import JSON_SCALARS
 from raftq.jobs.values.markers import ChosenUnionMember, FieldsByName, ParsedKey
@@ -63,9 +58,7 @@ def is_unchanged(sent: Shape, hints: Sequence[TypeHint]) -> bool:
     return sent.digest == local_shape(hints, is_extended=sent.is_extended).shape.digest
 
 
-def read_changed(
-    data: Any, sent: Shape, hints: Sequence[TypeHint], *, is_result: bool = False
-) -> Any:
+def read_changed(data: Any, sent: Shape, hints: Sequence[TypeHint], *, is_result: bool = False) -> Any:
     """Return the value that a sender with another shape meant. Raises: Exception, which names the difference."""
     own = local_shape(hints, is_extended=True)
     translation = _Translation(sent, own, is_result=is_result)
@@ -123,9 +116,7 @@ class _Translation:
 
     def _has_names(self, sent: Ref) -> bool:
         nodes = map(self._sent.node, self._sent.reachable(sent))
-        return any(
-            node.kind in ENUMS or node.kind == "NamedTuple" or node.defaults for node in nodes
-        )
+        return any(node.kind in ENUMS or node.kind == "NamedTuple" or node.defaults for node in nodes)
 
     # --- Unions ------------------------------------------------------------------------------
 
@@ -133,10 +124,7 @@ class _Translation:
         meant = self._meant_members(data, sent, own, position)
         if not meant:
             return self._opaque(data, sent, own)
-        pairs = [
-            self._into_union(data, each, self._counterparts(data, each, sent, own), position)
-            for each in meant
-        ]
+        pairs = [self._into_union(data, each, self._counterparts(data, each, sent, own), position) for each in meant]
         members = [member for member, _ in pairs]
         translated = pairs[0][1]
         if any(other != translated for _, other in pairs[1:]):
@@ -156,9 +144,7 @@ class _Translation:
         if position.is_in_own_model and MODEL_BYTES in self._own.reachable(members[0]):
             raise Misfit(f"its bytes could now pass for another member of {_label(self._own, own)}")
         # This tells the reader to use only these members of its union.
-        return ChosenUnionMember(
-            translated, tuple(self._member_hints[own, member] for member in members)
-        )
+        return ChosenUnionMember(translated, tuple(self._member_hints[own, member] for member in members))
 
     def _ambiguous(self, sent: Ref) -> Misfit:
         return Misfit(f"{_label(self._sent, sent)} has changed, and its members have the same JSON")
@@ -173,9 +159,7 @@ class _Translation:
             labels = {self._own.node(each).label for each in self._own.alternatives(own)}
             members = [each for each in members if self._sent.node(each).label in labels] or members
             enums = [node for node in map(self._sent.node, members) if node.kind in ENUMS]
-            takes_enum = any(
-                self._own.node(each).kind in ENUMS for each in self._own.alternatives(own)
-            )
+            takes_enum = any(self._own.node(each).kind in ENUMS for each in self._own.alternatives(own))
             if len(enums) > 1 and takes_enum and not isinstance(data, str):
                 raise Misfit(f"members of {enums[0].name} and {enums[1].name} have the same JSON")
         if members and self._sent.node(members[0]).kind in RECORDS:
@@ -194,16 +178,10 @@ class _Translation:
         """The reader's members that may stand for one of the sender's, the likeliest first."""
         node = self._sent.node(member)
         options = self._own.alternatives(own)
-        namesakes = [
-            each for each in options if node.name and self._own.node(each).name == node.name
-        ]
+        namesakes = [each for each in options if node.name and self._own.node(each).name == node.name]
         # A class that the sender knew beside this one is not its new name.
         rivals = {self._sent.node(each).name for each in self._sent.alternatives(sent)} - {""}
-        others = [
-            each
-            for each in options
-            if self._sent.is_inferred or self._own.node(each).name not in rivals
-        ]
+        others = [each for each in options if self._sent.is_inferred or self._own.node(each).name not in rivals]
         if not namesakes and not others:
             raise Misfit(f"it was sent as {node.label}, and is now {_label(self._own, own)}")
         labels = _labels_in(self._sent, member)
@@ -225,9 +203,7 @@ class _Translation:
             ranked = [each for each in ranked if self._own.node(each).name]
         if self._sent.is_inferred and node.kind == "enum" and not isinstance(data, str):
             # Any unrelated enum would take by its number what the likeliest one refuses.
-            ranked[1:] = [
-                each for each in ranked[1:] if has_namesake(data, node, self._own.node(each))
-            ]
+            ranked[1:] = [each for each in ranked[1:] if has_namesake(data, node, self._own.node(each))]
         if node.kind in ENUMS and isinstance(data, str):
             # `Status | str` is how a reader accepts the members that it does not know.
             ranked += [each for each in options if each == "str"]
@@ -235,9 +211,7 @@ class _Translation:
             ranked += [each for each in options if each == "int"]
         return ranked
 
-    def _into_union(
-        self, data: Any, sent: Ref, options: list[Ref], position: JsonPosition
-    ) -> tuple[Ref, Any]:
+    def _into_union(self, data: Any, sent: Ref, options: list[Ref], position: JsonPosition) -> tuple[Ref, Any]:
         """The first of the reader's members that takes the JSON, and the JSON for it."""
         misfits = []
         for option in options:
@@ -278,10 +252,7 @@ class _Translation:
             return self._with_defaults(data, sent.parts[0])
         if isinstance(data, dict) and sent.kind in OBJECTS:
             fields = deepcopy(sent.defaults) | data
-            return {
-                name: self._with_defaults(item, _field_ref(sent, name))
-                for name, item in fields.items()
-            }
+            return {name: self._with_defaults(item, _field_ref(sent, name)) for name, item in fields.items()}
         if isinstance(data, list) and sent.kind in ARRAYS:
             refs = chain(item_refs(sent, len(data)), repeat(UNTYPED))
             return list(map(self._with_defaults, data, refs))
@@ -306,9 +277,7 @@ class _Translation:
         if own_node.kind not in MODELS or not isinstance(translated, dict):
             return translated
         if position.is_in_own_model:
-            raise Misfit(
-                f"{own_node.name} is now inside a model, and would lose which fields are set"
-            )
+            raise Misfit(f"{own_node.name} is now inside a model, and would lose which fields are set")
         return translated | {UNSET_KEY: unset.translated()}
 
     def _root(self, data: Any, sent_ref: Ref, own_ref: Ref, position: JsonPosition) -> Any:
@@ -320,19 +289,12 @@ class _Translation:
     def _retyped(self, data: Any, sent: ShapeNode, own: ShapeNode, position: JsonPosition) -> Any:
         """Pass a value whose type has changed if it keeps its meaning (rule 2). Raises: Misfit otherwise."""
         if self._sent.is_inferred:
-            is_scalar = own.kind in LEAF_CLASSES or (
-                own.kind in ENUMS and data not in own.members.values()
-            )
+            is_scalar = own.kind in LEAF_CLASSES or (own.kind in ENUMS and data not in own.members.values())
             if is_scalar and isinstance(data, dict | list) and not position.is_in_own_model:
                 # Otherwise another member of a union would read the value without its translation.
                 raise Misfit(f"expected {own.label}, but the JSON has {type(data).__name__}")
             return data
-        if (
-            self._is_result
-            and sent.kind == UNTYPED
-            and isinstance(data, str)
-            and own.kind != "bytes"
-        ):
+        if self._is_result and sent.kind == UNTYPED and isinstance(data, str) and own.kind != "bytes":
             return data  # Without an annotation, a result has kept the text of any typed value.
         # UNREAD is a type that only the extended format converts, in a value that was sent without it.
         if sent.kind == UNREAD and own.kind in {"PurePath", "URL", "datetime", "date"}:
@@ -344,18 +306,14 @@ class _Translation:
         own_nodes = [self._own.node(each) for each in self._own.reachable(own)]
         for node in map(self._sent.node, self._sent.reachable(sent)):
             is_kept = any(
-                other.label == node.label
-                and keeps_members(node, other)
-                and _starts_with(other, node)
+                other.label == node.label and keeps_members(node, other) and _starts_with(other, node)
                 for other in own_nodes
             )
             if not is_kept and (node.members or not self._sent.is_inferred):
                 raise Misfit(f"{node.label} has changed, and its JSON has a form of its own")
         return data
 
-    def _array(
-        self, data: list[Any], sent: ShapeNode, own: ShapeNode, position: JsonPosition
-    ) -> Any:
+    def _array(self, data: list[Any], sent: ShapeNode, own: ShapeNode, position: JsonPosition) -> Any:
         if sent.kind == own.kind == "NamedTuple":
             has_other_names = self._sent.is_inferred and sent.fields.keys() - own.fields.keys()
             if not has_other_names or not differ_only_in_names(sent, own):
@@ -371,21 +329,15 @@ class _Translation:
             for index, item in enumerate(data)
         ]
 
-    def _named_tuple(
-        self, data: list[Any], sent: ShapeNode, own: ShapeNode, position: JsonPosition
-    ) -> Any:
+    def _named_tuple(self, data: list[Any], sent: ShapeNode, own: ShapeNode, position: JsonPosition) -> Any:
         own_names = list(own.fields)
         items = FieldsByName()
         for index, (name, item) in enumerate(zip(sent.fields, data, strict=False)):
             if self._has_field(name, sent, own):
-                items[name] = self._field(
-                    name, item, sent, own, position.at(index, own_names.index(name))
-                )
+                items[name] = self._field(name, item, sent, own, position.at(index, own_names.index(name)))
         return [items[name] for name in own_names] if len(items) == len(own_names) else items
 
-    def _object(
-        self, data: dict[str, Any], sent_ref: Ref, own_ref: Ref, position: JsonPosition
-    ) -> Any:
+    def _object(self, data: dict[str, Any], sent_ref: Ref, own_ref: Ref, position: JsonPosition) -> Any:
         sent, own = self._sent.node(sent_ref), self._own.node(own_ref)
         # RECORDS are the types with declared fields, such as models and TypedDicts.
         if sent.kind not in RECORDS and own.kind not in RECORDS:
@@ -412,9 +364,7 @@ class _Translation:
             raise Misfit(f"it has the unknown field {name!r}, which {own.label} lacks here")
         return not _is_closed(own)
 
-    def _field(
-        self, name: str, item: Any, sent: ShapeNode, own: ShapeNode, position: JsonPosition
-    ) -> Any:
+    def _field(self, name: str, item: Any, sent: ShapeNode, own: ShapeNode, position: JsonPosition) -> Any:
         try:
             return self.translate(item, _field_ref(sent, name), _field_ref(own, name), position)
         except _FieldMisfit:
@@ -430,9 +380,7 @@ class _Translation:
                 return item
             raise _FieldMisfit(f"{own.name or sent.name}.{name}: {misfit}") from None
 
-    def _dict(
-        self, data: dict[str, Any], sent: ShapeNode, own: ShapeNode, position: JsonPosition
-    ) -> Any:
+    def _dict(self, data: dict[str, Any], sent: ShapeNode, own: ShapeNode, position: JsonPosition) -> Any:
         sent_key, sent_item = sent.parts or [UNTYPED, UNTYPED]
         own_key, own_item = own.parts or [UNTYPED, UNTYPED]
         entries: dict[str | ParsedKey, Any] = {}

@@ -19,9 +19,7 @@ _Read = Callable[[Any, TypeHint], Any]
 """Reads JSON by the types in an annotation, without their constraints."""
 
 
-def with_computed_defaults(
-    data: Any, error: InvalidModel, validate: Callable[[Any], Any], read: _Read
-) -> Any:
+def with_computed_defaults(data: Any, error: InvalidModel, validate: Callable[[Any], Any], read: _Read) -> Any:
     """Validate a model without the unset fields that it has refused, and then give them the sender's values.
 
     Raises:
@@ -42,14 +40,10 @@ def with_computed_defaults(
     return model
 
 
-def _without(
-    data: Any, path: str, refused: dict[str, set[str]], removed: dict[tuple[str, str], Any]
-) -> Any:
+def _without(data: Any, path: str, refused: dict[str, set[str]], removed: dict[tuple[str, str], Any]) -> Any:
     """Return the JSON without the refused fields, and add those to `removed`."""
     if isinstance(data, list):
-        return [
-            _without(item, f"{path}/{index}", refused, removed) for index, item in enumerate(data)
-        ]
+        return [_without(item, f"{path}/{index}", refused, removed) for index, item in enumerate(data)]
     if not isinstance(data, dict):
         return data
     kept = {}

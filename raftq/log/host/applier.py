@@ -1,11 +1,7 @@
 """Feeds a replica's state machine with snapshots and committed entries, for `Group`'s Ready loop."""
 
 from raftq.base.env import Clock
-from raftq.base.ids import (
-    METADATA_GROUP,
-    Index,
-    Micros,
-)
+from raftq.base.ids import METADATA_GROUP, Index, Micros
 from raftq.log.host.catch_up import CatchUpBudget
 from raftq.log.host.proposals.predicted import Predictor
 from raftq.log.host.snapshots.loader import SnapshotLoader
@@ -23,12 +19,7 @@ class Applier:
     """The only caller that changes one replica's state machine."""
 
     def __init__(
-        self,
-        group: ReplicaView,
-        clock: Clock,
-        loader: SnapshotLoader,
-        predictor: Predictor,
-        budget: CatchUpBudget,
+        self, group: ReplicaView, clock: Clock, loader: SnapshotLoader, predictor: Predictor, budget: CatchUpBudget
     ) -> None:
         self._group = group
         self._clock = clock

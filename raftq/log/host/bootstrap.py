@@ -139,10 +139,7 @@ class Bootstrap:
         warnings = []
         for seed in self.seeds:
             member = self.identity.member(seed.name)
-            if member is None or (member.host.lower(), member.port) == (
-                seed.host.lower(),
-                seed.port,
-            ):
+            if member is None or (member.host.lower(), member.port) == (seed.host.lower(), seed.port):
                 continue
             given = str(Address(seed.host, seed.port))
             warnings.append(
@@ -230,9 +227,7 @@ class Bootstrap:
         self._advance("prepared", int.from_bytes(fields["cluster"], "little"), members)
 
     def _advance(self, state: Any, cluster: int, members: tuple[Member, ...]) -> None:
-        self.store(
-            advanced(self.identity, state=state, cluster=ClusterId(cluster), members=members)
-        )
+        self.store(advanced(self.identity, state=state, cluster=ClusterId(cluster), members=members))
 
     def store(self, identity: Identity) -> None:
         # Save first: a state that could not be stored must never be reported.
@@ -275,9 +270,7 @@ class Bootstrap:
             roster_version=fields.get("roster_version", 0),
             removed=tuple(fields.get("removed", ())),
             relocation=decode_relocation(fields.get("relocation")),
-            former=tuple(
-                ClusterId(int.from_bytes(each, "little")) for each in fields.get("former", ())
-            ),
+            former=tuple(ClusterId(int.from_bytes(each, "little")) for each in fields.get("former", ())),
         )
         if (adopted.replica, identity.name) not in adopted.replicas:
             raise ProtocolError("this node was adopted without a replica of group 0")
@@ -285,9 +278,7 @@ class Bootstrap:
         self._activating(adopted)
         self.store(adopted)
         self._problem = None
-        _log.info(
-            "adopted by the cluster", cluster=f"{adopted.cluster:032x}", replica=adopted.replica
-        )
+        _log.info("adopted by the cluster", cluster=f"{adopted.cluster:032x}", replica=adopted.replica)
         self._activated(adopted)
 
     def _coordinate(self) -> None:
@@ -311,10 +302,7 @@ class Bootstrap:
         incarnations[identity.name] = identity.incarnation
         listed = {member.name: member.incarnation for member in identity.members}
         if identity.state != "prepared" or listed != incarnations:
-            members = tuple(
-                replace(m, incarnation=NodeIncarnation(incarnations[m.name]))
-                for m in identity.members
-            )
+            members = tuple(replace(m, incarnation=NodeIncarnation(incarnations[m.name])) for m in identity.members)
             self._advance("prepared", self._new_cluster_id(), members)
         identity = self.identity
         cluster = identity.cluster.to_bytes(16, "little")
@@ -349,8 +337,7 @@ class Bootstrap:
             if report["members"] != own:
                 return str(
                     ClusterMismatch(
-                        f"node {name!r} was started with another list of members; "
-                        "give every node the same --cluster"
+                        f"node {name!r} was started with another list of members; give every node the same --cluster"
                     )
                 )
             if report["state"] == "active":

@@ -64,10 +64,7 @@ class CatchUpBudget:
         if not busiest:
             return CATCH_UP_IDLE_BYTES_PER_SECOND
         rate = busiest * SECOND // WINDOW_MICROS
-        return min(
-            max(rate * CATCH_UP_PERCENT // 100, CATCH_UP_FLOOR_BYTES_PER_SECOND),
-            CATCH_UP_IDLE_BYTES_PER_SECOND,
-        )
+        return min(max(rate * CATCH_UP_PERCENT // 100, CATCH_UP_FLOOR_BYTES_PER_SECOND), CATCH_UP_IDLE_BYTES_PER_SECOND)
 
     def may_spend(self, share: "CatchUpShare") -> bool:
         """Whether `share` may send a chunk now. If not, it should retry at `share.deadline`."""

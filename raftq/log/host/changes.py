@@ -60,12 +60,7 @@ def propose(group: Group, following: Membership) -> None:
     except NotLeader:
         pass
     else:
-        _log.info(
-            "membership change proposed",
-            group=group.group,
-            voters=following.voters,
-            learners=following.learners,
-        )
+        _log.info("membership change proposed", group=group.group, voters=following.voters, learners=following.learners)
         group.wake_for_maintenance()
 
 
@@ -80,8 +75,7 @@ def advance(group: Group, *, joining: ReplicaNodes, leaving: ReplicaNodes) -> Ch
         propose(group, following)
     is_committed = status.commit_index >= status.membership_index and not present.outgoing
     return ChangeResult(
-        replaced_replicas(present, joining, leaving) if is_committed else (),
-        unusable(present, joining),
+        replaced_replicas(present, joining, leaving) if is_committed else (), unusable(present, joining)
     )
 
 
@@ -92,9 +86,7 @@ def unusable(present: Membership, joining: ReplicaNodes) -> tuple[ReplicaId, ...
     return tuple(r for r in sorted(joining) if r not in members and r <= newest)
 
 
-def replaced_replicas(
-    present: Membership, joining: ReplicaNodes, leaving: ReplicaNodes
-) -> tuple[ReplicaId, ...]:
+def replaced_replicas(present: Membership, joining: ReplicaNodes, leaving: ReplicaNodes) -> tuple[ReplicaId, ...]:
     """Return the leaving replicas that are no longer members, and whose replacement is a voter."""
     taken = [node for replica, node in joining.items() if replica in present.voters]
     members = present.members()
@@ -113,9 +105,7 @@ def next_step(
     ready = [learner for learner in staying if learner in joining and learner in caught_up]
     taken = [joining[r] for r in joining if r in present.voters or r in ready]
     voters = [v for v in present.voters if v not in leaving or leaving[v] not in taken]
-    wanted = Membership(
-        tuple(sorted((*voters, *ready))), tuple(r for r in staying if r not in ready)
-    )
+    wanted = Membership(tuple(sorted((*voters, *ready))), tuple(r for r in staying if r not in ready))
     if (wanted.voters, wanted.learners) == (present.voters, present.learners):
         return None
     return wanted

@@ -76,9 +76,7 @@ class LevelAgreement:
             if level > links.identity.level:
                 self._require(level)
         except OSError as error:
-            links.log_event(
-                "cannot store the feature level", links.identity.name, "", error=str(error)
-            )
+            links.log_event("cannot store the feature level", links.identity.name, "", error=str(error))
             for node in filter(self.is_behind, links.up()):
                 links.link(node).close(f"feature level {level} could not be stored")
 

@@ -19,24 +19,8 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from raftq.base.env import Environment
-from raftq.base.ids import (
-    METADATA_GROUP,
-    NEVER,
-    NOBODY,
-    GroupId,
-    Index,
-    Micros,
-    ReplicaId,
-    Term,
-    WriteSeq,
-)
-from raftq.base.limits import (
-    DEFERRAL_MICROS,
-    HOLD_BYTES,
-    MAX_ENTRY_BYTES,
-    PENDING_BYTES_MAX,
-    SMALL_WRITE_BYTES,
-)
+from raftq.base.ids import METADATA_GROUP, NEVER, NOBODY, GroupId, Index, Micros, ReplicaId, Term, WriteSeq
+from raftq.base.limits import DEFERRAL_MICROS, HOLD_BYTES, MAX_ENTRY_BYTES, PENDING_BYTES_MAX, SMALL_WRITE_BYTES
 from raftq.base.observability.logs import logger
 from raftq.errors import Busy, Corrupted, RaftqError, StorageFull
 from raftq.log.host.alarms import full_text
@@ -212,9 +196,7 @@ class Group:
         log.on_failure = self._on_failure
         self._start_proposals()
         loader = self._start_machine(budget, tuning)
-        self._start_maintenance(
-            environment, send_repair, budget, loader, tuning, copy_lock, node_level
-        )
+        self._start_maintenance(environment, send_repair, budget, loader, tuning, copy_lock, node_level)
         may_vote = may_vote and not log.is_amnesiac  # It lost state, so it may have voted already.
         self.raft: Raft = self._make_core(log.state, environment.entropy.below, may_vote=may_vote)
         self.raft.recall_commit(log.commit_index, log.commit_chain)
@@ -226,12 +208,8 @@ class Group:
         self.proposals = Proposals()
         self.window = CommitWindow()
         """How many bytes of writes the server should admit at a time."""
-        transfer = LeadershipTransfer(
-            self, transfer=self.transfer, on_disk_full=lambda: self._observer.disk_full(self)
-        )
-        self.leadership: Leadership = Leadership(
-            self, self._clock, self._propose_internal, transfer, self.window
-        )
+        transfer = LeadershipTransfer(self, transfer=self.transfer, on_disk_full=lambda: self._observer.disk_full(self))
+        self.leadership: Leadership = Leadership(self, self._clock, self._propose_internal, transfer, self.window)
 
     def _start_machine(self, budget: CatchUpBudget, tuning: Tuning) -> SnapshotLoader:
         stepper = Stepper(self._loop, self._clock)  # Runs snapshot work in short steps.
@@ -268,18 +246,12 @@ class Group:
             snapshot_now=self.snapshotter.take_now,
             finish_snapshot=loader.finish,
         )
-        reclaimer = SpaceReclaimer(
-            self, self._clock, tuning, propose=propose, snapshot_soon=snapshot_soon
-        )
-        retention = ReplicaRetention(
-            self, self._clock, tuning, propose, reclaimer, copy_lock, node_level
-        )
+        reclaimer = SpaceReclaimer(self, self._clock, tuning, propose=propose, snapshot_soon=snapshot_soon)
+        retention = ReplicaRetention(self, self._clock, tuning, propose, reclaimer, copy_lock, node_level)
         checker = SnapshotChecker(
             self, snapshot_now=self.snapshotter.take_now, transfer_leadership=self._transfer_to_any
         )
-        self.maintenance: Maintenance = Maintenance(
-            self, repair, retention, reclaimer, transfers, loader, checker
-        )
+        self.maintenance: Maintenance = Maintenance(self, repair, retention, reclaimer, transfers, loader, checker)
 
     def _make_core(self, state: HardState, draw: Callable[[int], int], *, may_vote: bool) -> Raft:
         core = Raft(
@@ -345,10 +317,7 @@ class Group:
             cause = f"the followers of node {node} (their disks, or the links to them)"
         else:
             cause = f"the disk of node {node}"
-        return Busy(
-            f"the write queue of group {self.group} is full: it waits for {cause}; slow down",
-            retry_after=0.02,
-        )
+        return Busy(f"the write queue of group {self.group} is full: it waits for {cause}; slow down", retry_after=0.02)
 
     def redirect(self, *, applied: bool = False) -> RaftqError:
         """The error for a proposal to a replica that does not lead."""
@@ -404,9 +373,7 @@ class Group:
     def propose_lazily(self, header: bytes, done: Done, *, within: Micros) -> None:
         """Propose a command as with `reserve=True`, but wait up to `within` µs to share an entry."""
         is_leaving = self.raft.transfer_to != NOBODY or self.leadership.transferee is not None
-        is_ordinary = (
-            self.proposals.is_pending or is_leaving or bool(self.proposals.deferred.owners)
-        )
+        is_ordinary = self.proposals.is_pending or is_leaving or bool(self.proposals.deferred.owners)
         if not self.leading or self.stopped or is_ordinary:
             self.propose(header, b"", done, reserve=True)
             return
@@ -522,9 +489,7 @@ class Group:
         linked = current.round_trips
         round_trips = {each: linked[node] for each, node in nodes.items() if node in linked}
         quorum = max(sorted(round_trips.values())[: len(nodes) // 2], default=0)
-        delays = MeasuredDelays(
-            silences, quorum, current.sync, round_trips, current.own_pause, current.own_silence
-        )
+        delays = MeasuredDelays(silences, quorum, current.sync, round_trips, current.own_pause, current.own_silence)
         if self.raft.set_delays(delays, self._clock.monotonic()):
             self.wake()
 
@@ -666,9 +631,7 @@ class Group:
         while self._is_append_due(now) and raft.can_propose():
             # Log time, the entry's timestamp, is the state machine's clock.
             index, log_time = Index(raft.last_index + 1), raft.log_time()
-            batch = proposals.take(
-                admission, index=index, log_time=log_time, position=self._position
-            )
+            batch = proposals.take(admission, index=index, log_time=log_time, position=self._position)
             if batch:
                 raft.propose(batch, log_time)
                 bytes_before = proposals.in_log_bytes
@@ -811,9 +774,7 @@ class Group:
             self.log.fail(error if isinstance(error, OSError) else OSError(str(error)))
             return
         self.quarantine(f"internal error: {error!r}")
-        self._loop.call_exception_handler(
-            {"message": "a Ready loop iteration failed", "exception": error}
-        )
+        self._loop.call_exception_handler({"message": "a Ready loop iteration failed", "exception": error})
 
     def quarantine(self, reason: str) -> None:
         """Stop taking part in the group, keep all data, and report the reason."""

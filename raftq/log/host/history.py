@@ -24,11 +24,7 @@ def replay_starts(log: GroupLog) -> list[tuple[Index, Micros, bytes]]:
     """Return the index, log time and chain hash of each state from which the log can be replayed."""
     lowest = max([log.extent.gone_through, *(hole.last for hole in log.holes)])
     starts = [] if lowest else [(Index(0), Micros(0), bytes(16))]
-    starts += [
-        (meta.index, meta.log_time, meta.chain)
-        for meta in log.snapshots.good
-        if meta.index >= lowest
-    ]
+    starts += [(meta.index, meta.log_time, meta.chain) for meta in log.snapshots.good if meta.index >= lowest]
     return starts
 
 
@@ -77,9 +73,7 @@ class AuditHistory:
         if log.is_pressed or not kept.audit_micros:  # A nearly full disk overrides audit retention.
             return NO_END
         if key not in self._starts:
-            by_size = log.extent.begin_of_newest(
-                key.queue, key.partition, log.kept.sizes.audit_bytes
-            )
+            by_size = log.extent.begin_of_newest(key.queue, key.partition, log.kept.sizes.audit_bytes)
             self._starts[key] = max(self._by_age(kept), by_size)
         return max(self._starts[key], kept.released)
 
@@ -97,9 +91,5 @@ class AuditHistory:
         if kept is None or key.arrival < kept.arrival:  # Deleted, or from an earlier placement.
             return []
         old = min(stop, self.start(kept)) if key.arrival == kept.arrival else start
-        dead = (
-            self._machine.settled(key.queue, key.partition, Offset(start), Offset(old))
-            if start < old
-            else []
-        )
+        dead = self._machine.settled(key.queue, key.partition, Offset(start), Offset(old)) if start < old else []
         return complement(dead, start, stop)

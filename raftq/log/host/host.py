@@ -129,12 +129,8 @@ class Host:
         self.levels = LevelAgreement(self.links, self.bootstrap_state.store)
         # The generation counts writes to the data directory. With it, the guard detects outdated copies.
         store, run = GenerationStore(environment.disk), environment.entropy.bits(64) or 1
-        self._generations = tracker.GenerationTracker(
-            store, self.links, loop, run=run, failed=failed
-        )
-        self.guard = CopyGuard(
-            store, self.links, environment, run=run, on_refused=failed, has_queues=has_queues
-        )
+        self._generations = tracker.GenerationTracker(store, self.links, loop, run=run, failed=failed)
+        self.guard = CopyGuard(store, self.links, environment, run=run, on_refused=failed, has_queues=has_queues)
         self.is_claimed = False
         """Whether an existing cluster has dialled this node while it was empty."""
 
@@ -186,12 +182,7 @@ class Host:
         """Problems with members that do not keep this node from serving."""
         # A rival is a second cluster that this node has founded by mistake.
         kept = rival.warnings(self.environment.disk, self.identity.name)
-        return [
-            *self.bootstrap_state.warnings(),
-            *self.guard.warnings(),
-            *self.links.warnings(),
-            *kept,
-        ]
+        return [*self.bootstrap_state.warnings(), *self.guard.warnings(), *self.links.warnings(), *kept]
 
     def slowness(self) -> list[slowness.Slowness]:
         """What this node finds slow at present: its disk, its links or its process."""

@@ -127,16 +127,10 @@ class Identity:
             return self.replica
         return next(r for r, name in self.metadata_replicas().items() if name == self.name)
 
-    def with_members(
-        self, members: tuple[Member, ...], replicas: tuple[tuple[ReplicaId, str], ...]
-    ) -> "Identity":
+    def with_members(self, members: tuple[Member, ...], replicas: tuple[tuple[ReplicaId, str], ...]) -> "Identity":
         """This identity with a new member list."""
         return replace(
-            self,
-            members=members,
-            founders=self.first_members(),
-            replicas=replicas,
-            replica=self.metadata_replica(),
+            self, members=members, founders=self.first_members(), replicas=replicas, replica=self.metadata_replica()
         )
 
     def recovered(self, *, cluster: ClusterId, replica: ReplicaId) -> "Identity":
@@ -237,8 +231,7 @@ def check_supported(level: int, supported: int) -> None:
     if level > supported:
         remedy = "upgrade raftq" if level > FEATURE_LEVEL else "raise or remove --max-feature-level"
         raise UnsupportedVersion(
-            f"the data directory needs feature level {level} and this node supports up to level "
-            f"{supported}; {remedy}"
+            f"the data directory needs feature level {level} and this node supports up to level {supported}; {remedy}"
         )
 
 
@@ -272,18 +265,12 @@ def decode(payload: bytes, *, name: str | None = None, boot: int = 0) -> Identit
         founders=tuple((name, incarnation) for name, incarnation in fields.get("founders", ())),
         replicas=tuple((replica, node) for replica, node in fields.get("replicas", ())),
         replica=ReplicaId(fields.get("replica", NOBODY)),
-        former=tuple(
-            ClusterId(int.from_bytes(each, "little")) for each in fields.get("former", ())
-        ),
+        former=tuple(ClusterId(int.from_bytes(each, "little")) for each in fields.get("former", ())),
     )
 
 
 def advanced(
-    identity: Identity,
-    *,
-    state: State,
-    cluster: ClusterId | None = None,
-    members: tuple[Member, ...] | None = None,
+    identity: Identity, *, state: State, cluster: ClusterId | None = None, members: tuple[Member, ...] | None = None
 ) -> Identity:
     """This identity in a later bootstrap state."""
     return replace(

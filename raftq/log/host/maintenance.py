@@ -5,12 +5,8 @@ Most iterations of the Ready loop (`group.py`) skip this work. It runs at its ow
 second. A quiesced replica iterates about once a second, so there it may wait for two seconds.
 """
 
-from raftq.base.ids import (
-    Micros,
-)
-from raftq.base.limits import (
-    SECOND,
-)
+from raftq.base.ids import Micros
+from raftq.base.limits import SECOND
 from raftq.base.observability.logs import logger
 from raftq.log.host.alarms import DiskAlarm
 from raftq.log.host.repair.coordinator import RepairCoordinator
@@ -68,9 +64,7 @@ class Maintenance:
         self._checker.tick(now, has_state=repair.has_state)
         self._disk_alarm.check(is_full=self._log.is_full, now=now)
         retention_at = max(retention.deadline, self._retention_paused_until)
-        self.deadline = min(
-            repair.deadline, retention_at, transfers.deadline, self._checker.deadline
-        )
+        self.deadline = min(repair.deadline, retention_at, transfers.deadline, self._checker.deadline)
         self.run_at = Micros(0 if repair.is_active else min(self.deadline, now + SECOND))
         self._loader.tick()
 

@@ -36,9 +36,7 @@ def highest_id(membership: Membership) -> ReplicaId:
     return max(*membership.members(), membership.retired)
 
 
-def next_step(
-    present: Membership, goal: MembershipGoal, caught_up: Collection[ReplicaId]
-) -> Membership | None:
+def next_step(present: Membership, goal: MembershipGoal, caught_up: Collection[ReplicaId]) -> Membership | None:
     """The configuration to propose now, or None to wait. `caught_up` includes the leader."""
     voters, learners, healthy = set(present.voters), set(present.learners), set(caught_up)
     promote, remove = set(goal.promote) - voters, set(goal.remove)
@@ -94,7 +92,5 @@ def pursue(group: Group, goal: MembershipGoal) -> bool:
         propose(group, following)
     else:
         staying = [r for r in following.voters if r in healthy and r not in goal.demote]
-        group.leadership.transfer.begin(
-            reachable=[n for r, n in group.nodes.items() if r in staying]
-        )
+        group.leadership.transfer.begin(reachable=[n for r, n in group.nodes.items() if r in staying])
     return True

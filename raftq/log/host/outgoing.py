@@ -7,9 +7,7 @@ break: the group could then elect two leaders, or lose a committed entry.
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from raftq.base.ids import (
-    WriteSeq,
-)
+from raftq.base.ids import WriteSeq
 from raftq.base.observability.histogram import Histogram
 from raftq.log.host.delays.monitor import DelayMonitor
 from raftq.log.raft import Message
@@ -18,9 +16,7 @@ from raftq.log.raft import Message
 class OutgoingMessages:
     """Tracks the syncs of one replica's log, and sends the messages that waited for them."""
 
-    def __init__(
-        self, send: Callable[[Sequence[Message]], None], persisted: WriteSeq, delays: DelayMonitor
-    ) -> None:
+    def __init__(self, send: Callable[[Sequence[Message]], None], persisted: WriteSeq, delays: DelayMonitor) -> None:
         self.send = send
         """Sends messages without waiting for a sync."""
         self.persisted = persisted

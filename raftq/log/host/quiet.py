@@ -58,9 +58,7 @@ def _needed_peers(group: Group) -> dict[ReplicaId, str] | None:
 class QuietGroups:
     """Sends and receives a node's beats, and tells its replicas when they are quiet."""
 
-    def __init__(
-        self, groups: Mapping[GroupId, Group], peers: Peers, clock: Clock, loop: AbstractEventLoop
-    ) -> None:
+    def __init__(self, groups: Mapping[GroupId, Group], peers: Peers, clock: Clock, loop: AbstractEventLoop) -> None:
         self._groups = groups
         self._peers = peers
         self._clock = clock

@@ -101,9 +101,7 @@ class SteadyClock:
             _log.warning("the system clock's jump took effect", seconds=round(change / SECOND))
         self._jump = jump
         saved = self._saved_offset
-        if saved is not None and (
-            jump != before or abs(self._offset - saved) > CLOCK_STEP_MICROS // 2
-        ):
+        if saved is not None and (jump != before or abs(self._offset - saved) > CLOCK_STEP_MICROS // 2):
             self._save()
 
     def _read_suspended(self) -> int:

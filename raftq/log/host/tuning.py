@@ -104,9 +104,7 @@ def read_tuning(
     if metrics_max_queues is None:
         metrics_max_queues = DEFAULT_TUNING.metrics_max_queues
     if type(metrics_max_queues) is not int or metrics_max_queues < 0:
-        raise InvalidArgument(
-            f"metrics_max_queues must be 0 or more, not {metrics_max_queues!r:.100}"
-        )
+        raise InvalidArgument(f"metrics_max_queues must be 0 or more, not {metrics_max_queues!r:.100}")
     sizes = DEFAULT_SIZES
     if audit_retention_bytes is not None:
         sizes = Sizes(audit_bytes=parse_size(audit_retention_bytes, "audit_retention_bytes"))
@@ -133,7 +131,5 @@ def _erasure_micros(erase_within: Duration) -> int:
 def _micros(value: Duration, name: str, low: float, high: float) -> int:
     seconds = parse_duration(value, name)
     if not low <= seconds <= high:
-        raise InvalidArgument(
-            f"{name} must be {low} to {high} seconds, not {seconds:g}; write milliseconds like 500ms"
-        )
+        raise InvalidArgument(f"{name} must be {low} to {high} seconds, not {seconds:g}; write milliseconds like 500ms")
     return round(seconds * SECOND)

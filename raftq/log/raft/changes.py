@@ -89,11 +89,7 @@ def _check_can_change(leader: Replica) -> None:
         raise ChangeRefused(RefusalReason.TRANSFERRING, f"to replica {leader.transfer_to}")
     if _is_noop_pending(leader):
         raise ChangeRefused(RefusalReason.NO_OP_PENDING, f"term {leader.term}")
-    if (
-        _is_change_pending(leader)
-        or log.membership.outgoing
-        or not log.membership.is_voter(leader.replica)
-    ):
+    if _is_change_pending(leader) or log.membership.outgoing or not log.membership.is_voter(leader.replica):
         raise ChangeRefused(RefusalReason.IN_PROGRESS, f"at index {log.membership_index}")
 
 
@@ -125,8 +121,7 @@ def _check_voters(leader: Replica, following: Membership) -> None:
     behind = [
         voter
         for voter in following.voters
-        if voter not in leader.log.membership.voters
-        and not keeps_up(leader, leader.progress[voter])
+        if voter not in leader.log.membership.voters and not keeps_up(leader, leader.progress[voter])
     ]
     if behind:
         raise ChangeRefused(RefusalReason.NOT_CAUGHT_UP, str(behind))

@@ -43,12 +43,7 @@ def append(leader: Replica, kind: int, commands: Sequence[Command], stamp: Micro
     index = Index(log.last_index + 1)
     log.append(
         build(
-            previous_chain=log.last_chain,
-            index=index,
-            term=leader.term,
-            kind=kind,
-            log_time=stamp,
-            commands=commands,
+            previous_chain=log.last_chain, index=index, term=leader.term, kind=kind, log_time=stamp, commands=commands
         )
     )
     return index

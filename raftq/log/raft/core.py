@@ -10,16 +10,7 @@ from typing import Any, Final
 from raftq.base.ids import NEVER, NOBODY, Index, Micros, ReplicaId, WriteSeq
 from raftq.base.limits import MAX_APPEND_BYTES
 from raftq.errors import Corrupted
-from raftq.log.raft import (
-    changes,
-    commit,
-    election,
-    follower,
-    quiet,
-    replication,
-    snapshots,
-    transfer,
-)
+from raftq.log.raft import changes, commit, election, follower, quiet, replication, snapshots, transfer
 from raftq.log.raft.clock import PRECISION_MICROS
 from raftq.log.raft.entry import COMMANDS, Command, Entry
 from raftq.log.raft.membership import Membership
@@ -36,14 +27,7 @@ from raftq.log.raft.messages import (
     VoteReply,
     VoteRequest,
 )
-from raftq.log.raft.ready import (
-    UNLIMITED,
-    CatchUpAllowance,
-    HardState,
-    LogReader,
-    Ready,
-    SnapshotMeta,
-)
+from raftq.log.raft.ready import UNLIMITED, CatchUpAllowance, HardState, LogReader, Ready, SnapshotMeta
 from raftq.log.raft.replica import Replica, Role
 from raftq.log.raft.status import RaftStatus, describe
 from raftq.log.raft.timing import DEFAULT_TIMING, MeasuredDelays, Timing
@@ -75,10 +59,7 @@ _FROM_LEADER: Final[dict[type, _Handler]] = {
     Heartbeat: follower.on_heartbeat,
     SnapshotChunk: follower.on_snapshot_chunk,
 }
-_VOTES: Final[dict[type, _Handler]] = {
-    VoteRequest: election.on_vote_request,
-    VoteReply: election.on_vote_reply,
-}
+_VOTES: Final[dict[type, _Handler]] = {VoteRequest: election.on_vote_request, VoteReply: election.on_vote_reply}
 _TO_LEADER: Final[dict[type, _Handler]] = {
     AppendReply: replication.on_append_reply,
     HeartbeatReply: replication.on_heartbeat_reply,
@@ -186,9 +167,7 @@ class Raft(Replica):
             if monotonic >= self.heartbeat_at:
                 replication.heartbeat_due(self)
         # A replica that has diverged has seen a safety violation, and takes no further part.
-        elif self.diverged is None and (
-            monotonic >= self.election_deadline or monotonic >= self.fast_deadline
-        ):
+        elif self.diverged is None and (monotonic >= self.election_deadline or monotonic >= self.fast_deadline):
             election.tick(self)
 
     def step(self, message: Message) -> None:
@@ -343,9 +322,7 @@ class Raft(Replica):
                 self.become_follower(self.term, NOBODY)
         persistence, log, write = self.persistence, self.log, None
         if not persistence.is_up_to_date(log, self.term, self.vote):
-            write = persistence.take(
-                log, self.term, self.vote, self.commit_index, self.commit_chain
-            )
+            write = persistence.take(log, self.term, self.vote, self.commit_index, self.commit_chain)
         if self.send_after and persistence.idle:  # These messages had to wait for a sync.
             self.send_now += self.send_after
             self.send_after = []
@@ -460,9 +437,7 @@ class Raft(Replica):
         self.log.damaged = Index(0)
         self.unreadable = Index(0)
 
-    def snapshot_chunk(
-        self, to: ReplicaId, meta: SnapshotMeta, position: int, data: bytes, done: bool
-    ) -> None:
+    def snapshot_chunk(self, to: ReplicaId, meta: SnapshotMeta, position: int, data: bytes, done: bool) -> None:
         """Supply the snapshot chunk that a Ready requested."""
         if self.role is Role.LEADER:
             snapshots.send_chunk(self, to=to, meta=meta, position=position, data=data, done=done)
@@ -478,8 +453,4 @@ class Raft(Replica):
             follower.snapshot_received(self, index, valid=valid)
 
 
-_HANDLERS: Final[dict[type, _Handler]] = {
-    **_FROM_LEADER,
-    **_VOTES,
-    **_TO_LEADER,
-}
+_HANDLERS: Final[dict[type, _Handler]] = {**_FROM_LEADER, **_VOTES, **_TO_LEADER}

@@ -84,9 +84,7 @@ def peer_delayed(voter: Replica, peer: ReplicaId, micros: int) -> None:
         return
     voter.contact = min(Micros(voter.contact + micros), voter.now)
     latest = voter.now + voter.election_timeout
-    voter.election_deadline = max(
-        voter.election_deadline, Micros(min(voter.election_deadline + micros, latest))
-    )
+    voter.election_deadline = max(voter.election_deadline, Micros(min(voter.election_deadline + micros, latest)))
     follower.reply_to_heartbeat(voter, peer, NO_ROUND)
 
 
@@ -140,15 +138,7 @@ def _request_votes(voter: Replica, term: Term, *, pre: bool) -> None:
     out = voter.send_now if pre else voter.send_after
     for peer in other_voters(voter):
         out.append(
-            VoteRequest(
-                voter.replica,
-                peer,
-                term,
-                log.last_index,
-                log.last_term,
-                pre,
-                voter.fast_until > voter.now,
-            )
+            VoteRequest(voter.replica, peer, term, log.last_index, log.last_term, pre, voter.fast_until > voter.now)
         )
 
 
@@ -158,11 +148,7 @@ def on_vote_request(voter: Replica, message: VoteRequest) -> None:
         return
     if message.term > voter.term:
         voter.become_follower(message.term, NOBODY)
-    granted = (
-        message.term == voter.term
-        and voter.vote in {NOBODY, message.sender}
-        and _may_grant(voter, message)
-    )
+    granted = message.term == voter.term and voter.vote in {NOBODY, message.sender} and _may_grant(voter, message)
     if granted:
         voter.vote = message.sender
         voter.await_election()
@@ -226,9 +212,7 @@ def _has_newer_log(voter: Replica, message: VoteRequest) -> bool:
     return (log.last_term, log.last_index) > (message.last_term, message.last_index)
 
 
-def _reply(
-    voter: Replica, message: VoteRequest, term: Term, *, granted: bool, out: list[Message]
-) -> None:
+def _reply(voter: Replica, message: VoteRequest, term: Term, *, granted: bool, out: list[Message]) -> None:
     out.append(VoteReply(voter.replica, message.sender, term, granted, message.pre, voter.wall))
 
 
@@ -311,9 +295,7 @@ def _rank(voter: Replica, *excluded: ReplicaId) -> int:
 def _fast_delay(voter: Replica) -> int:
     rank = _rank(voter)
     return (voter.delays.round_trip + voter.delays.own_pause) * rank + voter.timing.scaled(
-        FAST_ELECTION_BASE_MICROS
-        + FAST_ELECTION_RANK_MICROS * rank
-        + voter.draw(FAST_ELECTION_JITTER_MICROS)
+        FAST_ELECTION_BASE_MICROS + FAST_ELECTION_RANK_MICROS * rank + voter.draw(FAST_ELECTION_JITTER_MICROS)
     )
 
 

@@ -99,13 +99,7 @@ def _table(count: int) -> Struct:
 
 
 def build(
-    *,
-    previous_chain: bytes,
-    index: Index,
-    term: Term,
-    kind: int,
-    log_time: Micros,
-    commands: Sequence[Command] = (),
+    *, previous_chain: bytes, index: Index, term: Term, kind: int, log_time: Micros, commands: Sequence[Command] = ()
 ) -> Entry:
     """The entry that follows one whose chain hash is `previous_chain`."""
     count = len(commands)
@@ -143,9 +137,7 @@ def parse(view: memoryview, position: int = 0) -> Entry:
     left = len(view) - position
     if left < ENTRY_HEADER_BYTES:
         raise Corrupted(f"an entry needs {ENTRY_HEADER_BYTES} bytes, {left} are left")
-    size, version, kind, algorithm, _, index, term, log_time, count, headers, link = (
-        HEADER.unpack_from(view, position)
-    )
+    size, version, kind, algorithm, _, index, term, log_time, count, headers, link = HEADER.unpack_from(view, position)
     if version != VERSION or algorithm != XXH3 or kind not in KINDS:
         raise Corrupted(f"entry of version {version}, kind {kind}, hash {algorithm} is not known")
     if size > left or count > MAX_COMMANDS or ENTRY_HEADER_BYTES + 8 * count + headers > size:

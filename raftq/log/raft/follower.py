@@ -41,11 +41,7 @@ def accept_leader(follower: Replica, message: Append | Heartbeat | SnapshotChunk
     if message.term < follower.term:
         return False
     sender = message.sender
-    if (
-        follower.leader != sender
-        or message.term > follower.term
-        or follower.role is not Role.FOLLOWER
-    ):
+    if follower.leader != sender or message.term > follower.term or follower.role is not Role.FOLLOWER:
         if message.term == follower.term and follower.role is Role.LEADER:
             follower.diverge(f"replica {sender} leads term {message.term} too")
             return False
@@ -202,13 +198,7 @@ def on_heartbeat(follower: Replica, message: Heartbeat) -> None:
 def reply_to_heartbeat(follower: Replica, leader: ReplicaId, round_: int) -> None:
     follower.send_now.append(
         HeartbeatReply(
-            follower.replica,
-            leader,
-            follower.term,
-            round_,
-            follower.log.last_index,
-            follower.wall,
-            _is_whole(follower),
+            follower.replica, leader, follower.term, round_, follower.log.last_index, follower.wall, _is_whole(follower)
         )
     )
 
@@ -218,11 +208,7 @@ def applies_later(replica: Replica) -> bool:
 
     They wait only while the log has an uncommitted entry, which the leader has yet to report on.
     """
-    if (
-        replica.role is not Role.FOLLOWER
-        or not replica.defer_micros
-        or replica.commit_index >= replica.log.last_index
-    ):
+    if replica.role is not Role.FOLLOWER or not replica.defer_micros or replica.commit_index >= replica.log.last_index:
         return False
     is_news = replica.apply_next > replica.heartbeat_commit > 0
     if is_news and 0 < replica.bytes_since_heartbeat <= _FEW_BYTES:
@@ -292,32 +278,18 @@ def _is_same_snapshot(one: SnapshotChunk, other: SnapshotChunk) -> bool:
     )
 
 
-def _report(
-    follower: Replica, message: SnapshotChunk, received: int, *, of: SnapshotChunk | None = None
-) -> None:
+def _report(follower: Replica, message: SnapshotChunk, received: int, *, of: SnapshotChunk | None = None) -> None:
     """Tell the sender how many bytes of its snapshot, or of the snapshot `of`, have arrived."""
     snapshot = of or message
     follower.send_now.append(
-        SnapshotReply(
-            follower.replica,
-            message.sender,
-            follower.term,
-            snapshot.index,
-            snapshot.chain,
-            received,
-            False,
-        )
+        SnapshotReply(follower.replica, message.sender, follower.term, snapshot.index, snapshot.chain, received, False)
     )
 
 
 def _installed(follower: Replica, message: SnapshotChunk) -> None:
     """Report, once it is durable, that this replica has everything up to the snapshot."""
-    durable = (
-        follower.persistence.index >= message.index and follower.persistence.term == follower.term
-    )
-    reply = SnapshotReply(
-        follower.replica, message.sender, follower.term, message.index, message.chain, 0, True
-    )
+    durable = follower.persistence.index >= message.index and follower.persistence.term == follower.term
+    reply = SnapshotReply(follower.replica, message.sender, follower.term, message.index, message.chain, 0, True)
     out = follower.send_now if durable else follower.send_after
     if not follower.may_vote:
         out.append(Amnesiac(follower.replica, message.sender, follower.term))
@@ -339,11 +311,7 @@ def snapshot_received(follower: Replica, index: Index, *, valid: bool) -> None:
         follower.commit_to(index)
     if index > follower.commit_index:
         meta = SnapshotMeta(
-            index,
-            chunk.snapshot_term,
-            chunk.chain,
-            chunk.log_time,
-            memberships.decode(chunk.membership),
+            index, chunk.snapshot_term, chunk.chain, chunk.log_time, memberships.decode(chunk.membership)
         )
         follower.log.install(meta)
         follower.log_clock.set(meta.log_time, follower.now)

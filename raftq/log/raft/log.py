@@ -305,9 +305,7 @@ class RaftLog:
         self._floor = snapshot
         self.floor = snapshot.index
         self.damaged = Index(0)
-        self._begin_after(
-            EntryMetadata(snapshot.index, snapshot.term, snapshot.chain, snapshot.log_time)
-        )
+        self._begin_after(EntryMetadata(snapshot.index, snapshot.term, snapshot.chain, snapshot.log_time))
         self._memberships = [(snapshot.index, snapshot.membership)]
         self.membership = snapshot.membership
 

@@ -83,9 +83,7 @@ def encode(membership: Membership) -> bytes:
     voters, learners, outgoing, retired = membership
     gone = (retired,) if retired else ()
     ids = (*voters, *learners, *outgoing, *gone)
-    return _HEADER.pack(1, len(gone), len(voters), len(learners), len(outgoing)) + Struct(
-        f"<{len(ids)}Q"
-    ).pack(*ids)
+    return _HEADER.pack(1, len(gone), len(voters), len(learners), len(outgoing)) + Struct(f"<{len(ids)}Q").pack(*ids)
 
 
 def decode(data: bytes | memoryview) -> Membership:

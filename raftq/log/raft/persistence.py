@@ -18,15 +18,7 @@ from raftq.log.raft.ready import HardState, Write
 class DurabilityTracker:
     """Numbers the writes and records their completions."""
 
-    __slots__ = (
-        "_outstanding",
-        "_written_term",
-        "_written_vote",
-        "index",
-        "seq",
-        "term",
-        "vote",
-    )
+    __slots__ = ("_outstanding", "_written_term", "_written_vote", "index", "seq", "term", "vote")
 
     def __init__(self, state: HardState, last_index: Index) -> None:
         self._outstanding: deque[tuple[WriteSeq, Index, Term, ReplicaId]] = deque()
@@ -56,13 +48,9 @@ class DurabilityTracker:
         """Record that the tail was discarded from `index`: writes in flight no longer count from there on."""
         self.index = min(self.index, Index(index - 1))
         end = Index(index - 1)
-        self._outstanding = deque(
-            (seq, min(last, end), term, vote) for seq, last, term, vote in self._outstanding
-        )
+        self._outstanding = deque((seq, min(last, end), term, vote) for seq, last, term, vote in self._outstanding)
 
-    def take(
-        self, log: RaftLog, term: Term, vote: ReplicaId, commit_index: Index, commit_chain: bytes
-    ) -> Write:
+    def take(self, log: RaftLog, term: Term, vote: ReplicaId, commit_index: Index, commit_chain: bytes) -> Write:
         """Build the next write from everything that changed since the last one."""
         self.seq = seq = WriteSeq(self.seq + 1)
         last = log.last_index

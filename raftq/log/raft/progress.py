@@ -131,10 +131,7 @@ class FollowerProgress:
 
     def may_send(self) -> bool:
         if self.stage is ReplicationStage.REPLICATE:
-            return (
-                len(self.inflight) < MAX_INFLIGHT_APPENDS
-                and self.inflight_bytes < MAX_INFLIGHT_BYTES
-            )
+            return len(self.inflight) < MAX_INFLIGHT_APPENDS and self.inflight_bytes < MAX_INFLIGHT_BYTES
         return self.stage is ReplicationStage.PROBE and not self.paused
 
     def sent(self, last: Index, size: int) -> None:
@@ -186,9 +183,7 @@ class FollowerProgress:
         self.stage = ReplicationStage.REPLICATE
         self.next = Index((last_index if self.inflight else self.match) + 1)
 
-    def begin_snapshot(
-        self, index: Index, chain: bytes, *, position: int = 0, restart: bool = False
-    ) -> None:
+    def begin_snapshot(self, index: Index, chain: bytes, *, position: int = 0, restart: bool = False) -> None:
         self._clear_inflight()
         self.stage = ReplicationStage.SNAPSHOT
         self.chunk_round = 0

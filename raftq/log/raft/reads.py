@@ -22,11 +22,7 @@ def confirm(leader: Replica) -> None:
     waiting = leader.reads_waiting
     if not waiting:
         return
-    acked = {
-        progress.replica: progress.round_acked
-        for progress in leader.progress.values()
-        if not progress.amnesiac
-    }
+    acked = {progress.replica: progress.round_acked for progress in leader.progress.values() if not progress.amnesiac}
     acked[leader.replica] = leader.round
     confirmed = leader.electorate.committed(acked)
     while waiting and waiting[0][0] <= confirmed:

@@ -16,13 +16,7 @@ from raftq.log.raft.membership import Membership
 from raftq.log.raft.messages import Message, SnapshotChunk
 from raftq.log.raft.persistence import DurabilityTracker
 from raftq.log.raft.progress import FollowerProgress
-from raftq.log.raft.ready import (
-    CatchUpAllowance,
-    HardState,
-    LogReader,
-    SnapshotMeta,
-    SnapshotRequest,
-)
+from raftq.log.raft.ready import CatchUpAllowance, HardState, LogReader, SnapshotMeta, SnapshotRequest
 from raftq.log.raft.timing import NO_DELAYS, Timing, next_heartbeat
 
 LONG_AGO: Final = Micros(-(1 << 62))
@@ -157,9 +151,7 @@ class Replica:
         """Covers the other members and `departing`."""
         self.departing: dict[ReplicaId, RemovedMember] = {}
         """Removed members that may not know of their removal yet."""
-        self.recent_ends: deque[Index] = deque(
-            maxlen=self.timing.election_min // self.timing.heartbeat
-        )
+        self.recent_ends: deque[Index] = deque(maxlen=self.timing.election_min // self.timing.heartbeat)
         """The last index at each recent heartbeat. A learner must reach the oldest to be promoted."""
         self.matches: dict[ReplicaId, int] = {}
         """The match index of each replica, including the leader, except those that lost durable state."""
@@ -220,9 +212,7 @@ class Replica:
         It may be the only replica that has the change, and then no other can win an election.
         """
         log = self.log
-        return log.membership_index > self.commit_index and log.membership_at(
-            self.commit_index
-        ).is_voter(self.replica)
+        return log.membership_index > self.commit_index and log.membership_at(self.commit_index).is_voter(self.replica)
 
     @property
     def removed(self) -> bool:

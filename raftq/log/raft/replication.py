@@ -23,25 +23,13 @@ Rules:
 from typing import Final
 
 from raftq.base.ids import NEVER, NOBODY, Index, Micros, ReplicaId
-from raftq.base.limits import (
-    CATCH_UP_CHUNK_BYTES,
-    CATCH_UP_INFLIGHT_BYTES,
-    IDLE_GROUP_MICROS,
-    MAX_APPEND_BYTES,
-)
+from raftq.base.limits import CATCH_UP_CHUNK_BYTES, CATCH_UP_INFLIGHT_BYTES, IDLE_GROUP_MICROS, MAX_APPEND_BYTES
 from raftq.errors import Corrupted
 from raftq.log.raft import deferred, reads, transfer
 from raftq.log.raft.commit import advance_commit, append, log_time, update_progress
 from raftq.log.raft.entry import NOOP
 from raftq.log.raft.membership import Membership
-from raftq.log.raft.messages import (
-    NO_ROUND,
-    Amnesiac,
-    Append,
-    AppendReply,
-    Heartbeat,
-    HeartbeatReply,
-)
+from raftq.log.raft.messages import NO_ROUND, Amnesiac, Append, AppendReply, Heartbeat, HeartbeatReply
 from raftq.log.raft.progress import FollowerProgress, ReplicationStage
 from raftq.log.raft.replica import NO_CHECKPOINT, Replica, Role
 from raftq.log.raft.snapshots import begin_snapshot, request_chunk
@@ -101,11 +89,7 @@ def has_more(leader: Replica) -> bool:
     """Whether `flush` would send entries."""
     last, now = leader.log.last_index, leader.now
     for progress in leader.progress.values():
-        if (
-            progress.next <= last
-            and now >= deferred.due_at(leader, progress)
-            and progress.may_send()
-        ):
+        if progress.next <= last and now >= deferred.due_at(leader, progress) and progress.may_send():
             return True
     return False
 
@@ -126,9 +110,7 @@ def send_entries(leader: Replica, progress: FollowerProgress, like: Append | Non
     else:
         # Check the throttle first, so that a follower that must wait costs no disk read.
         throttled = not log.is_recent(index) and _has_quorum_without(leader, progress)
-        if throttled and (
-            progress.inflight_bytes >= CATCH_UP_INFLIGHT_BYTES or not leader.allowance.may_spend()
-        ):
+        if throttled and (progress.inflight_bytes >= CATCH_UP_INFLIGHT_BYTES or not leader.allowance.may_spend()):
             return None
         before = log.before(index)  # The previous entry's term and hash; None if compacted.
         if before is None:
@@ -140,15 +122,7 @@ def send_entries(leader: Replica, progress: FollowerProgress, like: Append | Non
         except (Corrupted, LookupError):
             log.note_damage(index)
             return None
-        message = Append(
-            leader.replica,
-            progress.replica,
-            leader.term,
-            previous,
-            *before,
-            leader.commit_index,
-            entries,
-        )
+        message = Append(leader.replica, progress.replica, leader.term, previous, *before, leader.commit_index, entries)
     leader.send_now.append(message)
     entries = message.entries
     last = entries[-1]
@@ -182,13 +156,7 @@ def send_empty(leader: Replica, progress: FollowerProgress) -> None:
         return
     leader.send_now.append(
         Append(
-            leader.replica,
-            progress.replica,
-            leader.term,
-            Index(progress.next - 1),
-            *before,
-            leader.commit_index,
-            (),
+            leader.replica, progress.replica, leader.term, Index(progress.next - 1), *before, leader.commit_index, ()
         )
     )
 

@@ -34,9 +34,7 @@ def request_chunk(leader: Replica, progress: FollowerProgress) -> None:
     )
 
 
-def send_chunk(
-    leader: Replica, *, to: ReplicaId, meta: SnapshotMeta, position: int, data: bytes, done: bool
-) -> None:
+def send_chunk(leader: Replica, *, to: ReplicaId, meta: SnapshotMeta, position: int, data: bytes, done: bool) -> None:
     """Send the chunk that the shell supplied, unless the request is stale."""
     progress = _receiver(leader, to, meta.index)
     if progress is None or progress.snapshot_position != position:

@@ -32,9 +32,7 @@ def begin(leader: Replica, to: ReplicaId) -> bool:
 def _begin(leader: Replica, to: ReplicaId) -> None:
     leader.wake()
     if leader.transfer_to == NOBODY:
-        leader.transfer_deadline = Micros(
-            leader.now + leader.timing.election_max + _exchanges(leader, to)
-        )
+        leader.transfer_deadline = Micros(leader.now + leader.timing.election_max + _exchanges(leader, to))
     if leader.transfer_to != to:
         leader.transfer_to = to
         leader.transfer_goal = leader.commit_index

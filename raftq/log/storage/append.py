@@ -12,20 +12,8 @@ from raftq.base.ids import NOBODY, Index, ReplicaId, Term, WriteSeq
 from raftq.base.limits import FORMAT_VERSION
 from raftq.log.raft.entry import GENESIS, Buffer
 from raftq.log.raft.ready import Write
-from raftq.log.storage.segment import (
-    SEGMENT_HEADER_BYTES,
-    SEGMENT_MAGIC,
-    SegmentHeader,
-    encode_segment_header,
-)
-from raftq.log.storage.unit import (
-    MAGIC,
-    UNIT_HEADER_BYTES,
-    UnitHeader,
-    body_checksum,
-    seal,
-    seed_of,
-)
+from raftq.log.storage.segment import SEGMENT_HEADER_BYTES, SEGMENT_MAGIC, SegmentHeader, encode_segment_header
+from raftq.log.storage.unit import MAGIC, UNIT_HEADER_BYTES, UnitHeader, body_checksum, seal, seed_of
 
 POSITION_MAX = 1 << 32
 """Positions in an index are 32 bits wide; a segment is 64 MiB and at most one unit longer."""
@@ -190,16 +178,9 @@ class Appender:
 
 def state_of(header: UnitHeader) -> AppendedState:
     return AppendedState(
-        header.write_seq,
-        header.term,
-        header.vote,
-        header.last_index,
-        header.last_term,
-        header.last_chain,
+        header.write_seq, header.term, header.vote, header.last_index, header.last_term, header.last_chain
     )
 
 
 def state_after(write: Write) -> AppendedState:
-    return AppendedState(
-        write.seq, write.term, write.vote, write.last_index, write.last_term, write.last_chain
-    )
+    return AppendedState(write.seq, write.term, write.vote, write.last_index, write.last_term, write.last_chain)

@@ -153,9 +153,7 @@ def _correct_key(data: bytearray, header: batch.Header) -> bool:
     )
 
 
-def _keys_unlike_their_hashes(
-    data: batch.Buffer, header: batch.Header
-) -> Iterator[tuple[range, range]]:
+def _keys_unlike_their_hashes(data: batch.Buffer, header: batch.Header) -> Iterator[tuple[range, range]]:
     """Yield the positions of each such hash and of its key. Compressed keys are not compared."""
     lengths = batch.column(data, header, "key_length")
     hashes = batch.column(data, header, "key_hash")

@@ -199,9 +199,7 @@ class BatchIndex:
 
     def forget_arrivals(self, is_deleted: Callable[[QueueId, Partition], bool]) -> None:
         """Forget the arrivals of deleted partitions, unless the log still has a batch of them."""
-        deleted = {
-            each for each in self._arrivals if is_deleted(QueueId(each[0]), Partition(each[1]))
-        }
+        deleted = {each for each in self._arrivals if is_deleted(QueueId(each[0]), Partition(each[1]))}
         if deleted:
             for each in deleted.difference(key[:2] for key in self._runs):
                 del self._arrivals[each]
@@ -231,9 +229,7 @@ class BatchIndex:
         self._insert(len(runs), run)
         return run
 
-    def add_patch(
-        self, file: int, batches: Iterable[BatchRun], replaced: Iterable[ByteRange]
-    ) -> None:
+    def add_patch(self, file: int, batches: Iterable[BatchRun], replaced: Iterable[ByteRange]) -> None:
         """Index the result of `batch_runs` for a patch, instead of the `replaced` copies."""
         self._remove(replaced)
         for columns in batches:
@@ -363,11 +359,7 @@ class BatchIndex:
         return run.end(low)
 
     def first_after(
-        self,
-        queue: QueueId,
-        partition: Partition,
-        index: Index,
-        index_at: Callable[[FileLocation], Index],
+        self, queue: QueueId, partition: Partition, index: Index, index_at: Callable[[FileLocation], Index]
     ) -> Offset | None:
         """The first offset in the entries after `index`; `index_at` gives a batch's entry."""
         runs = self._current(queue, partition)
@@ -379,9 +371,7 @@ class BatchIndex:
         at = bisect_right(ordinals, index, key=lambda ordinal: index_at(run.location(ordinal)))
         return Offset(run.bases[at])
 
-    def find(
-        self, queue: QueueId, partition: Partition, start: Offset, stop: Offset, max_bytes: int
-    ) -> list[FoundRun]:
+    def find(self, queue: QueueId, partition: Partition, start: Offset, stop: Offset, max_bytes: int) -> list[FoundRun]:
         """Batches that overlap [start, stop), in order, cut at max_bytes but at least one."""
         runs = self._current(queue, partition)
         found: list[FoundRun] = []
@@ -400,9 +390,7 @@ class BatchIndex:
                 break
         return found
 
-    def gaps(
-        self, queue: QueueId, partition: Partition, start: int, stop: int
-    ) -> Iterator[tuple[int, int]]:
+    def gaps(self, queue: QueueId, partition: Partition, start: int, stop: int) -> Iterator[tuple[int, int]]:
         """The ranges in [start, stop) that have no batch."""
         runs = self._current(queue, partition)
         position = start  # Every offset below it has a batch, or is in a gap that was yielded.
@@ -417,9 +405,7 @@ class BatchIndex:
         if position < stop:
             yield position, stop
 
-    def first_from(
-        self, queue: QueueId, partition: Partition, offset: Offset
-    ) -> BatchLocation | None:
+    def first_from(self, queue: QueueId, partition: Partition, offset: Offset) -> BatchLocation | None:
         """The batch that holds `offset`, or else the first one after it."""
         runs = self._current(queue, partition)
         if (at := bisect_right(runs, offset, key=_IndexedRun.end)) == len(runs):
@@ -508,14 +494,10 @@ def _run_of(head: Buffer, position: int) -> BatchRun | None:
     positions = array("I", accumulate(lengths[:-1], initial=position + headers_at + headers_bytes))
     bases = array("Q", stamps)[2::4]
     counts, arrival = words[3::8], first >> 16 & MAX_ARRIVAL
-    return BatchRun(
-        QueueId(queue), Partition(partition), bases, counts, positions, lengths, arrival
-    )
+    return BatchRun(QueueId(queue), Partition(partition), bases, counts, positions, lengths, arrival)
 
 
-def _batches_of(
-    head: Buffer, position: int, *, digests: bool = False
-) -> Iterator[tuple[_Key, int, int, int, int]]:
+def _batches_of(head: Buffer, position: int, *, digests: bool = False) -> Iterator[tuple[_Key, int, int, int, int]]:
     """(key, base offset, messages, position, length) of an entry's batches.
 
     With `digests`, compacted batches of partitions that have moved are included, with length 0.
@@ -560,9 +542,7 @@ def highest_arrival(entries: Sequence[Entry], queue: QueueId, partition: Partiti
 
 
 def _rows(run: _IndexedRun | FoundRun, rows: slice) -> FoundRun:
-    return FoundRun(
-        run.file, run.bases[rows], run.counts[rows], run.positions[rows], run.lengths[rows]
-    )
+    return FoundRun(run.file, run.bases[rows], run.counts[rows], run.positions[rows], run.lengths[rows])
 
 
 def up_to_gap(runs: list[FoundRun]) -> list[FoundRun]:

@@ -20,12 +20,7 @@ def searched_bytes(cost_bytes: int) -> int:
 
 
 def correct_bit(
-    data: bytearray,
-    positions: range,
-    is_valid: Callable[[], bool],
-    *,
-    cost_bytes: int,
-    bits: Sequence[int] = range(8),
+    data: bytearray, positions: range, is_valid: Callable[[], bool], *, cost_bytes: int, bits: Sequence[int] = range(8)
 ) -> bool:
     """Flip the bit among these bytes that makes `is_valid` true. If none does, `data` stays as it was.
 

@@ -46,13 +46,7 @@ from raftq.log.storage.patches import PatchStore
 from raftq.log.storage.reading import LogFiles
 from raftq.log.storage.replay import LogContents
 from raftq.log.storage.resets import KeepingReset
-from raftq.log.storage.segment import (
-    index_name,
-    is_segment,
-    read_segment_header,
-    segment_name,
-    sequence_of,
-)
+from raftq.log.storage.segment import index_name, is_segment, read_segment_header, segment_name, sequence_of
 from raftq.log.storage.snapshots import SnapshotStore
 
 READ_BYTES: Final = 512 * KIB
@@ -83,13 +77,7 @@ class DeadRangeFinder(Protocol):
     """
 
     def __call__(
-        self,
-        queue: QueueId,
-        partition: Partition,
-        start: Offset,
-        stop: Offset,
-        last: Index,
-        /,
+        self, queue: QueueId, partition: Partition, start: Offset, stop: Offset, last: Index, /
     ) -> Sequence[tuple[int, int]]: ...
 
 
@@ -260,11 +248,7 @@ class Compaction:
         # A lost entry's term is unknown, but must not be stored as 0 (rule 6 in `horizon.py`).
         term = contents.entries.term(through) or max(contents.base.term, Term(1))
         return SnapshotMeta(
-            through,
-            term,
-            chain,
-            contents.base.log_time if log_time is None else log_time,
-            contents.base.membership,
+            through, term, chain, contents.base.log_time if log_time is None else log_time, contents.base.membership
         )
 
     def _first_kept_segment(self, first: Index) -> int:
@@ -272,9 +256,7 @@ class Compaction:
         contents, sealed = self._contents, self._sealed()
         if first > contents.entries.last_index or not sealed:
             return 0
-        unconfirmed = [
-            location.segment for index, location in contents.unconfirmed().items() if index >= first
-        ]
+        unconfirmed = [location.segment for index, location in contents.unconfirmed().items() if index >= first]
         always_kept = sealed[-1]  # Rule 3.
         if any(reset.index < first for reset in contents.keeping_resets):
             always_kept = max(always_kept, self._writing.marked_segment)
@@ -447,9 +429,7 @@ class Compaction:
     def _bytes_of(self, file: _EntryFile) -> int:
         return sum(self._contents.entries.bytes_in(*part) for part in self._own_parts(file))
 
-    def _pack_if_dead(
-        self, file: _EntryFile, in_patch: list[BatchRun], find_dead: DeadRangeFinder
-    ) -> Iterator[int]:
+    def _pack_if_dead(self, file: _EntryFile, in_patch: list[BatchRun], find_dead: DeadRangeFinder) -> Iterator[int]:
         """Rewrite a file if at least half of it is dead."""
         contents = self._contents
         if self._has_hole(file) or file.first <= contents.base.index:
@@ -463,10 +443,7 @@ class Compaction:
             yield 1
 
     def _has_hole(self, file: _EntryFile) -> bool:
-        return any(
-            hole.first <= file.last and file.first <= hole.last
-            for hole in self._contents.entries.holes
-        )
+        return any(hole.first <= file.last and file.first <= hole.last for hole in self._contents.entries.holes)
 
     def _rewrite(self, file: _EntryFile, find_dead: DeadRangeFinder) -> Iterator[int]:
         """Rewrite a file's entries as patches. If it is a segment, delete it afterwards."""
@@ -659,9 +636,7 @@ def _dead_bytes(
     return dead
 
 
-def _dead_in(
-    batches: BatchIndex, find_dead: DeadRangeFinder, last: Index
-) -> Callable[[bytes], bool]:
+def _dead_in(batches: BatchIndex, find_dead: DeadRangeFinder, last: Index) -> Callable[[bytes], bool]:
     def is_dead(header: bytes) -> bool:
         stamp = stamped(header)
         if stamp is None:

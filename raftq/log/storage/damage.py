@@ -41,9 +41,7 @@ class UnrecordedDamageError(Exception):
 class LogDamage:
     """The corruption found in one log since it was opened."""
 
-    def __init__(
-        self, disk: Disk, directory: str, recovered: RecoveredLog, files: LogFiles
-    ) -> None:
+    def __init__(self, disk: Disk, directory: str, recovered: RecoveredLog, files: LogFiles) -> None:
         self.reasons: tuple[str, ...] = recovered.damage
         self.listener: Callable[[], None] = _ignore
         self.incarnation = recovered.appender.incarnation
@@ -52,9 +50,7 @@ class LogDamage:
         self._contents = recovered.contents
         self._snapshots = recovered.snapshots
         self._files = files
-        self.unreadable = UnreadableEntries(
-            recovered.contents, files, read_patch=self._read_patch, verify=self._verify
-        )
+        self.unreadable = UnreadableEntries(recovered.contents, files, read_patch=self._read_patch, verify=self._verify)
 
     def suspect(self, start: Index, stop: Index, reason: str) -> bool:
         """Turn the first run of invalid entries in [start, stop) into a hole; False if none."""

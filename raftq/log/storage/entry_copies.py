@@ -114,16 +114,10 @@ class EntryCopies:
         )
 
     def of(self, index: Index) -> list[EntryCopy]:
-        return [
-            self.numbered(index, number)
-            for number, layer in enumerate(self._layers)
-            if index in layer
-        ]
+        return [self.numbered(index, number) for number, layer in enumerate(self._layers) if index in layer]
 
     def numbered(self, index: Index, number: int) -> EntryCopy:
-        term, chain, previous_chain, is_linked, *flags, name, position, size = _ROW.unpack(
-            self._layers[number][index]
-        )
+        term, chain, previous_chain, is_linked, *flags, name, position, size = _ROW.unpack(self._layers[number][index])
         is_intact, is_own, is_whole, is_membership = flags
         return EntryCopy(
             index=index,

@@ -16,15 +16,7 @@ from xxhash import xxh3_128_digest
 
 from raftq.base import batch
 from raftq.errors import Corrupted
-from raftq.log.raft.entry import (
-    ENTRY_HEADER_BYTES,
-    HEADER,
-    Entry,
-    commands,
-    parse,
-    replaced,
-    verify,
-)
+from raftq.log.raft.entry import ENTRY_HEADER_BYTES, HEADER, Entry, commands, parse, replaced, verify
 from raftq.log.storage.batch_flips import corrected_batch, has_checksum, is_applicable
 from raftq.log.storage.bit_flips import correct_bit
 
@@ -79,9 +71,7 @@ def correct_entry(data: bytearray, position: int, chain: bytes, *, in_bodies: bo
         damaged = [span for span in spans if _is_damaged_batch(candidate, span)]
         if damaged:
             # One flipped bit damages one batch, and then nothing else.
-            is_corrected = (
-                in_bodies and len(damaged) == 1 and _correct_batch(candidate, damaged[0].body)
-            )
+            is_corrected = in_bodies and len(damaged) == 1 and _correct_batch(candidate, damaged[0].body)
         else:
             is_corrected = _correct_commands(candidate, spans, chain, in_bodies=in_bodies)
         if is_corrected and follows(candidate, 0, chain):
@@ -145,9 +135,7 @@ def _correct_batch(entry: bytearray, body: slice) -> bool:
     return corrected is not None
 
 
-def _correct_commands(
-    entry: bytearray, spans: list[_CommandSpan], chain: bytes, *, in_bodies: bool
-) -> bool:
+def _correct_commands(entry: bytearray, spans: list[_CommandSpan], chain: bytes, *, in_bodies: bool) -> bool:
     """Flip the bit in a command's header, or in a body that is no batch, that makes the chain hash match."""
     *_, expected = HEADER.unpack_from(entry)
     view = memoryview(entry)
@@ -175,11 +163,7 @@ def _correct_commands(
         for part, body in searches:
             cost_bytes = len(digested) + part.stop - part.start
             positions = range(part.start, part.stop)
-            if correct_bit(
-                entry, positions, partial(is_valid, number, body), cost_bytes=cost_bytes
-            ):
+            if correct_bit(entry, positions, partial(is_valid, number, body), cost_bytes=cost_bytes):
                 return True
-        is_valid(
-            number, known_body
-        )  # It restores the command's digest, which the last try has changed.
+        is_valid(number, known_body)  # It restores the command's digest, which the last try has changed.
     return False

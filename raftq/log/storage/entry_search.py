@@ -12,15 +12,7 @@ from typing import Final
 
 from raftq.base.ids import Index, Term
 from raftq.errors import Corrupted
-from raftq.log.raft.entry import (
-    ENTRY_HEADER_BYTES,
-    GENESIS,
-    MEMBERSHIP,
-    Entry,
-    is_whole,
-    parse,
-    verify,
-)
+from raftq.log.raft.entry import ENTRY_HEADER_BYTES, GENESIS, MEMBERSHIP, Entry, is_whole, parse, verify
 from raftq.log.storage import patch as patches
 from raftq.log.storage.entry_copies import EntryCopies, EntryCopy, RowsByIndex
 from raftq.log.storage.entry_flips import correct_entry, delimited, follows
@@ -188,9 +180,7 @@ class EntrySearch:
                 continue
             if has_skipped:
                 # The search may have stopped inside a message that holds a log, which would be an older one.
-                is_own = (is_own and is_intact) or (
-                    entry.index > own_index + 1 and entry.log_time >= own_time
-                )
+                is_own = (is_own and is_intact) or (entry.index > own_index + 1 and entry.log_time >= own_time)
                 has_skipped = False
             if is_own and is_intact:
                 own_index, own_time = entry.index, entry.log_time

@@ -71,9 +71,7 @@ class _FileWithMessages(NamedTuple):
 class AgedFiles:
     """Tracks how old the messages in one log's segments and patches can be."""
 
-    def __init__(
-        self, disk: Disk, directory: str, contents: LogContents, files: LogFiles, *, active: int
-    ) -> None:
+    def __init__(self, disk: Disk, directory: str, contents: LogContents, files: LogFiles, *, active: int) -> None:
         """`active` is the sequence of the segment with which the log was opened."""
         self._disk = disk
         self._directory = directory
@@ -105,10 +103,7 @@ class AgedFiles:
         self._last_cutoff = cutoff
         shortest_in = {
             file.name: min(
-                (
-                    retentions.of_partition(QueueId(queue), Partition(partition))
-                    for queue, partition in file.partitions
-                ),
+                (retentions.of_partition(QueueId(queue), Partition(partition)) for queue, partition in file.partitions),
                 default=retentions.shortest,
             )
             for file in files

@@ -29,9 +29,7 @@ class LogLookup:
     Queued writes count as newer than any argument. The result is None where entries are lost.
     """
 
-    def __init__(
-        self, contents: LogContents, files: LogFiles, times: PublishTimes, below: KeptLookup
-    ) -> None:
+    def __init__(self, contents: LogContents, files: LogFiles, times: PublishTimes, below: KeptLookup) -> None:
         self._below = below
         self._contents = contents
         self._files = files
@@ -67,9 +65,7 @@ class LogLookup:
         except Corrupted:
             return None
 
-    def first_offset_since(
-        self, queue: QueueId, partition: Partition, timestamp: Micros
-    ) -> TimePosition | None:
+    def first_offset_since(self, queue: QueueId, partition: Partition, timestamp: Micros) -> TimePosition | None:
         """Look up a time in a partition. Batches copied from another group count with their original times."""
         index = self.first_index_since(timestamp)
         if index is None:
@@ -102,9 +98,7 @@ class LogLookup:
         _, after = self._contents.batches.around(queue, partition, offset)
         return None if after is None else self._index_at(after)
 
-    def first_offset_after(
-        self, queue: QueueId, partition: Partition, index: Index
-    ) -> Offset | None:
+    def first_offset_after(self, queue: QueueId, partition: Partition, index: Index) -> Offset | None:
         """The first offset in the entries after `index`; None if they hold no batch."""
         batches = self._contents.batches
         return batches.first_after(queue, partition, index, self._index_at)
@@ -119,9 +113,7 @@ class LogLookup:
         in_log = self._contents.batches.bytes_among(queue, partition, covered)
         return in_log + self._below.bytes_among(queue, partition, covered)
 
-    def gaps(
-        self, queue: QueueId, partition: Partition, start: int, stop: int
-    ) -> list[tuple[int, int]]:
+    def gaps(self, queue: QueueId, partition: Partition, start: int, stop: int) -> list[tuple[int, int]]:
         """The ranges in [start, stop) of which neither the log nor a kept file has a written batch."""
         key = self._below.key(queue, partition)
         return [

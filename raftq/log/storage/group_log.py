@@ -57,15 +57,7 @@ def _raise_failure(error: OSError) -> None:
 class GroupLog(LogWriter):
     """One replica's log on disk, with its snapshots, compaction and repair state."""
 
-    def __init__(
-        self,
-        disk: Disk,
-        clock: Clock,
-        directory: str,
-        recovered: RecoveredLog,
-        *,
-        sizes: Sizes,
-    ) -> None:
+    def __init__(self, disk: Disk, clock: Clock, directory: str, recovered: RecoveredLog, *, sizes: Sizes) -> None:
         files = LogFiles(disk, directory, recovered.contents, recovered.snapshots)
         files.current(recovered.appender)
         super().__init__(disk, clock, directory, recovered, files, sizes=sizes)
@@ -105,18 +97,10 @@ class GroupLog(LogWriter):
         self._times = PublishTimes(recovered.contents, self._files)
         contents, damage = recovered.contents, self._damage
         self.kept = KeptStore(
-            disk,
-            directory,
-            contents=contents,
-            damage=damage,
-            marks=self,
-            listings=self.listings,
-            sizes=sizes,
+            disk, directory, contents=contents, damage=damage, marks=self, listings=self.listings, sizes=sizes
         )
         self.below = KeptLookup(self.kept, contents)
-        self.copier = KeptBatchCopier(
-            self.kept, contents=contents, files=files, patches=self._patches, damage=damage
-        )
+        self.copier = KeptBatchCopier(self.kept, contents=contents, files=files, patches=self._patches, damage=damage)
         self.extent = LogLookup(contents, files, self._times, self.below)
         """Converts between indexes, times and offsets."""
         self.aged = AgedFiles(disk, directory, contents, files, active=recovered.appender.sequence)
@@ -376,9 +360,7 @@ class GroupLog(LogWriter):
             raise LookupError(f"entry {start} is compacted; the log starts at {self.first_index}")
         before, snapshot = Index(start - 1), self.snapshot
         if before != snapshot.index and self._contents.entries.is_lost(before):
-            raise Corrupted(
-                f"entry {before} was lost to corruption, so the next one cannot be verified"
-            )
+            raise Corrupted(f"entry {before} was lost to corruption, so the next one cannot be verified")
         return self.held(start, stop, max_bytes)
 
     def held(self, start: Index, stop: Index, max_bytes: int) -> list[Entry]:
@@ -434,13 +416,8 @@ class GroupLog(LogWriter):
             return self._batches_in_log(queue, partition, start, stop, max_bytes, records_damage)
         queued = highest_arrival(list(self.pending.values()), queue, partition)
         key = max(self.below.key(queue, partition), PlacementKey(queue, partition, queued))
-        found, is_cut = self.below.batches(
-            key, start, stop, max_bytes, records_damage=records_damage
-        )
-        if (
-            not is_cut
-            and (end := found[-1].base_offset + found[-1].count if found else start) < stop
-        ):
+        found, is_cut = self.below.batches(key, start, stop, max_bytes, records_damage=records_damage)
+        if not is_cut and (end := found[-1].base_offset + found[-1].count if found else start) < stop:
             budget = max_bytes - sum([len(each.data) for each in found])
             rest = self._batches_in_log(queue, partition, Offset(end), stop, budget, records_damage)
             is_cut = bool(rest)
@@ -455,9 +432,7 @@ class GroupLog(LogWriter):
         self.below.check_gaps(key, gaps, records_damage=records_damage)
         return found
 
-    def verified_batches(
-        self, key: PlacementKey, start: int, stop: int, max_bytes: int
-    ) -> list[StoredBatch]:
+    def verified_batches(self, key: PlacementKey, start: int, stop: int, max_bytes: int) -> list[StoredBatch]:
         """Return the first batches in [start, stop) for a peer's repair, skipping lost ones.
 
         Unlike `batches`, it verifies their timestamps too.
@@ -466,27 +441,17 @@ class GroupLog(LogWriter):
             return []
         found, _ = self.below.batches(key, start, stop, max_bytes)
         find = self._contents.batches.find
-        while not found and (
-            runs := find(key.queue, key.partition, Offset(start), Offset(stop), max_bytes)
-        ):
+        while not found and (runs := find(key.queue, key.partition, Offset(start), Offset(stop), max_bytes)):
             live = {key: LiveOffsets([(start, stop)])}
             for index in self._entries_of(runs):
                 with suppress(Corrupted):
                     if not self._contents.entries.is_lost(Index(index - 1)):
-                        found += live_batches(self.held(index, Index(index + 1), 0), live).get(
-                            key, []
-                        )
+                        found += live_batches(self.held(index, Index(index + 1), 0), live).get(key, [])
             start = runs[-1].bases[-1] + runs[-1].counts[-1]
         return found
 
     def _batches_in_log(
-        self,
-        queue: QueueId,
-        partition: Partition,
-        start: Offset,
-        stop: Offset,
-        max_bytes: int,
-        records_damage: bool,
+        self, queue: QueueId, partition: Partition, start: Offset, stop: Offset, max_bytes: int, records_damage: bool
     ) -> list[StoredBatch]:
         contents = self._contents
         runs = contents.batches.find(queue, partition, start, stop, max_bytes)
@@ -521,9 +486,7 @@ class GroupLog(LogWriter):
             if found and contents.batches.first_from(queue, partition, Offset(after)):
                 return found  # The next batch is a written one, which was left out.
             for batch in batches_in(waiting, queue, partition, Offset(after), stop, arrival):
-                if (found and size + len(batch.data) > max_bytes) or (
-                    has_holes and batch.base_offset > after
-                ):
+                if (found and size + len(batch.data) > max_bytes) or (has_holes and batch.base_offset > after):
                     break
                 size += len(batch.data)
                 after = batch.base_offset + batch.count

@@ -144,8 +144,6 @@ def load(disk: Disk, directory: str) -> Horizon | None:
     return None if payload is None else decode(payload)
 
 
-def save(
-    disk: Disk, directory: str, horizon: Horizon, done: Callable[[OSError | None], None]
-) -> None:
+def save(disk: Disk, directory: str, horizon: Horizon, done: Callable[[OSError | None], None]) -> None:
     """Write the horizon in the background. It is durable when `done` is called without an error."""
     small_file.save_later(disk, f"{directory}/{HORIZON}", encode(horizon), done)

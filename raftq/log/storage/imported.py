@@ -126,9 +126,7 @@ class PublishTimes:
             self._note_local(stamp)
         return published_at(stamp, stamps.log_time)
 
-    def first_since(
-        self, queue: QueueId, partition: Partition, start: Offset, timestamp: Micros
-    ) -> Offset | None:
+    def first_since(self, queue: QueueId, partition: Partition, start: Offset, timestamp: Micros) -> Offset | None:
         """The first batch from `start` on that was published at or after `timestamp`, or None.
 
         Raises: Corrupted.

@@ -71,11 +71,7 @@ class PatchRun(NamedTuple):
         """The part in [first, last]."""
         part = slice(max(first - self.first_index, 0), max(last + 1 - self.first_index, 0))
         return PatchRun(
-            max(first, self.first_index),
-            self.file,
-            self.terms[part],
-            self.positions[part],
-            self.lengths[part],
+            max(first, self.first_index), self.file, self.terms[part], self.positions[part], self.lengths[part]
         )
 
 
@@ -202,11 +198,7 @@ class EntryIndex:
         self._terms = [(base, term), *_from(self._terms, Index(base + 1), self.last_index)]
         self._carve_patches(Index(self._base + 1), base)
         self._base = base
-        self.holes = [
-            Hole(max(hole.first, Index(base + 1)), hole.last)
-            for hole in self.holes
-            if hole.last > base
-        ]
+        self.holes = [Hole(max(hole.first, Index(base + 1)), hole.last) for hole in self.holes if hole.last > base]
 
     def indexes_of(self, segment: int) -> tuple[Index, Index] | None:
         """The first and last index that were written to a segment, even if since lost or rewritten."""
@@ -366,9 +358,7 @@ class EntryIndex:
             return
         keep = self._row(start - 1) + 1
         self._skips = [
-            skip._replace(last=min(skip.last, Index(start - 1)))
-            for skip in self._skips
-            if skip.first < start
+            skip._replace(last=min(skip.last, Index(start - 1))) for skip in self._skips if skip.first < start
         ]
         del self._positions[keep:]
         del self._lengths[keep:]
@@ -377,11 +367,7 @@ class EntryIndex:
         while self._terms[-1][0] >= start:
             self._terms.pop()
         self._carve_patches(start, self.last_index)
-        self.holes = [
-            Hole(hole.first, min(hole.last, Index(start - 1)))
-            for hole in self.holes
-            if hole.first < start
-        ]
+        self.holes = [Hole(hole.first, min(hole.last, Index(start - 1))) for hole in self.holes if hole.first < start]
         self.last_index = Index(start - 1)
 
     def term(self, index: Index) -> Term | None:
@@ -547,9 +533,7 @@ def _containing(
         yield entry
 
 
-def _from(
-    runs: list[tuple[Index, _Value]], first: Index, last: Index
-) -> list[tuple[Index, _Value]]:
+def _from(runs: list[tuple[Index, _Value]], first: Index, last: Index) -> list[tuple[Index, _Value]]:
     """Trim `runs`, which must end at `last`, to start at `first`."""
     if first > last:
         return []

@@ -237,9 +237,7 @@ def seal(disk: Disk, directory: str, sequence: int) -> None:
         disk.open(f"{directory}/{index_name(sequence)}", create=True).close()
 
 
-def load(
-    data: bytes, segment: Readable, *, sequence: int, incarnation: int, stop: int
-) -> SealedIndex | None:
+def load(data: bytes, segment: Readable, *, sequence: int, incarnation: int, stop: int) -> SealedIndex | None:
     """The decoded index, if it is valid and matches `segment` up to `stop`; else None."""
     try:
         sealed = decode(data, sequence=sequence, incarnation=incarnation)

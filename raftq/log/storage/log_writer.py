@@ -50,13 +50,7 @@ from raftq.log.storage.replay import ResetPlace
 from raftq.log.storage.segment import SEGMENT_HEADER_BYTES, segment_name
 from raftq.log.storage.sizes import Sizes
 from raftq.log.storage.spare import PreparedSegment, SpareSegment
-from raftq.log.storage.unit import (
-    MARK,
-    SHUTDOWN,
-    UNIT_HEADER_BYTES,
-    encode_reset,
-    encode_truncate,
-)
+from raftq.log.storage.unit import MARK, SHUTDOWN, UNIT_HEADER_BYTES, encode_reset, encode_truncate
 
 SPACE_CHECK_MICROS = 100_000
 """The interval between checks of free space, each one cheap system call."""
@@ -87,14 +81,7 @@ class LogWriter:
     on_failure: Callable[[OSError], None]
 
     def __init__(
-        self,
-        disk: Disk,
-        clock: Clock,
-        directory: str,
-        recovered: RecoveredLog,
-        files: LogFiles,
-        *,
-        sizes: Sizes,
+        self, disk: Disk, clock: Clock, directory: str, recovered: RecoveredLog, files: LogFiles, *, sizes: Sizes
     ) -> None:
         appender = recovered.appender
         self.newest: AppendedState = appender.state
@@ -136,9 +123,7 @@ class LogWriter:
         self._files = files
         self._voided = recovered.voided
         """The tail truncations and resets in the newest segment."""
-        self._spare = SpareSegment(
-            disk, directory, last_sequence=appender.sequence, settled=self._spare_settled
-        )
+        self._spare = SpareSegment(disk, directory, last_sequence=appender.sequence, settled=self._spare_settled)
         self._commit = recovered.commit
         """The commit index, and the log's running hash (chain) there."""
         self.synced_commit_index: Index = recovered.commit[0]
@@ -232,14 +217,10 @@ class LogWriter:
         return encode_truncate(start)
 
     def _may_write(self, queued: _QueuedWrite) -> bool:
-        if self._syncing is not None and (
-            self._clock.monotonic() - self._sync_started >= STALLED_SYNC_MICROS
-        ):
+        if self._syncing is not None and (self._clock.monotonic() - self._sync_started >= STALLED_SYNC_MICROS):
             return False
         must_roll = self._wants_roll or not self._appender.fits(queued.size)
-        if (must_roll and not self._roll(discards=queued.control > 0)) or not self._allocate(
-            queued.size
-        ):
+        if (must_roll and not self._roll(discards=queued.control > 0)) or not self._allocate(queued.size):
             return False
         self.shortage = None
         return True
@@ -459,9 +440,7 @@ class LogWriter:
         """The finished segment's index, so that recovery need not scan it; empty if it can have none."""
         appender, contents = self._appender, self._contents
         if 0 in contents.entries.run_of(appender.sequence).lengths:
-            return (
-                b""  # Recovery finds holes by scanning the segment; an index file would hide them.
-            )
+            return b""  # Recovery finds holes by scanning the segment; an index file would hide them.
         return index_file.encode(
             sequence=appender.sequence,
             incarnation=appender.incarnation,
@@ -547,9 +526,7 @@ class LogWriter:
         if self._has_keeping_reset and not self.is_full and not self._roll(discards=False):
             self.deadline = Micros(monotonic + IDLE_MARK_MICROS)  # The next segment is not ready.
         if self._wants_mark and not self.has_failed and self._allocate(0):
-            self._append(
-                [], 0, flags=MARK, records=0, state=self._appender.state, commit=self._commit
-            )
+            self._append([], 0, flags=MARK, records=0, state=self._appender.state, commit=self._commit)
             self._sync()
 
     def _resume(self) -> None:
@@ -606,12 +583,5 @@ class LogWriter:
         if appender.number > self._synced_number:
             appender.file.sync_now()
             self._synced_number = appender.number
-        self._append(
-            [],
-            0,
-            flags=MARK | SHUTDOWN,
-            records=0,
-            state=appender.state,
-            commit=self._commit,
-        )
+        self._append([], 0, flags=MARK | SHUTDOWN, records=0, state=appender.state, commit=self._commit)
         appender.file.sync_now()

@@ -54,10 +54,7 @@ class PlainFile:
         return self
 
     def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
 
@@ -87,7 +84,6 @@ def find_replicas(paths: Sequence[Path]) -> list[Path]:
                 found[each] = None
     if not found:
         raise InvalidArgument(
-            f"{', '.join(map(str, paths))}: no replica (group-N) is there; "
-            "name a node's data directory"
+            f"{', '.join(map(str, paths))}: no replica (group-N) is there; name a node's data directory"
         )
     return list(found)

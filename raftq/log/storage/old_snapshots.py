@@ -27,9 +27,7 @@ class OldSnapshots:
         self.useful_from = Index(0)
         """The log after any older snapshot is incomplete."""
 
-    def superfluous(
-        self, old: Sequence[SnapshotMeta], newest: Sequence[SnapshotMeta]
-    ) -> list[SnapshotMeta]:
+    def superfluous(self, old: Sequence[SnapshotMeta], newest: Sequence[SnapshotMeta]) -> list[SnapshotMeta]:
         """Which of the `old` snapshots to remove. `newest` follow them; both are ascending.
 
         The snapshot whose neighbors are closest is removed first. Both time and entries count, so

@@ -80,9 +80,7 @@ def index_patch(patch: Patch, first: Index) -> IndexedPatch:
 def encode(indexed: IndexedPatch, patch_header: bytes, incarnation: int) -> bytes:
     """Encode the index of a whole patch."""
     run = indexed.entries
-    head = _HEAD.pack(
-        _MAGIC, FORMAT_VERSION, patch_header, indexed.not_whole_through, len(indexed.batches)
-    )
+    head = _HEAD.pack(_MAGIC, FORMAT_VERSION, patch_header, indexed.not_whole_through, len(indexed.batches))
     columns = [column.tobytes() for column in (run.terms, run.positions, run.lengths)]
     data = b"".join([head, *columns, *encode_batches(indexed.batches)])
     return data + CHECKSUM.pack(xxh3_64_intdigest(data, seed(incarnation, run.first_index)))

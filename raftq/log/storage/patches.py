@@ -185,9 +185,7 @@ class PatchStore:
         first, previous = patch.first, patch.previous_chain
         if first <= base.index < patch.last:
             first, previous = Index(base.index + 1), patch.entries[base.index - first].chain
-        return self.joins_after(patch.last, patch.entries[-1].chain) and self.joins_before(
-            first, previous
-        )
+        return self.joins_after(patch.last, patch.entries[-1].chain) and self.joins_before(first, previous)
 
     def joins_after(self, last: Index, chain: bytes) -> bool:
         """Whether the log after `last` follows from this chain value."""

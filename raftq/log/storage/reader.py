@@ -34,20 +34,9 @@ from raftq.log.storage.patch import range_of
 from raftq.log.storage.patch import read as read_patch
 from raftq.log.storage.replay import LogContents
 from raftq.log.storage.scan_join import EntrySpan, RunReplay, RunWalk
-from raftq.log.storage.segment import (
-    Readable,
-    UnitScanner,
-    is_segment,
-    is_spare,
-    sequence_of,
-)
+from raftq.log.storage.segment import Readable, UnitScanner, is_segment, is_spare, sequence_of
 from raftq.log.storage.snapshots import body_slices, index_of, read_header
-from raftq.log.storage.summaries import (
-    PatchSummary,
-    SegmentSummary,
-    summarize_patch,
-    summarize_segment,
-)
+from raftq.log.storage.summaries import PatchSummary, SegmentSummary, summarize_patch, summarize_segment
 from raftq.log.storage.unit import TRUNCATE, UNIT_HEADER_BYTES, UnitHeader, records, seed_of
 from raftq.log.storage.walk import Condition, LiveSegment, SegmentLayout, lay_out
 
@@ -227,9 +216,7 @@ def _horizon(names: Sequence[str], open_file: OpenFile, problems: list[str]) -> 
         return None
 
 
-def _scan_segment(
-    name: str, segment: LiveSegment, incarnation: int, open_file: OpenFile
-) -> SegmentSummary:
+def _scan_segment(name: str, segment: LiveSegment, incarnation: int, open_file: OpenFile) -> SegmentSummary:
     try:
         seed = seed_of(incarnation, segment.sequence)
         return summarize_segment(open_file(name), seed, segment.stop)
@@ -249,9 +236,7 @@ def _scan_patch(name: str, incarnation: int, open_file: OpenFile) -> PatchSummar
     return summarize_patch(patch, patch.first, patch.last)
 
 
-def _scan_snapshot(
-    name: str, index: Index, incarnation: int, open_file: OpenFile
-) -> StoredSnapshot:
+def _scan_snapshot(name: str, index: Index, incarnation: int, open_file: OpenFile) -> StoredSnapshot:
     try:
         file = open_file(name)
         meta, position = read_header(file, incarnation)
@@ -331,9 +316,7 @@ class _UsedPatch(NamedTuple):
 class _PatchedLog:
     """The entries of the segments, and of the patches that fill their holes."""
 
-    def __init__(
-        self, replay: RunReplay, newest: UnitHeader | None, incarnation: int, open_file: OpenFile
-    ) -> None:
+    def __init__(self, replay: RunReplay, newest: UnitHeader | None, incarnation: int, open_file: OpenFile) -> None:
         self._replay, self._newest, self._base = replay, newest, replay.contents.base
         self._incarnation, self._open_file = incarnation, open_file
         self._used: list[_UsedPatch] = []

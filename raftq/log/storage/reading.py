@@ -24,17 +24,7 @@ from raftq.base.env import Disk, File
 from raftq.base.ids import Index, Micros, Offset, Partition, QueueId
 from raftq.base.limits import KIB
 from raftq.errors import Corrupted, RaftqError
-from raftq.log.raft.entry import (
-    COMMANDS,
-    ENTRY_HEADER_BYTES,
-    HEADER,
-    Buffer,
-    Entry,
-    commands,
-    is_whole,
-    parse,
-    verify,
-)
+from raftq.log.raft.entry import COMMANDS, ENTRY_HEADER_BYTES, HEADER, Buffer, Entry, commands, is_whole, parse, verify
 from raftq.log.storage.append import Appender
 from raftq.log.storage.batch_index import FoundRun
 from raftq.log.storage.index import PATCH, FileLocation
@@ -126,9 +116,7 @@ def _read_stops(positions: Sequence[int], lengths: Sequence[int]) -> Iterator[in
 class LogFiles:
     """The files of a log, opened when they are read."""
 
-    def __init__(
-        self, disk: Disk, directory: str, contents: LogContents, snapshots: SnapshotStore
-    ) -> None:
+    def __init__(self, disk: Disk, directory: str, contents: LogContents, snapshots: SnapshotStore) -> None:
         self._disk = disk
         self._snapshots = snapshots
         self._directory = directory
@@ -359,9 +347,7 @@ class LogFiles:
     def _last_unreadable(self, first: Index, stop: Index) -> Index:
         """The end of the run of unreadable entries from `first` on, below `stop`."""
         last = first
-        while last + 1 < min(stop, first + UNREADABLE_RUN_MAX) and self.is_unreadable(
-            Index(last + 1)
-        ):
+        while last + 1 < min(stop, first + UNREADABLE_RUN_MAX) and self.is_unreadable(Index(last + 1)):
             last = Index(last + 1)
         return last
 
@@ -426,12 +412,7 @@ def check_batch(data: Buffer, base_offset: Offset, count: int) -> None:
 
 
 def batches_in(
-    entries: Sequence[Entry],
-    queue: QueueId,
-    partition: Partition,
-    start: Offset,
-    stop: Offset,
-    arrival: int = 0,
+    entries: Sequence[Entry], queue: QueueId, partition: Partition, start: Offset, stop: Offset, arrival: int = 0
 ) -> Iterator[StoredBatch]:
     """Yield a partition's batches that overlap [start, stop), from entries in memory.
 

@@ -296,11 +296,7 @@ class LogRecovery:
         except OSError:
             return None
         sealed = index_file.load(
-            data,
-            segment.readable,
-            sequence=segment.sequence,
-            incarnation=self._incarnation,
-            stop=segment.stop,
+            data, segment.readable, sequence=segment.sequence, incarnation=self._incarnation, stop=segment.stop
         )
         return sealed if sealed is not None and self._lists_all(segment, sealed) else None
 
@@ -411,10 +407,7 @@ class LogRecovery:
 
         If not, it is corrupted, and its chain is no reason to drop the acknowledged log after it.
         """
-        previous, file, location = (
-            self._chain(appender, Index(index - 1)),
-            *self._locate(appender, index),
-        )
+        previous, file, location = (self._chain(appender, Index(index - 1)), *self._locate(appender, index))
         if previous is None or file is None or location is None:
             return False
         try:
@@ -441,9 +434,7 @@ class LogRecovery:
         file, location = self._locate(appender, index)
         return None if file is None or location is None else read_chain(file, location)
 
-    def _locate(
-        self, appender: Appender, index: Index
-    ) -> tuple[Readable | None, FileLocation | None]:
+    def _locate(self, appender: Appender, index: Index) -> tuple[Readable | None, FileLocation | None]:
         """An entry's file and location; (None, None) if it is lost."""
         location = self._replay.contents.entries.location(index)
         if location is None:
@@ -474,9 +465,7 @@ def read_chain(file: Readable, location: FileLocation) -> bytes | None:
     return bytes(HEADER.unpack(data)[10]) if len(data) == ENTRY_HEADER_BYTES else None
 
 
-def _append_reset(
-    appender: Appender, meta: SnapshotMeta, state: AppendedState, *, synced_through: int
-) -> None:
+def _append_reset(appender: Appender, meta: SnapshotMeta, state: AppendedState, *, synced_through: int) -> None:
     """Append a reset record, which starts a new log or restarts one after a snapshot."""
     record = encode_reset(meta)
     after = state._replace(last_index=meta.index, last_term=meta.term, last_chain=meta.chain)
@@ -492,13 +481,7 @@ def _append_reset(
     )
 
 
-def _new_segment(
-    disk: Disk,
-    directory: str,
-    appender: Appender,
-    segment_bytes: int,
-    write: Callable[[], None],
-) -> None:
+def _new_segment(disk: Disk, directory: str, appender: Appender, segment_bytes: int, write: Callable[[], None]) -> None:
     """Create a segment that gets its final name only once the output of `write` is durable."""
     # Temporary and spare files count, so that no sequence is reused for different bytes.
     names = disk.names(directory)

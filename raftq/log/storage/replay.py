@@ -166,11 +166,7 @@ class LogContents:
         """Give up an unconfirmed entry that the hash chain contradicts, and those that were built on it."""
         for reset in self.keeping_resets:
             if start in reset.unconfirmed:
-                reset.unconfirmed = {
-                    index: location
-                    for index, location in reset.unconfirmed.items()
-                    if index < start
-                }
+                reset.unconfirmed = {index: location for index, location in reset.unconfirmed.items() if index < start}
 
     def begin_before(self, base: SnapshotMeta) -> None:
         """Extend the log back to `base`. The added entries are a hole until they are fetched."""
@@ -188,9 +184,7 @@ class LogContents:
         self.starts_at_reset = False
         self.gone.intersection_update(segment for _, segment in self.entries.runs())
         self.keeping_resets = [each for each in self.keeping_resets if each.index > base.index]
-        self.known_chains = {
-            index: chain for index, chain in self.known_chains.items() if index > base.index
-        }
+        self.known_chains = {index: chain for index, chain in self.known_chains.items() if index > base.index}
 
     def pack(self, segment: int, first: Index, last: Index) -> None:
         """Record that a segment's entries [first, last] are now read from patches."""
@@ -205,9 +199,7 @@ class LogContents:
         start = max(start, Index(self.base.index + 1))
         self.batches.truncate(self.entries.byte_ranges(start, self.entries.last_index))
         self.entries.truncate(start)
-        self.known_chains = {
-            index: chain for index, chain in self.known_chains.items() if index < start
-        }
+        self.known_chains = {index: chain for index, chain in self.known_chains.items() if index < start}
 
     def lose(self, first: Index, last: Index) -> None:
         """Turn the corrupted entries [first, last] into a hole."""
@@ -240,10 +232,7 @@ class LogContents:
         index_at = self.entries.index_at
         low = index_at(before.segment, before.position) if before is not None else None
         high = index_at(following.segment, following.position) if following is not None else None
-        return any(
-            (low is None or hole.last > low) and (high is None or hole.first < high)
-            for hole in holes
-        )
+        return any((low is None or hole.last > low) and (high is None or hole.first < high) for hole in holes)
 
     def add_sealed(self, segment: int, sealed: SealedIndex) -> bool:
         """Add a whole segment from its index file; False if it does not follow the log."""
@@ -288,9 +277,7 @@ class UnitReplay:
         """Apply a whole sealed segment. Its index must be verified and link to the log so far."""
         truncate_from = sealed.voided.truncate_from
         if truncate_from and truncate_from <= self.commit_index:
-            self.problems.append(
-                f"segment {segment} truncates from {truncate_from}, committed before"
-            )
+            self.problems.append(f"segment {segment} truncates from {truncate_from}, committed before")
         elif not self.contents.add_sealed(segment, sealed):
             self.problems.append(f"segment {segment} does not follow entry {self._last_index}")
             self._after_gap = True
@@ -357,12 +344,8 @@ class UnitReplay:
 
     def _truncate(self, start: Index, number: int) -> None:
         contents = self.contents
-        if start <= (contents.base.index if contents.horizon is None else 0) or (
-            start <= self.commit_index
-        ):
-            self.problems.append(
-                f"unit {number} truncates from {start}, but {self.commit_index} is committed"
-            )
+        if start <= (contents.base.index if contents.horizon is None else 0) or (start <= self.commit_index):
+            self.problems.append(f"unit {number} truncates from {start}, but {self.commit_index} is committed")
             return
         self.voided.note_truncate(start)
         if start <= contents.entries.last_index:
@@ -382,9 +365,7 @@ class UnitReplay:
             return
         if index != entries.last_index + 1:
             if not self._after_gap:
-                self.problems.append(
-                    f"unit {header.number} holds entry {index}, expected {entries.last_index + 1}"
-                )
+                self.problems.append(f"unit {header.number} holds entry {index}, expected {entries.last_index + 1}")
             if index <= entries.last_index:
                 self.contents.truncate(max(index, entries.first_index))
             entries.skip_to(Index(index - 1), segment, header.position)

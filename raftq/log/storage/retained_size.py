@@ -26,15 +26,7 @@ from functools import partial
 from itertools import pairwise
 from typing import Final, NamedTuple, Protocol, runtime_checkable
 
-from raftq.base.batch import (
-    BatchRemainder,
-    Header,
-    blobs_start,
-    largest_single,
-    read_header,
-    unpacked,
-    unpacked_bytes,
-)
+from raftq.base.batch import BatchRemainder, Header, blobs_start, largest_single, read_header, unpacked, unpacked_bytes
 from raftq.base.ids import Offset, Partition, QueueId
 from raftq.base.limits import KIB
 from raftq.errors import ProtocolError
@@ -185,9 +177,7 @@ class RetainedSize:
     def _floor_without_gaps(self, limit: int) -> Generator[int, None, Offset]:
         """Measure only the oldest batch, which a trim may have cut. The others count as they are stored."""
         retained = self.retained
-        begin_of_newest = partial(
-            self._log.extent.begin_of_newest, retained.queue, retained.partition
-        )
+        begin_of_newest = partial(self._log.extent.begin_of_newest, retained.queue, retained.partition)
         for item in self._read(retained.span.start, retained.span.stop):
             if isinstance(item, int):
                 yield item
@@ -283,9 +273,7 @@ class RetainedSize:
             if not ranges:
                 continue
             header = read_header(stored.data)
-            may_be_single = (
-                stored.count == 1 and not header.codec and base < self.retained.unsplit_from
-            )
+            may_be_single = stored.count == 1 and not header.codec and base < self.retained.unsplit_from
             part = _StoredPart(stored, header, ranges, may_be_single)
             if run and not _continues(run[-1], part, run_bytes):
                 yield from self._measure_run(run, stop)
@@ -300,9 +288,7 @@ class RetainedSize:
         """The batches that overlap [start, stop), without most of those that are wholly removed."""
         retained = self.retained
         while (start := retained.first_from(start)) < stop:
-            batches = self._log.batches(
-                retained.queue, retained.partition, Offset(start), Offset(stop), _READ_BYTES
-            )
+            batches = self._log.batches(retained.queue, retained.partition, Offset(start), Offset(stop), _READ_BYTES)
             if not batches:
                 return
             yield from batches

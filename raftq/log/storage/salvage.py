@@ -111,9 +111,7 @@ class SalvagedLog:
         self.term = max(stored.term, search.term, self.last.term)
         self._last_committed = last_committed = max(search.committed)
         self.commit_index = min(last_committed, self.last.index)
-        self.known_index = max(
-            stored.last_index, last_committed, max(self.confirmed, default=Index(0))
-        )
+        self.known_index = max(stored.last_index, last_committed, max(self.confirmed, default=Index(0)))
         """The last entry that the replica is known to have had."""
 
     def open_file(self, name: str) -> OfflineFile:
@@ -156,9 +154,7 @@ class SalvagedLog:
     def continue_after(self, entry: Entry, slices: Iterable[bytes]) -> None:
         """Make the state after a damaged entry the snapshot, so that the entry is needed only for its bodies."""
         earlier = [each for index, each in self.memberships() if index <= entry.index]
-        self.snapshot = SnapshotMeta(
-            entry.index, entry.term, entry.chain, entry.log_time, membership=earlier[-1]
-        )
+        self.snapshot = SnapshotMeta(entry.index, entry.term, entry.chain, entry.log_time, membership=earlier[-1])
         self._computed_slices = list(slices)
         self.base = self.snapshot
         self.last = self._last_replayable()
@@ -202,8 +198,7 @@ class SalvagedLog:
         """Whether an index file shows that a later segment existed, as in `recovery.py`."""
         sealed = max((sequence_of(name) or 0 for name in self.names if is_index(name)), default=0)
         has_successor = self._search.newest_segment > sealed or any(
-            name == spare_name(sealed + 1) or (is_segment(name) and name > segment_name(sealed))
-            for name in self.names
+            name == spare_name(sealed + 1) or (is_segment(name) and name > segment_name(sealed)) for name in self.names
         )
         return sealed > 0 and not has_successor
 
@@ -268,18 +263,13 @@ class SalvagedLog:
             if copy is None or copy.chain != base.chain or copy.previous_chain is None:
                 break
             # Its term and time are unknown, and nothing needs them.
-            base = SnapshotMeta(
-                Index(base.index - 1), Term(0), copy.previous_chain, Micros(0), base.membership
-            )
+            base = SnapshotMeta(Index(base.index - 1), Term(0), copy.previous_chain, Micros(0), base.membership)
         is_stored_base = (base.index, base.chain) == (stored.base.index, stored.base.chain)
         return stored.base if is_stored_base and base.index < self.snapshot.index else base
 
 
 def _confirmed_among(
-    descending: Iterable[list[EntryCopy]],
-    *,
-    chain_at: Callable[[Index], bytes | None],
-    term_ends: dict[Term, Index],
+    descending: Iterable[list[EntryCopy]], *, chain_at: Callable[[Index], bytes | None], term_ends: dict[Term, Index]
 ) -> Iterator[tuple[Index, int]]:
     """Yield each index with the number of its best confirmed copy. `term_ends` has each term's last confirmed index."""
     following: EntryCopy | None = None
@@ -291,9 +281,7 @@ def _confirmed_among(
         if chain is not None:
             confirmed = [copy for copy in copies if copy.chain == chain]
         else:
-            confirmed = [
-                copy for copy in copies if copy.is_own and index <= term_ends.get(copy.term, 0)
-            ]
+            confirmed = [copy for copy in copies if copy.is_own and index <= term_ends.get(copy.term, 0)]
         following = max(confirmed, key=_quality, default=None)
         if following is not None:
             # A damaged entry's term counts if the fields on both sides of it are right: its index and its chain hash.

@@ -142,16 +142,7 @@ class RunReplay(UnitReplay):
             first = last.last_index - run.entries + 1
             if first == self.index.last_index + 1:
                 location = segment, start, start + UNIT_HEADER_BYTES, run.stop, last.end
-                self.index.add(
-                    EntrySpan(
-                        first,
-                        last.last_index,
-                        last.last_term,
-                        *location,
-                        last.last_chain,
-                        run.units,
-                    )
-                )
+                self.index.add(EntrySpan(first, last.last_index, last.last_term, *location, last.last_chain, run.units))
             elif self.contents.horizon is None or last.last_index > self.contents.base.index:
                 return False
             self._last_chain, self._after_gap = last.last_chain, False
@@ -177,8 +168,7 @@ class RunReplay(UnitReplay):
             (data, position + len(data))
             for header, body in self.read_again(span.segment, span.unit, span.stop)
             for kind, offset, data in records(memoryview(body))
-            if (position := header.position + UNIT_HEADER_BYTES + offset) >= span.position
-            and kind < TRUNCATE
+            if (position := header.position + UNIT_HEADER_BYTES + offset) >= span.position and kind < TRUNCATE
         )
         return next(islice(found, index - span.first, None), None)
 
@@ -199,9 +189,7 @@ class RunReplay(UnitReplay):
 class RunWalk(SegmentWalk):
     """A walk over summaries. It replays each linked unit at once, whether or not it was synced."""
 
-    def __init__(
-        self, layout: SegmentLayout, replay: RunReplay, summaries: Mapping[int, SegmentSummary]
-    ) -> None:
+    def __init__(self, layout: SegmentLayout, replay: RunReplay, summaries: Mapping[int, SegmentSummary]) -> None:
         super().__init__(layout, replay, boot=None)
         self._replay, self._summaries = replay, summaries
 

@@ -148,9 +148,7 @@ def encode_segment_header(fields: SegmentHeader) -> bytes:
     return checked + CHECKSUM.pack(xxh3_64_intdigest(checked, seed))
 
 
-def read_segment_header(
-    readable: Readable, *, sequence: int, incarnation: int | None
-) -> SegmentHeader | None:
+def read_segment_header(readable: Readable, *, sequence: int, incarnation: int | None) -> SegmentHeader | None:
     """The header, if it is valid and has this sequence and incarnation (None accepts any)."""
     try:
         data = readable.read(0, SEGMENT_HEADER_BYTES)
@@ -210,9 +208,7 @@ class UnitScanner:
                     return
                 continue
             body = self._take(self._position + UNIT_HEADER_BYTES, header.body_bytes)
-            valid = len(body) == header.body_bytes and (
-                body_checksum((body,), self._seed) == header.body_checksum
-            )
+            valid = len(body) == header.body_bytes and (body_checksum((body,), self._seed) == header.body_checksum)
             self.garbage = self.garbage or not valid
             yield FoundUnit(header, body if valid else None)
             self._position = header.end
@@ -220,9 +216,7 @@ class UnitScanner:
 
     def _header_here(self) -> UnitHeader | None:
         self._need(UNIT_HEADER_BYTES)
-        header = read_unit_header(
-            self._buffer, self._position - self._base, self._position, self._seed
-        )
+        header = read_unit_header(self._buffer, self._position - self._base, self._position, self._seed)
         return header if header is None or header.end <= self._limit else None
 
     def _need(self, length: int) -> None:

@@ -55,9 +55,7 @@ def decode(data: bytes, path: str) -> bytes:
         raise Corrupted(f"{path} begins with {magic!r} and version {version}")
     payload = data[overhead:]
     (checksum,) = _CHECKSUM.unpack_from(data, _HEADER.size)
-    if len(payload) != payload_bytes or (
-        xxh3_64_intdigest(data[: _HEADER.size] + payload) != checksum
-    ):
+    if len(payload) != payload_bytes or (xxh3_64_intdigest(data[: _HEADER.size] + payload) != checksum):
         raise Corrupted(f"{path} fails its checksum; restore it, or replace this replica")
     return payload
 
@@ -79,9 +77,7 @@ def save(disk: Disk, path: str, payload: bytes) -> None:
     disk.sync_directory(directory)
 
 
-def save_later(
-    disk: Disk, path: str, payload: bytes, done: Callable[[OSError | None], None]
-) -> None:
+def save_later(disk: Disk, path: str, payload: bytes, done: Callable[[OSError | None], None]) -> None:
     """Like `save`, but without blocking. Calls `done` once, with any error.
 
     Only one save of a path may be in flight.

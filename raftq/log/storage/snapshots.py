@@ -70,9 +70,7 @@ def index_of(name: str) -> Index | None:
 
 def encode_header(meta: SnapshotMeta, incarnation: int) -> bytes:
     members = encode(meta.membership)
-    head = _HEADER.pack(
-        _MAGIC, FORMAT_VERSION, meta.index, meta.term, meta.log_time, meta.chain, len(members), 0
-    )
+    head = _HEADER.pack(_MAGIC, FORMAT_VERSION, meta.index, meta.term, meta.log_time, meta.chain, len(members), 0)
     head += members
     return head + CHECKSUM.pack(xxh3_64_intdigest(head, seed_of(incarnation, meta.index)))
 
@@ -141,11 +139,7 @@ class SnapshotWriter:
     """
 
     def __init__(
-        self,
-        store: "SnapshotStore",
-        meta: SnapshotMeta,
-        done: Callable[[], None],
-        failed: Callable[[OSError], None],
+        self, store: "SnapshotStore", meta: SnapshotMeta, done: Callable[[], None], failed: Callable[[OSError], None]
     ) -> None:
         self.problem: str | None = None
         """Why the snapshot failed; None while it is in progress and after it succeeds."""

@@ -30,9 +30,7 @@ class PreparedSegment(NamedTuple):
 class SpareSegment:
     """At most one prepared segment of one group. `settled` is called when a preparation ends."""
 
-    def __init__(
-        self, disk: Disk, directory: str, *, last_sequence: int, settled: Callable[[], None]
-    ) -> None:
+    def __init__(self, disk: Disk, directory: str, *, last_sequence: int, settled: Callable[[], None]) -> None:
         self._disk = disk
         self._directory = directory
         self._settled = settled
@@ -63,9 +61,7 @@ class SpareSegment:
 
     def _prepared(self, error: OSError | None) -> None:
         if error is None and not self._closed:
-            self._disk.in_background(
-                lambda: self._disk.sync_directory(self._directory), self._named
-            )
+            self._disk.in_background(lambda: self._disk.sync_directory(self._directory), self._named)
         else:
             self._named(error)
 
@@ -81,9 +77,7 @@ class SpareSegment:
         if self._state is not _SpareState.READY:
             return None
         directory, sequence = self._directory, self._sequence
-        self._disk.rename(
-            f"{directory}/{spare_name(sequence)}", f"{directory}/{segment_name(sequence)}"
-        )
+        self._disk.rename(f"{directory}/{spare_name(sequence)}", f"{directory}/{segment_name(sequence)}")
         self._state = _SpareState.NONE
         return PreparedSegment(sequence, self._segment_bytes)
 

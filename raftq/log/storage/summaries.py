@@ -49,10 +49,7 @@ class UnitRun:
             or not (self.entries if entries else header.last_chain == last.last_chain)
             or header.synced_through < last.synced_through
             or header.commit_index < last.commit_index
-            or (
-                header.commit_index == last.commit_index
-                and header.commit_chain != last.commit_chain
-            )
+            or (header.commit_index == last.commit_index and header.commit_chain != last.commit_chain)
             or self.units >= RUN_UNITS
             or header.position - self.first.position >= RUN_BYTES
         ):

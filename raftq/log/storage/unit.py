@@ -136,10 +136,7 @@ def encode_truncate(from_index: Index) -> bytes:
 def encode_reset(meta: SnapshotMeta) -> bytes:
     members = encode(meta.membership)
     size = _RESET.size + len(members)
-    return (
-        _RESET.pack(size, _VERSION, RESET, 0, meta.index, meta.term, meta.log_time, meta.chain)
-        + members
-    )
+    return _RESET.pack(size, _VERSION, RESET, 0, meta.index, meta.term, meta.log_time, meta.chain) + members
 
 
 def decode_truncate(record: memoryview) -> Index:

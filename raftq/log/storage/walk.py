@@ -72,9 +72,7 @@ class SegmentLayout(NamedTuple):
     incarnation: int
 
 
-def lay_out(
-    files: Mapping[int, Readable], incarnation: int | None, packed: Sequence[Packed] = ()
-) -> SegmentLayout:
+def lay_out(files: Mapping[int, Readable], incarnation: int | None, packed: Sequence[Packed] = ()) -> SegmentLayout:
     """Link the segments, given by sequence. `incarnation` is the replica's random id; None reads it from them."""
     gone = {item.sequence: item for item in packed}
 
@@ -166,12 +164,7 @@ class SegmentWalk:
     """
 
     def __init__(
-        self,
-        layout: SegmentLayout,
-        log: WalkVisitor,
-        *,
-        boot: int | None,
-        indexes: IndexFiles | None = None,
+        self, layout: SegmentLayout, log: WalkVisitor, *, boot: int | None, indexes: IndexFiles | None = None
     ) -> None:
         self.layout = layout
         self.marked = 0
@@ -340,12 +333,7 @@ class SegmentWalk:
             return
         following = self._after_break
         at = next(
-            (
-                n
-                for n, unit in enumerate(following)
-                if unit.whole and unit.header.number > self._last_number
-            ),
-            None,
+            (n for n, unit in enumerate(following) if unit.whole and unit.header.number > self._last_number), None
         )
         if at is None:
             return
@@ -366,9 +354,7 @@ class SegmentWalk:
         if self._is_past_packed:
             self.amnesia.append("no synced unit follows the packed segments")
         if self.marked > self._last_number:
-            self.amnesia.append(
-                f"units {self._last_number + 1} to {self.marked} were synced and are gone"
-            )
+            self.amnesia.append(f"units {self._last_number + 1} to {self.marked} were synced and are gone")
             return
         if self._after_break is None:
             return

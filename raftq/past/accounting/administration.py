@@ -33,9 +33,7 @@ def _configure(step: Step, books: PartitionBooks, broker: Broker) -> None:
     books.is_sealed = command.sealed
     if not books.config.is_log:
         books.floor = 0
-    if not uses_sizes(
-        old
-    ):  # A snapshot may have only estimates of the backlog's sizes, and the limit counts those.
+    if not uses_sizes(old):  # A snapshot may have only estimates of the backlog's sizes, and the limit counts those.
         books.sizes.add(broker.sizes(books.key, 0, books.next_offset))
     if _retimes_backlog(old, books.config):
         # The new times count from each message's arrival, which a snapshot need not have. So the books
@@ -166,9 +164,7 @@ def _change_lease(step: Step, books: PartitionBooks, change: LeaseChange, broker
         return
     bounds = (change.offset, change.offset + 1)
     for _, _, hold in account.held.within(*bounds) if change.action >= 0 else ():
-        account.held.put(
-            *bounds, hold._replace(deadline=min(hold.deadline, step.now + change.action))
-        )
+        account.held.put(*bounds, hold._replace(deadline=min(hold.deadline, step.now + change.action)))
     # An old handle of a standard SQS queue may make its message visible.
     is_retry = books.config.is_sqs_standard and account.retries.within(*bounds)
     if is_retry and not broker.awaits_retry(books.key, account.name, change.offset):
@@ -179,17 +175,12 @@ _Rows = Callable[[Any], Iterable[tuple[int, Any]]]
 ON_ROWS: Final[dict[int, tuple[_Rows, Callable[[Step, PartitionBooks, Any, Broker], None]]]] = {
     layout.EXPIRE: (lambda command: ((row.queue, row) for row in command.bounds), _raise_floor),
     layout.DISCARD_LOST: (lambda command: ((row.queue, row) for row in command.ranges), _give_up),
-    layout.SETTLE_LEASES: (
-        lambda command: ((command.queue, row) for row in command.changes),
-        _change_lease,
-    ),
+    layout.SETTLE_LEASES: (lambda command: ((command.queue, row) for row in command.changes), _change_lease),
 }
 """For a command on many partitions: what gives its rows with their queue, and what enters one row."""
 
 
-def begin_waiting(
-    step: Step, books: PartitionBooks, account: Account, change: MessageChange, broker: Broker
-) -> None:
+def begin_waiting(step: Step, books: PartitionBooks, account: Account, change: MessageChange, broker: Broker) -> None:
     """Enter messages that are woken, or that a new subscription gets from the backlog."""
     if step.kind == layout.WAKE:
         command = step.command
@@ -197,13 +188,9 @@ def begin_waiting(
         for part in step.ranges().covered(change.start, change.stop):
             dues.take(*part)
         for part in step.ranges().missing(change.start, change.stop):
-            step.report(
-                RULES, books, account, *part, "were woken, but the command does not name them"
-            )
+            step.report(RULES, books, account, *part, "were woken, but the command does not name them")
         return
-    for start, stop in (
-        [] if account.unjoined is None else account.unjoined.take(change.start, change.stop)
-    ):
+    for start, stop in [] if account.unjoined is None else account.unjoined.take(change.start, change.stop):
         # The books have forgotten a message that only a log has kept.
         broker.add_facts(books, union(books.not_live(start, stop)))
         books.enqueue(account, start, stop)
@@ -213,11 +200,7 @@ def begin_waiting(
 def conclude(step: Step, books: PartitionBooks) -> None:
     """Enter what a command on one partition permits from the next command on."""
     command = step.command
-    if (
-        step.kind == layout.FORWARD
-        and not _is_refused(step)
-        and command.subscription in books.accounts
-    ):
+    if step.kind == layout.FORWARD and not _is_refused(step) and command.subscription in books.accounts:
         account = books.accounts[command.subscription]
         account.forwarding = union(command.ranges)
         account.shipment = command.shipment
@@ -227,18 +210,10 @@ def follow_sweeps(step: Step, books: PartitionBooks, account: Account, broker: B
     """End the permissions of finished sweeps, and check a finished join. Returns whether any work goes on."""
     if account.orders:
         running = broker.running(books.key, account.name)
-        account.orders = {
-            request: order for request, order in account.orders.items() if request in running
-        }
+        account.orders = {request: order for request, order in account.orders.items() if request in running}
     if account.unjoined is not None and not broker.is_joining(books.key, account.name):
         for part in _owed(step, books, account.unjoined, broker):
-            step.report(
-                BALANCE,
-                books,
-                account,
-                *part,
-                "are in the backlog, but the subscription did not get them",
-            )
+            step.report(BALANCE, books, account, *part, "are in the backlog, but the subscription did not get them")
         account.unjoined = None
     return bool(account.orders) or account.unjoined is not None
 

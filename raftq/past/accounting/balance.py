@@ -111,8 +111,7 @@ def html_table(balances: Sequence[Balance]) -> str:
 
     def table_row(tag: str, cells: Sequence[str]) -> str:
         elements = (
-            f'<{tag} class="{css_class}">{escape(cell)}</{tag}>'
-            for css_class, cell in zip(classes, cells, strict=True)
+            f'<{tag} class="{css_class}">{escape(cell)}</{tag}>' for css_class, cell in zip(classes, cells, strict=True)
         )
         return f"<tr>{''.join(elements)}</tr>"
 

@@ -27,14 +27,7 @@ from raftq.broker.queue.replies import Committed, Published, Settled
 from raftq.errors import RaftqError
 from raftq.log.machine import Meta
 from raftq.past.accounting import administration, deliveries, publishing, reasons
-from raftq.past.accounting.books import (
-    EXPIRED_ALREADY,
-    UNEXPLAINED,
-    Account,
-    Broker,
-    PartitionBooks,
-    PartitionKey,
-)
+from raftq.past.accounting.books import EXPIRED_ALREADY, UNEXPLAINED, Account, Broker, PartitionBooks, PartitionKey
 from raftq.past.accounting.reconcile import disagreements
 from raftq.past.accounting.step import BALANCE, RULES, CaughtUp, Step, Violation
 from raftq.past.accounting.stretches import History, Stretch
@@ -74,20 +67,12 @@ class Bookkeeper:
             self._open(broker.books(key))
 
     def follow(
-        self,
-        broker: Broker,
-        meta: Meta,
-        header: bytes,
-        body: Buffer,
-        reply: object,
-        changes: Sequence[MessageChange],
+        self, broker: Broker, meta: Meta, header: bytes, body: Buffer, reply: object, changes: Sequence[MessageChange]
     ) -> None:
         """Check the next command, which the state machine has just applied. A no-op has no header."""
         kind = header[0] if header else 0
         command = None if kind in _WITHOUT_FIELDS else _decoded(header)
-        step = Step(
-            meta.index, meta.log_time, kind, command, reply, self.violations, self._caught_up
-        )
+        step = Step(meta.index, meta.log_time, kind, command, reply, self.violations, self._caught_up)
         addressed = None
         if kind == PUBLISH:
             self._publish(step, body, broker)
@@ -129,9 +114,7 @@ class Bookkeeper:
         header = read_header(body)
         books = self._in_service((header.queue, header.partition))
         if books is not None:
-            publishing.publish(
-                step, books, StoredBatch(header, body, step.now, self._lead), broker.level
-            )
+            publishing.publish(step, books, StoredBatch(header, body, step.now, self._lead), broker.level)
             self.checked[BALANCE] += header.count * len(books.accounts)
 
     def _read_reply(self, step: Step, broker: Broker) -> None:
@@ -175,19 +158,12 @@ class Bookkeeper:
     # --- The changes --------------------------------------------------------------------------
 
     def _check(
-        self,
-        step: Step,
-        books: PartitionBooks,
-        account: Account,
-        change: MessageChange,
-        broker: Broker,
+        self, step: Step, books: PartitionBooks, account: Account, change: MessageChange, broker: Broker
     ) -> None:
         if change.kind == "delivered":
             # A tick in the partition's former group says nothing about its timers here.
             has_had_tick = self._ticks > books.opened_at_tick
-            deliveries.deliver(
-                step, books, account, change, self._ticked if has_had_tick else EXPIRED_ALREADY
-            )
+            deliveries.deliver(step, books, account, change, self._ticked if has_had_tick else EXPIRED_ALREADY)
             self.checked[RULES] += change.stop - change.start
         elif change.kind in _CHECKS:
             _CHECKS[change.kind](step, books, account, change)
@@ -270,13 +246,9 @@ class Bookkeeper:
         for delivery, books, account in self._accounts(received):
             for start, stop, _ in delivery.ranges:
                 held = account.held.within(start, stop)
-                own = sum(
-                    high - low for low, high, hold in held if hold.delivery == delivery.delivery
-                )
+                own = sum(high - low for low, high, hold in held if hold.delivery == delivery.delivery)
                 if own < stop - start:
-                    text = (
-                        f"were handed out, but delivery {delivery.delivery} does not hold them all"
-                    )
+                    text = f"were handed out, but delivery {delivery.delivery} does not hold them all"
                     step.report(RULES, books, account, start, stop, text)
 
     # --- Partitions that begin and end --------------------------------------------------------
@@ -310,9 +282,7 @@ class Bookkeeper:
         books.is_sealed = command.sealed
         books.move = broker.books(key).move if first_offset else 0
         for spec in command.subscriptions:
-            books.accounts[spec.name] = Account(
-                spec.name, first_offset, can_expire=spec.expires_us > 0
-            )
+            books.accounts[spec.name] = Account(spec.name, first_offset, can_expire=spec.expires_us > 0)
             books.accounts[spec.name].set_filter(spec.filter)
         self._open(books)
 
@@ -341,11 +311,7 @@ class Bookkeeper:
             if not books.is_fenced:
                 found: list[Violation] = []
                 # An import may replace an unused partition, which then is not in the state.
-                stretches = (
-                    _reconciled(books, broker, step.now, found)
-                    if is_here or books.next_offset
-                    else []
-                )
+                stretches = _reconciled(books, broker, step.now, found) if is_here or books.next_offset else []
                 prefix = f"entry {step.index}: "
                 step.violations += [each._replace(text=prefix + each.text) for each in found]
             elif command.action == move.DEPART and command.destination:
@@ -365,9 +331,7 @@ def _decoded(header: bytes) -> object:
         return None
 
 
-def _stretch(
-    books: PartitionBooks, account: Account, close: Literal["current", "interrupted", "deleted"]
-) -> Stretch:
+def _stretch(books: PartitionBooks, account: Account, close: Literal["current", "interrupted", "deleted"]) -> Stretch:
     queue, partition = books.key
     return Stretch(
         queue=queue,
@@ -390,9 +354,7 @@ def _stretches(books: PartitionBooks, close: Literal["current", "interrupted"]) 
 def _without(stretch: Stretch, reason: str, *, waiting: int, dead: int) -> Stretch:
     """The stretch after this many of its waiting messages and dead letters have ended."""
     ended = {**stretch.ended, reason: stretch.ended.get(reason, 0) + waiting + dead}
-    return stretch._replace(
-        ended=ended, waiting=stretch.waiting - waiting, dead=stretch.dead - dead
-    )
+    return stretch._replace(ended=ended, waiting=stretch.waiting - waiting, dead=stretch.dead - dead)
 
 
 def _deleted(books: PartitionBooks, account: Account, reason: str) -> Stretch:
@@ -402,9 +364,7 @@ def _deleted(books: PartitionBooks, account: Account, reason: str) -> Stretch:
     return _without(stretch, reason, waiting=stretch.waiting, dead=lost_dead)
 
 
-def _reconciled(
-    books: PartitionBooks, broker: Broker, now: int, violations: list[Violation]
-) -> list[Stretch]:
+def _reconciled(books: PartitionBooks, broker: Broker, now: int, violations: list[Violation]) -> list[Stretch]:
     """The current stretches, in which a message waits only if the state has it too. Adds to `violations`."""
     if not broker.has(books.key):
         text = "it is gone, but no command asks for that"

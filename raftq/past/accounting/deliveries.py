@@ -31,9 +31,7 @@ ATTEMPT_ENDS: Final = frozenset((*_NACKS, _TIMED_OUT, _RELEASED, "interrupted"))
 """The kinds of change that end a delivery without an ack."""
 
 
-def deliver(
-    step: Step, books: PartitionBooks, account: Account, change: MessageChange, ticked: int
-) -> None:
+def deliver(step: Step, books: PartitionBooks, account: Account, change: MessageChange, ticked: int) -> None:
     """`ticked` is the log time of the last tick that the partition has had."""
     for start, stop in account.waiting.missing(change.start, change.stop):
         step.report(BALANCE, books, account, start, stop, "were delivered, but did not wait")
@@ -65,9 +63,7 @@ def _resume_lease(account: Account, start: int, stop: int) -> None:
             account.failures.put(low, high, failures - 1)
 
 
-def _check_times(
-    step: Step, books: PartitionBooks, account: Account, start: int, stop: int, ticked: int
-) -> None:
+def _check_times(step: Step, books: PartitionBooks, account: Account, start: int, stop: int, ticked: int) -> None:
     facts = books.facts
     for dues in facts.dues, account.retries:
         for low, high, due in dues.within(start, stop) if dues.count else ():
@@ -79,9 +75,7 @@ def _check_times(
             step.report(RULES, books, account, *part, "were delivered after they had expired")
 
 
-def _check_options(
-    step: Step, books: PartitionBooks, account: Account, start: int, stop: int
-) -> None:
+def _check_options(step: Step, books: PartitionBooks, account: Account, start: int, stop: int) -> None:
     if books.config.paused:
         step.report(RULES, books, account, start, stop, "were delivered during a pause")
     for low, high, failures in account.failures.within(start, stop) if books.config.is_sqs else ():
@@ -90,9 +84,7 @@ def _check_options(
             step.report(RULES, books, account, low, high, text)
 
 
-def _deliver_keyed(
-    step: Step, books: PartitionBooks, account: Account, key: int, offset: int, receive: int
-) -> None:
+def _deliver_keyed(step: Step, books: PartitionBooks, account: Account, key: int, offset: int, receive: int) -> None:
     by_key = account.by_key
     problem = ""
     if books.config.ordering == BY_KEY:
@@ -100,9 +92,7 @@ def _deliver_keyed(
         first = by_key.first(key)
         # If this receive has the key already, the others were checked for its first message.
         is_checked = bool(holders) and next(iter(holders.values())) == receive
-        other = (
-            None if is_checked else blocker(holders, offset, receive, is_sqs=books.config.is_sqs)
-        )
+        other = None if is_checked else blocker(holders, offset, receive, is_sqs=books.config.is_sqs)
         if other is not None:
             problem = f"while another delivery had offset {other} of their key"
         elif first is not None and first < offset:
@@ -137,11 +127,7 @@ def end_attempt(step: Step, books: PartitionBooks, account: Account, change: Mes
                 step.permitted.setdefault((account, REJECTED), RangeSet()).include(low, high)
                 text = "were rejected, but did not become dead letters"
                 step.duties.append(Duty(BALANCE, books, account, [(low, high)], text))
-            elif (
-                is_failure
-                and not is_left_to_receive
-                and is_exhausted(failures, books.delivery_limit)
-            ):
+            elif is_failure and not is_left_to_receive and is_exhausted(failures, books.delivery_limit):
                 text = f"have failed {failures} times, which is the limit, but still wait"
                 step.duties.append(Duty(RULES, books, account, [(low, high)], text))
             elif nack is not None and nack.delay:

@@ -75,9 +75,7 @@ def _add_facts(books: PartitionBooks, batch: StoredBatch, base: int, level: int)
         facts.keys.update(enumerate(keys, base))
 
 
-def _must_end(
-    step: Step, books: PartitionBooks, account: Account, reason: str, offsets: RangeSet
-) -> None:
+def _must_end(step: Step, books: PartitionBooks, account: Account, reason: str, offsets: RangeSet) -> None:
     step.permitted[account, reason] = offsets
     step.duties.append(Duty(BALANCE, books, account, offsets, _IF_THEY_WAIT[reason]))
 

@@ -152,9 +152,7 @@ class _Claim(NamedTuple):
                 if order.reason in {"", death.reason}:
                     end = min(stop, order.stop)
                     if start < end:
-                        yield from (
-                            order.ranges.covered(start, end) if order.ranges else [(start, end)]
-                        )
+                        yield from (order.ranges.covered(start, end) if order.ranges else [(start, end)])
 
 
 def _eviction(books: PartitionBooks) -> Eviction:

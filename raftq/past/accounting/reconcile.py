@@ -114,10 +114,7 @@ def _lacking(offsets: RangeSet, other: RangeSet) -> _Ranges:
 
 
 def _unequal(
-    ours: RangeMap[_Value],
-    theirs: RangeMap[_Value],
-    default: _Value,
-    is_same: Callable[[_Value, _Value], bool],
+    ours: RangeMap[_Value], theirs: RangeMap[_Value], default: _Value, is_same: Callable[[_Value, _Value], bool]
 ) -> Iterator[tuple[int, int]]:
     """The ranges whose values differ. They may repeat."""
     for start, stop, value in ours:

@@ -69,9 +69,7 @@ class Step:
     """An index of what the command or its reply names. Each kind of command has one method that builds it."""
     _ranges: RangeSet | None = None
 
-    def report(
-        self, audit: str, books: PartitionBooks, account: Account, start: int, stop: int, text: str
-    ) -> None:
+    def report(self, audit: str, books: PartitionBooks, account: Account, start: int, stop: int, text: str) -> None:
         detail = f"entry {self.index}: {stop - start} messages {text}"
         self.violations.append(Violation(audit, *books.key, account.name, start, detail))
 

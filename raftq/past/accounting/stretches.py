@@ -102,17 +102,13 @@ class History:
 
     def balances(self, queue_names: Mapping[int, str]) -> tuple[Balance, ...]:
         parts = (each for stretches in self._stretches.values() for each in _balances(stretches))
-        return tuple(
-            totals(replace(each, queue_name=queue_names.get(each.queue)) for each in parts)
-        )
+        return tuple(totals(replace(each, queue_name=queue_names.get(each.queue)) for each in parts))
 
 
 def _balances(stretches: list[Stretch]) -> Iterator[Balance]:
     """A balance for each subscription that has had one name in one partition."""
     # A partition that was restarted empty has higher offsets, and counts its moves anew.
-    whole, *others = sorted(
-        stretches, key=lambda each: (each.start // GENERATION_OFFSETS, each.move)
-    )
+    whole, *others = sorted(stretches, key=lambda each: (each.start // GENERATION_OFFSETS, each.move))
     for stretch in others:
         if whole.is_continued_by(stretch):
             whole = whole.joined(stretch)

@@ -64,11 +64,7 @@ class StoredBatch(NamedTuple):
         if dues is None:
             return [(start, stop, min(time, self.now + ttl)) for start, stop, time in own]
         arrivals = [min(self._log_time(due) or self.now, self.now) for due in dues]
-        return _runs(
-            min(time, arrival + ttl)
-            for start, stop, time in own
-            for arrival in arrivals[start:stop]
-        )
+        return _runs(min(time, arrival + ttl) for start, stop, time in own for arrival in arrivals[start:stop])
 
     def _keeps_age(self, config: QueueConfig) -> bool:
         """Whether these are forwarded dead letters, whose retention in an SQS queue counts from their `due`."""

@@ -38,11 +38,7 @@ _BOUNDS: Final[dict[str, object]] = {
     "broker.server.access.guard._ROWS_MIN": 4,
     "broker.server.access.ownership._UNOPENED_MAX": 8,
     "broker.server.access.recent_logins.LOGINS_MAX": 4,
-    "broker.server.access.securing._SYSTEM_QUEUE": {
-        "retain": "log",
-        "retain_seconds": 1,
-        "audit_retention": 0,
-    },
+    "broker.server.access.securing._SYSTEM_QUEUE": {"retain": "log", "retain_seconds": 1, "audit_retention": 0},
     "broker.server.handlers.receive.ENDED_KEPT": 4,
     "broker.server.metadata_view.DELETED_NAMES_MAX": 4,
     "broker.server.stats.consumers.SUBSCRIPTIONS_MAX": 6,

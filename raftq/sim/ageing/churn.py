@@ -14,19 +14,10 @@ from raftq.federation.client import AsyncFederatedClient
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.deployment.users import EVERYTHING, create_users
-from raftq.worker.dispatch import (
-    DispatchedJob,
-    DispatchOptions,
-    JobDispatcher,
-    Outcome,
-    WorkerStats,
-)
+from raftq.worker.dispatch import DispatchedJob, DispatchOptions, JobDispatcher, Outcome, WorkerStats
 from raftq.worker.shutdown import ShutdownDeadline
 
-KINDS: Final = (
-    *("jobs", "clients", "queues", "subscriptions", "users", "federated"),
-    *("results", "topics", "sqs"),
-)
+KINDS: Final = (*("jobs", "clients", "queues", "subscriptions", "users", "federated"), *("results", "topics", "sqs"))
 
 _QUEUES: Final[dict[str, dict[str, Any]]] = {
     "plain": {"dedup_window": 1},
@@ -95,9 +86,7 @@ class Churn:
         owner = self._owner
         await self._federated_owner.add_cluster("home", self._cluster.url)
         await owner.create_queue("events", **_SHORT)
-        await owner.create_queue(
-            "results", index_keys=True, forget_keys=True, retain_seconds=1, **_SHORT
-        )
+        await owner.create_queue("results", index_keys=True, forget_keys=True, retain_seconds=1, **_SHORT)
         await owner.create_queue("topic", **_SHORT)
         await owner.create_queue("fifo", semantics="sqs", ordering="key", dedup_window=1, **_SHORT)
         for queue, options in _QUEUES.items():
@@ -174,9 +163,7 @@ class Churn:
         for event in ("placed", "paid"):
             await service.send("topic", b"event", headers={"type": f"{name}.{event}"})
         for subscription in ("default", "default", "paid"):
-            [message] = await service.receive(
-                "topic", subscription=subscription, wait=_WAIT_SECONDS
-            )
+            [message] = await service.receive("topic", subscription=subscription, wait=_WAIT_SECONDS)
             await message.ack()
 
     async def sqs(self, name: str) -> None:

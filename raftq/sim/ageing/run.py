@@ -30,9 +30,7 @@ _TUNING: Final = Tuning(
     log_entries=1_000,
     retention_micros=SECOND // 2,
     expire_micros=SECOND // 2,
-    sizes=sizes.Sizes(
-        segment_bytes_first=16 * KIB, segment_bytes_max=16 * KIB, reserve_bytes=RESERVE_BYTES
-    ),
+    sizes=sizes.Sizes(segment_bytes_first=16 * KIB, segment_bytes_max=16 * KIB, reserve_bytes=RESERVE_BYTES),
 )
 
 
@@ -62,9 +60,7 @@ def run_ageing(seed: int, plan: AgeingPlan | None = None, *, table: bool = False
     # `shortened` lowers the bounds on caches and histories, so that a short run reaches them.
     with shortened(), simulation(seed, table=table) as loop:
         setup = ClusterSetup(plan.has_users)
-        cluster = SimCluster(
-            loop, seed, nodes=plan.nodes, clients=1, groups=plan.groups, tuning=_TUNING, setup=setup
-        )
+        cluster = SimCluster(loop, seed, nodes=plan.nodes, clients=1, groups=plan.groups, tuning=_TUNING, setup=setup)
         cluster.monitor.has_queue_models = False
         cluster.start()
         run = _AgeingRun(cluster, seed, plan)
@@ -116,9 +112,7 @@ class _AgeingRun:
     def _growing(self) -> dict[tuple[str, str], float]:
         """Return the growth per round, by host and name, in words: references, or eight bytes each."""
         return {
-            (host, name): words
-            for host, history in self._history.items()
-            for name, words in growing(history).items()
+            (host, name): words for host, history in self._history.items() for name, words in growing(history).items()
         }
 
     def _describe(self, found: dict[tuple[str, str], float]) -> str:
@@ -126,7 +120,6 @@ class _AgeingRun:
         paths = {(host, name): self._history[host][-1].paths[name] for host, name in found}
         first = sorted(found, key=lambda key: paths[key].count("."))[:_REPORTED_MAX]
         return f"still growing after {self.rounds} rounds: " + "; ".join(
-            f"{name.rpartition(':')[2]} of {host} ({paths[host, name]}) "
-            f"by {found[host, name]:.0f} words a round"
+            f"{name.rpartition(':')[2]} of {host} ({paths[host, name]}) by {found[host, name]:.0f} words a round"
             for host, name in first
         )

@@ -53,9 +53,7 @@ class ProcessSizes:
                 words[holder] += len(referents) if isinstance(item, _CONTAINERS) else 1
 
 
-def reachable(
-    roots: Mapping[str, object], paths: dict[str, str]
-) -> Iterator[tuple[Any, str, Collection[object]]]:
+def reachable(roots: Mapping[str, object], paths: dict[str, str]) -> Iterator[tuple[Any, str, Collection[object]]]:
     """Yield each object but numbers once, with the attribute that holds it and what it refers to.
 
     `paths` receives the shortest path from a root to each attribute.

@@ -73,9 +73,7 @@ class SimBackups:
             found |= {each.name for each in manifest.queues}.difference(manifest.incomplete)
         return found
 
-    async def restore(
-        self, site: Cluster, manifest: Manifest, names: Mapping[str, str] | None = None
-    ) -> None:
+    async def restore(self, site: Cluster, manifest: Manifest, names: Mapping[str, str] | None = None) -> None:
         """Restore these queues under their new names; by default all, and the users."""
         attempt = partial(self._restore, manifest, names)
         with during("restore"):  # Any error of raftq in the block is a violation.
@@ -96,9 +94,7 @@ class SimBackups:
             )
             await OperatorCommand(OPERATOR, site, timeout=_HASTY_SECONDS).run(send)
 
-    async def _restore(
-        self, manifest: Manifest, names: Mapping[str, str] | None, client: AsyncClient
-    ) -> None:
+    async def _restore(self, manifest: Manifest, names: Mapping[str, str] | None, client: AsyncClient) -> None:
         await restore(
             client,
             self._repository,

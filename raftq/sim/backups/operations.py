@@ -19,16 +19,7 @@ from raftq.copies.backup.manifest import Manifest
 from raftq.copies.standby.mirror import StandbyMirror
 from raftq.errors import QueueExists
 from raftq.sim.backups.backing_up import SimBackups
-from raftq.sim.backups.sites import (
-    MIRROR,
-    OPERATOR,
-    Cluster,
-    OperatorCommand,
-    SiteFactory,
-    during,
-    knows,
-    repeated,
-)
+from raftq.sim.backups.sites import MIRROR, OPERATOR, Cluster, OperatorCommand, SiteFactory, during, knows, repeated
 from raftq.sim.backups.survivors import recover, survivor_of
 from raftq.sim.backups.verification import DRILL, ROLL_BACK, ClusterCopy, CopyVerifier
 from raftq.sim.checks.coverage import PROMOTION, RECOVERY, RESTORE
@@ -80,15 +71,7 @@ CATCH_UP_SECONDS_MAX: Final = 10.0
 """The bounds on fast hardware, once the primary has recovered from its faults."""
 
 _TARGET_FAULTS: Final = 3
-_TARGET_KINDS: Final = (
-    "kill",
-    "power_loss",
-    "power_loss_of_all",
-    "pause",
-    "isolate_leader",
-    "partition",
-    "one_way",
-)
+_TARGET_KINDS: Final = ("kill", "power_loss", "power_loss_of_all", "pause", "isolate_leader", "partition", "one_way")
 _TARGET_FAULT_MICROS: Final = (100_000, 2 * MICROS)
 _BACKUP_PAUSE_SECONDS: Final = 4
 
@@ -153,17 +136,13 @@ class BackupOperator:
         began, task = self._loop.now, asyncio.ensure_future(work)
         await asyncio.wait([task], timeout=seconds)
         if not task.done():
-            raise ViolationError(
-                f"after the faults, timed out after {seconds} s waiting for {what}"
-            )
+            raise ViolationError(f"after the faults, timed out after {seconds} s waiting for {what}")
         task.result()
         self.counters[f"milliseconds for {what}"] = (self._loop.now - began) // 1_000
 
     # --- Backup and restore --------------------------------------------------------------------
 
-    async def _back_up_and_restore(
-        self, mishaps: Collection[str], recovered_at: int
-    ) -> ClusterCopy:
+    async def _back_up_and_restore(self, mishaps: Collection[str], recovered_at: int) -> ClusterCopy:
         if OLDER_BACKUP in mishaps:
             self._backups.keep = self._choose.randint(2, 3)
         if KILL_BACKUP in mishaps:
@@ -287,9 +266,7 @@ class BackupOperator:
     async def back_up_standby(self, site: SimSite) -> None:
         """Back up a standby cluster, as a nightly job does whatever the cluster's role is."""
         self.counters["operation back_up_standby"] += 1
-        await repeated(
-            partial(OperatorCommand(OPERATOR, site).run, SimBackups(self._choose).create)
-        )
+        await repeated(partial(OperatorCommand(OPERATOR, site).run, SimBackups(self._choose).create))
 
     def start_mirror(self, site: SimSite, patterns: str) -> None:
         """Start the mirror, and restart it whenever a cluster is unavailable. Any other exit fails the run."""
@@ -333,9 +310,7 @@ class BackupOperator:
         self.counters["promotions beside a mirror"] += 1
         return copy
 
-    async def _promote(
-        self, site: SimSite, queues: list[str], killed_at: int | None = None
-    ) -> ClusterCopy:
+    async def _promote(self, site: SimSite, queues: list[str], killed_at: int | None = None) -> ClusterCopy:
         self.counters["operation promote"] += 1
         self._is_promoting = True
         command = OperatorCommand(OPERATOR, site)
@@ -366,9 +341,7 @@ async def _list_standbys(client: AsyncClient) -> None:
 
 def _is_beyond_cut(site: SimSite) -> bool:
     """Whether a standby partition has batches that none of its saved states includes."""
-    machines = [
-        each.machine for node in site.servers.values() for each in node.host.groups.values()
-    ]
+    machines = [each.machine for node in site.servers.values() for each in node.host.groups.values()]
     return any(
         transit.copied > transit.standby.saved[-1].partition.next_offset
         for machine in machines

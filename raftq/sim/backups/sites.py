@@ -130,9 +130,7 @@ class OperatorCommand:
         self.kill()
         return task.result()
 
-    async def interrupt(
-        self, work: Callable[..., Coroutine[Any, Any, object]], is_time: Callable[[], object]
-    ) -> None:
+    async def interrupt(self, work: Callable[..., Coroutine[Any, Any, object]], is_time: Callable[[], object]) -> None:
         """Run `work` until it ends, or kill it once `is_time` is true. Errors that faults cause are ignored."""
         task = self.spawn(work)
         while not task.done() and not is_time():

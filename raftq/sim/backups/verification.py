@@ -88,9 +88,7 @@ class VerifiedQueues(NamedTuple):
 
     def rows_of(self, queue: str, time: int) -> list[str]:
         """Return the queue's rows of the coverage table: its workloads, and its effects up to `time`."""
-        seen = [
-            effect for (name, effect), at in self.effects.items() if name == queue and at <= time
-        ]
+        seen = [effect for (name, effect), at in self.effects.items() if name == queue and at <= time]
         return [*self.workloads[queue], *seen]
 
 
@@ -129,26 +127,20 @@ class CopyVerifier:
         what, backups = f"the copy by {copy.action}", SimBackups(self._choose)
         originals = {name: self._original(name, cut) for name, cut in copy.windows.items()}
         await await_metadata(copy.site)
-        checks = await self._on(
-            copy.site, what, partial(self._check_and_write, originals, copy.ends)
-        )
+        checks = await self._on(copy.site, what, partial(self._check_and_write, originals, copy.ends))
         for name, check in checks.items():
             if check.verified:
                 rows = self.subjects.rows_of(name, copy.windows[name].first)
                 self.pairs |= pairs_of(copy.action, check.config, rows)
         self._count(checks)
-        originals = {
-            name: OriginalQueue(each.history, each.expected) for name, each in checks.items()
-        }
+        originals = {name: OriginalQueue(each.history, each.expected) for name, each in checks.items()}
         if ROLL_BACK in mishaps:
             await self._roll_back(copy.site, backups)
             originals = {name: self._without_colocation(each) for name, each in originals.items()}
         if DRILL in mishaps and pipeline.JOBS in originals:
             await self._drill(copy.site, backups, originals[pipeline.JOBS])
         with during(f"a backup of {what}"):
-            manifest = await repeated(
-                partial(OperatorCommand(OPERATOR, copy.site).run, backups.create)
-            )
+            manifest = await repeated(partial(OperatorCommand(OPERATOR, copy.site).run, backups.create))
         for node in copy.site.nodes:
             copy.site.kill(node)
         second = self._sites.start(DEFAULT_TUNING)
@@ -183,13 +175,7 @@ class CopyVerifier:
         """Return how far truncations have taken each partition's messages out of its group's Raft log."""
         queue = self._history.queues[name]
         return [
-            PartitionEvent(
-                COMPACTION,
-                partition.number,
-                partition.bounds.passed,
-                queue.config,
-                self._sites.loop.now,
-            )
+            PartitionEvent(COMPACTION, partition.number, partition.bounds.passed, queue.config, self._sites.loop.now)
             for group in dict.fromkeys(queue.groups)
             for replica in self._sites.primary.replicas(group).values()
             if replica.leading and isinstance(replica.machine, QueueMachine)
@@ -212,11 +198,7 @@ class CopyVerifier:
             raise ViolationError(f"{what}: {violation}") from violation
 
     async def _consume(
-        self,
-        cluster: Cluster,
-        what: str,
-        originals: Mapping[str, OriginalQueue],
-        windows: Mapping[str, Window],
+        self, cluster: Cluster, what: str, originals: Mapping[str, OriginalQueue], windows: Mapping[str, Window]
     ) -> dict[str, CopyCheck]:
         checks = await self._on(cluster, what, partial(self._check_and_consume, originals))
         self._count(checks)
@@ -225,8 +207,7 @@ class CopyVerifier:
                 raise ViolationError(f"{what} has queues of different cuts: {windows}")
             own = {STRAY, _WRITTEN}
             bodies = {
-                name: [each.body for each in checks[name].delivered if each.body not in own]
-                for name in pipeline.QUEUES
+                name: [each.body for each in checks[name].delivered if each.body not in own] for name in pipeline.QUEUES
             }
             self.subjects.pipeline_model.check(what, bodies, windows[pipeline.JOBS])
         return checks
@@ -234,9 +215,7 @@ class CopyVerifier:
     def _count(self, checks: Mapping[str, CopyCheck]) -> None:
         self.counters["copies checked"] += 1
         self.counters["messages in copies"] += sum(len(each.verified) for each in checks.values())
-        self.counters["limits reached in copies"] += sum(
-            each.has_reached_limit for each in checks.values()
-        )
+        self.counters["limits reached in copies"] += sum(each.has_reached_limit for each in checks.values())
 
     async def _check_users(self, windows: Mapping[str, Window], client: AsyncClient) -> None:
         if not self._history.users:
@@ -289,10 +268,7 @@ class CopyVerifier:
         await self._on(site, "the copy beside its original", check_and_delete)
 
     async def _check_and_write(
-        self,
-        originals: Mapping[str, OriginalQueue],
-        ends: Mapping[str, Sequence[int]],
-        client: AsyncClient,
+        self, originals: Mapping[str, OriginalQueue], ends: Mapping[str, Sequence[int]], client: AsyncClient
     ) -> dict[str, CopyCheck]:
         async def check_and_write(check: CopyCheck) -> None:
             await check.check()
@@ -315,8 +291,5 @@ class CopyVerifier:
         # The pipeline's checker needs every message, in the queue in which it ends up.
         while pipeline.JOBS in checks and await client.dead_letters(pipeline.JOBS):  # noqa: ASYNC110
             await asyncio.sleep(_POLL_SECONDS)
-        await together(
-            check.check(consumes=True, waits=name in pipeline.QUEUES)
-            for name, check in checks.items()
-        )
+        await together(check.check(consumes=True, waits=name in pipeline.QUEUES) for name, check in checks.items())
         return checks

@@ -75,6 +75,4 @@ class RateWindows:
 
     def describe(self, now: int) -> str:
         rate, burst = self.pace
-        return (
-            f"{self.count} deliveries in {now - self.start} us, at {rate}/s with a burst of {burst}"
-        )
+        return f"{self.count} deliveries in {now - self.start} us, at {rate}/s with a burst of {burst}"

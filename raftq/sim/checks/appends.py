@@ -153,9 +153,7 @@ class LogHistory:
         if write.offsets:
             raise ViolationError(f"refused although it is stored: {write}")
 
-    def conflict(
-        self, write: Write, place: LogPartition, next_offset: int, versions: Versions
-    ) -> None:
+    def conflict(self, write: Write, place: LogPartition, next_offset: int, versions: Versions) -> None:
         log = self.logs[place]
         is_true = not write.offsets and any(
             write.ends[place] <= next_offset <= log.end

@@ -65,11 +65,7 @@ class BufferRules:
     """
 
     def __init__(
-        self,
-        loop: SimLoop,
-        servers: Mapping[str, Node],
-        client_port: int,
-        record: Callable[[ViolationError], None],
+        self, loop: SimLoop, servers: Mapping[str, Node], client_port: int, record: Callable[[ViolationError], None]
     ) -> None:
         self._loop = loop
         self._servers = servers
@@ -127,9 +123,7 @@ class BufferRules:
 
     def sample(self) -> None:
         """Check every node now, and keep doing so."""
-        self._backlogs = {
-            end: backlog for end, backlog in self._backlogs.items() if end.get_write_buffer_size()
-        }
+        self._backlogs = {end: backlog for end, backlog in self._backlogs.items() if end.get_write_buffer_size()}
         for name in self._servers:
             self._check_responses(name)
             self._check_requests(name)
@@ -160,9 +154,7 @@ class BufferRules:
             unsent += size
         bound = self._response_bound(server.context.config.buffer_bytes // 2)
         if unsent > bound:
-            self._violated(
-                f"{name} holds {unsent} bytes of unsent responses; its budget allows {bound}"
-            )
+            self._violated(f"{name} holds {unsent} bytes of unsent responses; its budget allows {bound}")
 
     def _response_bound(self, limit: int) -> int:
         """Return the most bytes of unsent responses that a node may have, given the budget's half `limit`.
@@ -184,10 +176,7 @@ class BufferRules:
         sizes = list(_large_requests(server))
         bound = server.context.config.buffer_bytes // 2 * 3 // 4
         if len(sizes) > 1 and sum(sizes) > bound:
-            self._violated(
-                f"{name} holds {sum(sizes)} bytes of {len(sizes)} large requests; "
-                f"its budget allows {bound}"
-            )
+            self._violated(f"{name} holds {sum(sizes)} bytes of {len(sizes)} large requests; its budget allows {bound}")
 
     # --- Queries for other checkers ------------------------------------------------------------
 

@@ -214,9 +214,7 @@ class CopyCheck:
             is_forgotten = expected.forgets_keys and found.version is None and not records
             version = self._version(key)
             if found.version != version and not is_forgotten:
-                raise ViolationError(
-                    f"key {key!r} of {self._queue!r} has version {found.version}, not {version}"
-                )
+                raise ViolationError(f"key {key!r} of {self._queue!r} has version {found.version}, not {version}")
         # A dead letter that was redriven may lie below the start of a log.
         self._compare("a subscription", self.delivered, self.history if consumes else retained, ())
         self._check_deliveries(subscription, after)
@@ -245,9 +243,7 @@ class CopyCheck:
             ends[receipt.partition] = receipt.offset + 1
             wanted = Record(receipt.partition, receipt.offset, None, body)
             for name, known in self.expected.filtered.items():
-                filtered[name] = FilterExpectations(
-                    owed=known.owed | {wanted}, barred=known.barred | written
-                )
+                filtered[name] = FilterExpectations(owed=known.owed | {wanted}, barred=known.barred | written)
             written.add(wanted)
         self.history = sorted((*self.history, *written))
         expected = replace(self.expected, least_ends=ends, filtered=filtered)
@@ -267,9 +263,7 @@ class CopyCheck:
         if version is not None and self.expected.forgets_keys:
             outdated = version + 1  # None would match if the key has been forgotten.
         with suppress(Conflict):
-            await self._client.append(
-                self._queue, [b"outdated"], keys=key, expected_versions={key: outdated}
-            )
+            await self._client.append(self._queue, [b"outdated"], keys=key, expected_versions={key: outdated})
             raise ViolationError(f"key {key!r} of {self._queue!r} has matched version {outdated}")
 
     async def _append_current(self, key: bytes, body: bytes) -> Receipt:
@@ -288,9 +282,7 @@ class CopyCheck:
         for each in described.partitions:
             if each.next_offset == 0:
                 continue
-            reader = self._client.reader(
-                self._queue, partition=each.partition, follow=False, skip_duplicates=True
-            )
+            reader = self._client.reader(self._queue, partition=each.partition, follow=False, skip_duplicates=True)
             while True:  # A reader goes on after the gap that it has reported.
                 try:
                     async for message in reader:
@@ -333,13 +325,9 @@ class CopyCheck:
         lower = Counter(each.partition for each in received if each in self.expected.less_urgent)
         for waiting in sorted(urgent - set(self.delivered)):
             if lower[waiting.partition] > 1:
-                raise ViolationError(
-                    f"in {self._queue!r}, lower priorities went before {waiting!r:.200}"
-                )
+                raise ViolationError(f"in {self._queue!r}, lower priorities went before {waiting!r:.200}")
 
-    async def _check_filtered(
-        self, name: str, described: QueueDescription, *, consumes: bool
-    ) -> None:
+    async def _check_filtered(self, name: str, described: QueueDescription, *, consumes: bool) -> None:
         """Check that a filtered subscription delivers just what it owes (rule 7), once limits are lifted."""
         where = f"in {self._queue!r}, {name}"
         if any(name not in each.subscriptions for each in described.partitions):
@@ -388,9 +376,7 @@ class CopyCheck:
     def _find_prefix(self, described: QueueDescription) -> None:
         expected, self.config = self.expected, dict(described.config)
         if expected.configs and self.config not in expected.configs:
-            raise ViolationError(
-                f"{self._queue!r} has the options {self.config}, not {expected.configs[-1]}"
-            )
+            raise ViolationError(f"{self._queue!r} has the options {self.config}, not {expected.configs[-1]}")
         ends = dict(enumerate(self._ends or [each.next_offset for each in described.partitions]))
         for partition, least in expected.least_ends.items():
             end, most = ends.get(partition, 0), expected.most_ends.get(partition)
@@ -404,9 +390,7 @@ class CopyCheck:
         self._ends = None
         # A later check sees a longer prefix, because of `write`.
         possible = {
-            record: end
-            for record, end in expected.removed_from_end.items()
-            if end <= ends.get(record.partition, 0)
+            record: end for record, end in expected.removed_from_end.items() if end <= ends.get(record.partition, 0)
         }
         self.expected = replace(expected, removed_from_end=possible)
         self._removable = {*expected.removed, *possible, *self._superseded()}
@@ -438,9 +422,7 @@ class CopyCheck:
             return self._retained(described) - self._removable
         return (set(self.history) & self.expected.owed) - self._removable
 
-    def _undelivered(
-        self, subscription: str, described: QueueDescription, partition: int
-    ) -> list[Record]:
+    def _undelivered(self, subscription: str, described: QueueDescription, partition: int) -> list[Record]:
         """What the subscription must still have in that partition."""
         left = self._owed(subscription, described) - self.expected.transient - set(self.delivered)
         return [each for each in left if each.partition == partition]
@@ -503,9 +485,7 @@ class CopyCheck:
         kept = (
             each.offset
             for each in self.history
-            if each.partition == partition
-            and each.offset >= trimmed
-            and each not in self._removable
+            if each.partition == partition and each.offset >= trimmed and each not in self._removable
         )
         return min(kept, default=end)
 
@@ -515,9 +495,7 @@ class CopyCheck:
             raise ViolationError(f"{where} has delivered {min(early)!r:.200} before it was due")
         again = expected.settled & set(self.delivered)
         if again and subscription == DEFAULT_SUBSCRIPTION:
-            raise ViolationError(
-                f"{where} has delivered {min(again)!r:.200}, which it had settled or cancelled"
-            )
+            raise ViolationError(f"{where} has delivered {min(again)!r:.200}, which it had settled or cancelled")
         for partition in described.partitions:
             lacking = self._undelivered(subscription, described, partition.partition)
             counts = partition.subscriptions[subscription]
@@ -527,11 +505,7 @@ class CopyCheck:
                 )
 
     def _compare(
-        self,
-        source: str,
-        found: list[Record],
-        allowed: Collection[Record],
-        needed: Collection[Record],
+        self, source: str, found: list[Record], allowed: Collection[Record], needed: Collection[Record]
     ) -> None:
         where = f"in {self._queue!r}, {source}"
         unknown = set(found).difference(allowed)

@@ -94,10 +94,7 @@ def pairs_of(action: str, config: Mapping[str, Any], workloads: Iterable[str]) -
 
 
 def _row_of(subject: str) -> list[CoveragePair]:
-    return [
-        CoveragePair(subject, action)
-        for action in (OPTION_ACTIONS if subject in OPTIONS else ACTIONS)
-    ]
+    return [CoveragePair(subject, action) for action in (OPTION_ACTIONS if subject in OPTIONS else ACTIONS)]
 
 
 class Coverage:

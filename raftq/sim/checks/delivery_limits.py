@@ -146,11 +146,7 @@ class LimitModel:
         return Counter(
             self._key(offset)
             for offset in usage.unacked
-            if not certain
-            or (
-                partition.is_live(messages[offset].delivery)
-                and not partition.may_have_expired(offset)
-            )
+            if not certain or (partition.is_live(messages[offset].delivery) and not partition.may_have_expired(offset))
         )
 
     def _unsettled(self, usage: _LimitUsage) -> dict[int, None]:
@@ -159,8 +155,7 @@ class LimitModel:
         usage.unsettled = {
             each: None
             for each in offsets
-            if each not in usage.subscription.unwanted
-            and (each not in messages or messages[each].ended != "settled")
+            if each not in usage.subscription.unwanted and (each not in messages or messages[each].ended != "settled")
         }
         usage.seen = max(usage.seen, end)
         return usage.unsettled
@@ -184,9 +179,7 @@ class LimitModel:
             if is_first and is_present and partition.is_certainly_ready(offset, now):
                 yield offset
 
-    def _eligible(
-        self, usage: _LimitUsage, *, now: int, tokens_at: int
-    ) -> Iterator[tuple[int, int]]:
+    def _eligible(self, usage: _LimitUsage, *, now: int, tokens_at: int) -> Iterator[tuple[int, int]]:
         """Ready offsets within their keys' limits, each with the most that its key has in flight."""
         in_flight, checked = self._in_flight(usage, certain=False), set()
         for offset in self._ready(usage, now):
@@ -233,15 +226,12 @@ class LimitModel:
             return
         in_flight = self._in_flight(usage, certain=True)
         counts = [(name, in_flight.total(), self._allowed.whole)] + [
-            (f"key {key}", in_flight[key], self._allowance(key))
-            for key in map(self._key, offsets)
-            if key is not None
+            (f"key {key}", in_flight[key], self._allowance(key)) for key in map(self._key, offsets) if key is not None
         ]
         for who, count, allowed in counts:
             if count > allowed.in_flight:
                 raise ViolationError(
-                    f"{self._where}: {who} has {count} messages in flight; its limit is "
-                    f"{allowed.in_flight}"
+                    f"{self._where}: {who} has {count} messages in flight; its limit is {allowed.in_flight}"
                 )
 
     def received(self, name: str, now: int) -> None:

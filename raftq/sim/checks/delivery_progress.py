@@ -55,9 +55,7 @@ class _NeglectedMessage(NamedTuple):
 class DeliveryProgress:
     """Follows the `partitions` that a group has in service. `is_level_held` says whether rule 5 applies."""
 
-    def __init__(
-        self, partitions: Mapping[PartitionKey, PartitionModel], is_level_held: Callable[[], bool]
-    ) -> None:
+    def __init__(self, partitions: Mapping[PartitionKey, PartitionModel], is_level_held: Callable[[], bool]) -> None:
         self._partitions = partitions
         self._is_level_held = is_level_held
         self._working_micros = 0
@@ -82,9 +80,7 @@ class DeliveryProgress:
         """Record that a receive got nothing, which is wrong if the partition has a free message (rule 2)."""
         self._expect_nothing_free(_PartitionSubscription(where, name), now, "a receive got nothing")
 
-    def note_delivery(
-        self, where: PartitionKey, name: str, offsets: Sequence[int], now: int
-    ) -> None:
+    def note_delivery(self, where: PartitionKey, name: str, offsets: Sequence[int], now: int) -> None:
         """Check the priorities of what one receive has taken (rule 3). The model must have recorded it."""
         partition = self._partitions[where]
         if partition.config.priorities < 2:
@@ -129,9 +125,7 @@ class DeliveryProgress:
             queue, number = where
             for name in partition.subscriptions:
                 if number not in machine.ready_in(queue, name):
-                    self._expect_nothing_free(
-                        _PartitionSubscription(where, name), now, "nothing is deliverable"
-                    )
+                    self._expect_nothing_free(_PartitionSubscription(where, name), now, "nothing is deliverable")
 
     def _expect_nothing_free(self, source: _PartitionSubscription, now: int, problem: str) -> None:
         if _is_limited(self._partitions[source.where].config):
@@ -168,8 +162,7 @@ class DeliveryProgress:
             if (is_busy or lacks_level) and self._working_micros < since + GRACE_MICROS:
                 continue
             raise ViolationError(
-                f"{where}: offset {neglected.offset} of {name} is free at feature level "
-                f"{machine.level}, but {problem}"
+                f"{where}: offset {neglected.offset} of {name} is free at feature level {machine.level}, but {problem}"
             )
         self._problems.clear()
 

@@ -109,9 +109,7 @@ def _is_index(path: str) -> bool:
     return path.endswith(".index")
 
 
-def _stored(
-    log: GroupLog, where: PartitionKey, offsets: list[int]
-) -> Iterator[tuple[int, int, Buffer]]:
+def _stored(log: GroupLog, where: PartitionKey, offsets: list[int]) -> Iterator[tuple[int, int, Buffer]]:
     """Yield the first offset, the count and the data of the readable batches that may have these offsets."""
     stop = Offset(offsets[-1] + 1)
     read_to = 0
@@ -140,9 +138,7 @@ def _unconfirmed(log: GroupLog, where: PartitionKey) -> Iterator[tuple[int, int,
                     yield stamp.base_offset, stamp.count, body
 
 
-def _read(
-    log: GroupLog, where: PartitionKey, start: Offset, stop: Offset
-) -> list[StoredBatch] | None:
+def _read(log: GroupLog, where: PartitionKey, start: Offset, stop: Offset) -> list[StoredBatch] | None:
     try:
         return log.batches(*where, start, stop, _READ_BYTES)
     except Corrupted:

@@ -37,6 +37,4 @@ class EarlyResponses:
     def nothing_is_owed(self) -> None:
         if self._owed is not None:
             ((node, group, index), _), self._owed = self._owed, None
-            raise ViolationError(
-                f"{node} responded early to entry {index} of group {group}, and did not apply it next"
-            )
+            raise ViolationError(f"{node} responded early to entry {index} of group {group}, and did not apply it next")

@@ -19,9 +19,7 @@ from raftq.sim.checks.partition_model import PartitionKey, PartitionModel
 from raftq.sim.checks.replication import ViolationError
 
 
-def check_filtered(
-    machine: QueueMachine, where: PartitionKey, model: PartitionModel, *, first_new: int
-) -> None:
+def check_filtered(machine: QueueMachine, where: PartitionKey, model: PartitionModel, *, first_new: int) -> None:
     """Check the rules after an entry has published the offsets from `first_new` on. Raises: ViolationError."""
     partition, stats = machine.partition_state(*where), machine.describe(*where)
     if partition is None or stats is None:
@@ -40,9 +38,7 @@ def check_filtered(
             is_unwanted = offset in expected.unwanted
             if is_unwanted != (status.reason == "filtered"):
                 kind = "an unwanted" if is_unwanted else "a wanted"
-                raise ViolationError(
-                    f"{kind} message has {status} in {counts.name}: offset {offset} of {where}"
-                )
+                raise ViolationError(f"{kind} message has {status} in {counts.name}: offset {offset} of {where}")
         unwanted = len(expected.unwanted)
         unsettled = expected.unsettled(model.next_offset)
         held = counts.ready + counts.in_flight + counts.delayed + counts.dead

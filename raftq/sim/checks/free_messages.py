@@ -18,9 +18,7 @@ def free_offsets(partition: PartitionModel, subscription: SubscriptionModel, now
     return [each for each in candidates if _is_ready(partition, subscription, each, now)]
 
 
-def _heads(
-    partition: PartitionModel, subscription: SubscriptionModel, offsets: list[int]
-) -> list[int]:
+def _heads(partition: PartitionModel, subscription: SubscriptionModel, offsets: list[int]) -> list[int]:
     """Return the first offset of each key that has no outstanding message."""
     first_of: dict[int, int] = {}
     blocked: set[int] = set()
@@ -38,15 +36,11 @@ def _has_ended(partition: PartitionModel, subscription: SubscriptionModel, offse
     if message is not None:
         return bool(message.ended)
     return (
-        offset in subscription.unwanted
-        or offset in partition.undeliverable
-        or partition.has_certainly_expired(offset)
+        offset in subscription.unwanted or offset in partition.undeliverable or partition.has_certainly_expired(offset)
     )
 
 
-def _may_be_outstanding(
-    partition: PartitionModel, subscription: SubscriptionModel, offset: int
-) -> bool:
+def _may_be_outstanding(partition: PartitionModel, subscription: SubscriptionModel, offset: int) -> bool:
     """Whether the message may be in flight, or waiting for a retry."""
     message = subscription.messages.get(offset)
     if message is None:
@@ -55,9 +49,7 @@ def _may_be_outstanding(
     return message.is_unacked or has_backoff or not partition.has_fired(message.due)
 
 
-def _is_ready(
-    partition: PartitionModel, subscription: SubscriptionModel, offset: int, now: int
-) -> bool:
+def _is_ready(partition: PartitionModel, subscription: SubscriptionModel, offset: int, now: int) -> bool:
     """Whether the message is certainly in the subscription, and due."""
     return (
         offset >= partition.trimmed
@@ -68,15 +60,11 @@ def _is_ready(
     )
 
 
-def has_certainly_got(
-    partition: PartitionModel, subscription: SubscriptionModel, offset: int
-) -> bool:
+def has_certainly_got(partition: PartitionModel, subscription: SubscriptionModel, offset: int) -> bool:
     """Whether the message is newer than the subscription, or the default one has yet to finish it."""
     if offset >= subscription.inherited_end:
         return True
     default = partition.subscriptions.get(DEFAULT_SUBSCRIPTION)
     if default is None or default.inherited_end or offset in partition.redriven:
         return False
-    return not (
-        _has_ended(partition, default, offset) or partition.may_end_unsettled(default, offset)
-    )
+    return not (_has_ended(partition, default, offset) or partition.may_end_unsettled(default, offset))

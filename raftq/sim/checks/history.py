@@ -83,10 +83,7 @@ class CommittedHistory:
     """Listens to a cluster's monitor. `locations` has the queue models, and `decrypt` decrypts a message's body."""
 
     def __init__(
-        self,
-        now: Callable[[], int],
-        locations: PartitionLocations,
-        decrypt: Callable[[bytes], bytes],
+        self, now: Callable[[], int], locations: PartitionLocations, decrypt: Callable[[bytes], bytes]
     ) -> None:
         self.queues: dict[str, Queue] = {}
         """The latest queue of each name."""
@@ -96,9 +93,7 @@ class CommittedHistory:
         self._now = now
         self._locations = locations
         self._decrypt = decrypt
-        self._publishes: defaultdict[tuple[int, int], list[tuple[int, CommittedPublish]]] = (
-            defaultdict(list)
-        )
+        self._publishes: defaultdict[tuple[int, int], list[tuple[int, CommittedPublish]]] = defaultdict(list)
         self._configs: defaultdict[int, list[tuple[int, Mapping[str, Any]]]] = defaultdict(list)
         self._nodes: dict[GroupId, tuple[str, ...]] = {}
         """The nodes of each group when it was last not changing."""
@@ -110,9 +105,7 @@ class CommittedHistory:
             self._publishes[each.queue, each.partition].append((self._now(), each))
 
     def metadata_changed(self, metadata: MetadataMachine) -> None:
-        nodes = {
-            each.group: each.planned_nodes for each in metadata.groups() if not each.is_changing
-        }
+        nodes = {each.group: each.planned_nodes for each in metadata.groups() if not each.is_changing}
         scaled = {group for group in nodes if self._nodes.get(group, nodes[group]) != nodes[group]}
         self._nodes |= nodes
         self.users = set(metadata.directory.accounts)
@@ -138,9 +131,7 @@ class CommittedHistory:
 
     def _note(self, action: str, queue: Queue, partition: int) -> None:
         end = self._end(queue, partition, self._now())
-        self.events[queue.queue].append(
-            PartitionEvent(action, partition, end, queue.config, self._now())
-        )
+        self.events[queue.queue].append(PartitionEvent(action, partition, end, queue.config, self._now()))
 
     def _end(self, queue: Queue, partition: int, time: int) -> int:
         """Return the partition's next offset after all entries that were applied by that time."""
@@ -155,9 +146,7 @@ class CommittedHistory:
         partitions = range(len(queue.groups))
         least_ends = {each: self._end(queue, each, window.first - 1) for each in partitions}
         most_ends = {each: self._end(queue, each, window.last) for each in partitions}
-        sources = [
-            each for each in self.queues.values() if each.config.get("dead_letter_queue") == name
-        ]
+        sources = [each for each in self.queues.values() if each.config.get("dead_letter_queue") == name]
         arrivals = {record.body for each in sources for record in self._records(each)}
         # Dead letters that the copy forwards by itself look like the end of the prefix, so of a
         # dead-letter queue only what precedes the window is known.
@@ -199,9 +188,7 @@ class CommittedHistory:
             forgets_keys=any(each.forget_keys for each in all_configs),
             knows_all_keys=all(each.needs_keys for each in all_configs),
             # `LASTING` names the filtered subscriptions that no workload deletes.
-            filtered={
-                each: outcomes_in(each).as_filtered() for each in LASTING if models and had(each)
-            },
+            filtered={each: outcomes_in(each).as_filtered() for each in LASTING if models and had(each)},
             has_default=had(DEFAULT_SUBSCRIPTION),
         )
         return OriginalQueue(records, expected)
@@ -289,9 +276,7 @@ class _MessageOutcomes:
         if model.config.priorities > 1:
             self._add_by_priority(record, model, was_delivered=message is not None)
 
-    def _add_by_priority(
-        self, record: Record, model: PartitionModel, *, was_delivered: bool
-    ) -> None:
+    def _add_by_priority(self, record: Record, model: PartitionModel, *, was_delivered: bool) -> None:
         offset = record.offset
         if model.priorities[offset] < model.config.priorities - 1:
             self.less_urgent.add(record)

@@ -61,9 +61,7 @@ class KeptRules:
             self._incomplete.remove(key)
             self.counters[REPAIRS] += 1
         if log.kept._losses and (node := group.nodes[group.replica]) not in self.corrupted:  # noqa: SLF001
-            raise ViolationError(
-                f"{node} lost kept messages of group {group.group} on a sound disk: {log.damage[-1]}"
-            )
+            raise ViolationError(f"{node} lost kept messages of group {group.group} on a sound disk: {log.damage[-1]}")
 
 
 def check_bodies(replicas: Mapping[str, Group]) -> None:
@@ -98,14 +96,11 @@ def check_bodies(replicas: Mapping[str, Group]) -> None:
             data = Batch(whole.data).single(position)
             if single != whole.single(offset, data):
                 raise ViolationError(
-                    f"queue {key.queue}, partition {key.partition}: a single differs from its batch "
-                    f"at offset {offset}"
+                    f"queue {key.queue}, partition {key.partition}: a single differs from its batch at offset {offset}"
                 )
 
 
-def _passed_batches(
-    replica: Group, machine: QueueMachine, kept: PartitionRetention
-) -> Iterator[StoredBatch]:
+def _passed_batches(replica: Group, machine: QueueMachine, kept: PartitionRetention) -> Iterator[StoredBatch]:
     # The offsets from `released` to `passed` have left the log, and the needed ones are in kept files.
     where, start = (kept.queue, kept.partition), kept.released
 

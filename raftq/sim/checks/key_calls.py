@@ -89,9 +89,7 @@ class KeyCall:
         removed_in = self._log.removed_in
         for offset in offsets:
             if offset in removed_in and removed_in[offset] <= self._step:
-                raise ViolationError(
-                    f"a removed message has returned: {what} got offset {offset} of {self._log.where}"
-                )
+                raise ViolationError(f"a removed message has returned: {what} got offset {offset} of {self._log.where}")
 
 
 def _select(read: KeyRead, state: KeyState) -> list[int]:

@@ -45,13 +45,7 @@ MARK_HEADER: Final = "mark"
 """The header by which a workload recognizes its messages. Unlike a body, it is never encrypted."""
 MARK_PATTERN: Final = re.compile(rb"MARK-\d{6}")
 
-_KINDS: Final = (
-    layout.CONFIGURE,
-    layout.EXPIRE,
-    layout.REMOVE_MESSAGES,
-    layout.FORGET_KEYS,
-    layout.SWEEP,
-)
+_KINDS: Final = (layout.CONFIGURE, layout.EXPIRE, layout.REMOVE_MESSAGES, layout.FORGET_KEYS, layout.SWEEP)
 
 
 class WrittenMessage(NamedTuple):
@@ -203,9 +197,7 @@ class KeyLog:
             state = self.state(key)
             left = tuple(filter(self.is_retained, state.offsets))
             if left != state.offsets[len(state.offsets) - len(left) :]:
-                raise ViolationError(
-                    f"{self.where} has removed offsets {offsets} of {key!r} before older ones: {left}"
-                )
+                raise ViolationError(f"{self.where} has removed offsets {offsets} of {key!r} before older ones: {left}")
             self._change(key, left, state.version)
             is_deletion = command.reason == KEY_DELETED
             self.effects.add(coverage.DELETION if is_deletion else coverage.SUPERSEDING)
@@ -222,9 +214,7 @@ class KeyLog:
             return key
         keep_last = self.config.keep_last
         if not keep_last or offset in self.state(key).offsets[-keep_last:]:
-            raise ViolationError(
-                f"{problem} is among {self.state(key).offsets} of {key!r}, with keep_last={keep_last}"
-            )
+            raise ViolationError(f"{problem} is among {self.state(key).offsets} of {key!r}, with keep_last={keep_last}")
         return key
 
     def check_purge(self, command: Sweep) -> None:

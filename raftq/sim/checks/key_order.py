@@ -24,14 +24,7 @@ class KeyOrder:
         """By key: (delivery, highest offset), offsets descending. Other deliveries add nothing."""
 
     def deliver(
-        self,
-        key: int,
-        offset: int,
-        delivery: int,
-        *,
-        before: int,
-        first: int = 0,
-        is_sqs: bool = False,
+        self, key: int, offset: int, delivery: int, *, before: int, first: int = 0, is_sqs: bool = False
     ) -> None:
         """Check the delivery of a message. `before` is its previous delivery, or 0.
 
@@ -43,10 +36,7 @@ class KeyOrder:
         for other, holder in list(unacked.items()):
             if not self._is_live(holder):
                 del unacked[other]
-        receives = {
-            other: first if first <= holder <= delivery else holder
-            for other, holder in unacked.items()
-        }
+        receives = {other: first if first <= holder <= delivery else holder for other, holder in unacked.items()}
         if (blocking := blocker(receives, offset, first, is_sqs=is_sqs)) is not None:
             raise ViolationError(
                 f"offset {offset} was delivered in delivery {delivery}, while offset {blocking} of its "
@@ -72,8 +62,4 @@ class KeyOrder:
 
     def later_offsets(self, key: int, offset: int, delivery: int) -> list[int]:
         """The delivery's later offsets of the same key, which are requeued together with `offset`."""
-        return [
-            other
-            for other, holder in self._unacked[key].items()
-            if holder == delivery and other > offset
-        ]
+        return [other for other, holder in self._unacked[key].items() if holder == delivery and other > offset]

@@ -14,9 +14,7 @@ from raftq.sim.checks.redundancy import Redundancy
 from raftq.sim.environment.disk import SimDisk
 
 
-def leaves_copy(
-    redundancy: Redundancy, node: str, damaged: SimDisk, groups: Iterable[GroupId]
-) -> bool:
+def leaves_copy(redundancy: Redundancy, node: str, damaged: SimDisk, groups: Iterable[GroupId]) -> bool:
     """Whether these groups could repair themselves if the node had the disk `damaged`."""
     disks = redundancy.disks | {node: damaged}
     return all(_can_repair(redundancy, group, disks.values()) for group in groups)
@@ -31,9 +29,7 @@ def _can_repair(redundancy: Redundancy, group: GroupId, disks: Iterable[SimDisk]
     logs = {each.replica: each.log for each in voters if each.log and not each.log.is_amnesiac}
     committed = max((log.state.commit_index for log in logs.values()), default=Index(0))
     # An entry that is not known to be committed may be on no other disk.
-    repairable = {
-        replica: all(hole.last <= committed for hole in log.holes) for replica, log in logs.items()
-    }
+    repairable = {replica: all(hole.last <= committed for hole in log.holes) for replica, log in logs.items()}
     if not membership.has_quorum(repairable):
         return False
     if not _have_entries(list(logs.values()), redundancy.truncated.get(group), committed):

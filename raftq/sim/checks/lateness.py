@@ -54,9 +54,7 @@ class LatenessCheck:
         while self._dues and self._dues[0][0] <= now:
             heappop(self._dues)
 
-    def after_entry(
-        self, machine: QueueMachine, meta: Meta, *, ticked: int, applied_at: int
-    ) -> None:
+    def after_entry(self, machine: QueueMachine, meta: Meta, *, ticked: int, applied_at: int) -> None:
         """Check an entry that was applied at true time `applied_at`.
 
         `ticked` is the log time of the last tick. Raises: ViolationError.

@@ -102,9 +102,7 @@ class Ledger:
         self._receipts[payload] = position
         dedup_id = _dedup_id(payload)
         if self._originals.setdefault(position, dedup_id) != dedup_id:
-            raise ViolationError(
-                f"{payload} was reported as a duplicate of {self._originals[position]}"
-            )
+            raise ViolationError(f"{payload} was reported as a duplicate of {self._originals[position]}")
         if position in self._payloads:
             self._check_original(position, self._payloads[position])
 
@@ -124,9 +122,7 @@ class Ledger:
         """Record a send that failed as "not applied": it must never be stored."""
         self._refused[payload] = True
         if payload in self._positions:
-            raise ViolationError(
-                f"{payload} was refused as not applied, and is at {self._positions[payload]}"
-            )
+            raise ViolationError(f"{payload} was refused as not applied, and is at {self._positions[payload]}")
 
     def read(self, position: Position, payload: str) -> None:
         self._observe(position, payload, "read")
@@ -148,12 +144,8 @@ class Ledger:
             attempt = (key[0], position.queue, _dedup_id(payload))
             first = self._attempts.setdefault(attempt, payload)
             if first != payload:
-                raise ViolationError(
-                    f"{payload} and {first} share a dedup id, but both were delivered"
-                )
-        if self._requeued and position.offset > self._requeued.get(
-            _ordering_scope(delivery), position.offset
-        ):
+                raise ViolationError(f"{payload} and {first} share a dedup id, but both were delivered")
+        if self._requeued and position.offset > self._requeued.get(_ordering_scope(delivery), position.offset):
             raise ViolationError(
                 f"{payload} at {position} was delivered after its consumer requeued an earlier message of its key"
             )
@@ -203,14 +195,11 @@ class Ledger:
         acknowledged = self._acknowledged.get((queue, partition), {})
         for offset, payload in records:
             if offset != expected and (offset < expected or not is_compacted(expected, offset)):
-                raise ViolationError(
-                    f"{node}: {queue}/{partition} continues at offset {offset}, not {expected}"
-                )
+                raise ViolationError(f"{node}: {queue}/{partition} continues at offset {offset}, not {expected}")
             expected = Offset(offset + 1)
             if payload in seen:
                 raise ViolationError(
-                    f"{node}: {payload} is at {queue}/{partition} offsets {seen[payload]} "
-                    f"and {offset}"
+                    f"{node}: {payload} is at {queue}/{partition} offsets {seen[payload]} and {offset}"
                 )
             seen[payload] = offset
             self._observe(Position(queue, partition, offset), payload, f"found at {node}")
@@ -227,14 +216,10 @@ class Ledger:
                 position in self._delivered_somewhere or not is_settled(offset)
             )
             if payload not in seen and not is_gone:
-                raise ViolationError(
-                    f"acknowledged message lost: {payload} at {position} is not in the log of {node}"
-                )
+                raise ViolationError(f"acknowledged message lost: {payload} at {position} is not in the log of {node}")
 
     @staticmethod
-    def _check_order(
-        newest: dict[str, int], payload: str, where: str, *, may_be_late: bool
-    ) -> None:
+    def _check_order(newest: dict[str, int], payload: str, where: str, *, may_be_late: bool) -> None:
         """Check that a producer's messages are in a partition in the order in which they were sent."""
         run, _, number = payload.rpartition("-")
         if not run or not number.isdigit():
@@ -257,16 +242,13 @@ class Ledger:
                 is_missing = name == queue and (subscription, position) not in self._deliveries
                 if is_missing and is_settled(partition, offset):
                     raise ViolationError(
-                        f"acknowledged message lost: {payload} at {position} never reached "
-                        f"{subscription}"
+                        f"acknowledged message lost: {payload} at {position} never reached {subscription}"
                     )
 
     def _observe(self, position: Position, payload: str, verb: str) -> None:
         """Check that positions and payloads map one to one, and never change."""
         if self._attempted.get(payload) != position.queue:
-            raise ViolationError(
-                f"{payload} was {verb} in {position.queue}, but was never sent there"
-            )
+            raise ViolationError(f"{payload} was {verb} in {position.queue}, but was never sent there")
         if payload in self._refused:
             raise ViolationError(f"{payload} was refused as not applied, and {verb} at {position}")
         if position in self._originals:
@@ -282,9 +264,7 @@ class Ledger:
 
     def ends(self, queue: str) -> dict[int, int]:
         """By partition, the offset after the last acknowledged message."""
-        return {
-            at: max(each) + 1 for (name, at), each in self._acknowledged.items() if name == queue
-        }
+        return {at: max(each) + 1 for (name, at), each in self._acknowledged.items() if name == queue}
 
     @property
     def attempts(self) -> int:
@@ -302,8 +282,7 @@ class Ledger:
             return  # The receipt of a retried batch names only the ids that are still known.
         if receipt is not None and is_duplicate != (receipt != position):
             raise ViolationError(
-                f"a reader took {payload} at {position} for duplicate={is_duplicate}, but its "
-                f"receipt names {receipt}"
+                f"a reader took {payload} at {position} for duplicate={is_duplicate}, but its receipt names {receipt}"
             )
 
     # --- Cursors ------------------------------------------------------------------------------
@@ -322,8 +301,7 @@ class Ledger:
         least, most = self._cursors.get((cursor, *position[:2]), (Offset(0), Offset(0)))
         if position.offset < least or 0 < least <= most < position.offset:
             raise ViolationError(
-                f"a reader with cursor {cursor} resumed at {position}; it had committed {least}, and tried "
-                f"up to {most}"
+                f"a reader with cursor {cursor} resumed at {position}; it had committed {least}, and tried up to {most}"
             )
 
 
@@ -366,6 +344,4 @@ class AvailabilityCheck:
         assert self._healed_at is not None, "healed() was not called"
         self.waited = waited = Micros(now - self._healed_at)
         if waited > self._bound:
-            raise ViolationError(
-                f"nothing succeeded for {waited / 1e6:.3f} s after the last fault was healed"
-            )
+            raise ViolationError(f"nothing succeeded for {waited / 1e6:.3f} s after the last fault was healed")

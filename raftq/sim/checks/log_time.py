@@ -62,17 +62,13 @@ class LogTimeRules:
         self._trust_lasting(now)
         ahead = log_time - EPOCH - now
         if ahead > self._trusted + AHEAD_MICROS_MAX:
-            raise ViolationError(
-                f"group {group}: log time is {ahead // MICROS} s ahead after a brief clock jump"
-            )
+            raise ViolationError(f"group {group}: log time is {ahead // MICROS} s ahead after a brief clock jump")
         mark = self._marks.get(group)
         if mark is not None and mark.term == term:
             # The leader's clock may run at half speed, and log time at half of that.
             missing = (now - mark.at) // 4 - (log_time - mark.log_time)
             if missing > STALL_MICROS_MAX:
-                raise ViolationError(
-                    f"group {group}: log time has stalled for {(now - mark.at) // 1_000} ms"
-                )
+                raise ViolationError(f"group {group}: log time has stalled for {(now - mark.at) // 1_000} ms")
             if missing > 0:
                 return
         self._marks[group] = _EntryTime(term, log_time, now)

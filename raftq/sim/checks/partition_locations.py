@@ -33,9 +33,7 @@ class PartitionLocations:
 
     def partitions_of(self, queue: int) -> dict[int, PartitionModel]:
         """The partitions of one queue, by their numbers."""
-        return {
-            number: model for (owner, number), model in self.partitions.items() if owner == queue
-        }
+        return {number: model for (owner, number), model in self.partitions.items() if owner == queue}
 
     def created(self, where: PartitionKey, partition: PartitionModel) -> None:
         if self.partitions.setdefault(where, partition) is not partition:
@@ -48,9 +46,7 @@ class PartitionLocations:
         self.clients[guest] = session
         return guest
 
-    def has(
-        self, where: PartitionKey, delivery: int, session: int, offset: int, count: int
-    ) -> bool:
+    def has(self, where: PartitionKey, delivery: int, session: int, offset: int, count: int) -> bool:
         """Whether a log delivered this offset to the session or its guest, in this delivery and with this count."""
         state = self.partitions[where].deliveries.get(delivery)
         if state is None or self.clients.get(state.session, state.session) != session:
@@ -64,7 +60,5 @@ class PartitionLocations:
         """The model of a partition that a group has put into service."""
         where = (command.queue, command.partition)
         if self._fenced.pop(where, None) != command.move:
-            raise ViolationError(
-                f"move {command.move} has put {where} into service in two groups at once"
-            )
+            raise ViolationError(f"move {command.move} has put {where} into service in two groups at once")
         return self.partitions[where]

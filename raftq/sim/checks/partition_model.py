@@ -194,10 +194,7 @@ class PartitionModel:
         self._published = list(map(shifted, self._published))
         originals = self._dedup.originals
         originals.update(
-            {
-                hashed: first._replace(published=shifted(first.published))
-                for hashed, first in originals.items()
-            }
+            {hashed: first._replace(published=shifted(first.published)) for hashed, first in originals.items()}
         )
         for times in self._own_expiries, self._arrivals:
             times.update({offset: shifted(time) for offset, time in times.items()})
@@ -267,9 +264,7 @@ class PartitionModel:
             # A subscription that expires may be gone without the model's knowledge.
             if message is None or subscription.expires:
                 continue
-            if message.ended == "settled" or (
-                message.is_unacked and self.is_live(message.delivery)
-            ):
+            if message.ended == "settled" or (message.is_unacked and self.is_live(message.delivery)):
                 return False
         return True
 
@@ -298,9 +293,7 @@ class PartitionModel:
                 if message.due > self.ticked:
                     yield message.due, offset
 
-    def subscribe(
-        self, name: str, start: int, *, now: int, expires: int = 0, filter_text: str = ""
-    ) -> None:
+    def subscribe(self, name: str, start: int, *, now: int, expires: int = 0, filter_text: str = "") -> None:
         """Add a subscription, and check that it has a filter if its name demands one. Raises: ViolationError."""
         if name.startswith(FILTERED_PREFIX) and not filter_text:
             raise ViolationError(f"{name} was created without its filter")
@@ -395,10 +388,7 @@ class PartitionModel:
                 if offset in self._own_expiries or (not had_ttl and offset in self.dues):
                     self._unknown_expiry.add(offset)
                     self.expiries.pop(offset, None)
-            if (
-                self.expiries.get(offset, NEVER) > self.ticked
-                and offset not in self._unknown_expiry
-            ):
+            if self.expiries.get(offset, NEVER) > self.ticked and offset not in self._unknown_expiry:
                 self.expiries[offset] = self._expiry(offset, self._arrivals[offset])
                 if self.expiries[offset] <= self.ticked:  # The next tick expires it.
                     self.expiries[offset] = self.ticked + 1
@@ -485,8 +475,5 @@ class PartitionModel:
             or config.overflow != REJECT
             or bool(config.retain_seconds_us or config.retain_bytes)
             or (message is not None and message.ended in {"late", "rejected"})
-            or (
-                message is not None
-                and is_exhausted(message.count - len(message.prefetched), config.delivery_limit)
-            )
+            or (message is not None and is_exhausted(message.count - len(message.prefetched), config.delivery_limit))
         )

@@ -33,9 +33,7 @@ class PrefetchLimit:
         self._sessions = sessions
         self._queue = queue
         self._prefetch = prefetch
-        self._numbers_before = {
-            group: each.last_number for group, each in sessions.by_group.items()
-        }
+        self._numbers_before = {group: each.last_number for group, each in sessions.by_group.items()}
         self._failures_before = self._failures()
         self._has_suspect = False
         self._in_flight: dict[_DeliveryKey, set[int]] = {}
@@ -79,9 +77,7 @@ class PrefetchLimit:
         count = sum(map(len, self._in_flight.values()))
         is_exempt = self._has_suspect or self._failures() > self._failures_before
         if count > self._prefetch and not is_exempt:
-            raise ViolationError(
-                f"{count} messages are in flight to a consumer whose prefetch is {self._prefetch}"
-            )
+            raise ViolationError(f"{count} messages are in flight to a consumer whose prefetch is {self._prefetch}")
 
     def _delivered(self, group: GroupId, taker: DeliverRequest, result: TakerResult) -> None:
         is_ours = taker.prefetch and taker.queue == self._queue

@@ -86,10 +86,7 @@ class QueueModel:
     """The model of one group's queue partitions. `is_level_held` says whether its cluster awaits an upgrade."""
 
     def __init__(
-        self,
-        locations: PartitionLocations | None = None,
-        *,
-        is_level_held: Callable[[], bool] = lambda: True,
+        self, locations: PartitionLocations | None = None, *, is_level_held: Callable[[], bool] = lambda: True
     ) -> None:
         self.partitions: dict[PartitionKey, PartitionModel] = {}
         """The partitions that are in service in this group."""
@@ -165,11 +162,7 @@ class QueueModel:
             return
         by = getattr(command, "by", None)  # The sender's session and command number.
         if by is not None and by.session:
-            executed = (
-                self._locations.executed
-                if by.session in self._locations.clients
-                else self._executed
-            )
+            executed = self._locations.executed if by.session in self._locations.clients else self._executed
             if (by.session, by.number) in executed:
                 return
             executed[by.session, by.number] = True
@@ -204,9 +197,7 @@ class QueueModel:
         partition = self.partitions[where] = PartitionModel(command.config, self._ticked)
         self._locations.created(where, partition)
         for spec in command.subscriptions:
-            partition.subscribe(
-                spec.name, 0, now=meta.log_time, expires=spec.expires_us, filter_text=spec.filter
-            )
+            partition.subscribe(spec.name, 0, now=meta.log_time, expires=spec.expires_us, filter_text=spec.filter)
         self._locations.limits[where].configure(meta.log_time)
 
     def _drop(self, _: Meta, command: commands.Drop, reply: object) -> None:
@@ -217,11 +208,7 @@ class QueueModel:
             for subscription in self.partitions[where].subscriptions.values():
                 subscription.may_be_deleted = True
         else:
-            del (
-                self.partitions[where],
-                self._locations.partitions[where],
-                self._locations.limits[where],
-            )
+            del (self.partitions[where], self._locations.partitions[where], self._locations.limits[where])
             self._moved.pop(where, None)
 
     def _publish(self, meta: Meta, stamp_header: bytes, body: Buffer, reply: object) -> None:
@@ -249,17 +236,13 @@ class QueueModel:
         known, now = partition.subscriptions.get(command.subscription), meta.log_time
         if known is None or (known.expires and known.used + known.expires <= partition.ticked):
             name, expires = command.subscription, command.expires_us
-            partition.subscribe(
-                name, reply.start, now=now, expires=expires, filter_text=command.filter
-            )
+            partition.subscribe(name, reply.start, now=now, expires=expires, filter_text=command.filter)
             partition.subscriptions[name].subscribed_at = self.now
             self._locations.limits[command.queue, command.partition].configure(now)
 
     def _set_filter(self, _: Meta, command: SetFilter, _reply: object) -> None:
         spec = command.spec
-        self.partitions[command.queue, command.partition].set_filter(
-            spec.name, spec.filter, spec.revision
-        )
+        self.partitions[command.queue, command.partition].set_filter(spec.name, spec.filter, spec.revision)
 
     def _unsubscribe(self, meta: Meta, command: commands.Unsubscribe, _reply: object) -> None:
         where = (command.queue, command.partition)
@@ -280,8 +263,7 @@ class QueueModel:
                     self._progress.note_delivery(where, taker.subscription, offsets, meta.log_time)
                 elif known.session != taker.session:
                     raise ViolationError(
-                        f"delivery {delivery.delivery} of session {known.session} was given to "
-                        f"session {taker.session}"
+                        f"delivery {delivery.delivery} of session {known.session} was given to session {taker.session}"
                     )
             for delivery in result.deliveries:
                 limits = self._locations.limits[delivery.queue, delivery.partition]
@@ -298,9 +280,7 @@ class QueueModel:
 
     def _lease(self, meta: Meta, command: leases.TakeLeases, reply: Any) -> None:
         queue, name = command.queue, command.subscription
-        taker = commands.DeliverRequest(
-            commands.NO_SESSION, 0, 0, 0, queue, name, command.max_messages
-        )
+        taker = commands.DeliverRequest(commands.NO_SESSION, 0, 0, 0, queue, name, command.max_messages)
         taken: dict[PartitionKey, list[int]] = {}
         for index, number, offset, count, deadline, _ in reply.leases:
             partition = self.partitions[queue, index]
@@ -308,9 +288,7 @@ class QueueModel:
             if number in partition.deliveries:
                 partition.deliveries[number].deadline = deadline
                 continue
-            one = Delivery(
-                number, queue, index, name, deadline, (Range(offset, offset + 1, count),)
-            )
+            one = Delivery(number, queue, index, name, deadline, (Range(offset, offset + 1, count),))
             self._record_delivery(meta.log_time, taker, one, reply.leases[0].delivery)
             taken.setdefault((queue, index), []).append(offset)
         for where, offsets in taken.items():
@@ -328,11 +306,7 @@ class QueueModel:
                 continue
             subscription = partition.subscriptions[command.subscription]
             message = subscription.messages[change.offset]
-            holder = (
-                message.delivery
-                if message.is_unacked and partition.is_live(message.delivery)
-                else None
-            )
+            holder = message.delivery if message.is_unacked and partition.is_live(message.delivery) else None
             is_applied = result in {OK, ACKED_LATE}
             is_lenient = partition.config.is_sqs and partition.config.ordering != BY_KEY
             should_apply = holder == change.delivery or (
@@ -365,18 +339,12 @@ class QueueModel:
         if message.is_unacked:
             self._end_delivery(partition, subscription, change.offset)
         where = ((command.queue, Partition(change.partition)), command.subscription)
-        message.delivery, message.is_unacked, message.due = (
-            min(0, *partition.deliveries) - 1,
-            True,
-            0,
-        )
+        message.delivery, message.is_unacked, message.due = (min(0, *partition.deliveries) - 1, True, 0)
         partition.deliveries[message.delivery] = DeliveryState(where, commands.NO_SESSION, 0)
         partition.deliveries[message.delivery].held = 1
         self._locations.limits[where[0]].put_in_flight(command.subscription, [change.offset])
 
-    def _record_delivery(
-        self, now: int, taker: commands.DeliverRequest, delivery: Delivery, first: int = 0
-    ) -> None:
+    def _record_delivery(self, now: int, taker: commands.DeliverRequest, delivery: Delivery, first: int = 0) -> None:
         number, queue, index, name, deadline, ranges = delivery[:6]
         where = (queue, index)
         partition = self.partitions[where]
@@ -401,12 +369,7 @@ class QueueModel:
                     before = NEVER if offset in partition.redriven else message.delivery
                     key = partition.keys[offset]
                     subscription.order.deliver(
-                        key,
-                        offset,
-                        number,
-                        before=before,
-                        first=first,
-                        is_sqs=partition.config.is_sqs,
+                        key, offset, number, before=before, first=first, is_sqs=partition.config.is_sqs
                     )
                 message.count, message.delivery, message.is_unacked = count, number, True
                 state.offsets[offset] = count
@@ -418,10 +381,7 @@ class QueueModel:
     # --- Settling and requeuing ---------------------------------------------------------------
 
     def _affected(
-        self,
-        items: Sequence[commands.DeliveryItem],
-        reply: Any,
-        requeued: Container[DeliveredOffset] = (),
+        self, items: Sequence[commands.DeliveryItem], reply: Any, requeued: Container[DeliveredOffset] = ()
     ) -> Iterator[_AffectedOffsets]:
         """Yield each item's affected offsets, and check the reply's list of stale ones.
 
@@ -454,9 +414,7 @@ class QueueModel:
                 raise ViolationError(f"({queue}, {index}): {what}")
             yield _AffectedOffsets(partition, subscription, state, affected)
 
-    def _end_delivery(
-        self, partition: PartitionModel, subscription: SubscriptionModel, offset: int
-    ) -> MessageState:
+    def _end_delivery(self, partition: PartitionModel, subscription: SubscriptionModel, offset: int) -> MessageState:
         """Record that the message is no longer in flight."""
         message = subscription.messages[offset]
         message.is_unacked = False
@@ -530,9 +488,7 @@ class QueueModel:
                     state.is_released = True
                     self._requeue_delivery(partition, number, state)
 
-    def _requeue_delivery(
-        self, partition: PartitionModel, number: int, state: DeliveryState
-    ) -> None:
+    def _requeue_delivery(self, partition: PartitionModel, number: int, state: DeliveryState) -> None:
         if (subscription := partition.subscriptions.get(state.where[1])) is None:
             return
         for offset in state.offsets:
@@ -542,18 +498,12 @@ class QueueModel:
 
     def _redrive(self, _: Meta, command: commands.Redrive, reply: Any) -> None:
         if not command.dry_run:
-            self._revive(
-                SweepStep(command.queue, command.partition, command.subscription, reply.ranges)
-            )
+            self._revive(SweepStep(command.queue, command.partition, command.subscription, reply.ranges))
 
     def _sweep(self, meta: Meta, command: sweep.Sweep, reply: Any) -> None:
         partition = self.partitions[command.queue, command.partition]
         purges, partition.was_swept = partition.purges, True
-        if (
-            command.phase in sweep.STARTS
-            and command.action == sweep.PURGE
-            and command.request not in purges
-        ):
+        if command.phase in sweep.STARTS and command.action == sweep.PURGE and command.request not in purges:
             purges.add(command.request)
             self._purge(meta, command, reply)
         for step in reply.redriven:
@@ -601,9 +551,7 @@ class QueueModel:
         if command.ready:
             waiting = list(filter(partition.waits_everywhere, offsets))
             uncertain = [
-                offset
-                for offset in offsets
-                if offset not in waiting and partition.may_wait_everywhere(offset)
+                offset for offset in offsets if offset not in waiting and partition.may_wait_everywhere(offset)
             ]
             partition.withdrawn_at |= dict.fromkeys(waiting, self.now)
         # Earlier cancellations count too, as long as the state machine remembers them.
@@ -682,9 +630,7 @@ class QueueModel:
             cursors, known = machine.cursors(*where), self.partitions[where].cursors
             for name, offset in cursors.items():
                 if offset < known.get(name, 0):
-                    raise ViolationError(
-                        f"{where}: cursor {name!r} moved back from {known[name]} to {offset}"
-                    )
+                    raise ViolationError(f"{where}: cursor {name!r} moved back from {known[name]} to {offset}")
             self.partitions[where].cursors = cursors
         self._moved.clear()
         self._adopt_joining(machine, meta)
@@ -733,8 +679,7 @@ class QueueModel:
         most = max(depth for _, depth in depths)
         if most + waiting <= limit:
             raise ViolationError(
-                f"{where} refused messages: it held {most} at most, {waiting} were in flight, and its "
-                f"limit is {limit}"
+                f"{where} refused messages: it held {most} at most, {waiting} were in flight, and its limit is {limit}"
             )
 
     def finish(self, stats: PartitionStats) -> None:

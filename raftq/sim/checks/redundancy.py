@@ -61,10 +61,7 @@ class Redundancy:
     """Follows the acknowledged messages of one cluster, and the disks of its nodes."""
 
     def __init__(
-        self,
-        clock: Clock,
-        models: Mapping[GroupId, QueueModel],
-        partitions: Mapping[PartitionKey, PartitionModel],
+        self, clock: Clock, models: Mapping[GroupId, QueueModel], partitions: Mapping[PartitionKey, PartitionModel]
     ) -> None:
         self.counters: Counter[str] = Counter({CHECKS: 0, INSTALLS: 0})
         self.disks: dict[str, SimDisk] = {}
@@ -137,10 +134,7 @@ class Redundancy:
 
     def _will_be_damaged(self, node: str, path: str) -> None:
         for group in self.groups_of(path):
-            images, fault = (
-                self._before_faults.setdefault(group, {}),
-                (node, self.clock.monotonic()),
-            )
+            images, fault = (self._before_faults.setdefault(group, {}), (node, self.clock.monotonic()))
             if fault not in images:
                 images[fault] = ReplicaImage(self.disks[node], group, self.clock)
             self._images.pop((node, group), None)
@@ -261,9 +255,7 @@ class Redundancy:
             f"readable on {'+'.join(holders) or 'none'} of {'+'.join(voters)}"
         )
 
-    def _without_majority(
-        self, group: GroupId, where: PartitionKey, messages: Messages
-    ) -> dict[int, set[ReplicaId]]:
+    def _without_majority(self, group: GroupId, where: PartitionKey, messages: Messages) -> dict[int, set[ReplicaId]]:
         """The offsets of those messages that no majority of the group has, with the voters that have each."""
         membership = self.memberships[group]
         holders: dict[int, set[ReplicaId]] = {offset: set() for offset in messages}
@@ -296,6 +288,5 @@ def _decides_reads(name: str) -> bool:
 
 def _is_majority(replicas: set[ReplicaId], membership: Membership) -> bool:
     return any(
-        2 * len(replicas.intersection(voters)) > len(voters)
-        for voters in (membership.voters, membership.outgoing)
+        2 * len(replicas.intersection(voters)) > len(voters) for voters in (membership.voters, membership.outgoing)
     )

@@ -109,9 +109,7 @@ class NameHistory:
         for call in self._calls[name]:
             is_gone = isinstance(call, Deleted) and call.found and call.completed < invoked
             if is_gone and self._sent.get(body, NEVER_COMPLETED) < call.invoked:
-                raise ViolationError(
-                    f"{body!r} reappeared in a queue that was created after {call}"
-                )
+                raise ViolationError(f"{body!r} reappeared in a queue that was created after {call}")
 
     def check(self) -> None:
         """Check that the calls on each name are linearizable. Raises: ViolationError."""

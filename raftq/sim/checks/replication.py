@@ -67,24 +67,18 @@ class LogAgreement:
         """The node knows that its log is committed up to `index`, which has this chain hash."""
         first, other = self._committed.setdefault((group, index), (chain, node))
         if first != chain:
-            raise ViolationError(
-                f"group {group}: {node} committed a different log up to index {index} than {other}"
-            )
+            raise ViolationError(f"group {group}: {node} committed a different log up to index {index} than {other}")
 
     def truncated(self, node: str, group: GroupId, start: Index, chain: Chain | None) -> None:
         """The node discards its tail from `start`, where it had this chain hash."""
         if (known := self._committed.get((group, start))) is not None and known[0] == chain:
-            raise ViolationError(
-                f"group {group}: {node} truncates index {start}, which {known[1]} has committed"
-            )
+            raise ViolationError(f"group {group}: {node} truncates index {start}, which {known[1]} has committed")
 
     def applied(self, node: str, group: GroupId, index: Index) -> None:
         """The node's state machine has applied the entry at `index`."""
         before = self._applied.get((group, node))
         if before is not None and index != before + 1:
-            raise ViolationError(
-                f"group {group}: {node} applied index {index} after index {before}"
-            )
+            raise ViolationError(f"group {group}: {node} applied index {index} after index {before}")
         self._applied[group, node] = index
 
     def restored(self, node: str, group: GroupId, index: Index) -> None:
@@ -95,9 +89,7 @@ class LogAgreement:
         """The node's state machine has this digest after applying `index`."""
         first, other = self._digests.setdefault((group, index), (digest, node))
         if first != digest:
-            raise ViolationError(
-                f"group {group}: the state machines of {other} and {node} differ at index {index}"
-            )
+            raise ViolationError(f"group {group}: the state machines of {other} and {node} differ at index {index}")
 
 
 class LeaderCompleteness:
@@ -112,9 +104,7 @@ class LeaderCompleteness:
         if index > terms.get(leader_term, (0, b""))[0]:
             terms[leader_term] = (index, chain)
 
-    def leader_elected(
-        self, node: str, group: GroupId, term: Term, *, last_index: Index, chain_at: ChainAt
-    ) -> None:
+    def leader_elected(self, node: str, group: GroupId, term: Term, *, last_index: Index, chain_at: ChainAt) -> None:
         """`node` became leader of `term` with this log."""
         for leader_term, (index, chain) in self._committed.get(group, {}).items():
             # A winner of an older election may learn of its victory late; it will not commit.
@@ -177,9 +167,7 @@ class Durability:
         waiting = self._waiting.get((group, node), ())
         self._waiting[group, node] = deque((after, min(index, end)) for after, index in waiting)
 
-    def wrote_vote(
-        self, node: str, group: GroupId, seq: WriteSeq, term: Term, vote: ReplicaId
-    ) -> None:
+    def wrote_vote(self, node: str, group: GroupId, seq: WriteSeq, term: Term, vote: ReplicaId) -> None:
         """The write `seq` stores this term and vote."""
         if self._votes.get((group, node), (0, 0, 0))[:2] != (term, vote):
             self._votes[group, node] = (term, vote, seq)
@@ -212,8 +200,7 @@ class Durability:
         known, _, seq = self._votes.get((group, node), (term, 0, 0))
         if known == term and seq > after:
             raise ViolationError(
-                f"group {group}: {node} votes in term {term} by write {seq}, when writes up to "
-                f"{after} are synced"
+                f"group {group}: {node} votes in term {term} by write {seq}, when writes up to {after} are synced"
             )
 
 

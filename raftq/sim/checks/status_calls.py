@@ -67,11 +67,7 @@ class StatusCalls:
                 message.observe(machine)
 
     def end(
-        self,
-        messages: Sequence[WatchedMessage],
-        answers: Sequence[MessageStatus] | None,
-        *,
-        may_forget: bool,
+        self, messages: Sequence[WatchedMessage], answers: Sequence[MessageStatus] | None, *, may_forget: bool
     ) -> None:
         """Check a call's response. A call that has failed has no `answers`.
 

@@ -28,9 +28,7 @@ class StatusCheck:
         self._entries = 0
         self._problem = ""
 
-    def after_entry(
-        self, machine: QueueMachine, partitions: dict[PartitionKey, PartitionModel]
-    ) -> None:
+    def after_entry(self, machine: QueueMachine, partitions: dict[PartitionKey, PartitionModel]) -> None:
         """Compare one partition's newest messages, and older ones in turn."""
         self._entries += 1
         turn, remainder = divmod(self._entries, _EVERY_ENTRIES)
@@ -63,9 +61,7 @@ class StatusCheck:
             raise ViolationError(self._problem)
 
 
-def _awaits_requeue(
-    status: StatusFields, model: PartitionModel, subscription: SubscriptionModel, offset: int
-) -> bool:
+def _awaits_requeue(status: StatusFields, model: PartitionModel, subscription: SubscriptionModel, offset: int) -> bool:
     """Whether the message is still in flight only because RELEASE requeues a session's messages in steps."""
     message = subscription.messages.get(offset)
     if status.state != "in_flight" or message is None or message.ended:
@@ -74,9 +70,7 @@ def _awaits_requeue(
     return delivery is not None and delivery.is_released and status.delivery_count == message.count
 
 
-def _is_possible(
-    status: StatusFields, model: PartitionModel, subscription: SubscriptionModel, offset: int
-) -> bool:
+def _is_possible(status: StatusFields, model: PartitionModel, subscription: SubscriptionModel, offset: int) -> bool:
     if offset < subscription.start:
         return status.state == "unknown"
     if offset in subscription.unwanted:

@@ -36,9 +36,7 @@ def check_stored(replicas: Mapping[str, Group], model: QueueModel) -> None:
 def stored_ranges(replica: Group, where: PartitionKey, start: int, stop: int) -> Iterator[range]:
     """Yield the offsets of each batch that the replica stores there. This does not start a repair."""
     while start < stop:
-        batches = replica.log.batches(
-            *where, Offset(start), Offset(stop), MIB, records_damage=False
-        )
+        batches = replica.log.batches(*where, Offset(start), Offset(stop), MIB, records_damage=False)
         if not batches:
             return
         for batch in batches:

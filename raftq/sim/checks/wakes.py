@@ -42,9 +42,7 @@ def _end_schedule(partition: PartitionModel, offset: int) -> None:
             message.due = 0
 
 
-def _is_certainly_delayed(
-    partition: PartitionModel, subscription: SubscriptionModel, offset: int
-) -> bool:
+def _is_certainly_delayed(partition: PartitionModel, subscription: SubscriptionModel, offset: int) -> bool:
     may_be_gone = (
         offset < max(subscription.start, partition.trimmed)
         or offset in partition.expiries

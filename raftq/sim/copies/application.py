@@ -35,9 +35,7 @@ _Call = Callable[[AsyncClient], Coroutine[Any, Any, None]]
 class RecordedApplication:
     """Uses the primary. No fault coincides with a call, so every method raises ViolationError if one fails."""
 
-    def __init__(
-        self, site: SimSite, record: ClientRecord, findings: Findings, choose: random.Random
-    ) -> None:
+    def __init__(self, site: SimSite, record: ClientRecord, findings: Findings, choose: random.Random) -> None:
         self._site = site
         self._record = record
         self._findings = findings
@@ -170,14 +168,11 @@ class RecordedApplication:
         is_delayed = self._choose.randrange(8) == 0
         await self._send_bodies(name, client, bodies, "delayed" if is_delayed else "ready")
 
-    async def _send_bodies(
-        self, name: str, client: AsyncClient, bodies: list[bytes], state: State
-    ) -> None:
+    async def _send_bodies(self, name: str, client: AsyncClient, bodies: list[bytes], state: State) -> None:
         delay = _DELAY_SECONDS if state == "delayed" else None
         receipts = await client.send_many(name, bodies, delay=delay)
         added: dict[int, RecordedMessage] = {
-            receipt.offset: RecordedMessage(body, state)
-            for receipt, body in zip(receipts, bodies, strict=True)
+            receipt.offset: RecordedMessage(body, state) for receipt, body in zip(receipts, bodies, strict=True)
         }
         self._site.loop.record(f"{name} gets {state} messages at {list(added)}")
         self._record.update({name: self._record.present[name].with_messages(added)})
@@ -240,9 +235,7 @@ class RecordedApplication:
         self._record.update({source_name: source, target_name: target})
 
 
-async def forward_one(
-    client: AsyncClient, *, source: str, target: str, body: bytes
-) -> list[Message]:
+async def forward_one(client: AsyncClient, *, source: str, target: str, body: bytes) -> list[Message]:
     """In one transaction, acknowledge a message of `source` and send `body` to `target`. Return that message."""
     async with client.transaction() as transaction:
         messages = await transaction.receive(source, wait=RECEIVE_SECONDS)

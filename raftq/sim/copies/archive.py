@@ -110,9 +110,7 @@ class BackupArchive:
         site.kill(*site.nodes)
 
     async def _restore(self, backup: _Backup, client: AsyncClient) -> None:
-        damaged = [
-            self._originals[path] for path in _paths(backup.manifest) if self._is_damaged(path)
-        ]
+        damaged = [self._originals[path] for path in _paths(backup.manifest) if self._is_damaged(path)]
         at_risk = _unfinished_in(damaged, backup.moment)
         try:
             await restore(client, self._repository, backup.manifest)
@@ -125,9 +123,7 @@ class BackupArchive:
         self._findings.count("restores despite damage" if damaged else "restores")
         await self._check_restored(backup.moment, client)
 
-    async def _restore_with_loss(
-        self, backup: _Backup, at_risk: _Offsets, client: AsyncClient
-    ) -> None:
+    async def _restore_with_loss(self, backup: _Backup, at_risk: _Offsets, client: AsyncClient) -> None:
         """Exactly the listed messages must be missing, and each must have been in a damaged file."""
         self._findings.count("restores with a loss")
         result = await restore(client, self._repository, backup.manifest, accept_loss=True)

@@ -10,9 +10,7 @@ from raftq.sim.operators.site import SimSite
 Result = TypeVar("Result")
 
 
-async def run_command(
-    site: SimSite, what: str, work: Callable[[AsyncClient], Awaitable[Result]]
-) -> Result:
+async def run_command(site: SimSite, what: str, work: Callable[[AsyncClient], Awaitable[Result]]) -> Result:
     """Run `work` with a new client, and close that. Raises: ViolationError for any error of raftq."""
 
     async def main(client: AsyncClient) -> Result:

@@ -25,9 +25,7 @@ _REPLICATION_SECONDS: Final = 0.5
 class SickPrimary:
     """The operator of the primary's machines. Every method may raise ViolationError."""
 
-    def __init__(
-        self, site: SimSite, record: ClientRecord, findings: Findings, choose: random.Random
-    ) -> None:
+    def __init__(self, site: SimSite, record: ClientRecord, findings: Findings, choose: random.Random) -> None:
         self._site = site
         self._record = record
         self._findings = findings
@@ -82,9 +80,7 @@ class SickPrimary:
         directory = f"{group_directory(group)}/"
         for host in others:
             files = site.copy(host).items()
-            site.restore(
-                host, {path: data for path, data in files if not path.startswith(directory)}
-            )
+            site.restore(host, {path: data for path, data in files if not path.startswith(directory)})
         await offline(site.machine(stale), partial(recover_groups, groups=[group], rejoins=False))
         site.start(*site.nodes)
         await self.settle()

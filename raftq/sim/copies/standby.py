@@ -30,9 +30,7 @@ _LAG_ERROR_MICROS: Final = 100_000
 class StandbyOperator:
     """The operator of the mirror and of the standby's cluster. Every method may raise ViolationError."""
 
-    def __init__(
-        self, *, primary: SimSite, standby: SimSite, record: ClientRecord, findings: Findings
-    ) -> None:
+    def __init__(self, *, primary: SimSite, standby: SimSite, record: ClientRecord, findings: Findings) -> None:
         self.expectations = StandbyExpectations(record)
         self._site = standby
         self._record = record
@@ -126,9 +124,7 @@ class StandbyOperator:
         if self._is_full:
             self._findings.report("full standby stuck", f"{name}: {problem or error}")
         elif name not in self._record.present:
-            self._findings.report(
-                "standby outlives queue", f"{name}: {problem or 'no problem is stated'}"
-            )
+            self._findings.report("standby outlives queue", f"{name}: {problem or 'no problem is stated'}")
         elif problem is not None:
             self._findings.report("needless stop", f"{name}: {problem}")
         else:

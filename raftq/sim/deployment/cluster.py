@@ -96,9 +96,7 @@ def draw_tuning(choose: random.Random) -> Tuning:
         partition_bytes=PARTITION_BYTES,
         calm_micros=choose.choice(REBALANCE_DELAY_MICROS),
         clock_confirm_micros=CONFIRM_MICROS,
-        sizes=Sizes(
-            segment_bytes_first=first, segment_bytes_max=largest, reserve_bytes=RESERVE_BYTES
-        ),
+        sizes=Sizes(segment_bytes_first=first, segment_bytes_max=largest, reserve_bytes=RESERVE_BYTES),
     )
 
 
@@ -132,12 +130,8 @@ def tuning_of(seed: int, *, small_budgets: bool, is_long: bool = False) -> Tunin
         tuning,
         live_batches=choose.choice(LIVE_BATCHES),
         log_entries=choose.choice(LOG_ENTRIES),
-        snapshot_entries=choose.choice(
-            FEW_SNAPSHOT_ENTRIES_IF_LONG if is_long else FEW_SNAPSHOT_ENTRIES
-        ),
-        sizes=replace(
-            tuning.sizes, segment_bytes_first=SEGMENT_BYTES[0], segment_bytes_max=largest
-        ),
+        snapshot_entries=choose.choice(FEW_SNAPSHOT_ENTRIES_IF_LONG if is_long else FEW_SNAPSHOT_ENTRIES),
+        sizes=replace(tuning.sizes, segment_bytes_first=SEGMENT_BYTES[0], segment_bytes_max=largest),
     )
 
 
@@ -211,10 +205,7 @@ class SimCluster:
         self._choose = generator(seed, "cluster")
         self._groups = groups
         self._tuning = tuning
-        self._machines = {
-            name: Hardware(loop, self.fabric, name, seed=seed)
-            for name in (*self.nodes, *self.clients)
-        }
+        self._machines = {name: Hardware(loop, self.fabric, name, seed=seed) for name in (*self.nodes, *self.clients)}
         for name in self.nodes:
             self.monitor.redundancy.watch(name, self._machines[name].disk)
 
@@ -260,11 +251,7 @@ class SimCluster:
 
     def replicas(self, group: GroupId) -> dict[str, Group]:
         """The running replicas of a group, by node."""
-        return {
-            name: node.host.groups[group]
-            for name, node in self.servers.items()
-            if group in node.host.groups
-        }
+        return {name: node.host.groups[group] for name, node in self.servers.items() if group in node.host.groups}
 
     # --- Servers -------------------------------------------------------------------------------
 
@@ -448,9 +435,7 @@ class SimCluster:
             return True
         if self.disks_lost and not self.operator.is_done:
             return False
-        empty = self._machines[node].disk.copy(
-            is_wanted=lambda _: False, keeps_unsynced=lambda _: False
-        )
+        empty = self._machines[node].disk.copy(is_wanted=lambda _: False, keeps_unsynced=lambda _: False)
         return leaves_copy(redundancy, node, empty, redundancy.memberships)
 
     def hosts_of(self, group: GroupId) -> list[str]:
@@ -478,11 +463,7 @@ class SimCluster:
     def control(self, node: str, **fields: Any) -> list[int]:
         """Send a node a CONTROL request. The returned list receives the response's frame kind."""
         kinds: list[int] = []
-        request = Request(
-            FrameKind.CONTROL,
-            memoryview(cbor.encode(fields)),
-            lambda kind, _parts: kinds.append(kind),
-        )
+        request = Request(FrameKind.CONTROL, memoryview(cbor.encode(fields)), lambda kind, _parts: kinds.append(kind))
         process = self._machines[node].process
         assert process is not None, f"{node} is down"
         process.call(self.servers[node].router.handle, request)
@@ -590,9 +571,7 @@ class SimCluster:
     def has_failing_reads(self, node: str) -> bool:
         return bool(self._machines[node].disk.unreadable)
 
-    def damage(
-        self, node: str, fault: Callable[[SimDisk, random.Random], str], choose: random.Random
-    ) -> str | None:
+    def damage(self, node: str, fault: Callable[[SimDisk, random.Random], str], choose: random.Random) -> str | None:
         """Apply a fault to the node's disk and return its description, or None if it would leave no copy."""
         disk, redundancy = self._machines[node].disk, self.monitor.redundancy
         trial = disk.copy(is_wanted=lambda _: True, keeps_unsynced=lambda _: True)

@@ -87,9 +87,7 @@ class ErasureCheck:
         # The report is a log time, and a clock that is ahead makes it seem later than it is.
         true_time = erased_before - EPOCH - self._lead - _MARGIN_MICROS
         dead = [trail for trail in self.dead_by(true_time) if trail.where == where]
-        remains = next(
-            self._remains(dead, self._members(group), f"{group_directory(group)}/"), None
-        )
+        remains = next(self._remains(dead, self._members(group), f"{group_directory(group)}/"), None)
         if remains is not None:
             raise ViolationError(f"erased_before is false at {true_time / 1e6:.3f} s: {remains}")
         return len(dead)
@@ -107,11 +105,7 @@ class ErasureCheck:
     def is_held_up(self) -> bool:
         """Whether a backup or a standby is reading some group. Erasure may then be late."""
         servers = self._cluster.servers.values()
-        return any(
-            replica.maintenance.retention.paused_by
-            for node in servers
-            for replica in node.host.groups.values()
-        )
+        return any(replica.maintenance.retention.paused_by for node in servers for replica in node.host.groups.values())
 
     def dead_by(self, time: int) -> list[MessageTraces]:
         return [trail for trail, since in self._dead_since.items() if since < time]
@@ -125,11 +119,7 @@ class ErasureCheck:
         return next(self._remains(dead, nodes, "", keys), None)
 
     def _remains(
-        self,
-        dead: Sequence[MessageTraces],
-        nodes: Sequence[str],
-        directory: str,
-        keys: Sequence[bytes] = (),
+        self, dead: Sequence[MessageTraces], nodes: Sequence[str], directory: str, keys: Sequence[bytes] = ()
     ) -> Iterator[str]:
         if not dead:
             return

@@ -95,8 +95,5 @@ class HealthSampler:
             and not cluster.has_failing_syncs(node)
             and not cluster.has_failing_reads(node)
             and not cluster.has_full_disk(node)
-            and all(
-                each.raft.may_vote and not each.maintenance.repair.health
-                for each in server.host.groups.values()
-            )
+            and all(each.raft.may_vote and not each.maintenance.repair.health for each in server.host.groups.values())
         )

@@ -12,16 +12,7 @@ Rules
 
 from collections.abc import Callable, Sequence
 
-from raftq.base.ids import (
-    METADATA_GROUP,
-    GroupId,
-    Index,
-    Partition,
-    QueueId,
-    ReplicaId,
-    Term,
-    WriteSeq,
-)
+from raftq.base.ids import METADATA_GROUP, GroupId, Index, Partition, QueueId, ReplicaId, Term, WriteSeq
 from raftq.broker.metadata import MetadataMachine
 from raftq.broker.queue.machine import QueueMachine
 from raftq.client.message import BaseMessage
@@ -107,9 +98,7 @@ class ReplicaMonitor:
             self.durability.synced(_replica_name(before), group.group, before.outgoing.persisted)
             self._discarding.pop(before, None)
         replicas[group.replica] = group
-        self.redundancy.nodes.setdefault(group.group, {})[group.replica] = group.nodes[
-            group.replica
-        ]
+        self.redundancy.nodes.setdefault(group.group, {})[group.replica] = group.nodes[group.replica]
         self.log_time.started(group.nodes[group.replica])
         self.agreement.restored(node, group.group, group.applied_index)
         is_intact = group.log.condition is Condition.OK
@@ -206,18 +195,13 @@ class ReplicaMonitor:
 
     def model_of(self, queue: QueueId, partition: Partition) -> QueueModel | None:
         """The model of the group that hosts the partition; None while it is not in service."""
-        return next(
-            (model for model in self.models.values() if (queue, partition) in model.partitions),
-            None,
-        )
+        return next((model for model in self.models.values() if (queue, partition) in model.partitions), None)
 
     def has_delivered(self, message: BaseMessage) -> bool:
         """Whether a message that a client received matches a delivery in the log."""
         source = message.source
         where, session = (source.target.queue_id, message.partition), source.target.session
-        return self.locations.has(
-            where, source.delivery, session, message.offset, source.delivery_count
-        )
+        return self.locations.has(where, source.delivery, session, message.offset, source.delivery_count)
 
     def _wrote(self, node: str, group: Group, write: Write) -> None:
         number = group.group
@@ -250,9 +234,7 @@ class ReplicaMonitor:
     def _changed(self, node: str, group: Group, index: Index) -> None:
         raft, before_index = group.raft, Index(index - 1)
         before = raft.log.membership_at(before_index)
-        while before_index > raft.log.floor and (
-            raft.log.membership_at(Index(before_index - 1)) is before
-        ):
+        while before_index > raft.log.floor and (raft.log.membership_at(Index(before_index - 1)) is before):
             before_index = Index(before_index - 1)
         self.members.changed(
             node,
@@ -267,9 +249,7 @@ class ReplicaMonitor:
     def _committed(self, node: str, group: Group, index: Index) -> None:
         raft, number = group.raft, group.group
         promised = {
-            replica: self.durability.promised(
-                _replica_name(other), number, synced=other.outgoing.persisted
-            )
+            replica: self.durability.promised(_replica_name(other), number, synced=other.outgoing.persisted)
             for replica, other in self._replicas[number].items()
         }
         # The entry committed under the current configuration or the one before it.
@@ -298,9 +278,7 @@ class ReplicaMonitor:
     def _counted_itself(self, node: str, group: Group) -> None:
         counted = group.raft.matches.get(group.replica)
         if counted is not None:
-            self.durability.acknowledged(
-                node, group.group, Index(counted), after=group.outgoing.persisted
-            )
+            self.durability.acknowledged(node, group.group, Index(counted), after=group.outgoing.persisted)
 
     def _elected(self, node: str, group: Group) -> None:
         raft = group.raft

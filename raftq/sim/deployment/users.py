@@ -53,8 +53,5 @@ def seeded_logins(seed: int) -> Iterator[None]:
     def create() -> Nonce:
         return Nonce(draw())
 
-    with (
-        mock.patch.object(connection, "login_nonce", draw),
-        mock.patch.object(Nonce, "create", create),
-    ):
+    with mock.patch.object(connection, "login_nonce", draw), mock.patch.object(Nonce, "create", create):
         yield

@@ -19,12 +19,7 @@ class SimClock:
     """The `Clock` of one machine. It outlives the machine's processes."""
 
     def __init__(
-        self,
-        loop: SimLoop,
-        *,
-        offset: Micros = NO_OFFSET,
-        wall_offset: Micros = NO_OFFSET,
-        rate: int = RATE_ONE,
+        self, loop: SimLoop, *, offset: Micros = NO_OFFSET, wall_offset: Micros = NO_OFFSET, rate: int = RATE_ONE
     ) -> None:
         assert offset >= 0, "a monotonic clock does not begin below zero"
         assert rate > 0, "the rate must be positive"

@@ -417,9 +417,7 @@ class SimDisk:
             durable[new] = inode
             self.on_rename(path, new)
 
-    def copy(
-        self, *, is_wanted: Callable[[str], bool], keeps_unsynced: Callable[[str], bool]
-    ) -> "SimDisk":
+    def copy(self, *, is_wanted: Callable[[str], bool], keeps_unsynced: Callable[[str], bool]) -> "SimDisk":
         """A separate disk with the wanted files, on which background work never completes.
 
         It has what a power loss could leave. Every removal has happened, and of all else that

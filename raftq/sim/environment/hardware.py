@@ -31,9 +31,7 @@ _DISK = FileSystem("simulated", is_volatile=False)
 class Hardware:
     """The machine `name`. With `host`, it shares that network host, and its power supply, with others."""
 
-    def __init__(
-        self, loop: SimLoop, fabric: Fabric, name: str, *, seed: int, host: str = ""
-    ) -> None:
+    def __init__(self, loop: SimLoop, fabric: Fabric, name: str, *, seed: int, host: str = "") -> None:
         choose = generator(seed, "hardware", name)
         self.name = name
         self.host = host or name

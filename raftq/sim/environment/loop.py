@@ -63,9 +63,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     With `timer_slack`, timers fire up to that many microseconds late, drawn from `seed`.
     """
 
-    def __init__(
-        self, *, seed: int = 0, timer_slack: Micros = NO_SLACK, trace: Trace | None = None
-    ) -> None:
+    def __init__(self, *, seed: int = 0, timer_slack: Micros = NO_SLACK, trace: Trace | None = None) -> None:
         self.now = Micros(0)
         self.callbacks = 0
         self.trace = trace if trace is not None else Trace()
@@ -105,10 +103,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._stopping = True
 
     def call_soon(
-        self,
-        callback: Callable[..., object],
-        *args: object,
-        context: contextvars.Context | None = None,
+        self, callback: Callable[..., object], *args: object, context: contextvars.Context | None = None
     ) -> SimHandle:
         if context is None:
             context = contextvars.copy_context()
@@ -120,30 +115,18 @@ class SimLoop(asyncio.AbstractEventLoop):
     call_soon_threadsafe = call_soon
 
     def call_later(
-        self,
-        delay: float,
-        callback: Callable[..., object],
-        *args: object,
-        context: contextvars.Context | None = None,
+        self, delay: float, callback: Callable[..., object], *args: object, context: contextvars.Context | None = None
     ) -> SimHandle:
         when = self.now + max(0, round(delay * MICROS))
         return self.call_at_micros(Micros(when), callback, *args, context=context)
 
     def call_at(
-        self,
-        when: float,
-        callback: Callable[..., object],
-        *args: object,
-        context: contextvars.Context | None = None,
+        self, when: float, callback: Callable[..., object], *args: object, context: contextvars.Context | None = None
     ) -> SimHandle:
         return self.call_at_micros(Micros(round(when * MICROS)), callback, *args, context=context)
 
     def call_at_micros(
-        self,
-        when: Micros,
-        callback: Callable[..., object],
-        *args: object,
-        context: contextvars.Context | None = None,
+        self, when: Micros, callback: Callable[..., object], *args: object, context: contextvars.Context | None = None
     ) -> SimHandle:
         """Like `call_at`, with the time in microseconds."""
         deadline: int = self.now
@@ -161,11 +144,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         return handle
 
     def call_after(
-        self,
-        micros: int,
-        callback: Callable[..., object],
-        *args: object,
-        context: contextvars.Context | None = None,
+        self, micros: int, callback: Callable[..., object], *args: object, context: contextvars.Context | None = None
     ) -> SimHandle:
         """Like `call_later`, with the delay in microseconds."""
         return self.call_at_micros(Micros(self.now + micros), callback, *args, context=context)
@@ -288,9 +267,7 @@ class SimLoop(asyncio.AbstractEventLoop):
             if self._failure is not None:
                 self._raise_failure()
             if not budget:
-                raise SimulationError(
-                    f"at {self.time():.6f} s: livelock, virtual time does not advance"
-                )
+                raise SimulationError(f"at {self.time():.6f} s: livelock, virtual time does not advance")
         self.callbacks += most - budget
 
     def _advance(self, deadline: Micros | None) -> bool:

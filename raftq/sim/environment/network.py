@@ -221,9 +221,7 @@ class Fabric:
         self._ports[host] += 1
         return self._ports[host]
 
-    def join(
-        self, process: Process, local: tuple[str, int], listener: "SimListener"
-    ) -> SimTransport:
+    def join(self, process: Process, local: tuple[str, int], listener: "SimListener") -> SimTransport:
         """Create both endpoints of a connection to a listener, and return the connecting one."""
         near = SimTransport(self, process, local, listener.address)
         far = SimTransport(self, listener.process, listener.address, local)
@@ -252,9 +250,7 @@ class Fabric:
 class SimListener:
     """A listening port of one process."""
 
-    def __init__(
-        self, fabric: Fabric, process: Process, address: tuple[str, int], factory: ProtocolFactory
-    ) -> None:
+    def __init__(self, fabric: Fabric, process: Process, address: tuple[str, int], factory: ProtocolFactory) -> None:
         self.process = process
         self._fabric = fabric
         self.address = address
@@ -302,9 +298,7 @@ class SimNetwork:
             end.abort()
             raise
         if end.is_lost:
-            raise ConnectionResetError(
-                errno.ECONNRESET, "Connection reset by peer", f"{host}:{port}"
-            )
+            raise ConnectionResetError(errno.ECONNRESET, "Connection reset by peer", f"{host}:{port}")
         end.begin(factory())
 
     async def listen(self, host: str, port: int, factory: ProtocolFactory) -> Listener:

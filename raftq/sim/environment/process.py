@@ -54,18 +54,13 @@ class Process:
         return self.state == PAUSED
 
     def call(
-        self,
-        function: Callable[Parameters, Result],
-        *args: Parameters.args,
-        **kwargs: Parameters.kwargs,
+        self, function: Callable[Parameters, Result], *args: Parameters.args, **kwargs: Parameters.kwargs
     ) -> Result:
         """Call `function` immediately, in this process's context."""
         assert self.state == RUNNING, f"{self.name} is not running"
         return self.context.copy().run(function, *args, **kwargs)
 
-    def spawn(
-        self, work: Coroutine[Any, Any, Result], *, name: str | None = None
-    ) -> "asyncio.Task[Result]":
+    def spawn(self, work: Coroutine[Any, Any, Result], *, name: str | None = None) -> "asyncio.Task[Result]":
         assert self.state == RUNNING, f"{self.name} is not running"
         return self._loop.create_task(work, name=name, context=self.context.copy())
 

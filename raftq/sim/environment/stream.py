@@ -99,11 +99,7 @@ class SimTransport(asyncio.Transport):
     """One endpoint. `Fabric.join` pairs it with its peer before anything is sent."""
 
     def __init__(
-        self,
-        fabric: StreamNetwork,
-        process: Process,
-        local: tuple[str, int],
-        remote: tuple[str, int],
+        self, fabric: StreamNetwork, process: Process, local: tuple[str, int], remote: tuple[str, int]
     ) -> None:
         super().__init__({"sockname": local, "peername": remote})
         self.local = local
@@ -334,9 +330,7 @@ class SimTransport(asyncio.Transport):
     def _set_wire_timer(self, when: int) -> None:
         # The callback runs in the receiver's process; if that endpoint is lost, in the sender's.
         owner = self if self.peer.is_lost else self.peer
-        self._wire_timer = self._sim_loop.call_at_micros(
-            Micros(when), self._arrive, context=owner.context
-        )
+        self._wire_timer = self._sim_loop.call_at_micros(Micros(when), self._arrive, context=owner.context)
 
     def _peer_lost(self) -> None:
         if self._wire_timer is not None:
@@ -428,9 +422,7 @@ def _exceeds(chunk: bytes | StreamEnd, limit: int) -> bool:
     return not isinstance(chunk, StreamEnd) and len(chunk) > limit
 
 
-def _next_segment(
-    unsent: collections.deque[memoryview | StreamEnd], limit: int
-) -> bytes | StreamEnd:
+def _next_segment(unsent: collections.deque[memoryview | StreamEnd], limit: int) -> bytes | StreamEnd:
     """Remove and return up to `limit` bytes, or the end of the stream."""
     parts = []
     while unsent and limit and not isinstance(part := unsent[0], StreamEnd):

@@ -65,9 +65,7 @@ def table(events: Sequence[TraceEvent], nodes: Sequence[str], *, width: int = 20
 
     Text is cut to fit its column. Cluster events, and events of other hosts, span all columns.
     """
-    yield (
-        "seconds".rjust(TIME_WIDTH) + "  " + "".join(node.ljust(width) for node in nodes)
-    ).rstrip()
+    yield ("seconds".rjust(TIME_WIDTH) + "  " + "".join(node.ljust(width) for node in nodes)).rstrip()
     columns = {node: number for number, node in enumerate(nodes)}
     for event in events:
         seconds = f"{event.now // 1_000_000}.{event.now % 1_000_000:06}".rjust(TIME_WIDTH)

@@ -11,13 +11,7 @@ from typing import NamedTuple
 from raftq.base.limits import KIB
 from raftq.log.storage.horizon import HORIZON
 from raftq.log.storage.recovery import MEMBERS
-from raftq.log.storage.segment import (
-    SEGMENT_HEADER_BYTES,
-    UnitScanner,
-    is_segment,
-    read_segment_header,
-    sequence_of,
-)
+from raftq.log.storage.segment import SEGMENT_HEADER_BYTES, UnitScanner, is_segment, read_segment_header, sequence_of
 from raftq.log.storage.snapshots import index_of
 from raftq.log.storage.unit import UnitHeader, seed_of
 from raftq.sim.environment.disk import SimDisk
@@ -58,22 +52,12 @@ def _is_state(path: str) -> bool:
     return name in {HORIZON, MEMBERS} or index_of(name) is not None
 
 
-def _damage(
-    disk: SimDisk,
-    directory: str,
-    unit: _StoredUnit,
-    units: list[_StoredUnit],
-    choose: random.Random,
-) -> str:
+def _damage(disk: SimDisk, directory: str, unit: _StoredUnit, units: list[_StoredUnit], choose: random.Random) -> str:
     kind = choose.choice(CLASSES)
     path, header = unit.path, unit.header
     if kind in {"index", "patch"}:
         part = ".index" if kind == "index" else "/patch-"
-        others = [
-            name
-            for name in disk.paths()
-            if name.startswith(directory) and part in name and disk.contents(name)
-        ]
+        others = [name for name in disk.paths() if name.startswith(directory) and part in name and disk.contents(name)]
         if others:
             path = choose.choice(others)
             disk.flip_bit(path, choose.randrange(len(disk.contents(path))), choose.randrange(8))
@@ -90,11 +74,7 @@ def _damage(
     if kind in {"sector", "zeros", "misdirected"}:
         start = header.position if kind == "zeros" else header.position // SECTOR * SECTOR
         stop = start + SECTOR
-        touched = [
-            each
-            for each in _units(disk, path)
-            if each.header.position < stop and each.header.end > start
-        ]
+        touched = [each for each in _units(disk, path) if each.header.position < stop and each.header.end > start]
         if start >= SECTOR and all(each in in_file for each in touched):
             contents = disk.contents(path)
             stop = min(stop, len(contents))
@@ -119,9 +99,7 @@ def _units(disk: SimDisk, path: str) -> Iterator[_StoredUnit]:
         header = read_segment_header(file, sequence=sequence, incarnation=None)
         if header is None:
             return
-        for found in UnitScanner(
-            file, seed_of(header.incarnation, sequence), start=SEGMENT_HEADER_BYTES, stop=None
-        ):
+        for found in UnitScanner(file, seed_of(header.incarnation, sequence), start=SEGMENT_HEADER_BYTES, stop=None):
             yield _StoredUnit(path, found.header)
     finally:
         file.close()
@@ -136,7 +114,5 @@ def _interior_units(disk: SimDisk, directory: str) -> list[_StoredUnit]:
         for unit in _units(disk, path)
     ]
     synced = max((unit.header.synced_through for unit in units), default=0)
-    known = max(
-        (unit.header.synced_through for unit in units if unit.header.number <= synced), default=0
-    )
+    known = max((unit.header.synced_through for unit in units if unit.header.number <= synced), default=0)
     return [unit for unit in units if unit.header.number <= known - 2]

@@ -171,9 +171,7 @@ def _count_own_entry(original: Function, leader: Replica, *args: Any, **kwargs: 
     return index
 
 
-def _keep_outstanding_writes(
-    original: Function, persistence: DurabilityTracker, index: Index
-) -> None:
+def _keep_outstanding_writes(original: Function, persistence: DurabilityTracker, index: Index) -> None:
     outstanding = persistence._outstanding.copy()
     original(persistence, index)
     persistence._outstanding = outstanding
@@ -373,9 +371,7 @@ def _ignore_acks_taken(take: Function, room: committer._CommitCapacity, member: 
     return take(room, member)
 
 
-def _keep_one_too_few(
-    read_window: Function, search: WindowSearch, *args: object
-) -> Generator[object, None, int]:
+def _keep_one_too_few(read_window: Function, search: WindowSearch, *args: object) -> Generator[object, None, int]:
     stop: int = yield from read_window(search, *args)
     for number, room in enumerate(search._free_slots):
         search._free_slots[number] = max(room - 1, 0)
@@ -523,24 +519,16 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "own_pause_blames_peers": [
         Wrap(OwnPauses, "deduct", lambda _original, _self, micros, _now: micros),
         Wrap(Pauses, "recurring", _second_longest),
-        Wrap(
-            election,
-            "_is_without_leader",
-            lambda _, it: it.now - it.contact >= it.silence_limit(it.leader),
-        ),
+        Wrap(election, "_is_without_leader", lambda _, it: it.now - it.contact >= it.silence_limit(it.leader)),
     ],
     # A node that has failed twice is mistaken for one that is starved of CPU.
     "failures_pass_for_slowness": [Wrap(Pauses, "recurring", _second_longest)],
     # A client takes its own freeze for a slow response.
-    "client_pause_blames_nodes": [
-        Wrap(Stopwatch, "elapsed", lambda _original, _self, began, now: now - began)
-    ],
+    "client_pause_blames_nodes": [Wrap(Stopwatch, "elapsed", lambda _original, _self, began, now: now - began)],
     # The time in which a large entry arrives counts as silence.
     "arrival_is_silence": [Wrap(Raft, "peer_delayed", _returns(None))],
     # A node goes on reporting a group as quiet (idle, without heartbeats) after its leader has stepped down.
-    "quiet_after_step_down": [
-        Wrap(QuietGroups, "_list", lambda list_, it, group, row: row and list_(it, group, row))
-    ],
+    "quiet_after_step_down": [Wrap(QuietGroups, "_list", lambda list_, it, group, row: row and list_(it, group, row))],
     # Groups stay quiet for as long as the connection is open.
     "quiet_without_beats": [Wrap(QuietGroups, "_expire", _returns(None))],
     # Two nodes whose link is cut stay apart, although both reach a third.
@@ -549,31 +537,21 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "busy_worker_keeps_jobs": [Wrap(ConsumerFeed, "tick", _returns([]))],
     # A worker receives from a queue with delivery limits although it has no free slot.
     "limited_without_slot": [
-        Wrap(
-            ConsumerFeed,
-            "fetch_for",
-            lambda set_, it, slots, free: set_(it, slots or it.is_limited, free),
-        )
+        Wrap(ConsumerFeed, "fetch_for", lambda set_, it, slots, free: set_(it, slots or it.is_limited, free))
     ],
     # A worker leaves a limit per key to the cluster, which does not count an overdue handler.
     "overdue_loses_key": [Wrap(scheduler, "_key_slots", _returns(float("inf")))],
     # A job that is run alone, as it may have crashed a worker, occupies the whole worker, even if that has
     # processes.
-    "suspect_takes_worker": [
-        Wrap(scheduler.MessageScheduler, "__init__", lambda init, it, now, **_: init(it, now))
-    ],
+    "suspect_takes_worker": [Wrap(scheduler.MessageScheduler, "__init__", lambda init, it, now, **_: init(it, now))],
     # A worker stops fetching once its buffer is full of messages that wait for their keys.
     "hot_key_fills_buffer": [Wrap(ConsumerFeed, "_is_searching", _returns(False))],
     # Jobs that are run alone may occupy every process.
     "suspects_take_all_processes": [Wrap(ProcessPool, "_free_for_isolation", _returns(1_000))],
     # A worker always prefers the same queue.
-    "first_queue_first": [
-        Wrap(scheduler.MessageScheduler, "_rank", lambda _, __, feed: (0, feed.queue))
-    ],
+    "first_queue_first": [Wrap(scheduler.MessageScheduler, "_rank", lambda _, __, feed: (0, feed.queue))],
     # A leader reports the end of a partition without confirming that it still leads.
-    "end_not_confirmed": [
-        Wrap(ReadHandler, "_serve_confirmed", lambda _, it, *args: it._serve(*args))
-    ],
+    "end_not_confirmed": [Wrap(ReadHandler, "_serve_confirmed", lambda _, it, *args: it._serve(*args))],
     # A reader that should stop at a log's end (one pass) goes on until it finds no new message.
     "pass_chases_end": [Wrap(Reader, "__anext__", _asks_for_end_again)],
     # Opening a reader does not fix its position.
@@ -604,9 +582,7 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # A leader reports a conflict without confirming that it still leads.
     "conflict_not_confirmed": [Wrap(Group, "read", _conflict_at_once)],
     # A leader serves a key without confirming that it still leads.
-    "key_read_not_confirmed": [
-        Wrap(Group, "read_with_early_acks", lambda _, __, done: done(None, None))
-    ],
+    "key_read_not_confirmed": [Wrap(Group, "read_with_early_acks", lambda _, __, done: done(None, None))],
     # One stale ack aborts all transactions that share its commit.
     "member_fails_with_group": [Wrap(committer, "_after_refusal", _abort_all_members)],
     # Two transactions that acknowledge the same message share a commit, and both succeed.
@@ -634,14 +610,9 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # A segment is deleted before the kept file, to which its live messages are copied, is synced.
     "kept_file_unsynced": [Wrap(kept_writer, "wait_for", _returns(())), _WITHOUT_DISK_CHECK],
     # Missing kept files do not count as damage in elections.
-    "incomplete_leads": [
-        Wrap(RepairCoordinator, "report_damage", lambda mark, it: it.fetcher.is_open and mark(it))
-    ],
+    "incomplete_leads": [Wrap(RepairCoordinator, "report_damage", lambda mark, it: it.fetcher.is_open and mark(it))],
     # The messages of a lost kept file are mistaken for settled ones.
-    "loss_reads_as_gap": [
-        Wrap(KeptStore, "lose", _returns(None)),
-        Wrap(KeptLookup, "first_needed", _returns(None)),
-    ],
+    "loss_reads_as_gap": [Wrap(KeptStore, "lose", _returns(None)), Wrap(KeptLookup, "first_needed", _returns(None))],
     # Keys and timestamps are kept for every message behind an old one.
     "columns_not_folded": [Wrap(MessageTraits, "fold", _returns(None))],
     # A client keeps the producers and metadata of deleted queues.
@@ -661,15 +632,11 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # A request counts only once it is complete.
     "upload_not_counted": [Wrap(ClientConnection, "_count_upload", _returns(None))],
     # A filter takes "order..paid" for "order.paid".
-    "empty_words_skipped": [
-        Wrap(filters, "_words", lambda split, text: [word for word in split(text) if word])
-    ],
+    "empty_words_skipped": [Wrap(filters, "_words", lambda split, text: [word for word in split(text) if word])],
     # A new partition gets the queue's subscriptions without their filters.
     "growth_drops_filter": [Wrap(copies, "confirmed", _without_filters)],
     # A receive creates a subscription again that has had a filter.
-    "receive_recreates_unfiltered": [
-        Wrap(coordinator._SubscriptionChange, "_check_filter", _returns(None))
-    ],
+    "receive_recreates_unfiltered": [Wrap(coordinator._SubscriptionChange, "_check_filter", _returns(None))],
     # A receiver does not notice that a redriven dead letter is for another subscription.
     "letter_returns_to_all": [Wrap(foreign, "_contains_name", _returns(False))],
     # A grant on one subscription covers all of its queue.

@@ -126,9 +126,7 @@ class Nemesis:
             assert self.scale is not None
             self.scale(kind)
             return None
-        act: Callable[[Fault], Ending | None] = getattr(self._links, kind, None) or getattr(
-            self, f"_{kind}"
-        )
+        act: Callable[[Fault], Ending | None] = getattr(self._links, kind, None) or getattr(self, f"_{kind}")
         try:
             return act(fault)
         except _NoFreeNodeError:
@@ -220,11 +218,7 @@ class Nemesis:
         return self._repeat(fault, self._cluster.kill, self._cluster.restart, self._crash_pause)
 
     def _repeat(
-        self,
-        fault: Fault,
-        stop: Callable[[str], None],
-        start: Callable[[str], None],
-        delay: Callable[[], int],
+        self, fault: Fault, stop: Callable[[str], None], start: Callable[[str], None], delay: Callable[[], int]
     ) -> Ending:
         node = self._victim()
         self._take(node, fault)

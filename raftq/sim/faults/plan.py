@@ -77,10 +77,7 @@ JUMP_ALL = "jump_all"
 ROLLING_LOSS = "rolling_loss"
 """Nodes miss a compaction in turn, and then a disk is lost. It needs most of a full-length run."""
 
-FURTHER_KINDS = {
-    "read_error": FaultShape(1, 10_000, 4 * MICROS),
-    "rot_state": FaultShape(1, 1, 2),
-}
+FURTHER_KINDS = {"read_error": FaultShape(1, 10_000, 4 * MICROS), "rot_state": FaultShape(1, 1, 2)}
 """Only full-length runs draw these, so that the plans of short ones stay as they are."""
 
 ALL_KINDS = (

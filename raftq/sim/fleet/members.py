@@ -17,14 +17,7 @@ from raftq.errors import StaleReceipt
 from raftq.sim.fleet.plan import FleetPlan
 from raftq.sim.fleet.rules import ObservedWorker, SchedulingRules
 from raftq.worker import channel
-from raftq.worker.dispatch import (
-    DispatchedJob,
-    DispatchOptions,
-    JobDispatcher,
-    JobRunner,
-    Outcome,
-    WorkerStats,
-)
+from raftq.worker.dispatch import DispatchedJob, DispatchOptions, JobDispatcher, JobRunner, Outcome, WorkerStats
 from raftq.worker.pool import ProcessPool
 from raftq.worker.shutdown import ShutdownDeadline
 
@@ -44,9 +37,7 @@ class SimulatedHandlers:
         self.runs = Counter[int]()
         self._plan = plan
 
-    async def handle(
-        self, worker: ObservedWorker, copy: channel.MessageCopy, process: int = 0
-    ) -> Outcome:
+    async def handle(self, worker: ObservedWorker, copy: channel.MessageCopy, process: int = 0) -> Outcome:
         number = int(copy.body)
         job, before = self._plan.jobs[number], self.runs[number]
         self.runs[number] += 1
@@ -129,9 +120,7 @@ class _HandlerProcess:
         await asyncio.sleep(PIPE_SECONDS)
         return -9
 
-    async def _call(
-        self, number: int, copy: channel.MessageCopy, receive: Callable[[Any], None]
-    ) -> None:
+    async def _call(self, number: int, copy: channel.MessageCopy, receive: Callable[[Any], None]) -> None:
         reason = await self._handlers.handle(self._worker, copy, self.pid)
         del self._calls[number]
         receive(channel.Done(number, reason))
@@ -147,11 +136,7 @@ class _HandlerProcess:
 
 
 async def work(
-    client: AsyncClient,
-    worker: ObservedWorker,
-    handlers: SimulatedHandlers,
-    stop: asyncio.Event,
-    choose: random.Random,
+    client: AsyncClient, worker: ObservedWorker, handlers: SimulatedHandlers, stop: asyncio.Event, choose: random.Random
 ) -> None:
     """Run this worker or consumer until `stop` is set, and then shut down gracefully."""
     plan, loop = worker.plan, asyncio.get_running_loop()
@@ -165,10 +150,7 @@ async def work(
         pids = itertools.count(1)
         setup = channel.Setup(b"", plan.concurrency, {}, is_tracing=False, has_create_spans=False)
         runner = ProcessPool(
-            setup,
-            plan.processes,
-            GRACE_SECONDS,
-            lambda: _HandlerProcess(handlers, worker, next(pids)),
+            setup, plan.processes, GRACE_SECONDS, lambda: _HandlerProcess(handlers, worker, next(pids))
         )
     prefetch = plan.prefetch or None
     dispatcher = JobDispatcher(

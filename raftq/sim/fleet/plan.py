@@ -150,13 +150,9 @@ def _jobs(choose: random.Random, queue: str, options: dict[str, Any]) -> Iterato
         count = choose.randint(1, 12 if is_slow else 100)
         long = choose.choices(range(count), k=choose.choice((0, 1, 2, 3)))
         for number in range(count):
-            seconds = (
-                choose.choice(_LONG_SECONDS) if number in long else usual * choose.uniform(1, 2)
-            )
+            seconds = choose.choice(_LONG_SECONDS) if number in long else usual * choose.uniform(1, 2)
             failures = choose.randint(1, 2) if choose.random() < 0.03 else 0
-            yield PlannedJob(
-                at + number * gap, queue, round(seconds, 4), choose.choice(keys), failures
-            )
+            yield PlannedJob(at + number * gap, queue, round(seconds, 4), choose.choice(keys), failures)
 
 
 def _hot_key(choose: random.Random, queue: str) -> list[PlannedJob]:

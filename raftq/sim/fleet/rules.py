@@ -170,9 +170,7 @@ class ObservedWorker:
         if self.plan.processes > 1:
             drained = min(drained, max(self.plan.processes - 1 - self.isolated(), 0))
         used = Counter(run.process for run in self.running)
-        free_by_process = [
-            self.plan.concurrency - used[each] for each in self.processes if each not in alone
-        ]
+        free_by_process = [self.plan.concurrency - used[each] for each in self.processes if each not in alone]
         return sum(sorted(free_by_process, reverse=True)[drained:])
 
     def __str__(self) -> str:
@@ -215,11 +213,7 @@ class SchedulingRules:
     """Checks the rules. `fetch` is the time that a worker may need to get a message for a free slot."""
 
     def __init__(
-        self,
-        locations: PartitionLocations,
-        clock: Callable[[], float],
-        record: Callable[[str], None],
-        fetch: float,
+        self, locations: PartitionLocations, clock: Callable[[], float], record: Callable[[str], None], fetch: float
     ) -> None:
         self.names: dict[QueueId, str] = {}
         self.workers: list[ObservedWorker] = []
@@ -268,9 +262,7 @@ class SchedulingRules:
                         suspicion = each.suspicions[index] if each.suspicions else 0
                         for offset in range(start, stop):
                             message = self._messages[each.queue, each.partition, offset]
-                            self._delivered(
-                                message, WorkerDelivery(worker, self._clock(), count, suspicion)
-                            )
+                            self._delivered(message, WorkerDelivery(worker, self._clock(), count, suspicion))
 
     def _follow(self, where: tuple[QueueId, Partition], partition: PartitionModel) -> None:
         queue, number = where
@@ -360,9 +352,7 @@ class SchedulingRules:
             worker.is_stopping
             or len(worker.processes) < worker.plan.processes
             or any(each.may_run_alone for each in messages)
-            or any(
-                latest.suspicion or each.has_lost_process for each, latest in worker.waiting.items()
-            )
+            or any(latest.suspicion or each.has_lost_process for each, latest in worker.waiting.items())
         ):
             worker.disturbed_at = now
         for key, count in Counter(each.key for each in messages).items():
@@ -373,15 +363,10 @@ class SchedulingRules:
     def _observe_prefetch(self, worker: ObservedWorker, queue: QueueId) -> None:
         if prefetch := worker.plan.prefetch:
             holdings = (each.holding for each in self.unsettled[queue])
-            if (
-                sum(bool(it and it.worker is worker and not it.ended_at) for it in holdings)
-                >= prefetch
-            ):
+            if sum(bool(it and it.worker is worker and not it.ended_at) for it in holdings) >= prefetch:
                 worker.barred_at[queue] = self._clock()
 
-    def started(
-        self, worker: ObservedWorker, message: TrackedMessage, count: int, process: int
-    ) -> RunningHandler:
+    def started(self, worker: ObservedWorker, message: TrackedMessage, count: int, process: int) -> RunningHandler:
         """Record that a handler has started on delivery number `count` of the message."""
         now, holding = self._clock(), worker.waiting.get(message)
         self._observe(worker)
@@ -416,16 +401,10 @@ class SchedulingRules:
         for message, _, where in worker.running:
             if where == process:
                 message.has_lost_process = True
-                if (
-                    (latest := message.holding)
-                    and latest.worker is worker
-                    and latest.ended_at is None
-                ):
+                if (latest := message.holding) and latest.worker is worker and latest.ended_at is None:
                     worker.waiting[message] = latest
 
-    def _check_running(
-        self, worker: ObservedWorker, run: RunningHandler, delivered_at: float
-    ) -> None:
+    def _check_running(self, worker: ObservedWorker, run: RunningHandler, delivered_at: float) -> None:
         message, key = run.message, run.message.key
         text = f"{message.label} started in {worker}"
         beside = [each.message for each in worker.running if each.process == run.process]
@@ -448,8 +427,7 @@ class SchedulingRules:
         if is_late and needs_slot and not self._is_excused(message, holding):
             self._violated(
                 "rule 2 (waits)",
-                f"{message.label} needed a free slot, but has waited since {holding.at:.2f} s in "
-                f"{holding.worker}",
+                f"{message.label} needed a free slot, but has waited since {holding.at:.2f} s in {holding.worker}",
             )
 
     def _check_overtaken(self, message: TrackedMessage, holding: WorkerDelivery) -> None:
@@ -457,9 +435,7 @@ class SchedulingRules:
         for other, latest in worker.waiting.items():
             if latest.at >= holding.at or other.key[0] != message.key[0] or other.may_run_alone:
                 continue
-            times = latest.overtaken = [
-                at for at in latest.overtaken if at > worker.key_at[other.key]
-            ]
+            times = latest.overtaken = [at for at in latest.overtaken if at > worker.key_at[other.key]]
             if not times or now - times[-1] >= self._fetch:
                 times.append(now)
             if len(times) > OVERTAKES_MAX and now - times[0] > self._wait_seconds_max:
@@ -486,9 +462,7 @@ class SchedulingRules:
                     self._observe_prefetch(worker, queue)
                     self._check_waits(worker, queue, ready)
 
-    def _ready(
-        self, queue: QueueId
-    ) -> Iterator[tuple[TrackedMessage, float, ObservedWorker | None]]:
+    def _ready(self, queue: QueueId) -> Iterator[tuple[TrackedMessage, float, ObservedWorker | None]]:
         """The messages that could start, each with since when, and with the worker that has it."""
         unsettled, in_flight = [], Counter[QueueKey]()
         for message in self.unsettled[queue]:
@@ -512,9 +486,7 @@ class SchedulingRules:
             if since is not None:
                 yield message, since, holder
 
-    def _since(
-        self, message: TrackedMessage, holder: ObservedWorker | None, in_flight: int
-    ) -> float | None:
+    def _since(self, message: TrackedMessage, holder: ObservedWorker | None, in_flight: int) -> float | None:
         config, state = message.partition.config, message.state
         since = max(message.since or self._clock(), self._learned_at(message.position[0]))
         if holder is not None:
@@ -533,10 +505,7 @@ class SchedulingRules:
         return max(since, open_since) if _is_limited(config) else since
 
     def _check_waits(
-        self,
-        worker: ObservedWorker,
-        queue: QueueId,
-        ready: list[tuple[TrackedMessage, float, ObservedWorker | None]],
+        self, worker: ObservedWorker, queue: QueueId, ready: list[tuple[TrackedMessage, float, ObservedWorker | None]]
     ) -> None:
         now, config = self._clock(), self._configs[queue][-1][1]
         look_past, recently = _look_past(config, worker.plan), now - SCAN_SECONDS
@@ -559,11 +528,7 @@ class SchedulingRules:
                 self._check_wait(worker, message, max(since, worker.barred_at[queue]), holder)
 
     def _check_wait(
-        self,
-        worker: ObservedWorker,
-        message: TrackedMessage,
-        since: float,
-        holder: ObservedWorker | None,
+        self, worker: ObservedWorker, message: TrackedMessage, since: float, holder: ObservedWorker | None
     ) -> None:
         overdue = self._clock() - self._wait_seconds_max
         if since > overdue:

@@ -81,17 +81,11 @@ class _Fleet:
     def __init__(self, loop: SimLoop, seed: int, plan: FleetPlan, buffer_bytes: int | None) -> None:
         self._loop, self._seed, self._plan = loop, seed, plan
         self._testbed = SimTestbed(
-            loop,
-            seed,
-            plan.conditions,
-            draw_setup(seed, levels.FAIR_QUEUES),
-            buffer_bytes=buffer_bytes,
+            loop, seed, plan.conditions, draw_setup(seed, levels.FAIR_QUEUES), buffer_bytes=buffer_bytes
         )
         self.cluster = self._testbed.cluster
         self._fetch = plan.conditions.need(FETCH)  # In seconds, on this run's hardware.
-        self.rules = SchedulingRules(
-            self.cluster.monitor.locations, loop.time, loop.record, self._fetch
-        )
+        self.rules = SchedulingRules(self.cluster.monitor.locations, loop.time, loop.record, self._fetch)
         self.handlers = SimulatedHandlers(plan, self.rules)
         self.cluster.monitor.observers.append(self.rules.applied)
         self._current: dict[int, tuple[ObservedWorker, asyncio.Event]] = {}
@@ -100,17 +94,13 @@ class _Fleet:
         plan, testbed, clock = self._plan, self._testbed, self._loop.time
         testbed.slow_down()
         testbed.start()
-        await self.cluster.create_users(
-            {MAIN: {"*": "send manage"}, WORKER: dict.fromkeys(plan.queues, "receive")}
-        )
+        await self.cluster.create_users({MAIN: {"*": "send manage"}, WORKER: dict.fromkeys(plan.queues, "receive")})
         client = testbed.new_client(MAIN, STALL_SECONDS)
         await testbed.spawn(MAIN, self._create_queues(client))
         for index in range(len(plan.workers)):
             self._start_worker(index)
         last = max((job.at for job in plan.jobs), default=0)
-        self._loop.call_later(
-            generator(self._seed, "upgrade").uniform(0, last), self.cluster.upgrade
-        )
+        self._loop.call_later(generator(self._seed, "upgrade").uniform(0, last), self.cluster.upgrade)
         tasks: list[asyncio.Future[None]] = []
         tasks += [asyncio.ensure_future(self._perform(client, each)) for each in plan.events]
         numbers = sorted(range(len(plan.jobs)), key=lambda number: plan.jobs[number][:2])

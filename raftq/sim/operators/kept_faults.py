@@ -27,9 +27,7 @@ MANIFEST_ONE_IN: Final = 4
 class KeptFaults:
     """Injects these faults beside those of a run's plan."""
 
-    def __init__(
-        self, cluster: SimCluster, choose: random.Random, crash: Callable[[str], bool]
-    ) -> None:
+    def __init__(self, cluster: SimCluster, choose: random.Random, crash: Callable[[str], bool]) -> None:
         self.counters: Counter[str] = Counter()
         self._cluster = cluster
         self._choose = choose

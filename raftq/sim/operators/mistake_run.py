@@ -29,9 +29,7 @@ def is_mistake_run(kinds: Sequence[str]) -> bool:
 class MistakeRun:
     """One run. Some nodes bootstrap the cluster, and the others join. With `nodes` 0 the seed picks the size."""
 
-    def __init__(
-        self, loop: SimLoop, seed: int, *, nodes: int, count: int, kinds: Sequence[str]
-    ) -> None:
+    def __init__(self, loop: SimLoop, seed: int, *, nodes: int, count: int, kinds: Sequence[str]) -> None:
         self._choose = choose = generator(seed, "mistakes")
         self.initial_nodes = nodes or choose.choice(NODES)
         tuning = tuning_of(seed, small_budgets=has_small_budgets(seed))
@@ -83,9 +81,4 @@ class MistakeRun:
 
     def counters(self) -> dict[str, int]:
         sends = len(self._load.acknowledged)
-        return {
-            "operations": sends,
-            "acknowledged": sends,
-            **count_faults(self._begun),
-            **self._site.setup.counters(),
-        }
+        return {"operations": sends, "acknowledged": sends, **count_faults(self._begun), **self._site.setup.counters()}

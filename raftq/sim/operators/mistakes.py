@@ -148,9 +148,7 @@ class OperatorMistakes:
     async def _drill(self) -> None:
         """A valid restore drill: a relocated backup runs beside the original, and has its messages."""
         site, expected = self._site, list(self._load.acknowledged)
-        copies = self._restore_on_new_hosts(
-            await self._back_up(site.nodes, is_cold=True), announces=False
-        )
+        copies = self._restore_on_new_hosts(await self._back_up(site.nodes, is_cold=True), announces=False)
         members = [Member(self._name(copy), copy, PEER_PORT) for copy in copies]
         for copy in copies:
             _, environment = site.machine(copy).start()
@@ -280,11 +278,7 @@ class OperatorMistakes:
             site.kill(*survivors)
             await offline(site.machine(survivors[0]), _recover_all)
         runbook = recover_cluster(
-            site,
-            site.machine("operator"),
-            survivors=survivors,
-            lost=lost,
-            replace_first=bool(choose.randrange(2)),
+            site, site.machine("operator"), survivors=survivors, lost=lost, replace_first=bool(choose.randrange(2))
         )
         following = site.loop.create_task(runbook)
 

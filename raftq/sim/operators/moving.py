@@ -31,9 +31,7 @@ CANCEL_SECONDS: Final = (0.001, 0.02, 0.1, 1.0)
 class PartitionShuffler:
     """Starts moves without waiting for earlier ones, of any queue, even one that is being deleted."""
 
-    def __init__(
-        self, cluster: SimCluster, choose: random.Random, crash: Callable[[str], bool]
-    ) -> None:
+    def __init__(self, cluster: SimCluster, choose: random.Random, crash: Callable[[str], bool]) -> None:
         self.counters: Counter[str] = Counter()
         self._cluster = cluster
         self._choose = choose
@@ -99,9 +97,7 @@ class PartitionShuffler:
         for name, server in list(servers.items()):
             before, self._stages[name] = self._stages.get(name), _stages(server)
             is_step = before is not None and before != self._stages[name]
-            is_drawn = (
-                is_step and self.crashes < CRASHES_MAX and not self._choose.randrange(CRASH_ONE_IN)
-            )
+            is_drawn = is_step and self.crashes < CRASHES_MAX and not self._choose.randrange(CRASH_ONE_IN)
             if is_drawn and self._crash(name):
                 self.counters["crashes in moves"] += 1
         if self._is_busy:

@@ -122,9 +122,7 @@ def recover_groups(
 ) -> None:
     """Do what `raftq cluster recover` does with `--group`, `--rejoin`, or this node's part of `--survivors`."""
     identity, reports = recover.examine(environment)
-    recover.check(
-        identity, reports, groups, [each.group for each in reports], accepts_loss=accepts_loss
-    )
+    recover.check(identity, reports, groups, [each.group for each in reports], accepts_loss=accepts_loss)
     assert identity is not None, "checked"
     recover.decide(environment, identity, reports, groups, rejoins=rejoins)
     recover.finish(environment)
@@ -138,9 +136,7 @@ async def _recover_whole(
     sources: dict[GroupId, str] = {}
     for own in reports:
         groups, sources = share_of(own, reports)
-        work = partial(
-            recover_groups, groups=groups, rejoins=METADATA_GROUP not in groups, accepts_loss=True
-        )
+        work = partial(recover_groups, groups=groups, rejoins=METADATA_GROUP not in groups, accepts_loss=True)
         await offline(cluster.machine(own.node), work)
     return sources
 
@@ -157,27 +153,16 @@ async def _recover_groups(cluster: RecoverableCluster, survivors: Sequence[str])
             cluster.kill(name)
             machine = cluster.machine(name)
             _, reports = await offline(machine, recover.examine)
-            usable = {
-                each.group
-                for each in reports
-                if not each.obstacle and (accepts_loss or not each.needs_consent)
-            }
+            usable = {each.group for each in reports if not each.obstacle and (accepts_loss or not each.needs_consent)}
             if groups := [group for group in groups if group in usable]:
-                await offline(
-                    machine,
-                    partial(
-                        recover_groups, groups=groups, rejoins=False, accepts_loss=accepts_loss
-                    ),
-                )
+                await offline(machine, partial(recover_groups, groups=groups, rejoins=False, accepts_loss=accepts_loss))
             stopped.difference_update(groups)
             cluster.restart(name)
             await asyncio.sleep(SETTLE_SECONDS)
 
 
 async def _call(
-    cluster: RecoverableCluster,
-    operator: Hardware,
-    call: Callable[[AsyncClient], Awaitable[_Result]],
+    cluster: RecoverableCluster, operator: Hardware, call: Callable[[AsyncClient], Awaitable[_Result]]
 ) -> _Result | None:
     """Run one command with a new client; None if it was refused or timed out."""
     process, environment = operator.start()
@@ -232,9 +217,7 @@ def _is_member(cluster: RecoverableCluster, name: str, *, peer: str) -> bool:
 
 def _is_settled(cluster: RecoverableCluster, names: Collection[str]) -> bool:
     led = _led(cluster, names)
-    machines = [
-        cluster.servers[n].metadata.machine if n in cluster.servers else None for n in names
-    ]
+    machines = [cluster.servers[n].metadata.machine if n in cluster.servers else None for n in names]
     return all(
         machine is not None
         and machine.version

@@ -24,9 +24,7 @@ POLL_MICROS = 2_000
 class Scaler:
     """Executes changes in order. The next may begin while the previous one's moves still run."""
 
-    def __init__(
-        self, cluster: SimCluster, choose: random.Random, crash: Callable[[str], bool]
-    ) -> None:
+    def __init__(self, cluster: SimCluster, choose: random.Random, crash: Callable[[str], bool]) -> None:
         self.counters: Counter[str] = Counter()
         self._cluster = cluster
         self._choose = choose
@@ -81,9 +79,7 @@ class Scaler:
         cluster = self._cluster
         while len(self._staying()) <= REPLICAS:
             await self._join()
-        name = self._choose.choice(
-            [n for n in self._staying() if not cluster.operator.is_pending(n)]
-        )
+        name = self._choose.choice([n for n in self._staying() if not cluster.operator.is_pending(n)])
         cluster.loop.record(kind, name)
         if kind == "remove":
             cluster.removing.add(name)
@@ -101,9 +97,7 @@ class Scaler:
         """Occasionally crash a node right after it has completed a step of a change."""
         for name, server in list(self._cluster.servers.items()):
             before, self._stages[name] = self._stages.get(name, {}), _stages(server)
-            steps = [
-                step for step, value in self._stages[name].items() if before.get(step) != value
-            ]
+            steps = [step for step, value in self._stages[name].items() if before.get(step) != value]
             is_drawn = steps and self._crashes_left and not self._choose.randrange(CRASH_ONE_IN)
             if is_drawn and self._crash(name):
                 self._crashes_left -= 1

@@ -49,9 +49,7 @@ class CommandLine:
 class SimSite:
     """Machines by host name. `nodes` are the hosts of the cluster under test."""
 
-    def __init__(
-        self, loop: SimLoop, seed: int, tuning: Tuning, setup: ClusterSetup = OPEN
-    ) -> None:
+    def __init__(self, loop: SimLoop, seed: int, tuning: Tuning, setup: ClusterSetup = OPEN) -> None:
         self.setup = setup  # Whether it has users, and its first feature level.
         self.loop = loop
         self.fabric = Fabric(loop, seed=seed)
@@ -78,9 +76,7 @@ class SimSite:
         addresses = ",".join(f"{host}:{CLIENT_PORT}" for host in hosts or self.nodes)
         return f"raftq://{self.setup.login(user)}{addresses}"
 
-    def bootstrap(
-        self, hosts: Sequence[str], joiners: Sequence[str] = (), *, groups: int = 0
-    ) -> None:
+    def bootstrap(self, hosts: Sequence[str], joiners: Sequence[str] = (), *, groups: int = 0) -> None:
         """Write the command lines of a cluster whose node names are its host names."""
         self.nodes = (*hosts, *joiners)
         for host in self.nodes:
@@ -95,13 +91,9 @@ class SimSite:
                 max_feature_level=self.setup.level if host == hosts[0] else FEATURE_LEVEL,
                 admin_verifier=None if host in joiners else self.setup.admin_verifier,
             )
-            self.commands[host] = CommandLine(
-                config, self.url_of(hosts) if host in joiners else None
-            )
+            self.commands[host] = CommandLine(config, self.url_of(hosts) if host in joiners else None)
 
-    def list_seeds(
-        self, hosts: Sequence[str], *, replication_factor: Literal[1, 3, 5] | None = None
-    ) -> None:
+    def list_seeds(self, hosts: Sequence[str], *, replication_factor: Literal[1, 3, 5] | None = None) -> None:
         """Give these hosts one list of --seeds, for their next start. A node is named as its host up to a dot."""
         self.nodes = hosts
         seeds = tuple(Member(host.partition(".")[0], host, PEER_PORT) for host in hosts)
@@ -251,9 +243,7 @@ class SimSite:
 
     # --- Waiting, and clients ------------------------------------------------------------------
 
-    async def until(
-        self, what: str, condition: Callable[[], object], *, seconds: int = WAIT_SECONDS
-    ) -> None:
+    async def until(self, what: str, condition: Callable[[], object], *, seconds: int = WAIT_SECONDS) -> None:
         """Wait until `condition` holds. Raises: ViolationError after `seconds`."""
         for _ in range(round(seconds / POLL_SECONDS)):
             if condition():
@@ -262,10 +252,7 @@ class SimSite:
         raise ViolationError(f"timed out after {seconds} s waiting for {what}; exits: {self.exits}")
 
     async def call(
-        self,
-        what: str,
-        action: Callable[[AsyncClient], Awaitable[Result]],
-        hosts: Sequence[str] = (),
+        self, what: str, action: Callable[[AsyncClient], Awaitable[Result]], hosts: Sequence[str] = ()
     ) -> Result:
         """Run `action` with new clients until it succeeds. Raises: ViolationError."""
         process, environment = self.machine("operator").start()
@@ -295,9 +282,7 @@ class SimSite:
     def is_settled(self, hosts: Sequence[str] = ()) -> bool:
         """Whether all nodes are linked, and every group has a leader and its final replicas."""
         hosts = hosts or self.nodes
-        return all(
-            host in self.servers and _is_settled(self.servers[host], hosts) for host in hosts
-        )
+        return all(host in self.servers and _is_settled(self.servers[host], hosts) for host in hosts)
 
 
 def _is_settled(server: Node, hosts: Sequence[str]) -> bool:

@@ -84,9 +84,7 @@ class SiteLoad:
         What a moved partition has left behind in its old group does not count as a copy.
         """
         servers = self._site.servers.values()
-        view = max(
-            servers, key=lambda each: each.host.groups[METADATA_GROUP].applied_index
-        ).metadata
+        view = max(servers, key=lambda each: each.host.groups[METADATA_GROUP].applied_index).metadata
         files = [each for host in survivors for each in self._site.copy(host).items()]
         for body, partition in self._partitions.items():
             group = view.queue(EXPIRING if body == WAITING else QUEUE).groups[partition]

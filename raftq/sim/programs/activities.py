@@ -100,9 +100,7 @@ async def _submit(program: ClientProgram, producer: Producer, history: ProducerH
         await _flush(program, history, producer.flush)
 
 
-async def _send_through(
-    program: ClientProgram, producer: Producer, history: ProducerHistory
-) -> None:
+async def _send_through(program: ClientProgram, producer: Producer, history: ProducerHistory) -> None:
     count = program.choose.choice((1, 4))
     call = "producer.send" if count == 1 else "producer.send_many"
     messages = program.draw_messages(call, history.queue, count)
@@ -114,9 +112,7 @@ async def _send_through(
     program.model.acknowledged(messages, receipts, began)
 
 
-async def _flush(
-    program: ClientProgram, history: ProducerHistory, flush: Callable[[], Awaitable[None]]
-) -> None:
+async def _flush(program: ClientProgram, history: ProducerHistory, flush: Callable[[], Awaitable[None]]) -> None:
     # A close that began first may have reported the failures already.
     owed = [] if program.is_closing else list(history.submissions)
     try:
@@ -181,9 +177,7 @@ async def transact(program: ClientProgram) -> None:
         model.acknowledged(messages, transaction.receipts, began)
 
 
-async def _take_jobs(
-    program: ClientProgram, transaction: Transaction[Message], result: GivenMessage
-) -> None:
+async def _take_jobs(program: ClientProgram, transaction: Transaction[Message], result: GivenMessage) -> None:
     jobs = await transaction.receive(JOBS, max_messages=2)
     program.model.delivered(jobs)
     for job in jobs:

@@ -106,9 +106,7 @@ def check_closed(model: ClientModel, producers: Sequence[ProducerHistory]) -> No
             model.report("forgotten by close", f"{len(pending)} are pending, such as {pending[0]}")
 
 
-def check_warnings(
-    model: ClientModel, producers: Sequence[ProducerHistory], warnings: Sequence[FailureCount]
-) -> None:
+def check_warnings(model: ClientModel, producers: Sequence[ProducerHistory], warnings: Sequence[FailureCount]) -> None:
     """Match a closed client's warnings with its producers.
 
     A failure that a flush raised during or after the close may be counted too.

@@ -37,12 +37,7 @@ class ProgramLoad(SideLoad):
     name = "programs"
     queues = LASTING
 
-    def __init__(
-        self,
-        cluster: SimCluster,
-        choose: random.Random,
-        activities: Sequence[Activity] = ACTIVITIES,
-    ) -> None:
+    def __init__(self, cluster: SimCluster, choose: random.Random, activities: Sequence[Activity] = ACTIVITIES) -> None:
         super().__init__(cluster, choose)
         self.model = ClientModel(cluster.loop.time)
         self.counters = self.model.counters
@@ -93,11 +88,7 @@ class ProgramLoad(SideLoad):
             dead_letter_queue=choose.choice((None, FALLBACK)),
         )
         program = ClientProgram(
-            client,
-            self.model,
-            choose,
-            reuses_buffers=choose.randrange(4) > 0,
-            has_versions=self._has_versions,
+            client, self.model, choose, reuses_buffers=choose.randrange(4) > 0, has_versions=self._has_versions
         )
         process.context.run(WARNINGS.set, program.warnings)
         return process, program

@@ -130,9 +130,7 @@ class ClientModel:
 
     # --- Results of calls ----------------------------------------------------------------------
 
-    def acknowledged(
-        self, messages: Sequence[GivenMessage], receipts: Sequence[Receipt], began: float
-    ) -> None:
+    def acknowledged(self, messages: Sequence[GivenMessage], receipts: Sequence[Receipt], began: float) -> None:
         if len(receipts) != len(messages):
             self.report("wrong receipts", f"{len(receipts)} for the call with {messages[0]}")
         for message, receipt in zip(messages, receipts, strict=False):
@@ -205,9 +203,7 @@ class ClientModel:
         messages = self.messages.values()
         return [each for each in messages if each.promised and each.promised.queue_id == queue_id]
 
-    def check_read(
-        self, queue_id: int, stored: Sequence[Message], promised: Sequence[GivenMessage]
-    ) -> None:
+    def check_read(self, queue_id: int, stored: Sequence[Message], promised: Sequence[GivenMessage]) -> None:
         """Check the whole contents of a queue, which was read after the receipts for `promised`."""
         for message in stored:
             given = self._identify(message)

@@ -48,9 +48,7 @@ class QueueOperator:
 
     async def create_queues(self, *, has_versions: bool) -> None:
         await self._create(EVENTS, partitions=_EVENT_PARTITIONS)
-        await self._create(
-            JOBS, partitions=2, visibility_timeout=VISIBILITY_SECONDS, delivery_limit=1_000
-        )
+        await self._create(JOBS, partitions=2, visibility_timeout=VISIBILITY_SECONDS, delivery_limit=1_000)
         await self._create(RESULTS, partitions=2, colocate_with=JOBS, index_keys=has_versions)
         await self._create(LIMITED, partitions=1, max_message_bytes=HIGH_LIMIT_BYTES)
         await self._create(FALLBACK, partitions=1)

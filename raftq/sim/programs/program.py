@@ -11,13 +11,7 @@ from raftq.base.task_groups import together
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
 from raftq.sim.programs import closing
-from raftq.sim.programs.model import (
-    LIMITED,
-    LOW_LIMIT_BYTES,
-    ClientModel,
-    Disruption,
-    GivenMessage,
-)
+from raftq.sim.programs.model import LIMITED, LOW_LIMIT_BYTES, ClientModel, Disruption, GivenMessage
 
 Activity = Callable[["ClientProgram"], Awaitable[None]]
 
@@ -83,9 +77,7 @@ class ClientProgram:
 
     # --- Messages ------------------------------------------------------------------------------
 
-    def draw_messages(
-        self, call: str, queue: str, count: int, *, key: bytes | None = None
-    ) -> list[GivenMessage]:
+    def draw_messages(self, call: str, queue: str, count: int, *, key: bytes | None = None) -> list[GivenMessage]:
         choose = self.choose
         keys = choose.choice(((None,), _KEYS, _KEYS, (None, *_KEYS)))
         has_headers = choose.randrange(4) > 0
@@ -139,12 +131,7 @@ class ClientProgram:
 
     @contextmanager
     def calling(
-        self,
-        name: str,
-        queue: str,
-        messages: Sequence[GivenMessage] = (),
-        *,
-        opened: float | None = None,
+        self, name: str, queue: str, messages: Sequence[GivenMessage] = (), *, opened: float | None = None
     ) -> Iterator[float]:
         """Yield the time, and check the block's error before it is raised. A producer passes `opened`."""
         began = self.model.now()

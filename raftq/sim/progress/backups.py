@@ -62,9 +62,7 @@ OTHER_SECONDS: Final = 150
 _POLL_SECONDS: Final = 0.25
 
 
-def run_backups(
-    seed: int, conditions: Conditions, *, is_busy: bool = False, table: bool = False
-) -> SimResult:
+def run_backups(seed: int, conditions: Conditions, *, is_busy: bool = False, table: bool = False) -> SimResult:
     """Run one seed. With `is_busy`, queues come and go during most cuts, and no cut may be lost."""
     with simulation(seed, table=table) as loop:
         run = _BackupRun(loop, seed, conditions, is_busy=is_busy)
@@ -86,19 +84,12 @@ class _BackupRun:
         self._moves = 0
         self._is_ending = False
         self._load = PipelineLoad(
-            primary,
-            generator(seed, "pipeline"),
-            pace=self._pace,
-            churners=BUSY_CHURNERS if is_busy else 1,
+            primary, generator(seed, "pipeline"), pace=self._pace, churners=BUSY_CHURNERS if is_busy else 1
         )
         self._sites = SiteFactory(primary, seed, DEFAULT_TUNING)
         """Starts further clusters, for the standby and the restore."""
-        subjects = VerifiedQueues(
-            dict.fromkeys((*QUEUES, BALLAST), ()), DEAD, self._load.pipeline_model
-        )
-        self._verifier = CopyVerifier(
-            self._sites, listen_to(primary), subjects, choose, is_thorough=True
-        )
+        subjects = VerifiedQueues(dict.fromkeys((*QUEUES, BALLAST), ()), DEAD, self._load.pipeline_model)
+        self._verifier = CopyVerifier(self._sites, listen_to(primary), subjects, choose, is_thorough=True)
         self._operator = BackupOperator(self._sites, self._verifier, choose)
         self._standby = self._sites.start(beside_primary=True)
         self._seconds: dict[str, float] = {}
@@ -124,13 +115,9 @@ class _BackupRun:
         for _ in range(BUSY_BACKUPS if self._is_busy else 1):
             await self._finish("a backup", operator.back_up(), BACKUP)
         catching_up = operator.catch_up(self._standby, verifier.queues, since=self._loop.now)
-        await self._finish(
-            "the standby to catch up", catching_up, CATCH_UP, UNAVAILABLE_SECONDS_MAX
-        )
+        await self._finish("the standby to catch up", catching_up, CATCH_UP, UNAVAILABLE_SECONDS_MAX)
         await self._finish("a backup of the standby", operator.back_up_standby(self._standby))
-        promoted = await self._finish(
-            "the promotion", operator.promote(self._standby, verifier.queues)
-        )
+        promoted = await self._finish("the promotion", operator.promote(self._standby, verifier.queues))
         load.stop()
         self._is_ending = True
         await self._finish("the load's end", load.check())
@@ -176,16 +163,12 @@ class _BackupRun:
                 moved = choose.choice(queue.partitions)
                 groups = range(1, self._conditions.groups + 1)
                 target = GroupId(choose.choice([each for each in groups if each != moved.group]))
-                request = ops.MOVE_PARTITION(
-                    name=queue.name, partition=moved.partition, group=target
-                )
+                request = ops.MOVE_PARTITION(name=queue.name, partition=moved.partition, group=target)
                 if (await client._call(request))["move"]:  # noqa: SLF001
                     self._moves += 1
             await asyncio.sleep(choose.random() * MOVE_PAUSE_SECONDS * self._pace)
 
-    async def _finish(
-        self, what: str, work: Awaitable[Outcome], cost: Cost = OTHER, extra: float = 0
-    ) -> Outcome:
+    async def _finish(self, what: str, work: Awaitable[Outcome], cost: Cost = OTHER, extra: float = 0) -> Outcome:
         """Await the work within its time limit. Raises: ViolationError if it fails or takes longer."""
         size = (self._conditions.message + self._conditions.backlog) * (6 if cost is OTHER else 2)
         bound = self._conditions.bound(cost.plus(Cost(0, 0, size, size)))

@@ -77,11 +77,7 @@ class ProgressPhases:
     """Takes a testbed through one run. Bounds follow from `calls.conditions`."""
 
     def __init__(
-        self,
-        testbed: Testbed,
-        calls: CallHistory,
-        choose: random.Random,
-        kinds: Sequence[type[Exercise]],
+        self, testbed: Testbed, calls: CallHistory, choose: random.Random, kinds: Sequence[type[Exercise]]
     ) -> None:
         self.worst = TermCounts()
         """The most of each that a group had while it was slow, without its first election."""
@@ -96,9 +92,7 @@ class ProgressPhases:
         """None while nothing is slow."""
         self._allowed = ELECTIONS_MAX
 
-    async def run(
-        self, fast: Conditions, prepare: Callable[[], Awaitable[None]] | None = None
-    ) -> None:
+    async def run(self, fast: Conditions, prepare: Callable[[], Awaitable[None]] | None = None) -> None:
         """Run all phases. `fast` gives the time limits after the slowness. `prepare` runs once the nodes are up.
 
         Raises: ViolationError.
@@ -188,9 +182,7 @@ class ProgressPhases:
     async def _finish(self, work: "asyncio.Future[None]", *others: "asyncio.Future[None]") -> None:
         """Wait until the work ends, or one of the others fails, or a group has too many terms."""
         while not work.done():
-            done, _ = await asyncio.wait(
-                (work, *others), timeout=POLL_SECONDS, return_when=asyncio.FIRST_COMPLETED
-            )
+            done, _ = await asyncio.wait((work, *others), timeout=POLL_SECONDS, return_when=asyncio.FIRST_COMPLETED)
             for each in done:
                 each.result()
             await self._check_terms()
@@ -208,8 +200,7 @@ class ProgressPhases:
             for what, count in self.worst._asdict().items():
                 if count > self._allowed:
                     raise ViolationError(
-                        f"group {group} had {count} {what} by {self._calls.clock():.1f} s; "
-                        f"its bound is {self._allowed}"
+                        f"group {group} had {count} {what} by {self._calls.clock():.1f} s; its bound is {self._allowed}"
                     )
 
 

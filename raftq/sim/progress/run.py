@@ -54,10 +54,7 @@ def run_progress(
     conditions = conditions or draw_conditions(seed)
     with simulation(seed, table=table) as loop:
         setup = draw_setup(seed)  # Whether the cluster has users, and its first feature level.
-        testbed, calls = (
-            SimTestbed(loop, seed, conditions, setup),
-            CallHistory(conditions, loop.time),
-        )
+        testbed, calls = (SimTestbed(loop, seed, conditions, setup), CallHistory(conditions, loop.time))
         # The exercises are the workloads that it runs.
         phases = ProgressPhases(testbed, calls, generator(seed, "progress"), exercises)
         work = partial(loop.run_until_complete, _run(seed, phases, testbed.cluster, calls))
@@ -73,9 +70,7 @@ def run_progress(
             **setup.counters(),
         }
         result = ProgressResult.of(loop, seed, conditions.nodes, violations, counters)
-    return replace(
-        result, conditions=conditions, calls=ended, elections=elections, transfers=transfers
-    )
+    return replace(result, conditions=conditions, calls=ended, elections=elections, transfers=transfers)
 
 
 async def _run(seed: int, phases: ProgressPhases, cluster: SimCluster, calls: CallHistory) -> None:

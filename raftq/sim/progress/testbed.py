@@ -52,9 +52,7 @@ class SimTestbed:
 
     def new_client(self, host: str, timeout: float) -> AsyncClient:
         process, environment = self._hosts[host]
-        return process.call(
-            AsyncClient, self.cluster.url_for(host), outside=environment, timeout=timeout
-        )
+        return process.call(AsyncClient, self.cluster.url_for(host), outside=environment, timeout=timeout)
 
     def spawn(self, host: str, work: Coroutine[Any, Any, Outcome]) -> "asyncio.Future[Outcome]":
         return self._hosts[host][0].spawn(work)
@@ -65,13 +63,8 @@ class SimTestbed:
 
     async def terms(self) -> dict[int, TermCounts]:
         highest, handed_over = self.cluster.monitor.highest_term, self.cluster.monitor.handed_over
-        transfers = collections.Counter(
-            group for group, term in handed_over if term < highest[group]
-        )
-        return {
-            group: TermCounts(term - transfers[group], transfers[group])
-            for group, term in highest.items()
-        }
+        transfers = collections.Counter(group for group, term in handed_over if term < highest[group])
+        return {group: TermCounts(term - transfers[group], transfers[group]) for group, term in highest.items()}
 
     def fail(self, node: str, failure: str) -> None:
         cluster, micros = self.cluster, Micros(FAILURE_SECONDS * MICROS)
@@ -104,9 +97,7 @@ class SimTestbed:
             period = round(conditions.cpu_period * MICROS)
             for node in nodes[: conditions.starved or None]:
                 self._throttles[node].start_bursts(
-                    burst_micros=period - gap,
-                    gap_micros=gap,
-                    after_micros=self._choose.randrange(period),
+                    burst_micros=period - gap, gap_micros=gap, after_micros=self._choose.randrange(period)
                 )
 
     def speed_up(self) -> None:
@@ -121,16 +112,12 @@ class SimTestbed:
         """Each pair of nodes has a link of its own. A client has one for all nodes."""
         nodes, fabric = self.cluster.nodes, self.cluster.fabric
         for source, target in itertools.permutations(nodes, 2):
-            fabric.lines[source, target] = _slow_link(
-                conditions, conditions.mbit, conditions.round_trip
-            )
+            fabric.lines[source, target] = _slow_link(conditions, conditions.mbit, conditions.round_trip)
         for client in self.cluster.clients:
             set_client_link(fabric, conditions, client, nodes)
 
 
-def set_client_link(
-    fabric: Fabric, conditions: Conditions, host: str, nodes: Iterable[str]
-) -> None:
+def set_client_link(fabric: Fabric, conditions: Conditions, host: str, nodes: Iterable[str]) -> None:
     """Give a client host one link in each direction, which it uses for all these nodes."""
     mbit, round_trip = conditions.client_mbit, conditions.client_round_trip
     up, down = _slow_link(conditions, mbit, round_trip), _slow_link(conditions, mbit, round_trip)

@@ -58,13 +58,7 @@ class _Bodies:
     def raise_alarm(self, token: int, **values: object) -> None:
         failure = current().failure
         job_id = None if failure is None else failure.job_id
-        alarm = Alarm(
-            token=token,
-            job_id=job_id,
-            own_job_id=current().id,
-            values=values,
-            at=self._recorder.now(),
-        )
+        alarm = Alarm(token=token, job_id=job_id, own_job_id=current().id, values=values, at=self._recorder.now())
         self._recorder.history.alarms.append(alarm)
 
     async def run(self, token: int, **values: object) -> str:
@@ -131,9 +125,7 @@ async def _ack(message: BlockingMessage) -> None:
     note_acked(message)
 
 
-def build_service(
-    recorder: Recorder, url: str, *, process: str, service: str, version: int
-) -> Service:
+def build_service(recorder: Recorder, url: str, *, process: str, service: str, version: int) -> Service:
     configuration = recorder.history.configuration
     options: dict[str, object] = {
         "backoff": "200ms",

@@ -52,9 +52,7 @@ class Backup(NamedTuple):
 class Operations:
     """The operator of the nodes and the workers. A worker's host is named after its service."""
 
-    def __init__(
-        self, loop: SimLoop, seed: int, recorder: Recorder, *, nodes: int, shops: int
-    ) -> None:
+    def __init__(self, loop: SimLoop, seed: int, recorder: Recorder, *, nodes: int, shops: int) -> None:
         self.shop_hosts = [f"{SHOP}-{number + 1}" for number in range(shops)]
         self.hosts = [*self.shop_hosts, MAIL]
         self.version = FIRST_VERSION
@@ -84,9 +82,7 @@ class Operations:
 
         async def create_queues(client: AsyncClient) -> None:
             await client.create_queue(DEAD_LETTER_QUEUE)
-            await client.create_queue(
-                "raftq-flows", delivery_limit=None, visibility_timeout=VISIBILITY_TIMEOUT
-            )
+            await client.create_queue("raftq-flows", delivery_limit=None, visibility_timeout=VISIBILITY_TIMEOUT)
 
         await self.site.until("a settled cluster", self.site.is_settled)
         await self.site.call("the queues", create_queues)
@@ -112,18 +108,12 @@ class Operations:
 
         def build() -> Worker:
             service = build_service(
-                self._recorder,
-                self.site.url,
-                process=life.name,
-                service=life.service,
-                version=life.version,
+                self._recorder, self.site.url, process=life.name, service=life.service, version=life.version
             )
             return service.jobs.worker(concurrency=SLOTS, shutdown_timeout=_SHUTDOWN_SECONDS)
 
         worker = process.call(build)
-        self._workers[host] = _RunningWorker(
-            life, worker, process, watched(process.spawn(worker.serve()))
-        )
+        self._workers[host] = _RunningWorker(life, worker, process, watched(process.spawn(worker.serve())))
 
     def host_running(self, token: int) -> str | None:
         """Return the host on which the call's task is running, if any."""
@@ -207,10 +197,7 @@ class Operations:
             fault.began = backup.made_at
             self.site = self._start_site()
             await self.site.until("a settled cluster", self.site.is_settled)
-            await self.site.call(
-                "a restore",
-                partial(restore, repository=backup.repository, manifest=backup.manifest),
-            )
+            await self.site.call("a restore", partial(restore, repository=backup.repository, manifest=backup.manifest))
 
     @contextmanager
     def _fault(self, kind: FaultKind, host: str = "") -> Iterator[Fault]:

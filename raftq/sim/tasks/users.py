@@ -16,14 +16,7 @@ from raftq.jobs.calls.finding import JobDetails, JobFinder
 from raftq.jobs.calls.ids import JobId
 from raftq.jobs.calls.job_actions import RetryOrCancel
 from raftq.sim.tasks.application import ACTIONS, Recorder, Service, build_service
-from raftq.sim.tasks.model.catalog import (
-    DELAY,
-    FIRST_VERSION,
-    FLOW,
-    MAIL,
-    SHOP,
-    TASKS,
-)
+from raftq.sim.tasks.model.catalog import DELAY, FIRST_VERSION, FLOW, MAIL, SHOP, TASKS
 from raftq.sim.tasks.model.causes import is_retried
 from raftq.sim.tasks.model.history import Call, Command, CommandKind, Fate, Look, Outcome, Report
 
@@ -122,10 +115,7 @@ class Users:
                 and not (
                     for_flow
                     and (
-                        declared.has_dedup_id
-                        or declared.is_unique
-                        or declared.acks_early
-                        or not declared.keeps_result
+                        declared.has_dedup_id or declared.is_unique or declared.acks_early or not declared.keeps_result
                     )
                 )
             ]
@@ -135,11 +125,7 @@ class Users:
         """Record the call, and return its task and arguments. The first version passes them by position."""
         self._recorder.history.calls[call.token] = call
         service = self._service(call.service, call.version)
-        task = (
-            service.alarm
-            if call.is_flow
-            else service.tasks[call.task].using(delay=call.delay or None)
-        )
+        task = service.alarm if call.is_flow else service.tasks[call.task].using(delay=call.delay or None)
         values = dict(call.values)
         if "action" in values:
             values["action"] = service.action[str(values["action"])]

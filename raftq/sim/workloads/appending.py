@@ -25,16 +25,7 @@ from raftq.sim.environment.loop import MICROS
 from raftq.sim.workloads.probes import CallTimer
 from raftq.sim.workloads.side_load import SideLoad, watched
 from raftq.sim.workloads.workload import EXPECTED
-from raftq.sim.workloads.writers import (
-    ACCOUNTS,
-    BOOKINGS,
-    JOBS,
-    JOURNAL,
-    KEYS,
-    PARTITIONS,
-    CompetingWriters,
-    place_of,
-)
+from raftq.sim.workloads.writers import ACCOUNTS, BOOKINGS, JOBS, JOURNAL, KEYS, PARTITIONS, CompetingWriters, place_of
 
 BURST_SECONDS: Final = 2.0
 CALL_SECONDS: Final = 0.006
@@ -197,6 +188,4 @@ class AppendLoad(SideLoad):
                 await self.client.ack(jobs)
         done = self._history.done_jobs
         if wrong := (left & done) | (self.writers.jobs - left - done):
-            raise ViolationError(
-                f"the acks of jobs {sorted(wrong)} and their appends are not atomic"
-            )
+            raise ViolationError(f"the acks of jobs {sorted(wrong)} and their appends are not atomic")

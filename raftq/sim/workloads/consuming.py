@@ -105,9 +105,7 @@ class Prefetcher(WorkloadWorker):
     def _stop_checking(self) -> None:
         self.workload.prefetch_limits.pop(self, None)
 
-    async def _consume(
-        self, plan: QueuePlan, consumer: Consumer[Message], limit: PrefetchLimit
-    ) -> None:
+    async def _consume(self, plan: QueuePlan, consumer: Consumer[Message], limit: PrefetchLimit) -> None:
         acked: list[Message] = []
         flush_at = self.choose.randint(1, 40)
         async for message in consumer:
@@ -183,9 +181,7 @@ class TemporarySubscriber(ReceivingWorker):
             # After a slower attempt, the receive may have recreated the subscription without an
             # expiry. It can even expire early, if log time stalled without a quorum of clocks and
             # then caught up. One that a limit holds back does not expire.
-            self.workload.subscription_deadlines[name] = Micros(
-                loop.now + LEFT_SECONDS_MAX * MICROS
-            )
+            self.workload.subscription_deadlines[name] = Micros(loop.now + LEFT_SECONDS_MAX * MICROS)
 
 
 class Redriver(WorkloadWorker):

@@ -55,16 +55,8 @@ class DeepLoad(SideLoad):
         self._pace = pace
         self._numbers = itertools.count()
         self._subscriptions = {queue: [DEFAULT_SUBSCRIPTION] for queue in self.queues}
-        kinds = [
-            self._send_reminders,
-            self._send_scattered,
-            self._send_hot_key,
-            self._send_expiring,
-            self._send_jobs,
-        ]
-        self._bursts = {
-            queue: itertools.cycle(choose.sample(kinds, len(kinds))) for queue in self.queues
-        }
+        kinds = [self._send_reminders, self._send_scattered, self._send_hot_key, self._send_expiring, self._send_jobs]
+        self._bursts = {queue: itertools.cycle(choose.sample(kinds, len(kinds))) for queue in self.queues}
 
     async def start(self) -> None:
         self._process, self._client = self._connect()
@@ -106,9 +98,7 @@ class DeepLoad(SideLoad):
 
     async def _send_reminders(self, queue: str) -> None:
         keys = self._new_keys(self._choose.choice((1, BEYOND_BOUNDS)))
-        await self._send(
-            queue, self._choose.choices(keys, k=BEYOND_BOUNDS), delay=_REMINDER_SECONDS
-        )
+        await self._send(queue, self._choose.choices(keys, k=BEYOND_BOUNDS), delay=_REMINDER_SECONDS)
 
     async def _send_scattered(self, queue: str) -> None:
         """Send reminders that alternate with messages that are due now or soon."""
@@ -180,9 +170,7 @@ class DeepLoad(SideLoad):
         """
         name = "waiting"
         await self._client.subscribe(queue, name, start="latest")
-        receiving = asyncio.ensure_future(
-            self._client.receive(queue, subscription=name, wait=_WAIT_SECONDS)
-        )
+        receiving = asyncio.ensure_future(self._client.receive(queue, subscription=name, wait=_WAIT_SECONDS))
         await self._send_reminders(queue)
         await self._send(queue, self._new_keys(1))
         if not await receiving:

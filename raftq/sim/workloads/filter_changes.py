@@ -28,9 +28,7 @@ _FILTERS_MAX: Final = 5
 class GivenFilters:
     """The filters that a client has given to one subscription."""
 
-    def __init__(
-        self, queue: str, subscription: str, choose: random.Random, locations: PartitionLocations
-    ) -> None:
+    def __init__(self, queue: str, subscription: str, choose: random.Random, locations: PartitionLocations) -> None:
         self._queue = queue
         self._subscription = subscription
         self._choose = choose
@@ -52,9 +50,7 @@ class GivenFilters:
             wanted = self._choose.choice(self._given)
         queue = await client.get_queue(self._queue)
         try:
-            update = await client.update_subscription(
-                self._queue, self._subscription, filter=wanted
-            )
+            update = await client.update_subscription(self._queue, self._subscription, filter=wanted)
         except UnsupportedVersion:
             return False
         if not update.changed:

@@ -68,9 +68,7 @@ class FilteredSubscriber(ReceivingWorker):
 class FilteredSampleLoad(SampleLoad):
     """A `SampleLoad` with headers. Each queue gets a filtered subscription once the feature level allows it."""
 
-    def __init__(
-        self, cluster: SimCluster, choose: random.Random, *, changes_filters: bool
-    ) -> None:
+    def __init__(self, cluster: SimCluster, choose: random.Random, *, changes_filters: bool) -> None:
         super().__init__(cluster, choose)
         self._changes_filters = changes_filters
         self._filters = {

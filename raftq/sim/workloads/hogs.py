@@ -224,9 +224,7 @@ class HogLoad(SideLoad):
             partition = Partition(choose.randrange(2))
             data = batch.encode([body], queue=self._ids[PARCELS], partition=partition)
             publish = requests.Publish(requests.ACKS_QUORUM, 0, data)
-            frame, response = connection.prepare(
-                FrameKind.PUBLISH, *requests.encode_publish(publish)
-            )
+            frame, response = connection.prepare(FrameKind.PUBLISH, *requests.encode_publish(publish))
             frames += frame
             responses.append(response)
         missing = choose.choice((1, KIB, len(body) // 2, len(body)))

@@ -40,21 +40,10 @@ HOSTS: Final[dict[str, tuple[type[WorkloadWorker], ...]]] = {
     ),
     "c2": (WindowedProducer, ParallelSender, DedupSender, QueueChurner),
     "c3": (ReceivingWorker, ReceivingWorker, TransactionalMover, CursorReader, LeaseConsumer),
-    "c4": (
-        ReceivingWorker,
-        Prefetcher,
-        Replayer,
-        QueueReader,
-        TemporarySubscriber,
-        Redriver,
-        QueueChurner,
-    ),
+    "c4": (ReceivingWorker, Prefetcher, Replayer, QueueReader, TemporarySubscriber, Redriver, QueueChurner),
 }
 
-WITH_LIMITS: Final = HOSTS | {
-    "c1": (*HOSTS["c1"], LimitChanger),
-    "c3": (*HOSTS["c3"], EagerReceiver),
-}
+WITH_LIMITS: Final = HOSTS | {"c1": (*HOSTS["c1"], LimitChanger), "c3": (*HOSTS["c3"], EagerReceiver)}
 """The hosts of a run with delivery limits."""
 
 FILTERED_SUBSCRIBERS: Final = {"c1": (FilteredSubscriber, FilteredSubscriber)}

@@ -50,11 +50,7 @@ class KeyUsers:
     """Makes the calls of all clients. Errors that faults or an old feature level explain are left to the caller."""
 
     def __init__(
-        self,
-        messages: MarkedMessages,
-        choose: random.Random,
-        counters: Counter[str],
-        size_limits: Sequence[int],
+        self, messages: MarkedMessages, choose: random.Random, counters: Counter[str], size_limits: Sequence[int]
     ) -> None:
         self._size_limits = size_limits
         self.logs: dict[str, list[KeyLog]] = {}
@@ -141,9 +137,7 @@ class KeyUsers:
             reverse=not choose.randrange(3),
         )
         call = KeyCall(target.log)
-        history = await client.read_key(
-            target.name, read.key, after=read.after, limit=read.limit, reverse=read.reverse
-        )
+        history = await client.read_key(target.name, read.key, after=read.after, limit=read.limit, reverse=read.reverse)
         call.read_key(read, self._checked_offsets(target, history.messages), history.version)
         self._counters["key reads beside removal"] += 1
 
@@ -166,9 +160,7 @@ class KeyUsers:
         to_purge = {offset for offset in dead if offset < deletion.bound}
         target.log.deletions.append(deletion)
         call = KeyCall(target.log)
-        count = await client.delete_key(
-            target.name, target.key, before=before, dead_letters=deletion.dead_letters
-        )
+        count = await client.delete_key(target.name, target.key, before=before, dead_letters=deletion.dead_letters)
         call.deleted(deletion, count)
         self._counters["deletions of keys"] += 1
         await self.read_key(client, target)
@@ -215,10 +207,7 @@ class KeyUsers:
         await self._check_pass(client, target, read)
 
     async def _check_pass(
-        self,
-        client: AsyncClient,
-        target: KeyTarget,
-        read: Callable[[Reader[Message]], Awaitable[list[Message]]],
+        self, client: AsyncClient, target: KeyTarget, read: Callable[[Reader[Message]], Awaitable[list[Message]]]
     ) -> None:
         call = KeyCall(target.log)
         reader = client.reader(target.name, partition=target.partition, follow=False)

@@ -66,9 +66,7 @@ class LeaseConsumer(WorkloadWorker):
             return
         if action >= 6:
             timeouts = [(each.handle, self.choose.choice((0, 0.1, 2))) for each in leases[::2]]
-            await self.call(
-                "set_lease_timeouts", self.client.set_lease_timeouts(plan.name, timeouts)
-            )
+            await self.call("set_lease_timeouts", self.client.set_lease_timeouts(plan.name, timeouts))
             await asyncio.sleep(self.choose.random() / 2)
         handles = [lease.handle for lease in leases]
         results = await self.call("ack_leases", self.client.ack_leases(plan.name, handles))

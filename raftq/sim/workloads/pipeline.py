@@ -39,9 +39,7 @@ class PipelineLoad(SideLoad):
     name = PIPELINE
     queues = QUEUES
 
-    def __init__(
-        self, cluster: SimCluster, choose: random.Random, *, pace: float = PACE, churners: int = 0
-    ) -> None:
+    def __init__(self, cluster: SimCluster, choose: random.Random, *, pace: float = PACE, churners: int = 0) -> None:
         super().__init__(cluster, choose)
         self.pipeline_model = PipelineModel(lambda: cluster.loop.now)
         self._pace = pace
@@ -59,16 +57,11 @@ class PipelineLoad(SideLoad):
         turns = [(self._send, 0.25), (self._consume, 0.2), (self._limit, 3.0)]
         turns += [(self._use_reply_queue, 0.2)] * self._churners
         for turn, pause in turns:
-            self._spawn(
-                process, self._repeat(partial(self._take, turn, client), pause * self._pace)
-            )
+            self._spawn(process, self._repeat(partial(self._take, turn, client), pause * self._pace))
 
     async def _create(self, client: AsyncClient) -> None:
         choose, partitions = self._choose, self._choose.randint(1, 3)
-        shared: dict[str, Any] = {
-            "audit_retention": choose.choice((0.0, 86_400.0)),
-            "delivery_limit": None,
-        }
+        shared: dict[str, Any] = {"audit_retention": choose.choice((0.0, 86_400.0)), "delivery_limit": None}
         await client.create_queue(DEAD, **shared)
         await client.create_queue(
             JOBS,
@@ -80,9 +73,7 @@ class PipelineLoad(SideLoad):
         )
         await client.create_queue(DONE, partitions=partitions, colocate_with=JOBS, **shared)
 
-    async def _take(
-        self, turn: Callable[[AsyncClient], Awaitable[str]], client: AsyncClient
-    ) -> None:
+    async def _take(self, turn: Callable[[AsyncClient], Awaitable[str]], client: AsyncClient) -> None:
         with suppress(QueueFull, TransactionAborted, UnsupportedVersion):
             self.counters[await turn(client)] += 1
 

@@ -62,9 +62,7 @@ class CallTimer:
         self._bound.observe(situation, now)
         cluster.loop.call_later(SAMPLE_SECONDS, self.start)
 
-    async def timed(
-        self, name: str, call: Callable[[], Awaitable[Result]], *, needs_memory: bool = False
-    ) -> Result:
+    async def timed(self, name: str, call: Callable[[], Awaitable[Result]], *, needs_memory: bool = False) -> Result:
         """Time a call. One that fails is repeated, and has ended only when it succeeds."""
         self.calls += 1
         needs_memory = needs_memory and self._cluster.buffer_rules is not None

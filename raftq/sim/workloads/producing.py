@@ -107,9 +107,7 @@ class BulkSender(WorkloadWorker):
         count = self.choose.randint(2, 20)
         await self.send_batch(plan, count, self.delivery_options(plan, count))
 
-    async def send_batch(
-        self, plan: QueuePlan, count: int, options: dict[str, Any]
-    ) -> list[Receipt]:
+    async def send_batch(self, plan: QueuePlan, count: int, options: dict[str, Any]) -> list[Receipt]:
         """Send a batch. Return its receipts, or [] unless all messages were acknowledged."""
         bodies = [self.payloads.next(plan.name) for _ in range(count)]
         keys = [self.key() for _ in bodies] if self.choose.randrange(2) else None
@@ -132,10 +130,7 @@ class ParallelSender(WorkloadWorker):
         plan = self.queue()
         spread = self.choose.choice((0.0, 0.0, 0.01))
         loop = asyncio.get_running_loop()
-        tasks = [
-            loop.create_task(self._send_one(plan, spread))
-            for _ in range(self.choose.randint(5, 50))
-        ]
+        tasks = [loop.create_task(self._send_one(plan, spread)) for _ in range(self.choose.randint(5, 50))]
         for task in tasks:
             await task
 
@@ -219,9 +214,7 @@ class ReadyCanceller(BulkSender):
         if cancelled and statuses:
             self.workload.check_cancelled(plan.name, cancelled, statuses[: len(chosen)])
 
-    async def _request_statuses(
-        self, plan: QueuePlan, receipts: list[Receipt]
-    ) -> list[MessageStatus] | None:
+    async def _request_statuses(self, plan: QueuePlan, receipts: list[Receipt]) -> list[MessageStatus] | None:
         """Request the messages' statuses, by receipt or by position, and have the response checked."""
         queue = self.workload.queue_ids[plan.name]
         has_receipts = bool(self.choose.randrange(2))
@@ -251,8 +244,6 @@ class DedupSender(WorkloadWorker):
         dedup_id = f"{self.name}/{plan.name}/{self.choose.randrange(self.payloads.count // 2 + 1)}"
         for _ in range(ATTEMPTS_MAX):
             body = self.payloads.next(plan.name, dedup_id)
-            sending = self.client.send(
-                plan.name, body, dedup_id=dedup_id, **self.delivery_options(plan)
-            )
+            sending = self.client.send(plan.name, body, dedup_id=dedup_id, **self.delivery_options(plan))
             if await self.send("send", plan.name, body, sending, plan.refusals):
                 return

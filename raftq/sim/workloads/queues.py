@@ -83,9 +83,7 @@ class QueuePlan(NamedTuple):
             options["deliver_at"] = timestamp + choose.choice((0.5, 1.0, 3.0))
         return options
 
-    def batch_delivery_options(
-        self, choose: random.Random, wall_seconds: float, count: int
-    ) -> dict[str, Any]:
+    def batch_delivery_options(self, choose: random.Random, wall_seconds: float, count: int) -> dict[str, Any]:
         """Draw the delivery options of `count` messages, as arguments of `send_many`."""
         each = [self.delivery_options(choose, wall_seconds) for _ in range(count)]
         names = dict.fromkeys(name for options in each for name in options)
@@ -94,10 +92,7 @@ class QueuePlan(NamedTuple):
 
 _FEATURES: Final[dict[str, Callable[[random.Random], dict[str, Any]]]] = {
     "keys": lambda _: {"ordering": "key"},
-    "times": lambda choose: {
-        "ordering": "timestamp",
-        "reorder_window": choose.choice((1.0, 2.0)),
-    },
+    "times": lambda choose: {"ordering": "timestamp", "reorder_window": choose.choice((1.0, 2.0))},
     "priorities": lambda choose: {"priorities": choose.choice((2, 5))},
     "delays": lambda choose: {"delay": choose.choice((0.0, 0.0, 0.0, 0.0, 0.0, 0.2))},
     "lifetimes": lambda choose: {
@@ -109,10 +104,7 @@ _FEATURES: Final[dict[str, Callable[[random.Random], dict[str, Any]]]] = {
         "max_messages": choose.choice((40, 150)),
         "overflow": choose.choice(("reject", "drop_oldest", "dead_letter")),
     },
-    "failures": lambda choose: {
-        "delivery_limit": choose.choice((2, 5)),
-        "backoff": choose.choice((0.0, 0.1)),
-    },
+    "failures": lambda choose: {"delivery_limit": choose.choice((2, 5)), "backoff": choose.choice((0.0, 0.1))},
     "log": lambda choose: {"retain": "log", "retain_seconds": choose.choice((None, None, 10.0))},
 }
 
@@ -142,18 +134,10 @@ GENEROUS: Final[Mapping[str, int]] = {
 }
 
 
-def draw_queues(
-    choose: random.Random, features: tuple[str, ...] | None = None
-) -> tuple[QueuePlan, ...]:
+def draw_queues(choose: random.Random, features: tuple[str, ...] | None = None) -> tuple[QueuePlan, ...]:
     """Draw a plain queue whose partitions scale, and two colocated queues with `features` (random if None)."""
     plans = (
-        QueuePlan(
-            "orders",
-            choose.randint(2, 4),
-            choose.choice((1.0, 3.0)),
-            choose.choice(AUDIT_SECONDS),
-            ELASTIC,
-        ),
+        QueuePlan("orders", choose.randint(2, 4), choose.choice((1.0, 3.0)), choose.choice(AUDIT_SECONDS), ELASTIC),
         _draw_queue(choose, "jobs", features),
         _draw_queue(choose, "done", features)._replace(colocate_with="jobs"),
     )

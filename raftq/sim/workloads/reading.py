@@ -67,8 +67,7 @@ class Replayer(WorkloadWorker):
         async for message in reader:
             if message.offset != expected:
                 raise ViolationError(
-                    f"a reader of {queue}/{reader.partition} was given offset {message.offset} "
-                    f"instead of {expected}"
+                    f"a reader of {queue}/{reader.partition} was given offset {message.offset} instead of {expected}"
                 )
             self.workload.read(message)
             expected += 1
@@ -198,14 +197,7 @@ def _check_reached(reader: Reader[Message], ends: dict[int, int], what: str) -> 
 class ReadOffsets:
     """Checks that an open reader omits no offset, except skipped duplicates and reported gaps."""
 
-    def __init__(
-        self,
-        workload: Workload,
-        plan: QueuePlan,
-        reader: Reader[Message],
-        *,
-        skips_duplicates: bool,
-    ) -> None:
+    def __init__(self, workload: Workload, plan: QueuePlan, reader: Reader[Message], *, skips_duplicates: bool) -> None:
         self._workload = workload
         self._plan = plan
         self._reader = reader
@@ -232,9 +224,7 @@ class ReadOffsets:
     def _advance(self, partition: Partition, offset: int) -> None:
         queue, expected = self._plan.name, self._expected.get(partition, 0)
         if offset < expected or (offset > expected and not self._skips):
-            raise ViolationError(
-                f"a reader of {queue}/{partition} went from {expected} to {offset}"
-            )
+            raise ViolationError(f"a reader of {queue}/{partition} went from {expected} to {offset}")
         for skipped in map(Offset, range(expected, offset)):
             self._workload.ledger.marked(Position(queue, partition, skipped), is_duplicate=True)
         self._expected[partition] = offset
@@ -254,9 +244,7 @@ class LogRecreator(WorkloadWorker):
         # A new name each time, because a call that timed out may still be applied.
         name = f"log-{self.done}"
         await self.call("recreate", self._recreate(name), (QueueNotFound,))
-        await self.call(
-            "delete_queue", self.client.delete_queue(name, force=True), (QueueNotFound,)
-        )
+        await self.call("delete_queue", self.client.delete_queue(name, force=True), (QueueNotFound,))
 
     async def _recreate(self, name: str) -> None:
         client = self.client

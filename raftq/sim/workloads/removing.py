@@ -84,9 +84,7 @@ class RemovalLoad(SideLoad):
         process, client = self._process, self._client
         await process.spawn(self._create(FAILURES))
         self._spawn(process, self._use_logs())
-        self._spawn(
-            process, self._repeat(partial(self._jobs.take_turn, client), _JOB_PAUSE_SECONDS)
-        )
+        self._spawn(process, self._repeat(partial(self._jobs.take_turn, client), _JOB_PAUSE_SECONDS))
         if self._erasure is not None:
             checking = partial(self._check_some_report, self._erasure)
             self._spawn(process, self._repeat(checking, _REPORT_PAUSE_SECONDS))
@@ -113,11 +111,7 @@ class RemovalLoad(SideLoad):
 
     def _draw_options(self, name: str) -> dict[str, Any]:
         choose = self._choose
-        options: dict[str, Any] = {
-            "partitions": 1,
-            "audit_retention": 0,
-            "visibility_timeout": 2,
-        }
+        options: dict[str, Any] = {"partitions": 1, "audit_retention": 0, "visibility_timeout": 2}
         if KEYS and not choose.randrange(4):  # The encryption keys, if cryptography is installed.
             options["encrypted"] = True
         else:

@@ -38,10 +38,7 @@ _VALUES_BY_KIND: Final[Mapping[str, tuple[object, ...]]] = {
     "queue": (LINKED,),
 }
 """The small values take effect within a run. With the large ones, messages last until they are verified."""
-_VALUES_BY_NAME: Final[Mapping[str, tuple[object, ...]]] = {
-    "max_messages": (12, 40),
-    "min_partitions": (1,),
-}
+_VALUES_BY_NAME: Final[Mapping[str, tuple[object, ...]]] = {"max_messages": (12, 40), "min_partitions": (1,)}
 """For the options with which the values of their kind would leave little to check."""
 
 _DRAWS: Final = 6
@@ -161,9 +158,7 @@ class SampleLoad(SideLoad):
             given["dedup_id"] = [str(choose.randrange(40)) for _ in range(count)]
         return given
 
-    async def _consume(
-        self, client: AsyncClient, name: str, subscription: str = DEFAULT_SUBSCRIPTION
-    ) -> None:
+    async def _consume(self, client: AsyncClient, name: str, subscription: str = DEFAULT_SUBSCRIPTION) -> None:
         """Receive and acknowledge some messages. The first may instead fail, or stay in flight."""
         count = self._choose.randint(1, 6)
         messages = await client.receive(name, subscription=subscription, max_messages=count)

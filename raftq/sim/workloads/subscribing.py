@@ -49,9 +49,7 @@ class FanOutSubscriber(WorkloadWorker):
         if not self.workload.cluster.is_upgraded:
             return
         if not self._queue:
-            request = self.client.create_queue(
-                QUEUE, partitions=PARTITIONS[0], visibility_timeout=2
-            )
+            request = self.client.create_queue(QUEUE, partitions=PARTITIONS[0], visibility_timeout=2)
             if queue := await self.call("create_queue", request):
                 self._queue, self._partitions = queue.id, queue.partitions
             return
@@ -117,9 +115,7 @@ class FanOutSubscriber(WorkloadWorker):
     def _copies(self) -> list[object]:
         """The model of the subscription in each of the queue's first partitions."""
         partitions = self.workload.cluster.monitor.locations.partitions
-        found = (
-            partitions[QueueId(self._queue), Partition(number)] for number in range(PARTITIONS[0])
-        )
+        found = (partitions[QueueId(self._queue), Partition(number)] for number in range(PARTITIONS[0]))
         return [each.subscriptions.get(self._name) for each in found]
 
     def _is_excused(self) -> bool:

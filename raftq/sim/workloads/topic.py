@@ -63,9 +63,7 @@ class TopicLoad(SideLoad):
     name = TOPIC
     queues = (TOPIC, _LETTERS)
 
-    def __init__(
-        self, cluster: SimCluster, choose: random.Random, *, pace: float, changes_filters: bool
-    ) -> None:
+    def __init__(self, cluster: SimCluster, choose: random.Random, *, pace: float, changes_filters: bool) -> None:
         super().__init__(cluster, choose)
         self._pause = _PAUSE_SECONDS * pace
         self._changes_filters = changes_filters
@@ -170,11 +168,7 @@ class TopicLoad(SideLoad):
             headers = copy.headers | {FAILED_IN: died_in}
             count = 1 if self.counters["letters returned"] % _REPEAT_EVERY else _REPEATS
             await client.send_many(
-                TOPIC,
-                [letter.body] * count,
-                keys=[letter.key] * count,
-                headers=headers,
-                timestamp=copy.timestamp,
+                TOPIC, [letter.body] * count, keys=[letter.key] * count, headers=headers, timestamp=copy.timestamp
             )
             await letter.ack()
             self.counters["letters returned"] += 1
@@ -212,9 +206,7 @@ class TopicLoad(SideLoad):
             leases = await client.lease(TOPIC, subscription=service, max_messages=count, wait=wait)
             self._check_received(client, service, [each.message for each in leases])
             if leases:
-                await client.ack_leases(
-                    TOPIC, [each.handle for each in leases], subscription=service
-                )
+                await client.ack_leases(TOPIC, [each.handle for each in leases], subscription=service)
             return
         messages = await client.receive(TOPIC, subscription=service, max_messages=count, wait=wait)
         self._check_received(client, service, messages)
@@ -223,9 +215,7 @@ class TopicLoad(SideLoad):
         if messages:
             await client.ack(messages)
 
-    def _check_received(
-        self, client: AsyncClient, service: str, messages: Sequence[BaseMessage]
-    ) -> None:
+    def _check_received(self, client: AsyncClient, service: str, messages: Sequence[BaseMessage]) -> None:
         self._filters[service].check_wanted(messages)
         self._handled[service].update((each.partition, each.offset) for each in messages)
         listing = client._router.subscription_lists.get(QueueId(self._queue.id))  # noqa: SLF001
@@ -268,9 +258,7 @@ class TopicLoad(SideLoad):
 
     async def _check_agreement(self, service: str) -> None:
         for _ in range(_AGREEMENT_SECONDS):
-            first, *others = (
-                model.subscriptions[service].filter for model in self._models.values()
-            )
+            first, *others = (model.subscriptions[service].filter for model in self._models.values())
             if all(each == first for each in others):
                 return
             await asyncio.sleep(1)

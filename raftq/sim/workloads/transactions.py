@@ -45,9 +45,7 @@ class TransactionalMover(WorkloadWorker):
         messages = await self.call("receive", receive(self.client))
         await together(self._move(to, [message]) for message in messages or ())
 
-    async def _receive(
-        self, queue: str, count: int, through: AsyncClient | Transaction[Message]
-    ) -> list[Message]:
+    async def _receive(self, queue: str, count: int, through: AsyncClient | Transaction[Message]) -> list[Message]:
         messages = await through.receive(queue, max_messages=count, wait=WAIT_SECONDS)
         self.workload.delivered(messages)
         return messages
@@ -63,9 +61,7 @@ class TransactionalMover(WorkloadWorker):
                     payload = payload_of(message.body).replace(ATTEMPT_SEPARATOR, "/") + MOVED
                     self.workload.ledger.attempted(to.name, payload, again=True)
                     bodies.append(payload.encode() + SEPARATOR)
-                    await tx.send(
-                        to.name, bodies[-1], key=message.key, headers=message.headers or None
-                    )
+                    await tx.send(to.name, bodies[-1], key=message.key, headers=message.headers or None)
                 await tx.ack(messages)
         except RaftqError as error:
             self.failed("transact", error, (TransactionAborted, *to.refusals))

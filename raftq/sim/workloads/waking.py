@@ -40,11 +40,7 @@ class WakeLoad(SideLoad):
     queues = ()
 
     def __init__(
-        self,
-        cluster: SimCluster,
-        choose: random.Random,
-        names: Sequence[str],
-        catalog: Mapping[str, Queue],
+        self, cluster: SimCluster, choose: random.Random, names: Sequence[str], catalog: Mapping[str, Queue]
     ) -> None:
         super().__init__(cluster, choose)
         self._names = names
@@ -106,11 +102,7 @@ class WakeLoad(SideLoad):
             raise ViolationError(f"the queue {name} has not refused to wake messages")
 
     async def _wake(
-        self,
-        client: AsyncClient,
-        name: str,
-        subscription: str,
-        positions: Sequence[tuple[int, int]],
+        self, client: AsyncClient, name: str, subscription: str, positions: Sequence[tuple[int, int]]
     ) -> None:
         with suppress(UnsupportedVersion):
             outcomes = await MessageWaker(client, name, subscription=subscription).wake(positions)

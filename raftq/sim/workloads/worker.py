@@ -48,13 +48,9 @@ class WorkloadWorker:
         self.host = host
         self.done = 0
         self.choose: random.Random = workload.generator(self.name)
-        self.payloads = workload.payloads(
-            self.name, self.choose, ordered=self.is_ordered, lasting=self.is_named
-        )
+        self.payloads = workload.payloads(self.name, self.choose, ordered=self.is_ordered, lasting=self.is_named)
         self.plans = [
-            plan
-            for plan in workload.queues
-            if not self.needs or any(need in plan.features for need in self.needs)
+            plan for plan in workload.queues if not self.needs or any(need in plan.features for need in self.needs)
         ]
 
     @property
@@ -136,9 +132,7 @@ class WorkloadWorker:
         self.done += 1
         self.workload.failed(kind, error, allowed)
 
-    async def send(
-        self, kind: str, queue: str, body: bytes, work: Awaitable[Receipt], allowed: Errors = ()
-    ) -> bool:
+    async def send(self, kind: str, queue: str, body: bytes, work: Awaitable[Receipt], allowed: Errors = ()) -> bool:
         """Await one send and report its outcome to the ledger. Return whether it succeeded."""
         try:
             receipt = await work

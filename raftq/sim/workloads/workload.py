@@ -47,13 +47,7 @@ from raftq.sim.deployment.users import EVERYTHING, Grants
 from raftq.sim.environment.clock import EPOCH
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.loop import MICROS
-from raftq.sim.workloads.queues import (
-    READY_CANCELS,
-    QueuePlan,
-    draw_queues,
-    with_limits,
-    with_ready_cancels,
-)
+from raftq.sim.workloads.queues import READY_CANCELS, QueuePlan, draw_queues, with_limits, with_ready_cancels
 
 SUBSCRIPTION = "default"
 SEPARATOR = b" "
@@ -171,9 +165,7 @@ class Workload:
         self._runs["worker", name] += 1
         return generator(self._seed, "worker", name, str(self._runs["worker", name]))
 
-    def payloads(
-        self, name: str, choose: random.Random, *, ordered: bool = True, lasting: bool = False
-    ) -> "Payloads":
+    def payloads(self, name: str, choose: random.Random, *, ordered: bool = True, lasting: bool = False) -> "Payloads":
         """The payloads for the named producer's next run. With `lasting`, all its runs share them."""
         self._runs["payloads", name] += not lasting
         run = f"{name}.{self._runs['payloads', name]}"
@@ -204,9 +196,7 @@ class Workload:
         self.outcomes[f"{kind} ok"] += 1
         self.availability.succeeded(self.loop.now)
 
-    def failed(
-        self, kind: str, error: RaftqError, allowed: tuple[type[RaftqError], ...] = ()
-    ) -> None:
+    def failed(self, kind: str, error: RaftqError, allowed: tuple[type[RaftqError], ...] = ()) -> None:
         """Count a failed operation. It is a violation unless the error is expected or `allowed`."""
         self.operations += 1
         self.outcomes[f"{kind} {type(error).__name__} {error.outcome}"] += 1
@@ -230,11 +220,7 @@ class Workload:
                 self.ledger.cancelled(Position(queue, receipt.partition, receipt.offset))
 
     def status_answered(
-        self,
-        messages: Sequence[WatchedMessage],
-        statuses: Sequence[MessageStatus] | None,
-        *,
-        may_forget: bool,
+        self, messages: Sequence[WatchedMessage], statuses: Sequence[MessageStatus] | None, *, may_forget: bool
     ) -> None:
         with self._monitor.recording():
             self.status_calls.end(messages, statuses, may_forget=may_forget)
@@ -269,18 +255,14 @@ class Workload:
         over = sum(1 for refused in refusals if refused < since)
         with self._monitor.recording():
             model.refused(
-                (self.queue_ids[queue], Partition(0)),
-                since=EPOCH + since,
-                sent=self.ledger.sent(queue) - over,
+                (self.queue_ids[queue], Partition(0)), since=EPOCH + since, sent=self.ledger.sent(queue) - over
             )
 
     def delivered(self, messages: Sequence[BaseMessage]) -> None:
         with self._monitor.recording():
             for message in messages:
                 if not self.cluster.monitor.has_delivered(message):
-                    raise ViolationError(
-                        f"{message} matches no delivery in the log: {message.receipt}"
-                    )
+                    raise ViolationError(f"{message} matches no delivery in the log: {message.receipt}")
                 self.ledger.delivered(delivery_of(message))
 
     def read(self, message: Message) -> None:
@@ -312,9 +294,7 @@ class Workload:
 class Payloads:
     """Generates the payloads of one producer run. `ordered` means they are sent in that order."""
 
-    def __init__(
-        self, workload: Workload, run: str, choose: random.Random, *, ordered: bool
-    ) -> None:
+    def __init__(self, workload: Workload, run: str, choose: random.Random, *, ordered: bool) -> None:
         self.run = run
         self.count = 0
         self._ordered = ordered

@@ -17,14 +17,7 @@ from raftq.base.task_groups import together
 from raftq.client.client import AsyncClient
 from raftq.client.message import Message
 from raftq.client.producing.outgoing import SentBatch
-from raftq.errors import (
-    Conflict,
-    CrossGroupTransaction,
-    RaftqError,
-    SessionExpired,
-    StaleReceipt,
-    TransactionAborted,
-)
+from raftq.errors import Conflict, CrossGroupTransaction, RaftqError, SessionExpired, StaleReceipt, TransactionAborted
 from raftq.sim.checks.appends import Append, KeyRead, LogHistory, LogPartition, Record, Write
 from raftq.sim.checks.replication import ViolationError
 
@@ -120,18 +113,14 @@ class CompetingWriters:
         keys = [key, *choose.choices([key, None, *near], k=2)][: choose.randint(at_least, 3)]
         has_offset = log == JOURNAL or not choose.randrange(4)
         offset = end + choose.choice((0, 0, 0, 1)) if has_offset else None
-        named = [key, choose.choice(near)][
-            : 0 if log == JOURNAL else choose.choice((0, 1, 1, 1, 2))
-        ]
+        named = [key, choose.choice(near)][: 0 if log == JOURNAL else choose.choice((0, 1, 1, 1, 2))]
         versions = {each: known.version(each, end) for each in named}
         return Append(place, [next(self._bodies) for _ in keys], keys, offset, versions or None)
 
     def _draw_read(self, log: str, key: bytes) -> KeyRead:
         choose, place = self._choose, place_of(log, key)
         after = choose.choice((None, None, choose.randint(0, self._history.logs[place].end)))
-        return KeyRead(
-            place, key, after, choose.choice((None, None, 1, 3)), not choose.randrange(3)
-        )
+        return KeyRead(place, key, after, choose.choice((None, None, 1, 3)), not choose.randrange(3))
 
     def _arguments(self, append: Append) -> dict[str, Any]:
         return {
@@ -214,9 +203,7 @@ class CompetingWriters:
         batches = Counter(filter(None, await together(map(member, jobs))))
         self.counters[SHARED_TRANSACTIONS] += sum(count for count in batches.values() if count > 1)
 
-    async def _finish_job(
-        self, client: AsyncClient, job: Message, write: Write
-    ) -> SentBatch | None:
+    async def _finish_job(self, client: AsyncClient, job: Message, write: Write) -> SentBatch | None:
         """Append and acknowledge the job in a transaction. Return the batch with its message, if it committed."""
         try:
             with self._outcome("transactions", write):

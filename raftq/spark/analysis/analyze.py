@@ -47,7 +47,7 @@ _ARCHIVE_LAG_MAX: Final = 300 * SECOND
 
 _SETTINGS: Final = {
     # Other readers take Spark's default timestamps for local times.
-    "spark.sql.parquet.outputTimestampType": "TIMESTAMP_MICROS",
+    "spark.sql.parquet.outputTimestampType": "TIMESTAMP_MICROS"
 }
 _LOCAL_SETTINGS: Final = {
     # The tasks compress their tables themselves.
@@ -112,9 +112,7 @@ def analyze(
         progress("replaying the log", 0, None)
         # This is taken before the read, because a cluster's log may grow during it.
         read_at = round(datetime.now(UTC).timestamp() * SECOND)
-        reading = read_periods(
-            spark, source_options, span, lifetime, tables=store, start_spark=start_spark
-        )
+        reading = read_periods(spark, source_options, span, lifetime, tables=store, start_spark=start_spark)
         if any(map(is_url, places)):
             reading = _lasting_until(reading, read_at, span)
         # A period is one wait of a message, with the delivery that ended it, if any.
@@ -133,15 +131,11 @@ def analyze(
     return replace(report, balance=balances, intervals_replayed=reading.intervals_replayed)
 
 
-def _aggregates(
-    reading: SpanReading, span: TimeSpan, slo_micros: int, progress: Progress
-) -> Aggregates:
+def _aggregates(reading: SpanReading, span: TimeSpan, slo_micros: int, progress: Progress) -> Aggregates:
     # An archive's Raft groups end at different times. What waits at the end of one group's log
     # may have been delivered before another's ends, and must not look like an outage.
     end = reading.until if reading.archive_end is None else min(reading.until, reading.archive_end)
-    scope = AnalysisScope(
-        since=reading.since, until=reading.until, complete_until=end, slo=slo_micros
-    )
+    scope = AnalysisScope(since=reading.since, until=reading.until, complete_until=end, slo=slo_micros)
     pauses: dict[str, list[Stretch]] = {}
     # Marks are the events that concern no single message.
     pauses_by_id = summaries.pauses_of(reading.marks, reading.until, since=reading.since)
@@ -153,13 +147,7 @@ def _aggregates(
     by_queue = summaries.silences_by_queue(reading.marks, reading.served_queues, whole)
     silences = {reading.names.get(queue, f"#{queue}"): own for queue, own in by_queue.items()}
     aggregates = aggregate(
-        reading.periods,
-        scope,
-        pauses=pauses,
-        silences=silences,
-        logs=logs,
-        tasks=reading.buckets,
-        progress=progress,
+        reading.periods, scope, pauses=pauses, silences=silences, logs=logs, tasks=reading.buckets, progress=progress
     )
     gaps = [*reading.gaps, *_early_ends(scope, span)]
     limits = summaries.limits_of(reading.marks, reading.names)
@@ -168,9 +156,7 @@ def _aggregates(
         name = reading.names.get(queue, f"#{queue}")
         groups[name] = groups.get(name, frozenset()) | {group}
     outages = summaries.outages_of(reading.marks)
-    return replace(
-        aggregates, gaps=gaps, outages=outages, silences=silences, limits=limits, groups=groups
-    )
+    return replace(aggregates, gaps=gaps, outages=outages, silences=silences, limits=limits, groups=groups)
 
 
 def _archive_place(places: Sequence[str | Path]) -> str | None:
@@ -203,9 +189,7 @@ def _describe(place: str | Path) -> str:
     if is_s3(place):
         return redact(str(place))
     if not local_path(place).is_dir():
-        raise InvalidArgument(
-            f"{place} is not a directory; give a log archive, data directories or a cluster's URL"
-        )
+        raise InvalidArgument(f"{place} is not a directory; give a log archive, data directories or a cluster's URL")
     return str(place)
 
 
@@ -245,9 +229,7 @@ def _start_spark(lifetime: ExitStack, master: str, progress: Progress) -> SparkS
 def _own_session(master: str) -> Iterator[SparkSession]:
     """Start Spark. The JVM only moves tables between Python tasks, so a local one needs no optimizing compiler."""
     settings = _SETTINGS | _LOCAL_SETTINGS if is_local(master) else _SETTINGS
-    with session(
-        app_name="raftq analyze", master=master, short_job=is_local(master), settings=settings
-    ) as spark:
+    with session(app_name="raftq analyze", master=master, short_job=is_local(master), settings=settings) as spark:
         if is_local(master):
             # A failure is raised, so its logged stack traces add nothing.
             spark.sparkContext.setLogLevel("OFF")

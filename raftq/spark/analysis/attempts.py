@@ -57,12 +57,7 @@ def attempts(
     source_options = scans.reader_options(source, queues, options)
     with task_errors(), ExitStack() as lifetime:
         reading = read_periods(
-            spark,
-            source_options,
-            span,
-            lifetime,
-            purpose=ReadPurpose.ATTEMPTS,
-            allow_gaps=allow_gaps,
+            spark, source_options, span, lifetime, purpose=ReadPurpose.ATTEMPTS, allow_gaps=allow_gaps
         )
         for gap in reading.gaps:
             warnings.warn(f"the table attempts is incomplete: {gap}", stacklevel=2)

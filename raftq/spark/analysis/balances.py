@@ -47,9 +47,7 @@ def discarded_at_send(events: pa.Table, span: TimeSpan) -> Iterator[Balance]:
         yield Balance(queue, subscription, stored=count, discarded={reason: count})
 
 
-def balances_of(
-    periods: Dataset, at_send: Iterable[Balance], names: Mapping[int, str]
-) -> list[Balance]:
+def balances_of(periods: Dataset, at_send: Iterable[Balance], names: Mapping[int, str]) -> list[Balance]:
     """The balances of the subscriptions with the most messages, by name."""
     of_periods = periods.map(_parts).reduce(_largest, tasks=1).collect()
     parts = chain(*of_periods, at_send)
@@ -60,9 +58,7 @@ def _parts(periods: pa.Table) -> Keyed:
     keys = ["queue", "subscription", "fate", "is_stored"]
     messages = periods.select(keys).filter(~is_among(periods["fate"], [None, *_AT_SEND]))
     parts = []
-    for row in (
-        messages.group_by(keys, use_threads=False).aggregate([([], "count_all")]).to_pylist()
-    ):
+    for row in messages.group_by(keys, use_threads=False).aggregate([([], "count_all")]).to_pylist():
         count = row["count_all"]
         fate = row["fate"]
         ending = {_TERMS[fate]: count} if fate in _TERMS else {"discarded": {fate: count}}

@@ -71,9 +71,7 @@ class Breakdown(NamedTuple):
         return f"{self.label}, {before}from {figures.span(*self.period)}:"
 
 
-def breakdown_of(
-    close_up: CloseUp, *, label: str, baseline: Sequence[int], steps: Sequence[int]
-) -> Breakdown:
+def breakdown_of(close_up: CloseUp, *, label: str, baseline: Sequence[int], steps: Sequence[int]) -> Breakdown:
     """The table for two runs of steps in a detailed timeline. Only `baseline` can be empty."""
 
     def row(by: str, name: str | None, timeline: Sequence[Bucket]) -> BreakdownRow:

@@ -72,13 +72,9 @@ RATES: Final = Chart(
     ],
 )
 BACKLOG: Final = Chart("Backlog", [ChartLine("", "purple", lambda bucket: bucket.backlog)])
-IN_FLIGHT: Final = Chart(
-    "Messages in flight", [ChartLine("", "green", lambda bucket: bucket.in_flight)]
-)
+IN_FLIGHT: Final = Chart("Messages in flight", [ChartLine("", "green", lambda bucket: bucket.in_flight)])
 TIME_IN_FLIGHT: Final = Chart(
-    "Time in flight, with prefetching",
-    [ChartLine("", "orange", _mean_in_flight_seconds)],
-    is_duration=True,
+    "Time in flight, with prefetching", [ChartLine("", "orange", _mean_in_flight_seconds)], is_duration=True
 )
 LONGEST_WAIT: Final = Chart(
     "Longest wait, by due time",
@@ -87,8 +83,7 @@ LONGEST_WAIT: Final = Chart(
     shows_slo=True,
 )
 FAILED: Final = Chart(
-    "Failed attempts per minute",
-    [ChartLine("", "red", lambda bucket: _MINUTE * bucket.failed / bucket.seconds)],
+    "Failed attempts per minute", [ChartLine("", "red", lambda bucket: _MINUTE * bucket.failed / bucket.seconds)]
 )
 
 
@@ -107,9 +102,7 @@ class _ChartScale(NamedTuple):
         return round(_BOTTOM - value / self.top * (_BOTTOM - _TOP), 1)
 
 
-def draw(
-    chart: Chart, timeline: Sequence[Bucket], *, shaded: Sequence[ShadedRange], slo_seconds: float
-) -> str:
+def draw(chart: Chart, timeline: Sequence[Bucket], *, shaded: Sequence[ShadedRange], slo_seconds: float) -> str:
     """The chart as an HTML figure. `timeline` must not be empty."""
     timeline = _smoothed(timeline)
     values = [line.value(bucket) for line in chart.lines for bucket in timeline]
@@ -126,9 +119,7 @@ def draw(
     if chart.shows_slo:
         y = scale.y(slo_seconds)
         shapes.append(f'<path class="slo" d="M{_LEFT} {y}H{_RIGHT}"/>')
-    legend = "".join(
-        f'<span class="{line.color}">{line.label}</span>' for line in chart.lines if line.label
-    )
+    legend = "".join(f'<span class="{line.color}">{line.label}</span>' for line in chart.lines if line.label)
     if chart.shows_slo:
         legend += '<span class="red">SLO</span>'
     return (
@@ -166,9 +157,7 @@ def _round_up(value: float) -> float:
     if value < _NEGLIGIBLE:
         return 1
     power = 10.0 ** math.floor(math.log10(value))
-    return next(
-        factor * power for factor in (1, 1.2, 1.6, 2, 3, 4, 6, 8, 10, 12) if factor * power >= value
-    )
+    return next(factor * power for factor in (1, 1.2, 1.6, 2, 3, 4, 6, 8, 10, 12) if factor * power >= value)
 
 
 def _round_duration_up(seconds: float) -> float:
@@ -185,9 +174,7 @@ def _short_number(value: float) -> str:
 def _shade(scale: _ChartScale, time: ShadedRange) -> str:
     left = scale.x(time.start)
     width = max(scale.x(time.stop) - left, 1.5)
-    return (
-        f'<rect class="bad" x="{left}" y="{_TOP}" width="{width:.1f}" height="{_BOTTOM - _TOP}"/>'
-    )
+    return f'<rect class="bad" x="{left}" y="{_TOP}" width="{width:.1f}" height="{_BOTTOM - _TOP}"/>'
 
 
 def _value_axis(scale: _ChartScale, write: Callable[[float], str]) -> Iterator[str]:
@@ -211,15 +198,10 @@ def _time_axis(scale: _ChartScale) -> Iterator[str]:
             pattern = "%H:%M"
         x = scale.x(time)
         yield f'<path class="grid" d="M{x} {_BOTTOM}v4"/>'
-        yield (
-            f'<text x="{x}" y="{_HEIGHT - 5}" text-anchor="middle">'
-            f"{figures.moment(time, pattern)}</text>"
-        )
+        yield (f'<text x="{x}" y="{_HEIGHT - 5}" text-anchor="middle">{figures.moment(time, pattern)}</text>')
 
 
-def _paths(
-    scale: _ChartScale, line: ChartLine, timeline: Sequence[Bucket], *, is_filled: bool
-) -> Iterator[str]:
+def _paths(scale: _ChartScale, line: ChartLine, timeline: Sequence[Bucket], *, is_filled: bool) -> Iterator[str]:
     """A path for each run of buckets with values. A run of one bucket shows as a dot."""
     for has_values, run in groupby(timeline, key=lambda bucket: line.value(bucket) is not None):
         if not has_values:

@@ -18,14 +18,7 @@ from raftq.spark.analysis import timelines
 from raftq.spark.analysis.aggregates import Bucket, CloseUp, Crash, Details, Hold, Stretch, Totals
 from raftq.spark.analysis.findings import examined_times
 from raftq.spark.analysis.loads import errors_in
-from raftq.spark.analysis.steps import (
-    Array,
-    CounterField,
-    Field,
-    SteppedRows,
-    is_inside,
-    mean_level,
-)
+from raftq.spark.analysis.steps import Array, CounterField, Field, SteppedRows, is_inside, mean_level
 from raftq.spark.analysis.timelines import BUCKETS, TimelineWindow
 
 PART_FIELDS: Final = ("acked", "raised", "timed_out", "lost", "in_flight", "backlog")
@@ -100,9 +93,7 @@ def windows_for(
     ]
 
 
-def sums_of(
-    rows: pa.Table, window: TimelineWindow, *, slo_micros: int, until: float, with_parts: bool
-) -> TimelineSums:
+def sums_of(rows: pa.Table, window: TimelineWindow, *, slo_micros: int, until: float, with_parts: bool) -> TimelineSums:
     """The sums of some waits of one subscription. What has not ended counts up to `until`, in seconds.
 
     Without `with_parts`, they are enough only for `CloseUp.timeline`.
@@ -118,9 +109,7 @@ def sums_of(
     )
 
 
-def _parts(
-    rows: pa.Table, steps: SteppedRows, fields: Mapping[str, Field], until: float
-) -> dict[str, Any]:
+def _parts(rows: pa.Table, steps: SteppedRows, fields: Mapping[str, Field], until: float) -> dict[str, Any]:
     late = fields["late"]
     assert isinstance(late, CounterField)
     is_late = late.amounts & is_inside(late.times)
@@ -150,13 +139,9 @@ def _holds(rows: pa.Table, steps: SteppedRows, until: float) -> list[Hold]:
     holds = []
     for row in rows.take(longest).to_pylist():
         stop = until if row["ended"] is None else row["ended"] / SECOND
-        ending = next(
-            name for name in ("lost", "timed_out", "returned", "held") if row[f"is_{name}"]
-        )
+        ending = next(name for name in ("lost", "timed_out", "returned", "held") if row[f"is_{name}"])
         stretch = Stretch(row["delivered"] / SECOND, stop)
-        holds.append(
-            Hold(stretch, row["session"], row["task"], row["partition"], row["offset"], ending)
-        )
+        holds.append(Hold(stretch, row["session"], row["task"], row["partition"], row["offset"], ending))
     return _longest(holds)
 
 
@@ -168,8 +153,7 @@ def _longest(holds: Iterable[Hold]) -> list[Hold]:
 def _crashes(losses: pa.Table) -> list[Crash]:
     distinct = losses.group_by(["ended", "session", "task"], use_threads=False).aggregate([])
     return _earliest(
-        Crash(row["ended"] / SECOND, row["session"] or 0, frozenset([row["task"]]))
-        for row in distinct.to_pylist()
+        Crash(row["ended"] / SECOND, row["session"] or 0, frozenset([row["task"]])) for row in distinct.to_pylist()
     )
 
 
@@ -217,9 +201,7 @@ def close_up_of(sums: TimelineSums) -> CloseUp:
     )
 
 
-def _by_label(
-    labels: pa.ChunkedArray, fields: Mapping[str, Field], weights: Array
-) -> dict[Any, _Series]:
+def _by_label(labels: pa.ChunkedArray, fields: Mapping[str, Field], weights: Array) -> dict[Any, _Series]:
     """The series of the labels whose rows weigh the most. The empty label gets none."""
     encoded = labels.combine_chunks().dictionary_encode()
     codes = encoded.indices.to_numpy()
@@ -243,9 +225,7 @@ def _merged(
     merged = dict(first)
     for label, series in second.items():
         merged[label] = _added(series, first.get(label, {}))
-    ranked = sorted(
-        merged, key=lambda label: ([-merged[label][name].sum() for name in ranked_by], label)
-    )
+    ranked = sorted(merged, key=lambda label: ([-merged[label][name].sum() for name in ranked_by], label))
     return {label: merged[label] for label in ranked[:_LABELS_MAX]}
 
 

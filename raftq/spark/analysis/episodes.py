@@ -56,11 +56,7 @@ def needs_no_consumer(totals: Totals) -> bool:
 
     Every such queue has a default subscription, even one that is only read by offset, as that of job results is.
     """
-    return (
-        totals.is_unconsumed_log
-        and totals.subscription == DEFAULT_SUBSCRIPTION
-        and not totals.attempts
-    )
+    return totals.is_unconsumed_log and totals.subscription == DEFAULT_SUBSCRIPTION and not totals.attempts
 
 
 def episodes_of(totals: Totals, details: Details, slo_seconds: float) -> list[Episode]:

@@ -120,11 +120,7 @@ def joined(pieces: Iterable[EventTables]) -> EventTables:
 
 
 def event_tables_of(
-    group: int,
-    replay: Replay[QueueMachine],
-    steps: Iterable[AppliedCommand],
-    *,
-    in_full: bool = False,
+    group: int, replay: Replay[QueueMachine], steps: Iterable[AppliedCommand], *, in_full: bool = False
 ) -> Iterator[EventTables]:
     """Yield tables of consecutive entries. The first also lists the state at the start. `steps` must be lazy.
 
@@ -144,9 +140,7 @@ def event_tables_of(
                 yield recorder.take()
             if not step.header and replay.log_time:  # An empty command is a new leader's first.
                 silence = waits.marker(LEADERLESS, replay)
-                recorder.add_events(
-                    [silence._replace(index=step.meta.index, due_at=step.meta.log_time)]
-                )
+                recorder.add_events([silence._replace(index=step.meta.index, due_at=step.meta.log_time)])
             recorder.add_step(step)
     except Corrupted:
         yield recorder.take()
@@ -167,9 +161,7 @@ def _consumed_logs(replay: Replay[QueueMachine]) -> Iterator[LogEvent]:
         if partition.config.retain == "log" and default is not None and default.settled:
             consumed[partition.queue] = partition
     for partition in consumed.values():
-        note = events.partition_event(
-            CONSUMED, partition, index=replay.index, log_time=replay.log_time
-        )
+        note = events.partition_event(CONSUMED, partition, index=replay.index, log_time=replay.log_time)
         yield note._replace(count=0)
 
 
@@ -179,9 +171,7 @@ def task_names(bodies: pa.Array) -> pa.Array:
     names = list(map(task_name, bodies.filter(may_call).to_pylist()))
     # A sender can choose any text, and Arrow refuses a lone surrogate.
     storable = {
-        name: name[:_TASK_CHARACTERS_MAX].encode(errors="backslashreplace").decode()
-        for name in set(names)
-        if name
+        name: name[:_TASK_CHARACTERS_MAX].encode(errors="backslashreplace").decode() for name in set(names) if name
     }
     found = pa.array([storable.get(name or "") for name in names], pa.string())
     return found.take(pa.array(may_call.cumsum() - 1, mask=~may_call))
@@ -244,9 +234,7 @@ class _EventRecorder:
                 # A new queue states even the defaults, which end the limits of a deleted namesake.
                 self.add_options(partition, index, now, with_defaults=True)
 
-    def add_options(
-        self, partition: Partition, index: int, now: int, *, with_defaults: bool = False
-    ) -> None:
+    def add_options(self, partition: Partition, index: int, now: int, *, with_defaults: bool = False) -> None:
         """Add a note for each option of the partition's queue that an analysis needs, if it has changed."""
         self._note_if_crowded(partition)
         note = events.partition_event(LOG, partition, index=index, log_time=now)._replace(count=0)
@@ -320,9 +308,7 @@ class _EventRecorder:
         for wanted in self._wanted(partition, first, end, step) or [("", first, end)]:
             self._add_waits(partition, wanted, step)
 
-    def _add_waits(
-        self, partition: Partition, wanted: tuple[str, int, int], step: AppliedCommand
-    ) -> None:
+    def _add_waits(self, partition: Partition, wanted: tuple[str, int, int], step: AppliedCommand) -> None:
         """Record that new messages wait in a subscription or, if its name is "", that they were `published`."""
         name, low, high = wanted
         meta = step.meta
@@ -332,9 +318,7 @@ class _EventRecorder:
             change = MessageChange(kind, *place, start, stop, due=due, move=partition.last_move)
             self._changes.append((*change, meta.index, meta.log_time))
 
-    def _wanted(
-        self, partition: Partition, first: int, end: int, step: AppliedCommand
-    ) -> list[tuple[str, int, int]]:
+    def _wanted(self, partition: Partition, first: int, end: int, step: AppliedCommand) -> list[tuple[str, int, int]]:
         """The ranges of a new batch that each subscription wants. The others are taken off the journal.
 
         With their events, an analysis would cost as much as if every subscription got every message. For the
@@ -375,9 +359,7 @@ class _EventRecorder:
         event_times = np.fromiter((change[-1] for change in self._changes), np.int64)
         for queue, start, stop, waited in blocked_sends(headers, stored_at, event_times):
             index = int(indexes[np.searchsorted(stored_at, stop)])
-            self._add(
-                MessageChange(BLOCKED, queue, 0, "", 0, 0, str(waited), due=stop), index, start
-            )
+            self._add(MessageChange(BLOCKED, queue, 0, "", 0, 0, str(waited), due=stop), index, start)
 
     def take(self) -> EventTables:
         """The rows since the last call. Raises: Corrupted."""
@@ -446,9 +428,7 @@ class _FullEventRecorder(_EventRecorder):
     def take(self) -> EventTables:
         transactions, self._transactions = self._transactions, {}
         recorded = super().take()
-        column = pa.array(
-            map(transactions.get, recorded.events["position"].to_pylist()), pa.int64()
-        )
+        column = pa.array(map(transactions.get, recorded.events["position"].to_pylist()), pa.int64())
         return recorded._replace(events=recorded.events.append_column("transaction", column))
 
 

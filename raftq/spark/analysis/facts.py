@@ -9,22 +9,9 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from raftq.spark.analysis import figures
-from raftq.spark.analysis.aggregates import (
-    Activity,
-    CloseUp,
-    Endings,
-    Stretch,
-    Totals,
-    endings_of,
-    hull,
-)
+from raftq.spark.analysis.aggregates import Activity, CloseUp, Endings, Stretch, Totals, endings_of, hull
 from raftq.spark.analysis.breakdown import Breakdown
-from raftq.spark.analysis.limits_reached import (
-    ReachedLimit,
-    full_queue_in,
-    held_back_in,
-    limits_at,
-)
+from raftq.spark.analysis.limits_reached import ReachedLimit, full_queue_in, held_back_in, limits_at
 from raftq.spark.analysis.phases import pick
 from raftq.spark.analysis.queue_limits import LimitsChange
 
@@ -124,24 +111,18 @@ class Facts:
         if self.change is None:
             return
         before, during, has_sessions = self.change
-        rates = figures.rates(
-            before.arrival_rate, during.arrival_rate, before.handling_rate, during.handling_rate
-        )
+        rates = figures.rates(before.arrival_rate, during.arrival_rate, before.handling_rate, during.handling_rate)
         changes = [
             f"arrivals {rates[0]} to {rates[1]}",
             f"handled {rates[2]} to {rates[3]}",
             f"in flight {figures.number(before.in_flight)} to {figures.number(during.in_flight)}",
         ]
         if has_sessions:
-            changes.append(
-                f"consumers at work {figures.number(before.sessions)} to {figures.number(during.sessions)}"
-            )
+            changes.append(f"consumers at work {figures.number(before.sessions)} to {figures.number(during.sessions)}")
         yield f"From the baseline to the build-up: {', '.join(changes)}."
 
 
-def facts_of_steps(
-    close_up: CloseUp, steps: Sequence[int], changes: Sequence[LimitsChange]
-) -> Facts:
+def facts_of_steps(close_up: CloseUp, steps: Sequence[int], changes: Sequence[LimitsChange]) -> Facts:
     """The facts of consecutive steps of a detailed timeline. `steps` must not be empty."""
     buckets = pick(close_up.timeline, steps)
     period = Stretch(buckets[0].start, buckets[-1].stop)
@@ -182,10 +163,7 @@ def facts_of_span(totals: Totals, changes: Sequence[LimitsChange]) -> Facts:
     }
     limits = set(_ending_limits(totals.endings, changes, totals.extents.get("timed_out", ())))
     return Facts(
-        endings=totals.endings,
-        in_flight_seconds=totals.in_flight_seconds,
-        tasks=tasks,
-        limits=sorted(limits, key=str),
+        endings=totals.endings, in_flight_seconds=totals.in_flight_seconds, tasks=tasks, limits=sorted(limits, key=str)
     )
 
 

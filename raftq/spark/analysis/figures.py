@@ -34,8 +34,7 @@ def rates(*per_second: float) -> list[str]:
     """Rates that are to be compared, in one unit."""
     highest = max(per_second)
     unit, seconds = next(
-        ((unit, seconds) for unit, seconds in (("s", 1), ("min", 60)) if highest * seconds >= 1),
-        ("h", 3_600),
+        ((unit, seconds) for unit, seconds in (("s", 1), ("min", 60)) if highest * seconds >= 1), ("h", 3_600)
     )
     return [f"{number(rate * seconds)}/{unit}" for rate in per_second]
 

@@ -44,11 +44,7 @@ from raftq.spark.analysis.problems import (
     SLOW_IN_FLIGHT,
     Problem,
 )
-from raftq.spark.analysis.span_findings import (
-    findings_on_flows,
-    troubled_time,
-    with_findings_on_span,
-)
+from raftq.spark.analysis.span_findings import findings_on_flows, troubled_time, with_findings_on_span
 from raftq.spark.analysis.spikes import FailureSpike, spike_in, suspects_of
 
 _SLOW_FACTOR: Final = 5
@@ -67,15 +63,11 @@ _BATCH_SPAN_FACTOR: Final = 4
 """A subscription that spends more than a quarter of the span on one batch is not idle between batches."""
 
 _LOG_NOTE: Final = "It is a log that nobody consumed, so it is not judged."
-_FLOWS_NOTE: Final = (
-    "Flows stay in flight while they wait for their jobs, so that time is not judged."
-)
+_FLOWS_NOTE: Final = "Flows stay in flight while they wait for their jobs, so that time is not judged."
 
 _OF_LOAD: Final = frozenset((kinds.ARRIVALS_ROSE, kinds.OVERLOADED, kinds.SLOTS_TAKEN))
 _OF_OUTAGES: Final = frozenset((kinds.CLUSTER_DOWN, kinds.STALLED))
-_OF_HALTS: Final = frozenset(
-    (*_OF_OUTAGES, kinds.CONSUMERS_GONE, kinds.PAUSED, kinds.JOBS_HELD, kinds.CONSUMERS_BUSY)
-)
+_OF_HALTS: Final = frozenset((*_OF_OUTAGES, kinds.CONSUMERS_GONE, kinds.PAUSED, kinds.JOBS_HELD, kinds.CONSUMERS_BUSY))
 
 
 class ExplainedPeriod(NamedTuple):
@@ -111,9 +103,7 @@ def examined_times(totals: Totals, details: Details, slo_seconds: float) -> list
     ]
 
 
-def verdict_on(
-    totals: Totals, details: Details | None, circumstances: Circumstances
-) -> SubscriptionVerdict:
+def verdict_on(totals: Totals, details: Details | None, circumstances: Circumstances) -> SubscriptionVerdict:
     slo_seconds = circumstances.slo_seconds
     close_ups = {}
     silences = circumstances.silences
@@ -146,9 +136,7 @@ def verdict_on(
             # The last close-up covers the trouble of the whole span.
             for close_up in details.close_ups[-1:]:
                 breakdown = _facts_in(problem.extent, close_up, circumstances).breakdown
-                problems[place] = replace(
-                    problem, facts=replace(problem.facts, breakdown=breakdown)
-                )
+                problems[place] = replace(problem, facts=replace(problem.facts, breakdown=breakdown))
     for outage, own in outages.items():
         if not any(map(outage.stretch.touches, told)):
             problems.append(_outage(outage, totals, own, circumstances))
@@ -156,10 +144,7 @@ def verdict_on(
 
 
 def _detailed_verdict(
-    totals: Totals,
-    details: Details,
-    close_ups: Mapping[Stretch, CloseUp],
-    circumstances: Circumstances,
+    totals: Totals, details: Details, close_ups: Mapping[Stretch, CloseUp], circumstances: Circumstances
 ) -> SubscriptionVerdict:
     problems: list[Problem] = []
     explained = {}
@@ -194,9 +179,7 @@ def _detailed_verdict(
             "in no clear incident."
         )
     periods = [explained[period] for period in details.periods]
-    return SubscriptionVerdict(
-        with_findings_on_span(problems, totals, details, circumstances.limits), periods, note
-    )
+    return SubscriptionVerdict(with_findings_on_span(problems, totals, details, circumstances.limits), periods, note)
 
 
 def _with_outages(episode: Episode, circumstances: Circumstances) -> Episode:
@@ -206,9 +189,7 @@ def _with_outages(episode: Episode, circumstances: Circumstances) -> Episode:
     return episode._replace(stretch=hull([episode.stretch, *near]))
 
 
-def _facts(
-    close_up: CloseUp, baseline: Sequence[int], steps: Sequence[int], circumstances: Circumstances
-) -> Facts:
+def _facts(close_up: CloseUp, baseline: Sequence[int], steps: Sequence[int], circumstances: Circumstances) -> Facts:
     label = figures.label(circumstances.name, circumstances.subscription)
     breakdown = breakdown_of(close_up, label=label, baseline=baseline, steps=steps)
     return replace(facts_of_steps(close_up, steps, circumstances.limits), breakdown=breakdown)
@@ -219,16 +200,12 @@ def _facts_in(stretch: Stretch, close_up: CloseUp, circumstances: Circumstances)
     return _facts(close_up, *_with_baseline(close_up, steps, circumstances), circumstances)
 
 
-def _with_baseline(
-    close_up: CloseUp, steps: range, circumstances: Circumstances
-) -> tuple[Sequence[int], range]:
+def _with_baseline(close_up: CloseUp, steps: range, circumstances: Circumstances) -> tuple[Sequence[int], range]:
     slo_seconds = circumstances.slo_seconds
     return with_baseline(close_up.timeline, steps, slo_seconds, circumstances.troubles)
 
 
-def _outage(
-    silence: Silence, totals: Totals, close_up: CloseUp | None, circumstances: Circumstances
-) -> Problem:
+def _outage(silence: Silence, totals: Totals, close_up: CloseUp | None, circumstances: Circumstances) -> Problem:
     """The finding on an outage that no late message shows. Its harm is that of a small episode for each SLO."""
     cause = halts.outage_cause(silence)
     stretch = silence.stretch
@@ -254,9 +231,7 @@ def _outage(
 class _EpisodeLateness:
     """Measures the harm of one episode, and turns it into a finding."""
 
-    def __init__(
-        self, episode: Episode, evidence: EpisodeEvidence, causes: Sequence[Cause]
-    ) -> None:
+    def __init__(self, episode: Episode, evidence: EpisodeEvidence, causes: Sequence[Cause]) -> None:
         self._episode = episode
         self._evidence = evidence
         self._timeline = evidence.timeline
@@ -265,9 +240,7 @@ class _EpisodeLateness:
         self._buckets = buckets = episode.stretch.of(evidence.timeline)
         self._late = sum(bucket.late for bucket in buckets)
         # The periods also know the waits that began before the span.
-        self._missed = max(
-            sum(bucket.missed for bucket in buckets), sum(each.missed for each in episode.periods)
-        )
+        self._missed = max(sum(bucket.missed for bucket in buckets), sum(each.missed for each in episode.periods))
         waits = [each.longest_wait for each in episode.periods]
         self._longest_wait = max([0.0, *waits, *(bucket.longest_wait for bucket in buckets)])
         late_seconds = sum(bucket.late_seconds for bucket in buckets)
@@ -371,9 +344,7 @@ class _EpisodeLateness:
         return max([1, *of_periods, *(bucket.backlog_at_end for bucket in self._buckets)])
 
 
-def _spike(
-    spike: FailureSpike, close_up: CloseUp, circumstances: Circumstances, *, end: Bucket
-) -> Problem:
+def _spike(spike: FailureSpike, close_up: CloseUp, circumstances: Circumstances, *, end: Bucket) -> Problem:
     """The finding on a spike of failures. `end` is the span's last step."""
     timeline = close_up.timeline
     stretch = Stretch(timeline[spike.steps[0]].start, timeline[spike.steps[-1]].stop)

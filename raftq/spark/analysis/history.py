@@ -43,9 +43,7 @@ _MESSAGES: Final = pa.schema(
     }
 )
 _RANGES: Final = arrow_schema(
-    StructType(
-        [*schema_of(EVENTS, columns_of(EVENTS)), StructField("is_given_back", BooleanType())]
-    )
+    StructType([*schema_of(EVENTS, columns_of(EVENTS)), StructField("is_given_back", BooleanType())])
 )
 _USES: Final = (WAITING, "delivered", HELD)
 """The events by which a subscription has messages under its filter."""
@@ -156,9 +154,7 @@ def read_history(
             events=_events(ranges, _messages(reading, TimeSpan(until=span.until)), reading, start),
             messages=_messages(reading, span),
             attempts=attempts_in(reading.periods, span),
-            earlier_attempts=periods.where(_is_before("delivered_at", start)).select(
-                *pairing.ATTEMPTS.names
-            ),
+            earlier_attempts=periods.where(_is_before("delivered_at", start)).select(*pairing.ATTEMPTS.names),
             waiting=periods.where(sql.isnull("delivered_at")).select(*_WAITING),
             periods=periods,
             filters=_filters(ranges, start),
@@ -170,9 +166,7 @@ def read_history(
         )
 
 
-def _ranges_in(
-    names: Mapping[int, str], commit_marks: Mapping[int, int], tables: EventTables
-) -> Keyed:
+def _ranges_in(names: Mapping[int, str], commit_marks: Mapping[int, int], tables: EventTables) -> Keyed:
     """The events that a history needs, as a table of `_RANGES`."""
     rows = tables.events.filter(is_among(tables.events["event"], [*KINDS, *_USES, FILTER]))
     if not len(rows):
@@ -235,9 +229,7 @@ def _filters(ranges: DataFrame, start: int) -> DataFrame:
 def _each_message(ranges: DataFrame) -> DataFrame:
     """One row for each message of the events, none of which may be an empty range."""
     offsets = sql.sequence("offset", sql.col("offset") + sql.col("count") - 1)
-    return ranges.withColumn("offset", sql.explode(offsets)).withColumn(
-        "count", sql.lit(1).cast("bigint")
-    )
+    return ranges.withColumn("offset", sql.explode(offsets)).withColumn("count", sql.lit(1).cast("bigint"))
 
 
 def _is_before(column: str, micros: int) -> Column:

@@ -261,16 +261,13 @@ def _overview(report: AnalysisReport, anchors: dict[tuple[str, str], str]) -> It
         )
 
 
-def _subscription(
-    queue: SubscriptionReport, details: Details, anchor: str, slo_seconds: float
-) -> Iterator[str]:
+def _subscription(queue: SubscriptionReport, details: Details, anchor: str, slo_seconds: float) -> Iterator[str]:
     totals = queue.totals
     yield f'<section id="{anchor}"><h2>{_text(figures.label(totals.name, totals.subscription))}</h2>'
     yield _tiles(totals)
     shaded = [charts.ShadedRange(period.start, period.stop) for period in details.periods]
     drawn = (
-        charts.draw(chart, details.timeline, shaded=shaded, slo_seconds=slo_seconds)
-        for chart in _SUBSCRIPTION_CHARTS
+        charts.draw(chart, details.timeline, shaded=shaded, slo_seconds=slo_seconds) for chart in _SUBSCRIPTION_CHARTS
     )
     yield f'<div class="charts">{"".join(drawn)}</div>'
     yield from _tasks(queue)
@@ -294,10 +291,7 @@ def _tiles(totals: Totals) -> str:
         "done: p50 / p99 / max": durations(*totals.completion),
         waiting: f"{totals.waiting:,}",
     }
-    cells = (
-        f'<div><b>{value}</b><span class="quiet">{name}</span></div>'
-        for name, value in tiles.items()
-    )
+    cells = (f'<div><b>{value}</b><span class="quiet">{name}</span></div>' for name, value in tiles.items())
     return f'<div class="tiles">{"".join(cells)}</div>'
 
 

@@ -27,14 +27,7 @@ from typing import Final
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import Stretch, hull
 from raftq.spark.analysis.causes import kinds
-from raftq.spark.analysis.problems import (
-    DEAD_LETTERS,
-    FAILURES,
-    REMOVED,
-    SLO_MISSED,
-    Problem,
-    most_harmful_first,
-)
+from raftq.spark.analysis.problems import DEAD_LETTERS, FAILURES, REMOVED, SLO_MISSED, Problem, most_harmful_first
 
 _TOGETHER_SLOS: Final = 2
 """Lateness shows an SLO after its cause, and is counted in steps of up to two."""
@@ -42,13 +35,7 @@ _NAMED_MAX: Final = 5
 """A sentence names this many subscriptions. The JSON has the others."""
 
 _LASTING: Final = frozenset(
-    (
-        kinds.LIMIT_REACHED,
-        kinds.JOB_CRASHED,
-        kinds.WORKERS_CRASHED,
-        kinds.TIMED_OUT,
-        kinds.KEY_BLOCKED,
-    )
+    (kinds.LIMIT_REACHED, kinds.JOB_CRASHED, kinds.WORKERS_CRASHED, kinds.TIMED_OUT, kinds.KEY_BLOCKED)
 )
 _TAKING_SLOTS: Final = frozenset(
     (
@@ -65,14 +52,7 @@ _TAKING_SLOTS: Final = frozenset(
 )
 """These can use up a worker, and so delay the other queues that it serves."""
 _SIDE_EFFECTS: Final = frozenset(
-    (
-        None,
-        kinds.CONSUMERS_GONE,
-        kinds.CONSUMERS_BUSY,
-        kinds.FEWER_SLOTS,
-        kinds.OVERLOADED,
-        kinds.WORKERS_CRASHED,
-    )
+    (None, kinds.CONSUMERS_GONE, kinds.CONSUMERS_BUSY, kinds.FEWER_SLOTS, kinds.OVERLOADED, kinds.WORKERS_CRASHED)
 )
 """What the other queues of such a worker show."""
 _OF_CLUSTER: Final = frozenset((kinds.CLUSTER_DOWN, kinds.STALLED, kinds.GROUP_SLOWED))
@@ -111,9 +91,7 @@ def incidents_of(problems: Sequence[Problem], slo_seconds: float) -> list[Proble
         origin = findings[place]
         findings[place] = replace(origin, harm=origin.harm + problem.harm)
         incident = f"the incident from {figures.span(*_extent(origin))}: {origin.title}"
-        findings.append(
-            replace(problem, explanation=f"{problem.explanation} It happened in {incident}.")
-        )
+        findings.append(replace(problem, explanation=f"{problem.explanation} It happened in {incident}."))
     return most_harmful_first(findings)
 
 
@@ -137,10 +115,7 @@ def _lies_in(problem: Problem, parts: Sequence[Problem], margin: float) -> bool:
     if problem.extent is None:
         return False
     periods = [_extent(part) for part in parts if part.start is not None]
-    return all(
-        any(period.touches(Stretch(time, time), margin) for period in periods)
-        for time in problem.extent
-    )
+    return all(any(period.touches(Stretch(time, time), margin) for period in periods) for time in problem.extent)
 
 
 def _connected(problems: Sequence[Problem], margin: float) -> list[list[Problem]]:
@@ -175,16 +150,12 @@ def _belong_together(first: Problem, second: Problem, margin: float) -> bool:
     if _SEEN_AS.get(kind or "", kind) == _SEEN_AS.get(_kind(second) or "", _kind(second)):
         return begin_together or share_consumers or (end_together and kind is not None)
     return any(
-        _is_side_effect(
-            effect, origin, share_consumers=share_consumers, begin_together=begin_together
-        )
+        _is_side_effect(effect, origin, share_consumers=share_consumers, begin_together=begin_together)
         for effect, origin in ((first, second), (second, first))
     )
 
 
-def _is_side_effect(
-    effect: Problem, origin: Problem, *, share_consumers: bool, begin_together: bool
-) -> bool:
+def _is_side_effect(effect: Problem, origin: Problem, *, share_consumers: bool, begin_together: bool) -> bool:
     """Whether `effect` shows only that consumers were busy with `origin`, or were hit by it (rule 2).
 
     Each Raft group numbers its own sessions, so a consumer in common shows only within one group.
@@ -202,9 +173,7 @@ def _may_be_side_effect(problem: Problem) -> bool:
 
     Messages that wait in a busy worker's buffer look like jobs of every task that have slowed down.
     """
-    return _kind(problem) in _SIDE_EFFECTS or (
-        _kind(problem) == kinds.JOBS_SLOWED and not problem.task
-    )
+    return _kind(problem) in _SIDE_EFFECTS or (_kind(problem) == kinds.JOBS_SLOWED and not problem.task)
 
 
 def _alike(problems: Sequence[Problem], margin: float) -> Iterator[list[Problem]]:
@@ -262,24 +231,14 @@ def _is_starved(part: Problem, lead: Problem) -> bool:
 def _vagueness(part: Problem) -> tuple[bool, ...]:
     kind = _kind(part)
     is_victim = part.main_cause is None or part.main_cause.may_be_elsewhere
-    return (
-        part.start is None,
-        is_victim,
-        _may_be_side_effect(part),
-        kind not in _OF_CLUSTER,
-        kind == kinds.STALLED,
-    )
+    return (part.start is None, is_victim, _may_be_side_effect(part), kind not in _OF_CLUSTER, kind == kinds.STALLED)
 
 
 def _title(peers: Sequence[Problem], count: int) -> str:
     """A title that holds for all parts with the leading cause."""
     lead = peers[0]
     cause = lead.main_cause
-    if (
-        lead.start is None
-        and lead.kind in _GENERAL_TITLES
-        and (cause is None or lead.kind == DEAD_LETTERS)
-    ):
+    if lead.start is None and lead.kind in _GENERAL_TITLES and (cause is None or lead.kind == DEAD_LETTERS):
         return _GENERAL_TITLES[lead.kind].format(count=count)
     if cause is None or all(part.title == lead.title for part in peers):
         return lead.title

@@ -84,9 +84,7 @@ class LookBackSelector(NamedTuple):
         is_idle = is_untried & (micros(events["due_at"]) > self.until)
         return np.asarray(is_delivery | (is_among(events["event"], _WAITS) & ~is_idle))
 
-    def messages(
-        self, candidates: Iterable[LookBackCandidates], idle_logs: Collection[int]
-    ) -> Messages:
+    def messages(self, candidates: Iterable[LookBackCandidates], idle_logs: Collection[int]) -> Messages:
         """The messages to look up, from the candidates of all reads."""
         skipped_logs = idle_logs if self.purpose is ReadPurpose.REPORT else ()
         pieces = defaultdict(list)
@@ -100,9 +98,7 @@ class LookBackSelector(NamedTuple):
         }
 
 
-def without_idle_pasts(
-    idle_logs: Collection[int], periods: pa.Table, *, since: int, until: int
-) -> Keyed:
+def without_idle_pasts(idle_logs: Collection[int], periods: pa.Table, *, since: int, until: int) -> Keyed:
     """Remove from some `pairing.PERIODS` what is known of idle messages from before the span.
 
     A read may have come across it. The report would then depend on where the intervals begin.
@@ -123,8 +119,5 @@ def without_idle_pasts(
         **dict.fromkeys(("key", "task")),
         **dict.fromkeys(("is_retry", "is_foreign"), False),
     }
-    changed = {
-        name: pc.if_else(is_idle, substitute, periods[name])
-        for name, substitute in substitutes.items()
-    }
+    changed = {name: pc.if_else(is_idle, substitute, periods[name]) for name, substitute in substitutes.items()}
     yield 0, columns.with_columns(periods, **changed)

@@ -45,9 +45,7 @@ def limits_at(changes: Sequence[LimitsChange], time: float) -> QueueLimits:
     return next((each.limits for each in reversed(changes) if each.since <= time), QueueLimits())
 
 
-def held_back_in(
-    close_up: CloseUp, steps: Sequence[int], changes: Sequence[LimitsChange]
-) -> list[LimitedBacklog]:
+def held_back_in(close_up: CloseUp, steps: Sequence[int], changes: Sequence[LimitsChange]) -> list[LimitedBacklog]:
     """The limits on deliveries that were reached in these consecutive steps, each key's on its own."""
     limits = {step: limits_at(changes, close_up.timeline[step].stop) for step in steps}
     found = []
@@ -61,9 +59,7 @@ def held_back_in(
             text = figures.rates(value)[0] if option in RATES else f"{value:,}"
             for key, timeline in timelines.items():
                 find = _steps_at_rate if option in RATES else _steps_at_level
-                backlogs = {
-                    step: timeline[step].backlog for step in find(timeline, own_steps, value)
-                }
+                backlogs = {step: timeline[step].backlog for step in find(timeline, own_steps, value)}
                 if backlogs:
                     found.append(LimitedBacklog(ReachedLimit(option, text), key, backlogs))
     return found
@@ -82,9 +78,7 @@ def _has_standing_backlog(timeline: Sequence[Bucket], step: int) -> bool:
     return timeline[step].backlog_at_end > 0 and timeline[max(step - 1, 0)].backlog_at_end > 0
 
 
-def _steps_at_level(
-    timeline: Sequence[Bucket], steps: Sequence[int], limit: float
-) -> Iterator[int]:
+def _steps_at_level(timeline: Sequence[Bucket], steps: Sequence[int], limit: float) -> Iterator[int]:
     for step in steps:
         if _has_standing_backlog(timeline, step) and timeline[step].in_flight >= _NEAR * limit:
             yield step

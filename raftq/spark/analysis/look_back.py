@@ -81,9 +81,7 @@ def divide(
         )
     }
     parts = [*earlier, first_in_span]
-    after_gaps = {0} | {
-        place for place in range(1, len(earlier)) if not continues(parts[place - 1], parts[place])
-    }
+    after_gaps = {0} | {place for place in range(1, len(earlier)) if not continues(parts[place - 1], parts[place])}
     cuts = {len(earlier), *after_gaps, *storing, *(place + 1 for place in storing)}
     searches = [
         LookBackSearch(parts[first:end], following=parts[end], begins_unknown=first in after_gaps)

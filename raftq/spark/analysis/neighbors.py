@@ -81,8 +81,7 @@ def neighbors_of(sums: Rollups, watches: Sequence[EpisodeWatch]) -> list[list[Ne
         watch = watches[row["watch"]]
         if row["session"] is not None:
             sessions[row["watch"], row["name"], row["subscription"]][row["session"]] = Share(
-                before=_mean_level(row["before"], watch.before),
-                during=_mean_level(row["during"], watch.during),
+                before=_mean_level(row["before"], watch.before), during=_mean_level(row["during"], watch.during)
             )
     found: list[list[Neighbor]] = [[] for _ in watches]
     for row in sums[_USAGE].to_pylist():

@@ -53,9 +53,7 @@ def rows_of(table: pa.Table, messages: Messages) -> pa.Table:
 
 def rows_without(table: pa.Table, messages: Messages) -> pa.Table:
     """The part that `rows_of` leaves out."""
-    parts = [
-        _cut(rows, _complement(messages.get(key, _NO_RANGES))) for key, rows in by_partition(table)
-    ]
+    parts = [_cut(rows, _complement(messages.get(key, _NO_RANGES))) for key, rows in by_partition(table)]
     return pa.concat_tables([table[:0], *parts])
 
 

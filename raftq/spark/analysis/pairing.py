@@ -188,9 +188,7 @@ def _starts_of(ranges: _EventRanges) -> _PeriodStarts:
     """The ranges must be sorted by subscription and partition, and then by rule 1."""
     table = ranges.table
     subscriptions = columns.codes(table["subscription"])
-    partition_starts = run_starts(
-        subscriptions, np.asarray(table["queue"]), np.asarray(table["partition"])
-    )
+    partition_starts = run_starts(subscriptions, np.asarray(table["queue"]), np.asarray(table["partition"]))
     own, offset = columns.expand(np.asarray(table["offset"]), np.asarray(table["count"]))
     partition_code = partition_starts.cumsum()[own]
     order = np.lexsort((offset, partition_code))
@@ -261,9 +259,7 @@ class _PeriodColumns:
             "due_by": np.where(is_attempt, seen_waiting, began),
             "first_due_at": starts.first_due,
             "message_due_at": first_due[latest(run_starts(starts.round))],
-            "began_at": only_where(
-                ~self._has_ended_unseen(), first_due[latest(run_starts(starts.start))]
-            ),
+            "began_at": only_where(~self._has_ended_unseen(), first_due[latest(run_starts(starts.start))]),
             "delivered_at": only_where(is_attempt, began),
             "ended_at": only_where(is_attempt & ~self._is_open, np.maximum(ended, began)),
             "left_at": only_where(~is_attempt, ended),
@@ -348,19 +344,13 @@ class _PeriodColumns:
 
 
 def periods_of(
-    tables: EventTables,
-    *,
-    names: Mapping[int, str],
-    restatements: Sequence[Restatement],
-    since: int,
+    tables: EventTables, *, names: Mapping[int, str], restatements: Sequence[Restatement], since: int
 ) -> pa.Table:
     """The `PERIODS` that last until `since` or longer. The tables must have all events of their messages."""
     events = tables.events
     if not len(events):
         return PERIODS.empty_table()
-    order = [
-        np.asarray(events[name]) for name in ("position", "index", "move", "partition", "queue")
-    ]
+    order = [np.asarray(events[name]) for name in ("position", "index", "move", "partition", "queue")]
     events = events.take(np.lexsort([*order, columns.codes(events["subscription"])]))
     periods = _PeriodColumns(_EventRanges(events), restatements)
     is_kept = ~periods.is_dropped(since)

@@ -30,12 +30,7 @@ def bucket_count(tasks: TaskRunner, rows: int) -> int:
 
 
 def paired(
-    event_tables: Dataset,
-    *,
-    buckets: int,
-    names: Mapping[int, str],
-    restatements: Sequence[Restatement],
-    since: int,
+    event_tables: Dataset, *, buckets: int, names: Mapping[int, str], restatements: Sequence[Restatement], since: int
 ) -> Dataset:
     """A table of `pairing.PERIODS` for each of this many buckets."""
     pair = partial(_pair, names=names, restatements=restatements, since=since)
@@ -57,10 +52,7 @@ def _scatter(buckets: int, block_offsets: int, tables: EventTables) -> Keyed:
     events = by_bucket(_cut_at_blocks(ranges, block_offsets))
     messages = by_bucket(tables.messages)
     for bucket in sorted(events.keys() | messages.keys()):
-        yield (
-            bucket,
-            EventTables(events.get(bucket, EMPTY.events), messages.get(bucket, EMPTY.messages)),
-        )
+        yield (bucket, EventTables(events.get(bucket, EMPTY.events), messages.get(bucket, EMPTY.messages)))
 
 
 def _cut_at_blocks(ranges: pa.Table, block_offsets: int) -> pa.Table:

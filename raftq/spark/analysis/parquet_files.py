@@ -27,9 +27,7 @@ def checked_directory(given: str | Path) -> Path:
     directory = parse_path(given).resolve()
     existing = next(path for path in (directory, *directory.parents) if path.exists())
     if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
-        raise InvalidArgument(
-            f"cannot write to {directory}: {existing} is not a writable directory"
-        )
+        raise InvalidArgument(f"cannot write to {directory}: {existing} is not a writable directory")
     return directory
 
 

@@ -50,15 +50,11 @@ def phases_of(
     peak = max(range(first, last + 1), key=levels.__getitem__)
     usual = min(median(levels[:first] or [0]), levels[peak])
     rise = levels[peak] - usual
-    top = next(
-        step for step in range(first, peak + 1) if levels[step] >= usual + _GROWTH_ENDS * rise
-    )
+    top = next(step for step in range(first, peak + 1) if levels[step] >= usual + _GROWTH_ENDS * rise)
     onset = top
     while onset > 0 and levels[onset - 1] > usual + _GROWTH_BEGINS * rise:
         onset -= 1
-    normal, whole = with_baseline(
-        timeline, range(min(onset, first), last + 1), slo_seconds, troubles
-    )
+    normal, whole = with_baseline(timeline, range(min(onset, first), last + 1), slo_seconds, troubles)
     strained_until = _step_at(timeline, timeline[max(onset, first)].start + slo_seconds)
     return EpisodePhases(
         normal=normal,

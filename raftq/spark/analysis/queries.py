@@ -17,24 +17,8 @@ import numpy as np
 import pyarrow as pa
 
 from raftq.base.limits import SECOND
-from raftq.spark.analysis import (
-    aggregates,
-    columns,
-    detailed_timelines,
-    loads,
-    neighbors,
-    rollups,
-    timelines,
-    totals,
-)
-from raftq.spark.analysis.aggregates import (
-    Aggregates,
-    BadPeriod,
-    Details,
-    Silence,
-    Stretch,
-    SubscriptionAggregates,
-)
+from raftq.spark.analysis import aggregates, columns, detailed_timelines, loads, neighbors, rollups, timelines, totals
+from raftq.spark.analysis.aggregates import Aggregates, BadPeriod, Details, Silence, Stretch, SubscriptionAggregates
 from raftq.spark.analysis.episodes import episodes_of, needs_no_consumer
 from raftq.spark.analysis.neighbors import EpisodeWatch
 from raftq.spark.analysis.timelines import TimelineWindow
@@ -92,9 +76,7 @@ def aggregate(
         return Aggregates(since=None, until=None, slo_seconds=scope.slo / SECOND)
     progress("following the backlog", 0, None)
     chosen = worst[: aggregates.DETAILED_MAX]
-    detailed = _with_details(
-        periods, chosen, scope, pauses or {}, silences or {}, min(tasks, _LOAD_TASKS_MAX)
-    )
+    detailed = _with_details(periods, chosen, scope, pauses or {}, silences or {}, min(tasks, _LOAD_TASKS_MAX))
     detailed = _with_close_ups(periods, list(detailed), scope, min(tasks, len(chosen)))
     others = [each._replace(details=None) for each in worst[len(chosen) :]]
     return Aggregates(
@@ -106,13 +88,9 @@ def aggregate(
     )
 
 
-def _ranking(
-    periods: Dataset, scope: AnalysisScope, logs: Collection[str], tasks: int
-) -> totals.SubscriptionRanking:
+def _ranking(periods: Dataset, scope: AnalysisScope, logs: Collection[str], tasks: int) -> totals.SubscriptionRanking:
     limit = aggregates.SUBSCRIPTIONS_MAX
-    rank = partial(
-        totals.ranking_of, scope=scope, logs=logs, limit=limit, detailed=aggregates.DETAILED_MAX
-    )
+    rank = partial(totals.ranking_of, scope=scope, logs=logs, limit=limit, detailed=aggregates.DETAILED_MAX)
     shares = periods.map(partial(_shares_of_totals, scope, tasks))
     rankings: list[totals.SubscriptionRanking] = shares.reduce(rank, tasks=tasks).collect()
     candidates = chain.from_iterable(each.worst for each in rankings)
@@ -120,9 +98,7 @@ def _ranking(
     # Each task has applied this limit only to its own subscriptions.
     for place in range(aggregates.WITH_TASKS_MAX, len(worst)):
         worst[place] = SubscriptionAggregates(replace(worst[place].totals, tasks=()))
-    return totals.SubscriptionRanking(
-        worst, subscriptions=sum(each.subscriptions for each in rankings)
-    )
+    return totals.SubscriptionRanking(worst, subscriptions=sum(each.subscriptions for each in rankings))
 
 
 def _shares_of_totals(scope: AnalysisScope, tasks: int, periods: pa.Table) -> Keyed:
@@ -159,9 +135,7 @@ def _with_details(
         yield each._replace(details=details)
 
 
-def _wanted_timelines(
-    subscription: SubscriptionAggregates, scope: AnalysisScope
-) -> _WantedTimelines:
+def _wanted_timelines(subscription: SubscriptionAggregates, scope: AnalysisScope) -> _WantedTimelines:
     """The window of the whole span, and one for each time in which waits missed the SLO."""
     figures, details = subscription
     assert details is not None, "the first job has made them"
@@ -205,9 +179,7 @@ def _with_close_ups(
 
 
 def _watches(
-    chosen: Sequence[SubscriptionAggregates],
-    wanted: Sequence[_WantedTimelines],
-    scope: AnalysisScope,
+    chosen: Sequence[SubscriptionAggregates], wanted: Sequence[_WantedTimelines], scope: AnalysisScope
 ) -> dict[tuple[int, int], EpisodeWatch]:
     """The times at which to measure all subscriptions, by an episode's position and its subscription's number.
 
@@ -221,23 +193,15 @@ def _watches(
             since = wanted[number].windows[place].start / SECOND
             # Trouble begins a while before the first message is late.
             calm_until = max(episode.stretch.start - slo_seconds, since)
-            watches[place, number] = EpisodeWatch(
-                before=Stretch(since, calm_until), during=episode.stretch
-            )
+            watches[place, number] = EpisodeWatch(before=Stretch(since, calm_until), during=episode.stretch)
     return {key: watches[key] for key in sorted(watches)[: neighbors.WATCHES_MAX]}
 
 
-def _wanted_close_ups(
-    subscription: SubscriptionAggregates, scope: AnalysisScope
-) -> _WantedTimelines:
+def _wanted_close_ups(subscription: SubscriptionAggregates, scope: AnalysisScope) -> _WantedTimelines:
     figures, details = subscription
     assert details is not None, "the second job has made them"
     windows = detailed_timelines.windows_for(
-        figures,
-        details,
-        since=scope.since / SECOND,
-        until=scope.until / SECOND,
-        slo_seconds=scope.slo / SECOND,
+        figures, details, since=scope.since / SECOND, until=scope.until / SECOND, slo_seconds=scope.slo / SECOND
     )
     return _WantedTimelines(figures.name, figures.subscription, windows)
 
@@ -257,10 +221,7 @@ def _shares_of_details(
 
 
 def _shares_of_close_ups(
-    wanted: Sequence[_WantedTimelines],
-    watches: Sequence[EpisodeWatch],
-    scope: AnalysisScope,
-    periods: pa.Table,
+    wanted: Sequence[_WantedTimelines], watches: Sequence[EpisodeWatch], scope: AnalysisScope, periods: pa.Table
 ) -> Keyed:
     """Map one table for the third job.
 
@@ -281,9 +242,7 @@ def _window_sums(
     waits: pa.Table, wanted: Sequence[_WantedTimelines], scope: AnalysisScope, *, with_parts: bool
 ) -> Keyed:
     for number, rows in columns.split(waits, columns.integers(waits["number"])):
-        sums = [
-            _sums(rows, window, scope, with_parts=with_parts) for window in wanted[number].windows
-        ]
+        sums = [_sums(rows, window, scope, with_parts=with_parts) for window in wanted[number].windows]
         yield number, _WindowSums(number, sums)
 
 
@@ -304,9 +263,7 @@ def _sums(
     is_over = columns.micros(waits["left"]) < window.start
     rows = waits.filter((np.fmin.reduce(starts) < window.stop) & ~is_over)
     until = scope.complete_until / SECOND
-    return detailed_timelines.sums_of(
-        rows, window, slo_micros=scope.slo, until=until, with_parts=with_parts
-    )
+    return detailed_timelines.sums_of(rows, window, slo_micros=scope.slo, until=until, with_parts=with_parts)
 
 
 def _added(

@@ -31,9 +31,7 @@ class QueueLimits(NamedTuple):
         return cls(
             visibility_timeout=config.visibility_timeout_us / SECOND,
             delivery_rate=float(parse_rate(config.delivery_rate, "delivery_rate")),
-            delivery_rate_per_key=float(
-                parse_rate(config.delivery_rate_per_key, "delivery_rate_per_key")
-            ),
+            delivery_rate_per_key=float(parse_rate(config.delivery_rate_per_key, "delivery_rate_per_key")),
             max_in_flight=config.max_in_flight,
             max_in_flight_per_key=config.max_in_flight_per_key,
             max_messages=config.max_messages,

@@ -200,10 +200,7 @@ def _plan(
 
 
 def _with_earlier_gaps(
-    gaps: list[str],
-    earlier: Sequence[ReadSummary],
-    plan: ArchiveReadPlan | LogReadPlan,
-    purpose: ReadPurpose,
+    gaps: list[str], earlier: Sequence[ReadSummary], plan: ArchiveReadPlan | LogReadPlan, purpose: ReadPurpose
 ) -> list[str]:
     earlier_gaps = [gap for each in earlier for gap in each.gaps]
     if isinstance(plan, LogReadPlan):
@@ -214,9 +211,7 @@ def _with_earlier_gaps(
     return gaps
 
 
-def _covered(
-    span: TimeSpan, in_span: Sequence[ReadSummary], archive_end: int | None
-) -> tuple[int, int]:
+def _covered(span: TimeSpan, in_span: Sequence[ReadSummary], archive_end: int | None) -> tuple[int, int]:
     """The start and the end of the part of the span that the source has."""
     first_time = _earliest(*(each.first_time or None for each in in_span))
     last_time = max([archive_end or 0, *(each.last_time for each in in_span)])
@@ -233,19 +228,11 @@ def _moved_to(spark: SparkSession, tables: Dataset) -> Dataset:
 
 
 def _with_pasts(
-    spark: SparkSession | None,
-    event_tables: Dataset,
-    second_round: ReadRound,
-    choice: _ReadFilter,
-    lifetime: ExitStack,
+    spark: SparkSession | None, event_tables: Dataset, second_round: ReadRound, choice: _ReadFilter, lifetime: ExitStack
 ) -> _TablesWithPasts:
     if not second_round.reads:
-        return _TablesWithPasts(
-            event_tables=event_tables, to_pair=event_tables, earlier=[], bridged=set()
-        )
-    pasts, earlier = _run(
-        spark, second_round, choice._replace(messages=second_round.messages), lifetime
-    )
+        return _TablesWithPasts(event_tables=event_tables, to_pair=event_tables, earlier=[], bridged=set())
+    pasts, earlier = _run(spark, second_round, choice._replace(messages=second_round.messages), lifetime)
     ends = {place for each in earlier for place in each.places(ENDED)}
     bridged = {start for end, start in second_round.bridges if end in ends}
     pasts = pasts.map(partial(_new_events, bridged, choice.span.until))
@@ -310,8 +297,7 @@ def _pasts_in(recorded: EventTables, messages: Messages) -> EventTables:
     marks = recorded.events.filter(recorded.events["subscription"].is_null())
     ranges = offset_ranges.rows_of(recorded.events.filter(has_subscription), messages)
     return EventTables(
-        events=pa.concat_tables([marks, ranges]),
-        messages=offset_ranges.rows_of(recorded.messages, messages),
+        events=pa.concat_tables([marks, ranges]), messages=offset_ranges.rows_of(recorded.messages, messages)
     )
 
 

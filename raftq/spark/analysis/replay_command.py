@@ -85,9 +85,7 @@ class _CapacityShortfall(NamedTuple):
         return f"{self.overload.queue}{SEPARATOR}{self.overload.subscription}"
 
 
-def replay_command(
-    archive: str, overloads: Sequence[Overload], *, slo_seconds: float
-) -> ReplayCommand | None:
+def replay_command(archive: str, overloads: Sequence[Overload], *, slo_seconds: float) -> ReplayCommand | None:
     """The command for the subscriptions of one finding.
 
     `archive` is an `s3://` URL or a path, which should be absolute so that the command works anywhere.
@@ -128,11 +126,7 @@ def _shortfall(overload: Overload, slo_seconds: float) -> _CapacityShortfall | N
     furthest_behind = max(range(len(buckets)), key=lambda at: due[at] - handled[at])
     earliest_stop = buckets[0].start + slo_seconds
     last = next(
-        (
-            at
-            for at in range(furthest_behind, len(buckets))
-            if handled[at] and buckets[at].stop >= earliest_stop
-        ),
+        (at for at in range(furthest_behind, len(buckets)) if handled[at] and buckets[at].stop >= earliest_stop),
         len(buckets) - 1,
     )
     present = _share_present(buckets[: last + 1], buckets)
@@ -182,9 +176,7 @@ def _reason(shortfalls: Sequence[_CapacityShortfall], period: Stretch) -> str:
     worst = max(shortfalls, key=lambda shortfall: shortfall.ratio)
     where = ""
     if len(shortfalls) > 1:
-        where = (
-            f" in {worst.name.removesuffix(SEPARATOR + DEFAULT_SUBSCRIPTION)}, the furthest behind"
-        )
+        where = f" in {worst.name.removesuffix(SEPARATOR + DEFAULT_SUBSCRIPTION)}, the furthest behind"
     if worst.present < 1:
         where += f", by {worst.present:.0%} of the usual consumers"
     return (

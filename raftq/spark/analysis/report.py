@@ -10,16 +10,7 @@ from raftq.jobs.calls.flow_queues import holds_flows
 from raftq.past.accounting.balance import Balance
 from raftq.past.record import utc
 from raftq.spark.analysis import figures
-from raftq.spark.analysis.aggregates import (
-    Activity,
-    Aggregates,
-    Bucket,
-    Details,
-    ErrorGroup,
-    KeyLoad,
-    Stretch,
-    Totals,
-)
+from raftq.spark.analysis.aggregates import Activity, Aggregates, Bucket, Details, ErrorGroup, KeyLoad, Stretch, Totals
 from raftq.spark.analysis.breakdown import Breakdown
 from raftq.spark.analysis.causes.evidence import Circumstances
 from raftq.spark.analysis.episodes import needs_no_consumer
@@ -30,9 +21,7 @@ from raftq.spark.analysis.problems import Problem
 from raftq.spark.analysis.replay_command import Overload, replay_command
 
 PREFETCH_NOTE: Final = "Time in flight runs from delivery to ack or nack, and includes prefetching."
-DONE_NOTE: Final = (
-    "Done runs from first due to success, through retries. Late is longer than the SLO."
-)
+DONE_NOTE: Final = "Done runs from first due to success, through retries. Late is longer than the SLO."
 GAP_NOTE: Final = "The figures leave out what happened there, and can be wrong next to it."
 
 COLUMNS: Final = (
@@ -135,9 +124,7 @@ class AnalysisReport:
         return f"{figures.span(self.since, self.until)}. {slo}"
 
 
-def make_report(
-    source: str, aggregates: Aggregates, *, archive: str | None = None
-) -> AnalysisReport:
+def make_report(source: str, aggregates: Aggregates, *, archive: str | None = None) -> AnalysisReport:
     """Derive the findings from the aggregates. `archive`, if the source is one, goes into replay commands."""
     slo_seconds = aggregates.slo_seconds
     queues = []
@@ -198,9 +185,7 @@ def task_rows(queues: Sequence[SubscriptionReport]) -> list[tuple[str, ...]]:
     for queue_label, task in tasks:
         counts = map(str, (task.messages, task.failed, task.dead))
         seconds = (task.wait.p99, task.in_flight.p50, task.completion.p50, task.completion.p99)
-        rows.append(
-            (queue_label, task.name, *counts, *map(figures.duration, seconds), str(task.late))
-        )
+        rows.append((queue_label, task.name, *counts, *map(figures.duration, seconds), str(task.late)))
     return rows
 
 
@@ -227,8 +212,7 @@ def _breakdown_map(breakdown: Breakdown | None) -> dict[str, Any] | None:
     if breakdown is None:
         return None
     rows = [
-        row._asdict()
-        | {"before": row.before and row.before._asdict(), "during": row.during._asdict()}
+        row._asdict() | {"before": row.before and row.before._asdict(), "during": row.during._asdict()}
         for row in breakdown.rows
     ]
     baseline = None

@@ -24,9 +24,7 @@ _FIXED_OPTIONS: Final = (
 """The options that the arguments set, and those that would change what a row stands for."""
 
 
-def reader_options(
-    source: Source, queues: str | Iterable[str] | None, options: Mapping[str, object]
-) -> dict[str, str]:
+def reader_options(source: Source, queues: str | Iterable[str] | None, options: Mapping[str, object]) -> dict[str, str]:
     """The options of the data source for the arguments of `read_history`. Raises: InvalidArgument."""
     result = {name: _text(value) for name, value in options.items() if value is not None}
     given = DataSourceOptions(result)

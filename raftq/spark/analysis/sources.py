@@ -184,11 +184,7 @@ def _replay(interval: Interval, in_full: bool, summary: ReadSummary) -> Iterator
 
 
 def _read_part(
-    part: IntervalPart,
-    saved: SavedTables | None,
-    names: Mapping[int, str],
-    in_full: bool,
-    summary: ReadSummary,
+    part: IntervalPart, saved: SavedTables | None, names: Mapping[int, str], in_full: bool, summary: ReadSummary
 ) -> Iterator[EventTables]:
     recorded = saved.load(part) if saved else None
     if recorded is not None:
@@ -213,9 +209,7 @@ class LogReadPlan:
     latest_time: int | None = None
     looks_back = False
 
-    def __init__(
-        self, options: Mapping[str, str], log_leases: ExitStack, *, allow_gaps: bool, in_full: bool
-    ) -> None:
+    def __init__(self, options: Mapping[str, str], log_leases: ExitStack, *, allow_gaps: bool, in_full: bool) -> None:
         DataSourceOptions(options).warn_unknown(FILE_OPTIONS)
         self._options = parse_options({**options, "table": EVENTS})
         if find_backup(self._options.paths, self._options.backup):
@@ -269,9 +263,7 @@ def _read_messages(task: TableTask, summary: ReadSummary) -> Iterator[EventTable
             summary.gaps += batch["error"].drop_null().unique().to_pylist()
             intact = batch.filter(batch["error"].is_null())
             rows = columns.with_columns(
-                pa.table(intact),
-                sent_at=intact["log_time"],
-                task=event_tables.task_names(intact["body"]),
+                pa.table(intact), sent_at=intact["log_time"], task=event_tables.task_names(intact["body"])
             )
             yield event_tables.of_messages(rows)
     except Corrupted as error:

@@ -66,10 +66,7 @@ class _PersistentFailure(NamedTuple):
 
 
 def with_findings_on_span(
-    of_periods: Sequence[Problem],
-    totals: Totals,
-    details: Details | None,
-    limits: Sequence[LimitsChange],
+    of_periods: Sequence[Problem], totals: Totals, details: Details | None, limits: Sequence[LimitsChange]
 ) -> list[Problem]:
     """All findings on a subscription. `details` is None if too many others ranked higher."""
     template = _template(totals, limits)
@@ -94,14 +91,10 @@ def with_findings_on_span(
     return [*problems, *_removed(template, totals), *_dead(template, totals, details, deadliest)]
 
 
-def findings_on_flows(
-    totals: Totals, details: Details | None, limits: Sequence[LimitsChange]
-) -> list[Problem]:
+def findings_on_flows(totals: Totals, details: Details | None, limits: Sequence[LimitsChange]) -> list[Problem]:
     """All findings on a queue of flows (multi-step workflows): long waits for a worker, and losses."""
     template = _template(totals, limits)
-    explanation = (
-        "No worker took them in time. A worker takes flows only with their grants and key."
-    )
+    explanation = "No worker took them in time. A worker takes flows only with their grants and key."
     waits = [replace(each, explanation=explanation) for each in _unexplained(template, totals)]
     dead = _dead(template, totals, details or Details(), None)
     return [*waits, *_removed(template, totals), *dead]
@@ -191,11 +184,7 @@ def _failing_task(task: Totals, details: Details) -> _PersistentFailure | None:
     text = f"{failed:,} attempts of {task.name} failed, and none succeeded."
     title = f"{task.name} always failed"
     if (successes := task.extents.get("acked")) is not None:
-        minutes = [
-            each
-            for each in details.failed_minutes
-            if each.task == task.name and each.start > successes.stop
-        ]
+        minutes = [each for each in details.failed_minutes if each.task == task.name and each.start > successes.stop]
         failed = sum(each.failed for each in minutes)
         # One is added on each side, because a few successes do not show that failures are rare.
         usual_share = (task.failed - failed + 1) / (task.endings.ended - failed + 2)
@@ -210,18 +199,14 @@ def _failing_task(task: Totals, details: Details) -> _PersistentFailure | None:
     if task.error and "acked" not in task.extents:
         text += f" One error was {figures.quoted(task.error)}."
         # A task can wait for a deploy, and then fail in the workers that know it.
-        unknown = sum(
-            each.attempts for each in details.errors if each.error.startswith(UNKNOWN_TASK)
-        )
+        unknown = sum(each.attempts for each in details.errors if each.error.startswith(UNKNOWN_TASK))
         if task.error.startswith(UNKNOWN_TASK) and unknown >= MOST * failed:
             title = f"workers did not know {task.name}"
     cause = Cause(kinds.JOBS_FAILED, title, text, task.name, general_title=_TASKS_FAIL)
     return _PersistentFailure(FAILING_TASK, cause, failed, extent, dead=task.dead, is_ongoing=True)
 
 
-def _is_better_told(
-    problem: Problem, persistent: Sequence[_PersistentFailure], totals: Totals
-) -> bool:
+def _is_better_told(problem: Problem, persistent: Sequence[_PersistentFailure], totals: Totals) -> bool:
     """Whether a spike's finding should give way to a persistent cause that overlaps it.
 
     It does if only the whole span has a cause for it, or if its task has never succeeded.
@@ -233,9 +218,7 @@ def _is_better_told(
         return any(each.kind != FAILING_TASK for each in overlapping)
     if problem.task is None:
         return False
-    has_succeeded = any(
-        task.name == problem.task and "acked" in task.extents for task in totals.tasks
-    )
+    has_succeeded = any(task.name == problem.task and "acked" in task.extents for task in totals.tasks)
     return not has_succeeded and any(each.cause.task == problem.task for each in overlapping)
 
 
@@ -291,8 +274,7 @@ def _removed(template: Problem, totals: Totals) -> Iterator[Problem]:
     if not totals.removed:
         return
     reasons = ", ".join(
-        f"{count:,} {_REMOVALS.get(reason, f'ended as {reason!r}')}"
-        for reason, count in totals.removals.items()
+        f"{count:,} {_REMOVALS.get(reason, f'ended as {reason!r}')}" for reason, count in totals.removals.items()
     )
     problem = replace(
         template,

@@ -54,9 +54,7 @@ Field = CounterField | GaugeField
 class SteppedRows:
     """Rows of `waits` as arrays. What has not ended counts up to `until`, which is in seconds like `slo_seconds`."""
 
-    def __init__(
-        self, rows: pa.Table, window: TimelineWindow, *, until: float, slo_seconds: float
-    ) -> None:
+    def __init__(self, rows: pa.Table, window: TimelineWindow, *, until: float, slo_seconds: float) -> None:
         self._rows = rows
         self._window = window
         self._slo_seconds = slo_seconds
@@ -129,10 +127,7 @@ class SteppedRows:
         names = [name for name in Endings._fields if name not in {"held", "repeated"}]
         return {
             "handled": CounterField(self._left, self._is_handled),
-            **{
-                name: CounterField(self._left, self.flags(f"is_{name}"))
-                for name in ("failed", *names)
-            },
+            **{name: CounterField(self._left, self.flags(f"is_{name}")) for name in ("failed", *names)},
         }
 
     def _levels(self) -> dict[str, Field]:

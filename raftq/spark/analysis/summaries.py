@@ -228,9 +228,7 @@ def silences_by_queue(
     found = defaultdict(list)
     for mark, stretch in blocked:
         has_election = any(map(stretch.overlap, elections[mark.group]))
-        blocked_seconds = min(
-            stretch.stop - (mark.due_at - int(mark.reason)) / SECOND, stretch.seconds
-        )
+        blocked_seconds = min(stretch.stop - (mark.due_at - int(mark.reason)) / SECOND, stretch.seconds)
         found[mark.queue].append(Silence(stretch, max(blocked_seconds, 0), has_election))
     for group, queue in served:
         longest = nlargest(_SILENCES_MAX, elections[group], key=attrgetter("seconds"))
@@ -250,9 +248,7 @@ def _distinct(silences: Iterable[Silence]) -> list[Silence]:
 def outages_of(marks: Iterable[LogMark]) -> list[Stretch]:
     """The longest silences that ended with a new leader, in the order of time."""
     silences = sorted(
-        Stretch(mark.log_time / SECOND, mark.due_at / SECOND)
-        for mark in marks
-        if mark.event == LEADERLESS
+        Stretch(mark.log_time / SECOND, mark.due_at / SECOND) for mark in marks if mark.event == LEADERLESS
     )
     silences.sort(key=lambda silence: silence.start - silence.stop)
     return sorted(silences[:_OUTAGES_MAX])

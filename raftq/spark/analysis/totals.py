@@ -84,13 +84,9 @@ def rollups_of(waits: pa.Table, scope: AnalysisScope) -> Rollups:
     doublings = np.log2(integers(missed["wait"]) // scope.slo).astype(np.int64)
     widths = scope.slo * 2**doublings
     return {
-        _COUNTS: with_columns(
-            waits.select(_TASK), **_message_counts(waits), **_counts(waits), **_extents(waits)
-        ),
+        _COUNTS: with_columns(waits.select(_TASK), **_message_counts(waits), **_counts(waits), **_extents(waits)),
         _REMOVALS: with_columns(
-            removed.select(_SUBSCRIPTION),
-            reason=removed["reason"].fill_null(""),
-            removed=removed["is_removed"],
+            removed.select(_SUBSCRIPTION), reason=removed["reason"].fill_null(""), removed=removed["is_removed"]
         ),
         _BINS: pa.concat_tables(_bins(waits, measure) for measure in _MEASURES),
         _MISSED: with_columns(
@@ -207,12 +203,7 @@ def _bins(waits: pa.Table, measure: str) -> pa.Table:
 
 
 def ranking_of(
-    shares: Iterable[Rollups],
-    *,
-    scope: AnalysisScope,
-    logs: Collection[str],
-    limit: int,
-    detailed: int,
+    shares: Iterable[Rollups], *, scope: AnalysisScope, logs: Collection[str], limit: int, detailed: int
 ) -> SubscriptionRanking:
     """The first `limit` subscriptions, of which the first `detailed` get the details of this pass."""
     sums = rollups.added(shares)
@@ -226,11 +217,7 @@ def ranking_of(
     for row in sums[_REMOVALS].sort_by("reason").to_pylist():
         removals[row["name"], row["subscription"]][row["reason"]] = row["removed"]
     completed = [
-        replace(
-            each,
-            is_unconsumed_log=each.name in logs,
-            removals=removals.get((each.name, each.subscription), {}),
-        )
+        replace(each, is_unconsumed_log=each.name in logs, removals=removals.get((each.name, each.subscription), {}))
         for each in found
     ]
     ranked = sorted(completed, key=rank)
@@ -256,9 +243,7 @@ def _with_tasks(subscriptions: Sequence[Totals], sums: Rollups) -> list[Totals]:
         if task:
             tasks[queue, subscription].append(figures)
     worst = {owner: tuple(sorted(found, key=rank)[:_TASKS_MAX]) for owner, found in tasks.items()}
-    return [
-        replace(each, tasks=worst.get((each.name, each.subscription), ())) for each in subscriptions
-    ]
+    return [replace(each, tasks=worst.get((each.name, each.subscription), ())) for each in subscriptions]
 
 
 def _details(sums: Rollups, totals: Totals, scope: AnalysisScope) -> Details:
@@ -289,9 +274,7 @@ def _bad_periods(missed: pa.Table, scope: AnalysisScope) -> list[BadPeriod]:
     missed = missed.sort_by("start")
     reached = np.maximum.accumulate(integers(missed["stop"]))
     begins_period = integers(missed["start"]) > np.roll(reached, 1)
-    periods = _MISSED.merged(
-        with_columns(missed, width=np.zeros(len(missed)), step=begins_period.cumsum())
-    )
+    periods = _MISSED.merged(with_columns(missed, width=np.zeros(len(missed)), step=begins_period.cumsum()))
     periods = with_columns(periods, ongoing=integers(periods["ongoing"]) > 0)
     worst_first = [(name, "descending") for name in ("ongoing", "missed", "longest")]
     worst = periods.sort_by([*worst_first, ("start", "ascending")])[: aggregates.PERIODS_MAX]

@@ -91,9 +91,7 @@ def waits_of(periods: pa.Table, scope: AnalysisScope) -> pa.Table:
         "ended": ended,
         "left": left,
         "sent": micros(periods["sent_at"]),
-        "backoff_start": only_where(
-            follows & np.roll(_flags(periods, "is_failed"), 1), np.roll(ended, 1)
-        ),
+        "backoff_start": only_where(follows & np.roll(_flags(periods, "is_failed"), 1), np.roll(ended, 1)),
         "finished": finished,
         "wait": wait,
         "flight": coalesce(ended, scope.until) - delivered,
@@ -123,9 +121,7 @@ def waits_of(periods: pa.Table, scope: AnalysisScope) -> pa.Table:
     )
 
 
-def _endings(
-    periods: pa.Table, is_attempt: np.ndarray, follows: np.ndarray
-) -> dict[str, np.ndarray]:
+def _endings(periods: pa.Table, is_attempt: np.ndarray, follows: np.ndarray) -> dict[str, np.ndarray]:
     """The flags for the fields of `aggregates.Endings` that tell how the row's own attempt ended."""
     errors = periods["error"].fill_null("")
     has_handler_died = np.asarray(pc.starts_with(errors, HANDLER_DIED), bool)

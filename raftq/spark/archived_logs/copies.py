@@ -46,9 +46,7 @@ def imports_in(part: IntervalPart, copies: BatchCopies) -> CopyChoice:
         for log in copies.groups
         if log.group == part.group
         for series, stored in log.series.items()
-        if series.is_imported
-        and copies.choice.offsets.get(series)
-        and _overlaps(part, stored.indexes)
+        if series.is_imported and copies.choice.offsets.get(series) and _overlaps(part, stored.indexes)
     }
     return CopyChoice(offsets={}, passed_over=passed_over)
 
@@ -73,9 +71,7 @@ def find_archived_copies(
     found = []
     for group in sorted(involved.intersection(groups)):
         collector = _CopyCollector(group, move_times)
-        parts = [
-            part for part in logs.parts.get(group, ()) if part.interval.end.log_time >= earliest
-        ]
+        parts = [part for part in logs.parts.get(group, ()) if part.interval.end.log_time >= earliest]
         for part, ranges in with_indexed_offsets(parts):
             collector.add(part, ranges)
         found.append(collector.copies)
@@ -134,8 +130,7 @@ class _CopyCollector:
             return False
         # If the partition has left and returned, its import can begin at the same offset.
         meanwhile = TimeSpan(
-            since=last.since - _CLOCK_SKEW_MICROS,
-            until=part.interval.end.log_time + _CLOCK_SKEW_MICROS,
+            since=last.since - _CLOCK_SKEW_MICROS, until=part.interval.end.log_time + _CLOCK_SKEW_MICROS
         )
         return not any(map(meanwhile.includes, self._move_times[stored.queue, stored.partition]))
 
@@ -165,17 +160,13 @@ class _CopyCollector:
     def _note_steps(self, first: int) -> None:
         """Keep only those new steps that decide the choice. A standby queue has others every few seconds."""
         steps = self.copies.steps
-        steps[first:] = [
-            step for step in steps[first:] if step.command.action in {ACTIVATE, ABORT, FOLLOW}
-        ]
+        steps[first:] = [step for step in steps[first:] if step.command.action in {ACTIVATE, ABORT, FOLLOW}]
         for step in steps[first:]:
             if step.command.action != FOLLOW:  # FOLLOW begins a standby queue's import.
                 self._importing.discard((step.command.queue, step.command.partition))
 
 
-def _arrivals(
-    logs: ArchivedLogs, groups: Sequence[GroupCopies], choice: CopyChoice
-) -> Iterator[Partition]:
+def _arrivals(logs: ArchivedLogs, groups: Sequence[GroupCopies], choice: CopyChoice) -> Iterator[Partition]:
     """The states in which the partitions with chosen imports arrived. Each is valid until the next.
 
     Only a standby's promotion skips offsets, before the partition is in service, so these states have them all.
@@ -186,8 +177,7 @@ def _arrivals(
         activations = [
             step.index
             for step in log.steps
-            if step.command.action == ACTIVATE
-            and (step.command.queue, step.command.partition) in imported
+            if step.command.action == ACTIVATE and (step.command.queue, step.command.partition) in imported
         ]
         for part in logs.parts.get(log.group, ()):
             if any(part.start.index < index <= part.last for index in activations):

@@ -55,9 +55,7 @@ class PartReplay(NamedTuple):
             if not (is_from_snapshot and self._was_shown_before_gap(event)):
                 yield event
 
-    def _with_publish_times(
-        self, scan: EventScan, events: Iterable[LogEvent]
-    ) -> Iterable[LogEvent]:
+    def _with_publish_times(self, scan: EventScan, events: Iterable[LogEvent]) -> Iterable[LogEvent]:
         publishes = EarlierPublishes(self._earlier_parts(), scan.queues)
         # A range ends where the time of publish changes, even if that column is not read.
         if scan.ranges or "published_at" in scan.schema.names:
@@ -76,11 +74,7 @@ class PartReplay(NamedTuple):
         if not self.has_older_parts:
             return
         repository = self.part.repository
-        log = (
-            read_chain(repository, holds_last_files=False)
-            .contents()
-            .logs.get(self.part.interval.group)
-        )
+        log = read_chain(repository, holds_last_files=False).contents().logs.get(self.part.interval.group)
         if log is None:
             return
         # A fork of the log, as by a restore, that was archived after the planning must not cut these parts.
@@ -92,9 +86,7 @@ class PartReplay(NamedTuple):
                 yield part
 
 
-def replays_of(
-    parts: Sequence[IntervalPart], selected: Collection[PartKey]
-) -> Iterator[PartReplay]:
+def replays_of(parts: Sequence[IntervalPart], selected: Collection[PartKey]) -> Iterator[PartReplay]:
     """The tasks for the selected ones of a group's parts."""
     for position, part in enumerate(parts):
         if part.key not in selected:
@@ -102,11 +94,7 @@ def replays_of(
         first_carried = max(position - _PARTS_CARRIED, 0)
         preceding = parts[first_carried:position]
         previous = preceding[-1] if preceding else None
-        continues = (
-            previous is not None and previous.key in selected and previous.last == part.start.index
-        )
+        continues = previous is not None and previous.key in selected and previous.last == part.start.index
         has_entries = part.last > part.start.index
         if has_entries or not continues:
-            yield PartReplay(
-                part, preceding, has_older_parts=first_carried > 0, continues=continues
-            )
+            yield PartReplay(part, preceding, has_older_parts=first_carried > 0, continues=continues)

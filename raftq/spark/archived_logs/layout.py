@@ -99,8 +99,7 @@ def _discontinuity(
     """
     if previous is None and interval.number > first_number:
         text = (
-            f"group {interval.group}: the intervals before {utc(interval.since)} are missing, "
-            "and no prune explains it"
+            f"group {interval.group}: the intervals before {utc(interval.since)} are missing, and no prune explains it"
         )
         return Discontinuity(text, since=0, until=interval.since)
     if interval.after is not None:
@@ -110,9 +109,7 @@ def _discontinuity(
     return _unrecorded_break(previous, interval)
 
 
-def _recorded_break(
-    previous: ArchivedInterval | None, interval: ArchivedInterval, after: LogBreak
-) -> Discontinuity:
+def _recorded_break(previous: ArchivedInterval | None, interval: ArchivedInterval, after: LogBreak) -> Discontinuity:
     last_seen_at = _complete_until(previous, interval) if previous else after.log_time
     if after.kind == "gap":
         resumes_at = max(last_seen_at, interval.since)

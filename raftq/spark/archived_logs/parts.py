@@ -115,9 +115,7 @@ class IntervalPart(NamedTuple):
     def check_archive_is_visible(self) -> None:
         """Raise InvalidArgument on an executor that lacks the archive, which would report every file as missing."""
         if not self.repository.exists():
-            raise InvalidArgument(
-                f"an executor does not see {self.repository.store}; use a shared directory, or S3"
-            )
+            raise InvalidArgument(f"an executor does not see {self.repository.store}; use a shared directory, or S3")
 
     def lost_entries(self) -> "IntervalPart | None":
         """The entries that the cluster went on without: all, those after `last`, or None."""
@@ -129,9 +127,7 @@ class IntervalPart(NamedTuple):
         return self._replace(first=self.last + 1, last=end)
 
 
-def parts_of(
-    repository: ArchiveRepository, intervals: Iterable[ArchivedInterval]
-) -> list[IntervalPart]:
+def parts_of(repository: ArchiveRepository, intervals: Iterable[ArchivedInterval]) -> list[IntervalPart]:
     """One part for each interval of a group, in order. Those that are not lost do not overlap."""
     parts: list[IntervalPart] = []
     for interval in intervals:
@@ -173,8 +169,6 @@ def indexed_offsets(part: IntervalPart) -> Sequence[OffsetRange] | None:
         return None
 
 
-def with_indexed_offsets(
-    parts: Sequence[IntervalPart],
-) -> Iterator[tuple[IntervalPart, Sequence[OffsetRange] | None]]:
+def with_indexed_offsets(parts: Sequence[IntervalPart]) -> Iterator[tuple[IntervalPart, Sequence[OffsetRange] | None]]:
     """Each part with its `indexed_offsets`, which are fetched several at a time."""
     return zip(parts, map_on_threads(indexed_offsets, parts, _THREADS), strict=True)

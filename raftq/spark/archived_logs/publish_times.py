@@ -93,9 +93,7 @@ class EarlierPublishes:
         start = event.offset
         while start < event.stop:
             run = self._run_at((event.queue, event.partition), start, event.stop)
-            yield event._replace(
-                offset=start, count=run.stop - start, published_at=run.published_at
-            )
+            yield event._replace(offset=start, count=run.stop - start, published_at=run.published_at)
             start = run.stop
 
     def _run_at(self, partition: _PartitionId, offset: int, limit: int) -> _SameTimeRange:
@@ -153,7 +151,5 @@ class EarlierPublishes:
                     if self._queues is None or stamp.queue in self._queues:
                         published_at = stamp.appended_at if stamp.is_imported else entry.log_time
                         batches = by_partition[stamp.queue, stamp.partition]
-                        batches.add(
-                            stamp.base_offset, stamp.base_offset + stamp.count, published_at
-                        )
+                        batches.add(stamp.base_offset, stamp.base_offset + stamp.count, published_at)
         return by_partition

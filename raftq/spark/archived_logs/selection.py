@@ -197,9 +197,7 @@ def _begins_before_queues(part: IntervalPart, queues: Sequence[QueueId], catalog
 
 
 def with_batches_of(
-    parts: Sequence[IntervalPart],
-    queues: Collection[int] | None,
-    partitions: Collection[int] | None = None,
+    parts: Sequence[IntervalPart], queues: Collection[int] | None, partitions: Collection[int] | None = None
 ) -> list[IntervalPart]:
     """The parts that may have batches of these queues and partitions. None selects all."""
 
@@ -210,8 +208,4 @@ def with_batches_of(
     parts = [part for part in parts if part.last > part.start.index]
     if queues is None and partitions is None:
         return parts
-    return [
-        part
-        for part, ranges in with_indexed_offsets(parts)
-        if ranges is None or any(map(is_selected, ranges))
-    ]
+    return [part for part, ranges in with_indexed_offsets(parts) if ranges is None or any(map(is_selected, ranges))]

@@ -55,13 +55,11 @@ def _first_lost_entry(earlier: Sequence[IntervalPart], resumed: IntervalPart) ->
     except Corrupted:
         return None
     next_offsets: _NextOffsets = {
-        (partition.queue, partition.number): partition.next_offset
-        for partition in partitions_in_service(machine)
+        (partition.queue, partition.number): partition.next_offset for partition in partitions_in_service(machine)
     }
     for part, ranges in with_indexed_offsets(earlier):
         may_be_ahead = ranges is None or any(
-            stored.stop > next_offsets.get((stored.queue, stored.partition), stored.stop)
-            for stored in ranges
+            stored.stop > next_offsets.get((stored.queue, stored.partition), stored.stop) for stored in ranges
         )
         if may_be_ahead:
             # The read that follows reports any damage.

@@ -45,9 +45,7 @@ class AccountSummary:
     bookkeeper: Bookkeeper | None = None
     """It is kept while the replay runs, and afterwards if there are disagreements. It is never saved."""
 
-    def watch(
-        self, group: int, machine: QueueMachine, steps: Iterable[AppliedCommand]
-    ) -> Iterator[AppliedCommand]:
+    def watch(self, group: int, machine: QueueMachine, steps: Iterable[AppliedCommand]) -> Iterator[AppliedCommand]:
         """Check and pass on the steps. Their consumer must keep the machine's journal, and empty it after each."""
         broker = MachineBroker(machine)
         if self.bookkeeper is None:
@@ -80,9 +78,7 @@ class AccountSummary:
         if not self.disagreements.violations:
             self.bookkeeper = None
 
-    def append(
-        self, later: "AccountSummary", tally: FindingTally, again: Again | None, *, follows: bool
-    ) -> None:
+    def append(self, later: "AccountSummary", tally: FindingTally, again: Again | None, *, follows: bool) -> None:
         """Include a later interval, and add its findings to `tally`."""
         if follows and again is not None and self.bookkeeper is not None:
             # These books go on, so the later interval's closing replaces this one (rule 2).

@@ -68,8 +68,7 @@ _UNRECORDED: Final = (
     "never acknowledged, or recorded elsewhere"
 )
 _UNKNOWN_PRODUCER: Final = (
-    "{} compacted messages are in no row of the ledger, the first here: their producer is no longer "
-    "known"
+    "{} compacted messages are in no row of the ledger, the first here: their producer is no longer known"
 )
 _UNCHECKED: Final = (
     "{:,} acknowledged messages are unchecked: these logs do not hold their entries, so they show "
@@ -241,15 +240,12 @@ class _BucketResults:
     def note(self, topic: _NoteKey, messages: _MessageCount) -> None:
         if (earlier := self.notes.get(topic)) is not None:
             messages = _MessageCount(
-                first_offset=min(earlier.first_offset, messages.first_offset),
-                number=earlier.number + messages.number,
+                first_offset=min(earlier.first_offset, messages.first_offset), number=earlier.number + messages.number
             )
         self.notes[topic] = messages
 
 
-def acknowledged(
-    shuffle: Shuffle, extent: LogExtent, ledger: LedgerSummary, *, is_complete: bool
-) -> FindingTally:
+def acknowledged(shuffle: Shuffle, extent: LogExtent, ledger: LedgerSummary, *, is_complete: bool) -> FindingTally:
     """Compare the rows and batches that were sent to `shuffle`."""
     total = _BucketResults()
     later_singles: dict[object, _Ranges] = {}
@@ -269,10 +265,7 @@ def acknowledged(
         tally.add(_note(_UNCHECKED.format(unchecked)))
     for topic, messages in sorted(total.notes.items()):
         note = _note(topic.template.format(messages.number))._replace(
-            group=topic.group,
-            queue=topic.queue,
-            partition=topic.partition,
-            offset=messages.first_offset,
+            group=topic.group, queue=topic.queue, partition=topic.partition, offset=messages.first_offset
         )
         tally.add(note)
     return tally
@@ -283,10 +276,7 @@ def _note(detail: str) -> Finding:
 
 
 def _check_buckets(
-    extent: LogExtent,
-    ledger: LedgerSummary,
-    is_complete: bool,
-    buckets: Iterable[tuple[Key, list[Any]]],
+    extent: LogExtent, ledger: LedgerSummary, is_complete: bool, buckets: Iterable[tuple[Key, list[Any]]]
 ) -> _BucketResults:
     result = _BucketResults()
     for (queue, partition, number), items in buckets:
@@ -414,9 +404,7 @@ class _BucketCheck:
     gives it an outcome, so that it is counted once.
     """
 
-    def __init__(
-        self, offsets: range, stored: Sequence[BatchRecord], extent: LogExtent, tally: FindingTally
-    ) -> None:
+    def __init__(self, offsets: range, stored: Sequence[BatchRecord], extent: LogExtent, tally: FindingTally) -> None:
         self._offsets = offsets
         self._extent = extent
         self._tally = tally
@@ -426,11 +414,7 @@ class _BucketCheck:
         """By offset, the one copy of a batch that counts, of the several that moves may have made.
         `logs.copies.choose` prefers a copy with a body, and then the earliest."""
         self._originals = {batch.offset: batch for batch in self._batches if not batch.is_imported}
-        singles = (
-            batch
-            for batch in self._batches
-            if batch.count == 1 and (batch.chain is None or batch.is_imported)
-        )
+        singles = (batch for batch in self._batches if batch.count == 1 and (batch.chain is None or batch.is_imported))
         self._singles = sorted(singles, key=_offset_of)
         """The kept or imported batches of one message. They may be what is left of a larger one."""
         self._largest_count: dict[int, int] = {}
@@ -554,9 +538,7 @@ class _BucketCheck:
         is_archived_as_lost = (row.index, row.chain) in self._lost_entries
         return is_archived_as_lost or self._extent.cannot_follow_archive(row)
 
-    def _problem(
-        self, row: LedgerRow, sent_digests: set[int], match: _RowMatch, copy_digest: int | None
-    ) -> str | None:
+    def _problem(self, row: LedgerRow, sent_digests: set[int], match: _RowMatch, copy_digest: int | None) -> str | None:
         """Why the row's messages are missing, or None if they are not."""
         if sent_digests and match.digests and len(sent_digests | match.digests) > 1:
             return "the bodies are not those that were sent"
@@ -576,18 +558,14 @@ class _BucketCheck:
             return "the entry has another chain value than was acknowledged"
         return f"{match.in_entry} are there"
 
-    def _check_row(
-        self, row: LedgerRow, sent_digests: set[int], batches: list[BatchRecord]
-    ) -> None:
+    def _check_row(self, row: LedgerRow, sent_digests: set[int], batches: list[BatchRecord]) -> None:
         count = row.count
         copy_digest = self._copy_digest(row)
         match = _match(row, batches)
         if (problem := self._problem(row, sent_digests, match, copy_digest)) is not None:
             # Several groups may have the batch at this index. The finding names any one, but always the same.
             group = max((batch.group for batch in batches), default=row.group)
-            text = (
-                f"{count} messages from here on were acknowledged in entry {row.index}: {problem}"
-            )
+            text = f"{count} messages from here on were acknowledged in entry {row.index}: {problem}"
             self._report_missing(row, group if group >= 0 else None, text)
             self._tally.count(NAME, count, missing=count)
             return
@@ -614,8 +592,7 @@ class _BucketCheck:
         return [
             (single.offset, single.offset + 1)
             for single in self._singles_of(row)
-            if single.is_chosen
-            and ((row.producer and single.producer) or single.index == row.index)
+            if single.is_chosen and ((row.producer and single.producer) or single.index == row.index)
         ]
 
     def _report_missing(self, row: LedgerRow, group: int | None, text: str) -> None:

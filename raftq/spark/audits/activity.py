@@ -227,7 +227,4 @@ def _percentiles_ms(waits: Counter[int]) -> dict[str, float] | None:
     ascending = sorted(waits)
     messages_up_to = list(accumulate(waits[wait] for wait in ascending))
     total = messages_up_to[-1]
-    return {
-        name: ascending[bisect_left(messages_up_to, share * total)] / 1000
-        for name, share in _PERCENTILES.items()
-    }
+    return {name: ascending[bisect_left(messages_up_to, share * total)] / 1000 for name, share in _PERCENTILES.items()}

@@ -82,11 +82,7 @@ class _BatchCopy(NamedTuple):
 
 
 def send_digests(
-    log_number: int,
-    group: int,
-    batches: Iterable[Publish],
-    split: SplitOffsets,
-    output: ShuffleOutput,
+    log_number: int, group: int, batches: Iterable[Publish], split: SplitOffsets, output: ShuffleOutput
 ) -> None:
     """`log_number` is the position of the batches' log among those that the `SendCopies` returns."""
     for stamp, body, is_compacted in batches:
@@ -106,11 +102,7 @@ def send_digests(
 
 
 def send_portion(
-    log_number: int,
-    log: GroupCopies,
-    portion: LogPortion,
-    split: SplitOffsets,
-    output: ShuffleOutput,
+    log_number: int, log: GroupCopies, portion: LogPortion, split: SplitOffsets, output: ShuffleOutput
 ) -> None:
     """Send the digests of the moved partitions' batches in one task's `portion` of `log`."""
     for chunk in portion:
@@ -152,9 +144,7 @@ def _compare_sent(shuffle: Shuffle, logs: Sequence[GroupCopies]) -> ComparedCopi
     return total
 
 
-def _compare(
-    origins: Mapping[object, _CopyOrigin], buckets: Iterable[tuple[Key, list[Any]]]
-) -> ComparedCopies:
+def _compare(origins: Mapping[object, _CopyOrigin], buckets: Iterable[tuple[Key, list[Any]]]) -> ComparedCopies:
     compared = ComparedCopies()
     for (queue, partition, bucket), items in buckets:
         copies = [
@@ -162,9 +152,7 @@ def _compare(
             for source, offset, messages, digest, is_stored in items
             if source in origins
         ]
-        in_larger_batches = union(
-            (copy.offset, copy.offset + copy.messages) for copy in copies if copy.messages > 1
-        )
+        in_larger_batches = union((copy.offset, copy.offset + copy.messages) for copy in copies if copy.messages > 1)
         for copy in copies:
             if copy.messages == 1 and in_larger_batches.overlaps(copy.offset, copy.offset + 1):
                 split = compared.split.setdefault((queue, partition), RangeSet())
@@ -189,7 +177,5 @@ def _compare_with_earliest(copies: Iterable[_BatchCopy], compared: ComparedCopie
         if series.is_imported:
             compared.imported_batches += 1
         if copy.messages != earliest.messages or copy.digest != earliest.digest:
-            altered = AlteredCopies(
-                first_offset=copy.offset, original_group=earliest.origin.series.group, batches=1
-            )
+            altered = AlteredCopies(first_offset=copy.offset, original_group=earliest.origin.series.group, batches=1)
             compared.add_altered(copy.origin.move, series, altered)

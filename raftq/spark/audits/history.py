@@ -42,8 +42,7 @@ from raftq.spark.tasks import IN_PROCESS, TaskRunner
 
 AUDIT: Final = "released"
 NO_START: Final = (
-    "history begins at entry {}, and no valid snapshot covers what was compacted, so the "
-    "compaction cannot be verified"
+    "history begins at entry {}, and no valid snapshot covers what was compacted, so the compaction cannot be verified"
 )
 
 Partitions = Sequence[tuple[int, int]]
@@ -69,9 +68,7 @@ class LogStart(NamedTuple):
         if self.first_index > 1:
             until = f", written up to {self.until}," if self.until else ""
             how = "were compacted" if self.is_released else "were received as a snapshot"
-            parts.append(
-                f"history begins at entry {self.first_index}: earlier entries{until} {how}"
-            )
+            parts.append(f"history begins at entry {self.first_index}: earlier entries{until} {how}")
         if self.bodies_released:
             parts.append(f"the bodies of {self.bodies_released} messages were compacted")
         return "; ".join(parts)
@@ -129,9 +126,7 @@ class CompactionHistory(NamedTuple):
         """The groups whose truncations pass needed messages."""
         return [history.group for history in self.groups if history.unkept is not None]
 
-    def bounds_after(
-        self, activations: Mapping[int, Mapping[tuple[int, int], int]]
-    ) -> list[CompactionBound]:
+    def bounds_after(self, activations: Mapping[int, Mapping[tuple[int, int], int]]) -> list[CompactionBound]:
         """The bounds, given by group the index at which each partition last arrived from another group.
 
         If a partition arrived after the truncation point, its state says nothing about the truncated entries.
@@ -159,11 +154,7 @@ class CompactionHistory(NamedTuple):
 
 def _limit(audit: str, beginnings: list[LogStart]) -> Finding:
     parts = []
-    late = [
-        f"at entry {start.first_index} on {start.node}"
-        for start in beginnings
-        if start.first_index > 1
-    ]
+    late = [f"at entry {start.first_index} on {start.node}" for start in beginnings if start.first_index > 1]
     if late:
         parts.append(f"history begins {', '.join(late)}")
     most = max(start.bodies_released for start in beginnings)
@@ -214,9 +205,7 @@ class _GoneBodies:
         return next(self.unsettled(machine), None) is None
 
 
-def _unsettled_parts(
-    machine: QueueMachine, arrival: _Placement, start: Offset, stop: Offset
-) -> list[tuple[int, int]]:
+def _unsettled_parts(machine: QueueMachine, arrival: _Placement, start: Offset, stop: Offset) -> list[tuple[int, int]]:
     queue = arrival.queue
     partition = arrival.partition
     state = state_of(machine, queue, partition)
@@ -251,12 +240,7 @@ def read_history(
         if group != METADATA_GROUP and any(member.replica.replayed_from for member in members)
     }
     gone = _read_gone_bodies(compacted, tasks)
-    examined = tasks.run(
-        [
-            partial(_examine, members, gone[group], partitions)
-            for group, members in compacted.items()
-        ]
-    )
+    examined = tasks.run([partial(_examine, members, gone[group], partitions) for group, members in compacted.items()])
     beginnings = tuple(start for group_starts, _ in examined for start in group_starts)
     histories = [history for _, history in examined if history is not None]
     return CompactionHistory(
@@ -287,31 +271,23 @@ def _read_gone_bodies(
 def _stamps_without_body(chunks: Iterable[Chunk]) -> Iterator[Stamp]:
     for chunk in chunks:
         for row in entry_rows(chunk):
-            yield from (
-                batch.stamp for batch in batch_rows(row, check=False) if batch.body_released
-            )
+            yield from (batch.stamp for batch in batch_rows(row, check=False) if batch.body_released)
 
 
 def _with_losses(
-    histories: Sequence[GroupHistory],
-    members: Mapping[int, list[PlannedReplica]],
-    tasks: TaskRunner,
+    histories: Sequence[GroupHistory], members: Mapping[int, list[PlannedReplica]], tasks: TaskRunner
 ) -> tuple[GroupHistory, ...]:
     """Add to `unkept` the losses that the logs record.
 
     The state forgets a loss once its offsets are truncated, but the log may still have the command.
     """
-    unkept = {
-        history.group: set(history.unkept) for history in histories if history.unkept is not None
-    }
+    unkept = {history.group: set(history.unkept) for history in histories if history.unkept is not None}
     portions = [portion for group in unkept for portion in pack(distinct_chunks(members[group]))]
     results = tasks.stream([partial(_given_up, portion) for portion in portions])
     for portion, lost in zip(portions, results, strict=True):
         unkept[portion[0].group].update(lost)
     return tuple(
-        history._replace(unkept=sorted(unkept[history.group]))
-        if history.group in unkept
-        else history
+        history._replace(unkept=sorted(unkept[history.group])) if history.group in unkept else history
         for history in histories
     )
 
@@ -354,9 +330,7 @@ def _timestamp(micros: int) -> str:
     return datetime.fromtimestamp(micros / 1_000_000, UTC).isoformat(timespec="seconds")
 
 
-def _verify_group(
-    members: list[PlannedReplica], gone: dict[str, _GoneBodies], partitions: Partitions
-) -> GroupHistory:
+def _verify_group(members: list[PlannedReplica], gone: dict[str, _GoneBodies], partitions: Partitions) -> GroupHistory:
     """Verify all replicas with the first that can be replayed, trying the highest commit mark first."""
     group = members[0].group
     problems: list[Finding] = []
@@ -396,11 +370,7 @@ def _verify_with(
                 continue
             if not all(bodies.are_settled(machine) for bodies in gone.values()):
                 continue
-        findings = tuple(
-            finding
-            for member in members
-            for finding in _unauthorized(machine, member, gone[member.node])
-        )
+        findings = tuple(finding for member in members for finding in _unauthorized(machine, member, gone[member.node]))
         if not findings or is_last_chance:
             bounds = _bounds(replayed.group, machine, partitions)
             unkept = list(_unkept(machine, members)) if machine.passing else None
@@ -408,23 +378,17 @@ def _verify_with(
     raise AssertionError("states end at their stop, or raise")
 
 
-def _unauthorized(
-    machine: QueueMachine, member: PlannedReplica, gone: _GoneBodies
-) -> Iterator[Finding]:
+def _unauthorized(machine: QueueMachine, member: PlannedReplica, gone: _GoneBodies) -> Iterator[Finding]:
     """A finding for everything that a replica has compacted without being allowed to."""
     finding = partial(_finding, member.node, member.group)
     through, chain = machine.released
     base = member.replica.released
     if base > through:
-        yield finding(
-            f"has truncated entries up to {base}, but that was authorized only up to {through}"
-        )
+        yield finding(f"has truncated entries up to {base}, but that was authorized only up to {through}")
     stored_chain = Chains(member.directory, member.replica).at(through) if through else None
     # Past its commit mark, a replica may rightly have another entry.
     if stored_chain is not None and stored_chain != chain and through <= member.marked_through:
-        yield finding(
-            f"the truncation up to entry {through} names a different chain value than the log has"
-        )
+        yield finding(f"the truncation up to entry {through} names a different chain value than the log has")
     by_partition: dict[tuple[QueueId, Partition], list[LostRange]] = {}
     for lost in gone.unsettled(machine):
         by_partition.setdefault((lost.queue, lost.partition), []).append(lost)
@@ -435,9 +399,7 @@ def _unauthorized(
         yield finding(detail)._replace(queue=queue, partition=partition, offset=first_offset)
 
 
-def _bounds(
-    group: int, machine: QueueMachine, partitions: Partitions
-) -> tuple[CompactionBound, ...]:
+def _bounds(group: int, machine: QueueMachine, partitions: Partitions) -> tuple[CompactionBound, ...]:
     """The bounds of the group's partitions, and of those among `partitions` that were dropped or have left."""
     truncation_point, _ = machine.released
     # `kept` has the partitions that are moving between groups, but leaves out most others.
@@ -456,11 +418,7 @@ def _bounds(
             ends[queue, partition] = EVERYTHING
     return tuple(
         CompactionBound(
-            group=group,
-            queue=queue,
-            partition=partition,
-            released_index=truncation_point,
-            released=released,
+            group=group, queue=queue, partition=partition, released_index=truncation_point, released=released
         )
         for (queue, partition), released in ends.items()
     )

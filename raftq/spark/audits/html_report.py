@@ -14,13 +14,7 @@ from matplotlib.ticker import MaxNLocator
 
 from raftq.past.accounting.balance import html_table
 from raftq.past.record import utc
-from raftq.spark.report import (
-    ACTIVITY_COLUMNS,
-    AuditReport,
-    AuditSummary,
-    activity_cells,
-    queue_label,
-)
+from raftq.spark.report import ACTIVITY_COLUMNS, AuditReport, AuditSummary, activity_cells, queue_label
 
 _QUEUES_PLOTTED: Final = 8
 _ROWS_MAX: Final = 2_000
@@ -92,9 +86,7 @@ def _timeline(report: AuditReport) -> list[str]:
         for group, spans in report.archive.placed().items()
     ]
     first, last = map(utc, report.archive.bounds)
-    legend = " ".join(
-        f'<b style="color:{color}">&#9632;</b> {state}' for state, color in _COLORS.items()
-    )
+    legend = " ".join(f'<b style="color:{color}">&#9632;</b> {state}' for state, color in _COLORS.items())
     proven = report.proven_lines()
     if not proven:
         proven = ["Nothing is proven."]
@@ -147,10 +139,7 @@ def _plots(rows: Sequence[dict[str, Any]]) -> str:
     traffic = Counter[int]()
     for row in rows:
         traffic[row["queue"]] += row["published"] + row["delivered"]
-    queues = [
-        [row for row in rows if row["queue"] == queue]
-        for queue, _ in traffic.most_common(_QUEUES_PLOTTED)
-    ]
+    queues = [[row for row in rows if row["queue"] == queue] for queue, _ in traffic.most_common(_QUEUES_PLOTTED)]
     figure = Figure(figsize=(11, 6), layout="constrained")
     panels = {
         "published": "Published per hour",

@@ -77,9 +77,7 @@ def decode(group: int, read: ReadEntry, tally: FindingTally) -> list[DecodedBatc
             data, header, is_valid, problem = verify_batch(stamp, stored, check=True, contents=True)
             if problem:
                 detail = f"entry {read.index}: {problem}"
-                tally.add(
-                    violation(NAME, group, stamp.queue, stamp.partition, stamp.base_offset, detail)
-                )
+                tally.add(violation(NAME, group, stamp.queue, stamp.partition, stamp.base_offset, detail))
         batches.append(DecodedBatch(stamp, data, header, is_compacted, bool(is_valid)))
     return batches
 

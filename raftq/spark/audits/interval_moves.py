@@ -110,9 +110,7 @@ class MoveJoin:
             for start, stop in ranges:
                 stored.whole.include(start, stop)
         offsets = [(key.queue, key.partition, span.start, span.stop) for key, span in spans.items()]
-        self._intervals.append(
-            _IntervalOffsets(later.group, entries, msgspec.msgpack.encode(offsets))
-        )
+        self._intervals.append(_IntervalOffsets(later.group, entries, msgspec.msgpack.encode(offsets)))
 
     def check(self, tasks: TaskRunner) -> FindingTally:
         compared = compare_copies(self._send_copies, tasks)
@@ -164,11 +162,7 @@ def _stored_in(interval: _IntervalOffsets, copied: _Offsets) -> _Offsets:
 
 
 def _send_copied(
-    interval: _IntervalOffsets,
-    wanted: _Offsets,
-    split: SplitOffsets,
-    log_number: int,
-    output: ShuffleOutput,
+    interval: _IntervalOffsets, wanted: _Offsets, split: SplitOffsets, log_number: int, output: ShuffleOutput
 ) -> GroupCopies:
     """Send the digests of an interval's batches at the `wanted` offsets, and return their series."""
 
@@ -181,9 +175,7 @@ def _send_copied(
     for entry in interval.entries():
         with suppress(RaftqError):  # `integrity` reports it.
             batches = [
-                (stamp, body, is_compacted)
-                for stamp, body, is_compacted in entry_publishes(entry)
-                if is_wanted(stamp)
+                (stamp, body, is_compacted) for stamp, body, is_compacted in entry_publishes(entry) if is_wanted(stamp)
             ]
             if batches:
                 note(copies, entry.index, entry, batches)

@@ -207,9 +207,7 @@ def check_interval(interval: AuditedInterval, past: EventSummary | None = None) 
     )
 
 
-def _replay(
-    interval: AuditedInterval, entries: Iterator[Entry], events: EventSummary, moved: ReplayedMoves
-) -> None:
+def _replay(interval: AuditedInterval, entries: Iterator[Entry], events: EventSummary, moved: ReplayedMoves) -> None:
     """Replay up to the first compacted entry, and record the results in `events` and `moved`."""
     start = interval.start
     # A log begins with the empty state, so its first interval needs no snapshot.
@@ -303,16 +301,11 @@ def audit_intervals(
         tally.merge(join.moves.check(tasks))
     seconds = time.monotonic() - begun
     audits = tuple(
-        skipped(name, skip_reasons[name]) if name in skip_reasons else tally.summary(name, seconds)
-        for name in chosen
+        skipped(name, skip_reasons[name]) if name in skip_reasons else tally.summary(name, seconds) for name in chosen
     )
     messages = sum(log.messages for log in join.logs)
     return JoinedResults(
-        audits=audits,
-        messages=messages,
-        activity=join.activity,
-        failed=tally.failed,
-        stretches=join.stretches,
+        audits=audits, messages=messages, activity=join.activity, failed=tally.failed, stretches=join.stretches
     )
 
 
@@ -329,9 +322,7 @@ class _SummaryJoin:
         self._tasks = tasks
         self._chosen = chosen
 
-    def add_group(
-        self, group: int, parts: Iterable[tuple[AuditedInterval, IntervalSummary]]
-    ) -> None:
+    def add_group(self, group: int, parts: Iterable[tuple[AuditedInterval, IntervalSummary]]) -> None:
         tally = self.tally
         producers = sequences.ProducerIntervals(group)
         stored = StoredSummary(group, tally)
@@ -384,9 +375,7 @@ class _SummaryJoin:
         [summary] = self._tasks.run([partial(check_interval, interval, past)])
         return summary.events
 
-    def check_ledgers(
-        self, shuffle: Shuffle, against: LedgerCheck, intervals: Iterable[AuditedInterval]
-    ) -> None:
+    def check_ledgers(self, shuffle: Shuffle, against: LedgerCheck, intervals: Iterable[AuditedInterval]) -> None:
         """Compare the batches of these intervals with the rows that `shuffle` has already."""
         work = [partial(_send_batches, interval) for interval in intervals]
         work += [partial(_send_batches, lost, is_lost=True) for lost in against.find_lost()]
@@ -394,9 +383,7 @@ class _SummaryJoin:
             pass
         survey = against.ledgers.survey  # What the ledgers cover, without their rows.
         extent = LogExtent.of(self.logs, self._bounds(survey), unkept={})
-        extent = replace(
-            extent, interval_ends=self._interval_ends, archive_ends=against.archive_ends
-        )
+        extent = replace(extent, interval_ends=self._interval_ends, archive_ends=against.archive_ends)
         self.tally.merge(acknowledged(shuffle, extent, survey, is_complete=against.is_complete))
 
     def _bounds(self, survey: LedgerSummary) -> Iterator[CompactionBound]:
@@ -414,11 +401,7 @@ class _SummaryJoin:
                 places.add((queue, partition, group))
         for queue, partition, group in places:
             yield CompactionBound(
-                group=group,
-                queue=queue,
-                partition=partition,
-                released_index=EVERYTHING,
-                released=EVERYTHING,
+                group=group, queue=queue, partition=partition, released_index=EVERYTHING, released=EVERYTHING
             )
 
 
@@ -442,13 +425,9 @@ def _concerns_ledgers(against: LedgerCheck, stored: StoredSummary) -> bool:
     return any(ledger.speaks_for(queue, _NO_PRODUCER) for queue, _ in stored.ends)
 
 
-def _send_batches(
-    interval: AuditedInterval, output: ShuffleOutput, *, is_lost: bool = False
-) -> None:
+def _send_batches(interval: AuditedInterval, output: ShuffleOutput, *, is_lost: bool = False) -> None:
     already_reported = FindingTally()  # `check_interval` has found the same damage.
     for read in _read(interval):
         batches = integrity.decode(interval.group, read, already_reported)
         # Only committed entries are archived, so all of them count as marked.
-        send_batches(
-            output, interval.group, read, batches, _ONLY_ORIGINALS, is_marked=True, is_lost=is_lost
-        )
+        send_batches(output, interval.group, read, batches, _ONLY_ORIGINALS, is_marked=True, is_lost=is_lost)

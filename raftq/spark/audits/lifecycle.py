@@ -256,9 +256,7 @@ class EventSummary:
             affected = [key]
         else:
             affected = [
-                other
-                for other in self.subscriptions
-                if other.queue == key.queue and other.partition == key.partition
+                other for other in self.subscriptions if other.queue == key.queue and other.partition == key.partition
             ]
         for affected_key in affected:
             model = self.subscriptions.pop(affected_key, None)
@@ -370,9 +368,7 @@ class EventSummary:
 
     def models_with_assumptions(self) -> dict[_SubscriptionKey, _SubscriptionModel]:
         """Each subscription's model at its first reset, or at the end if it had none (rule 3)."""
-        never_reset = {
-            key: model for key, model in self.subscriptions.items() if not self.was_reset(key)
-        }
+        never_reset = {key: model for key, model in self.subscriptions.items() if not self.was_reset(key)}
         return never_reset | self.before_reset
 
     def _contradicts(self, assumptions: dict[_SubscriptionKey, _SubscriptionModel]) -> bool:
@@ -387,9 +383,7 @@ class EventSummary:
             )
             self.tally.add(Finding.about("machine", None, self.group, detail))
 
-    def _check_assumptions(
-        self, key: _SubscriptionKey, later: _SubscriptionModel, entries: str
-    ) -> None:
+    def _check_assumptions(self, key: _SubscriptionKey, later: _SubscriptionModel, entries: str) -> None:
         model = self._model(key)
         for conflict in model.conflicts(later.assumed_free, later.assumed_unfinished):
             detail = f"{entries}: {conflict.stop - conflict.start} messages {conflict.text}"
@@ -422,10 +416,7 @@ class EventSummary:
 
 
 def _models_from_plain(values: dict[Any, Any]) -> dict[_SubscriptionKey, _SubscriptionModel]:
-    return {
-        _SubscriptionKey._make(key): _SubscriptionModel.from_plain(model)
-        for key, model in values.items()
-    }
+    return {_SubscriptionKey._make(key): _SubscriptionModel.from_plain(model) for key, model in values.items()}
 
 
 def _deliverable_from(machine: QueueMachine) -> dict[tuple[int, int], int]:

@@ -132,10 +132,7 @@ def machine(
             continue
         commons[group] = common
         if stop < lowest_mark:
-            detail = (
-                f"covers entries {common + 1} to {stop} of {lowest_mark}: "
-                f"the limit is {entries_max} per group"
-            )
+            detail = f"covers entries {common + 1} to {stop} of {lowest_mark}: the limit is {entries_max} per group"
             findings.append(_finding(None, group, detail, is_note=True))
         for replica in replicas:
             member = replica.member
@@ -155,24 +152,14 @@ def machine(
     covered = sum(max(0, index - commons[group]) for group, index in last_compared.items())
     committed = sum(max(member.marked_through for member in members) for members in groups.values())
     return MachineResult(
-        findings=findings,
-        checked=checked,
-        compared=len(compared),
-        covered=covered,
-        unchecked=committed - covered,
+        findings=findings, checked=checked, compared=len(compared), covered=covered, unchecked=committed - covered
     )
 
 
-def _find_starts(
-    groups: dict[int, list[PlannedReplica]], tasks: TaskRunner
-) -> dict[int, list[list[Index]]]:
+def _find_starts(groups: dict[int, list[PlannedReplica]], tasks: TaskRunner) -> dict[int, list[list[Index]]]:
     """By group, the starts of each replica. Only a group that was compacted needs a task to find them."""
     starts_by_group = {group: [[Index(0)] for _ in members] for group, members in groups.items()}
-    compacted = [
-        group
-        for group, members in groups.items()
-        if any(member.replica.replayed_from for member in members)
-    ]
+    compacted = [group for group, members in groups.items() if any(member.replica.replayed_from for member in members)]
     results = tasks.run([partial(_starts_of, groups[group]) for group in compacted])
     starts_by_group.update(zip(compacted, results, strict=True))
     return starts_by_group

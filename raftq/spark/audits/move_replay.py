@@ -74,8 +74,7 @@ Switches = Mapping[MoveKey, PastMove]
 
 def switches_of(catalog: Catalog) -> Switches:
     return {
-        MoveKey(move=move.move, queue=queue, partition=move.partition): move
-        for queue, move in owners.switches(catalog)
+        MoveKey(move=move.move, queue=queue, partition=move.partition): move for queue, move in owners.switches(catalog)
     }
 
 
@@ -102,9 +101,7 @@ class ReplayedMoves:
     released: int = 0
     """The truncation point at the end of the log."""
 
-    def watch(
-        self, group: int, machine: QueueMachine, steps: Iterable[AppliedCommand]
-    ) -> Iterator[AppliedCommand]:
+    def watch(self, group: int, machine: QueueMachine, steps: Iterable[AppliedCommand]) -> Iterator[AppliedCommand]:
         """Pass on the steps of a replay, and record its moves."""
         for (queue, number), transit in machine.transits.items():
             if transit.export:  # It is fenced, and moving out.

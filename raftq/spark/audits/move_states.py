@@ -56,8 +56,7 @@ def describe(group: int, partition: Partition, shift: int) -> DescribedState:
         ),
         "the number of deduplication ids": [StateRow(None, str(len(partition.dedup)))],
         "the set of cursors": (
-            StateRow(None, f"{name!r} at {offset}")
-            for name, offset in sorted(partition.cursors.items())
+            StateRow(None, f"{name!r} at {offset}") for name, offset in sorted(partition.cursors.items())
         ),
     }
     removed = list(partition.bounds.removed.covered(first, partition.next_offset))

@@ -56,10 +56,7 @@ _Steps = dict[int, TakenStep]
 
 
 def check_moves(
-    logs: Sequence[MoveLog],
-    compared: ComparedCopies,
-    unknown_ends: Collection[int],
-    catalog: Catalog | None = None,
+    logs: Sequence[MoveLog], compared: ComparedCopies, unknown_ends: Collection[int], catalog: Catalog | None = None
 ) -> FindingTally:
     """Run all four checks. Without the metadata group's `catalog`, the states at the logs' ends are not checked."""
     switches = {} if catalog is None else switches_of(catalog)
@@ -75,9 +72,7 @@ def check_moves(
         disagreements = list(_check_decision(key, steps, unknown_ends))
         # Both checks can find the same fault, which is reported once.
         if catalog is not None and not disagreements and key in switches:
-            disagreements += _check_owners(
-                key, switches[key], steps, ends, unknown_ends, catalog=catalog
-            )
+            disagreements += _check_owners(key, switches[key], steps, ends, unknown_ends, catalog=catalog)
         findings += disagreements
         for finding in _check_state(key, steps, fenced.get(key), all_groups.opened.get(key)):
             # The note would blame compaction for a state that is absent because the groups disagree.
@@ -196,9 +191,7 @@ def _check_state(
         yield key.finding(activation.group, text)
 
 
-def _check_decision(
-    key: MoveKey, steps: _Steps, unknown_ends: Collection[int]
-) -> Iterator[Finding]:
+def _check_decision(key: MoveKey, steps: _Steps, unknown_ends: Collection[int]) -> Iterator[Finding]:
     """Check by the commands in the logs that the partition is in exactly one group (check 4)."""
     if ACTIVATE in steps and UNFENCE in steps:
         text = f"the partition is in service here and in group {steps[UNFENCE].group}"
@@ -237,8 +230,5 @@ def _check_owners(
 def _altered_batches(compared: ComparedCopies) -> Iterator[Finding]:
     for (move, series), altered in sorted(compared.altered.items()):
         key = MoveKey(move=move, queue=series.queue, partition=series.partition)
-        text = (
-            f"{altered.batches} batches, the first here, differ from those in group "
-            f"{altered.original_group}"
-        )
+        text = f"{altered.batches} batches, the first here, differ from those in group {altered.original_group}"
         yield key.finding(series.group, text, altered.first_offset)

@@ -52,9 +52,7 @@ Ends = dict[tuple[int, int], int]
 """By queue and partition, the offset after the highest."""
 
 
-def extend(
-    group: int, spans: Spans, series: OffsetSeries, span: BatchSpan, tally: FindingTally
-) -> None:
+def extend(group: int, spans: Spans, series: OffsetSeries, span: BatchSpan, tally: FindingTally) -> None:
     """Append a batch, or the span of a later interval, and report it if it does not follow."""
     earlier = spans.get(series)
     if earlier is None:
@@ -76,12 +74,7 @@ def _unexpected_start(group: int, series: OffsetSeries, span: BatchSpan, expecte
 
 
 def check_starts(
-    group: int,
-    spans: Spans,
-    base: int,
-    bounds: Iterable[CompactionBound] = (),
-    *,
-    is_passing: bool = False,
+    group: int, spans: Spans, base: int, bounds: Iterable[CompactionBound] = (), *, is_passing: bool = False
 ) -> Iterator[Finding]:
     """Check the first offsets of a log that starts after entry `base`.
 
@@ -123,7 +116,5 @@ def check_ends(
     for (queue, partition), acknowledged_end in sorted(acknowledged.items()):
         end = ends.get((queue, partition), 0)
         if acknowledged_end > end:
-            detail = (
-                f"acknowledged up to offset {acknowledged_end - 1}, but the log ends before {end}"
-            )
+            detail = f"acknowledged up to offset {acknowledged_end - 1}, but the log ends before {end}"
             yield violation(NAME, None, queue, partition, end, detail)

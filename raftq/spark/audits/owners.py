@@ -46,12 +46,7 @@ def end_of(machine: QueueMachine, group: int, queue: QueueId, move: PastMove) ->
 
 
 def check(
-    move: PastMove,
-    ends: Mapping[int, End],
-    unknown_ends: Collection[int],
-    *,
-    has_departed: bool,
-    was_activated: bool,
+    move: PastMove, ends: Mapping[int, End], unknown_ends: Collection[int], *, has_departed: bool, was_activated: bool
 ) -> Iterator[tuple[int, str]]:
     """Yield the group and the text of each violation. The flags tell which commands the logs hold.
 

@@ -16,8 +16,6 @@ def released(history: CompactionHistory) -> tuple[list[Finding], int, dict[str, 
     """Returns the findings, the number of compacted messages on all replicas together, and the figures."""
     figures = {
         "replicas": len(history.beginnings),
-        "entries_released": sum(
-            start.first_index - 1 for start in history.beginnings if start.is_released
-        ),
+        "entries_released": sum(start.first_index - 1 for start in history.beginnings if start.is_released),
     }
     return history.findings, history.checked, figures

@@ -62,9 +62,7 @@ def replay_again(span: ReplaySpan, tasks: TaskRunner, events: EventSummary) -> E
     return next(replay_spans([(span, events)], {}, tasks)).events
 
 
-def _advance(
-    switches: Switches, state_bytes_max: int, span: ReplaySpan, progress: SpanReplay
-) -> SpanReplay:
+def _advance(switches: Switches, state_bytes_max: int, span: ReplaySpan, progress: SpanReplay) -> SpanReplay:
     """Run one task of a span."""
     events = progress.events
     moved = progress.moved

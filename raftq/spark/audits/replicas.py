@@ -83,21 +83,15 @@ def compare(hashes: Mapping[str, Hashes], bases: Iterable[int]) -> ReplicaCompar
     indexes = set[int]().union(*hashes.values())
     comparison = ReplicaComparison(entries=len(indexes), copies=sum(map(len, hashes.values())))
     for base in indexes.intersection(bases):
-        comparison.chains[base] = {
-            node: entries[base].chain for node, entries in hashes.items() if base in entries
-        }
+        comparison.chains[base] = {node: entries[base].chain for node, entries in hashes.items() if base in entries}
     # Replicas that were already found equal share one dictionary, which is the usual case.
     if len({id(entries) for entries in hashes.values()}) == 1:
         return comparison
     for index in sorted(indexes):
         copies = {node: entries[index] for node, entries in hashes.items() if index in entries}
         if len({copy.chain for copy in copies.values()}) > 1:
-            texts = sorted(
-                f"{node} has {copy.chain.hex().upper()}" for node, copy in copies.items()
-            )
-            difference = ReplicaDifference(
-                first_index=index, entries=1, chains_text=", ".join(texts)
-            )
+            texts = sorted(f"{node} has {copy.chain.hex().upper()}" for node, copy in copies.items())
+            difference = ReplicaDifference(first_index=index, entries=1, chains_text=", ".join(texts))
             comparison.add_difference(None, difference)
         elif any(copy.chain_ok for copy in copies.values()):
             # If no copy verifies, all may have the same wrong bytes. `integrity` reports those.
@@ -108,11 +102,7 @@ def compare(hashes: Mapping[str, Hashes], bases: Iterable[int]) -> ReplicaCompar
 
 
 def conclude(
-    members: Sequence[PlannedReplica],
-    comparison: ReplicaComparison,
-    recoveries: Iterable[int],
-    *,
-    has_all: bool,
+    members: Sequence[PlannedReplica], comparison: ReplicaComparison, recoveries: Iterable[int], *, has_all: bool
 ) -> FindingTally:
     """Report the comparison of a whole log. `has_all` says that `members` are all replicas of the group."""
     tally = FindingTally()
@@ -141,17 +131,14 @@ def conclude(
     return tally
 
 
-def _check_starts(
-    members: Sequence[PlannedReplica], comparison: ReplicaComparison
-) -> Iterator[Finding]:
+def _check_starts(members: Sequence[PlannedReplica], comparison: ReplicaComparison) -> Iterator[Finding]:
     for member in members:
         base = member.replica.base
         chains = comparison.chains.get(base.index, {})
         differing = sorted(node for node, chain in chains.items() if chain != base.chain)
         if differing:
             detail = (
-                f"starts after entry {base.index} with a different chain value than "
-                f"{', '.join(differing)} has there"
+                f"starts after entry {base.index} with a different chain value than {', '.join(differing)} has there"
             )
             yield _finding(member.node, member.group, detail)
 

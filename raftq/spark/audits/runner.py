@@ -116,8 +116,7 @@ class AuditRunner:
             return checks_events or (moves.NAME in chosen and group in self._replayed)
 
         cutting = [
-            partial(cut_group, members, with_replays=needs_replay(group))
-            for group, members in self._groups.items()
+            partial(cut_group, members, with_replays=needs_replay(group)) for group, members in self._groups.items()
         ]
         cuts_by_group = dict(zip(self._groups, self._tasks.run(cutting), strict=True))
         spans = {group: cuts.replays for group, cuts in cuts_by_group.items()}
@@ -144,11 +143,7 @@ class AuditRunner:
             self._join_stored(group, parts)
 
     def _replay(self, spans_by_group: dict[int, list[ReplaySpan]], *, checks_events: bool) -> None:
-        work = (
-            (span, lifecycle.EventSummary(group))
-            for group, spans in spans_by_group.items()
-            for span in spans
-        )
+        work = ((span, lifecycle.EventSummary(group)) for group, spans in spans_by_group.items() for span in spans)
         results = replay_spans(work, switches_of(self._logs.evidence.catalog), self._tasks)
         for group, spans in spans_by_group.items():
             joined = lifecycle.EventSummary(group)
@@ -170,9 +165,7 @@ class AuditRunner:
             self._tally.merge(joined.tally)
             self.activity.add_totals(joined.activity)
 
-    def _join_stored(
-        self, group: int, parts: Iterable[tuple[ReplicaInterval, ComparedInterval]]
-    ) -> None:
+    def _join_stored(self, group: int, parts: Iterable[tuple[ReplicaInterval, ComparedInterval]]) -> None:
         members = self._groups[group]
         comparison = replicas.ReplicaComparison()
         joined = {member.node: StoredSummary(group) for member in members}
@@ -245,10 +238,7 @@ class AuditRunner:
 
     def _compare_kept(self) -> None:
         groups = {
-            group: {
-                member.node: ComparedReplica(member.directory, member.replica, member.kept)
-                for member in members
-            }
+            group: {member.node: ComparedReplica(member.directory, member.replica, member.kept) for member in members}
             for group, members in self._groups.items()
             if any(member.kept.ranges for member in members)
         }
@@ -347,6 +337,4 @@ def _check_task(
     has_moves: bool,
 ) -> list[ComparedInterval]:
     batch_output = output if sends_batches else None
-    return [
-        check_copies(interval, choice, batch_output, has_moves=has_moves) for interval in intervals
-    ]
+    return [check_copies(interval, choice, batch_output, has_moves=has_moves) for interval in intervals]

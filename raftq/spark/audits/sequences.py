@@ -134,9 +134,7 @@ def numbers_of(header: batch.Header, count: int) -> SequenceBounds:
 
 
 def extend(
-    numbers: dict[PartitionProducer, SequenceBounds],
-    producer: PartitionProducer,
-    later: SequenceBounds,
+    numbers: dict[PartitionProducer, SequenceBounds], producer: PartitionProducer, later: SequenceBounds
 ) -> None:
     """Append a batch, or the numbers of a later interval, and raise the suspicion if they do not follow."""
     earlier = numbers.get(producer)
@@ -180,17 +178,13 @@ class ProducerIntervals:
             start, _ = self._positions.get(producer, (position, position))
             self._positions[producer] = start, position + 1
 
-    def check(
-        self, numbers: dict[PartitionProducer, SequenceBounds], tasks: TaskRunner
-    ) -> FindingTally:
+    def check(self, numbers: dict[PartitionProducer, SequenceBounds], tasks: TaskRunner) -> FindingTally:
         """Find the violations of the suspects among `numbers`, which cover the whole log."""
         group = self._group
         tally = FindingTally()
         suspects = {producer: own.suspicion for producer, own in numbers.items() if own.suspicion}
         positions = union(self._positions[suspect] for suspect in suspects)
-        intervals = [
-            interval for start, stop in positions for interval in self._intervals[start:stop]
-        ]
+        intervals = [interval for start, stop in positions for interval in self._intervals[start:stop]]
         send = partial(_send, group, suspects, len(intervals))
         work = (partial(send, place, interval.read) for place, interval in enumerate(intervals))
         # This has each interval with messages out of order, and the earlier numbers that overtook its keys.
@@ -227,18 +221,13 @@ def _suspect_batches(
                 continue
             stamp = decoded.stamp
             producer = PartitionProducer(
-                queue=stamp.queue,
-                partition=stamp.partition,
-                arrival=stamp.arrival,
-                id=signed(header.producer),
+                queue=stamp.queue, partition=stamp.partition, arrival=stamp.arrival, id=signed(header.producer)
             )
             if producer in suspects:
                 yield producer, header, decoded
 
 
-def _messages(
-    header: batch.Header, decoded: DecodedBatch, suspicion: int
-) -> Iterator[tuple[int, _EpochSequence]]:
+def _messages(header: batch.Header, decoded: DecodedBatch, suspicion: int) -> Iterator[tuple[int, _EpochSequence]]:
     """The key hash and number of each message of a batch, if they may be out of order."""
     if decoded.is_valid and suspicion == _GOES_BACK:
         for sequence, key_hash in enumerate(_key_hashes(decoded.data, header), header.sequence):
@@ -266,14 +255,7 @@ def _record_number(
     return None
 
 
-def _send(
-    group: int,
-    suspects: _Suspects,
-    hash_slots: int,
-    interval: int,
-    read: Reader,
-    output: ShuffleOutput,
-) -> bool:
+def _send(group: int, suspects: _Suspects, hash_slots: int, interval: int, read: Reader, output: ShuffleOutput) -> bool:
     """Send an interval's batches and keys to the shuffle. Returns whether it is out of order in itself.
 
     Hashes spread the items over `hash_slots` buckets. They are hashes of integers, which no process salts.
@@ -321,9 +303,7 @@ def _find_overtaken(keys: list[_SentKey], compared: _SequenceFindings) -> None:
         _record_number(highest, sent.key, sent.highest)
 
 
-def _duplicates(
-    group: int, sequences: range, batches: list[_SentBatch], compared: _SequenceFindings
-) -> None:
+def _duplicates(group: int, sequences: range, batches: list[_SentBatch], compared: _SequenceFindings) -> None:
     """Report the batches that begin within another. Only the bucket in which one begins reports it."""
     furthest: dict[tuple[PartitionProducer, int], _SentBatch] = {}
     for sent in sorted(batches):
@@ -335,11 +315,7 @@ def _duplicates(
                 f"sequence {sent.start_sequence} of producer {producer.id}, epoch {sent.epoch}, "
                 f"is also in the batch at offset {other.offset}"
             )
-            compared.tally.add(
-                violation(
-                    "duplicates", group, producer.queue, producer.partition, sent.offset, detail
-                )
-            )
+            compared.tally.add(violation("duplicates", group, producer.queue, producer.partition, sent.offset, detail))
             compared.with_duplicates.add(max(sent.interval, other.interval))
         if other is None or sent.stop_sequence >= other.stop_sequence:
             furthest[producer, sent.epoch] = sent

@@ -50,9 +50,7 @@ class StoredSummary:
     """The range of offsets in each series of batches that must be consecutive."""
     ends: offsets.Ends = field(default_factory=dict)
     """By queue and partition, the offset after the highest stored one."""
-    numbers: dict[sequences.PartitionProducer, sequences.SequenceBounds] = field(
-        default_factory=dict
-    )
+    numbers: dict[sequences.PartitionProducer, sequences.SequenceBounds] = field(default_factory=dict)
     """The first and last sequence numbers of each producer."""
     loads: list[StateLoad] = field(default_factory=list)
     recoveries: list[int] = field(default_factory=list)
@@ -148,10 +146,7 @@ class StoredCheck:
                 command = step.command
                 if command.action in (LOAD, VERIFY):
                     load = StateLoad(
-                        queue=command.queue,
-                        partition=command.partition,
-                        index=step.index,
-                        chain=step.chain,
+                        queue=command.queue, partition=command.partition, index=step.index, chain=step.chain
                     )
                     self._summary.loads.append(load)
 

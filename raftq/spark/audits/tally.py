@@ -114,9 +114,7 @@ def _report_order(finding: Finding) -> tuple[bool, str, int]:
     return finding.is_note, node, offset
 
 
-def violation(
-    audit: str, group: int | None, queue: int, partition: int, offset: int | None, detail: str
-) -> Finding:
+def violation(audit: str, group: int | None, queue: int, partition: int, offset: int | None, detail: str) -> Finding:
     """A violation in a partition, which names no node."""
     return Finding(
         audit=audit,

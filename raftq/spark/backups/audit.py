@@ -18,13 +18,7 @@ from raftq.past.coverage import Coverage
 from raftq.spark.backups import shares
 from raftq.spark.backups.location import BackupLocation
 from raftq.spark.backups.receipts import check_receipts, scan_with_ledgers
-from raftq.spark.backups.scan import (
-    SavedStateNeeds,
-    ScannedPieces,
-    ScanPieces,
-    ScanState,
-    run_scans,
-)
+from raftq.spark.backups.scan import SavedStateNeeds, ScannedPieces, ScanPieces, ScanState, run_scans
 from raftq.spark.backups.verdict import BACKUP_AUDITS, AuditTally, PartitionAudit
 from raftq.spark.report import AUDITS, AuditReport
 from raftq.spark.shuffle import Shuffle
@@ -51,12 +45,8 @@ def chosen_audits(names: Sequence[str] | None) -> tuple[str, ...]:
     """Validate the names of the audits to run. None selects all. Raises: InvalidArgument."""
     for name in names or ():
         if name not in BACKUP_AUDITS:
-            problem = (
-                f"the audit {name} needs logs" if name in AUDITS else f"there is no audit {name}"
-            )
-            raise InvalidArgument(
-                f"{problem}; for a backup, choose from {', '.join(BACKUP_AUDITS)}"
-            )
+            problem = f"the audit {name} needs logs" if name in AUDITS else f"there is no audit {name}"
+            raise InvalidArgument(f"{problem}; for a backup, choose from {', '.join(BACKUP_AUDITS)}")
     return tuple(name for name in BACKUP_AUDITS if not names or name in names)
 
 
@@ -74,9 +64,7 @@ class BackupAudit:
     Raises: InvalidArgument, UnsupportedVersion, OSError.
     """
 
-    def __init__(
-        self, location: BackupLocation, chosen: Sequence[str], claims: LedgerClaims
-    ) -> None:
+    def __init__(self, location: BackupLocation, chosen: Sequence[str], claims: LedgerClaims) -> None:
         self._begun = time.monotonic()
         self._chosen, self._claims = chosen, claims
         self._repository = location.open()
@@ -127,11 +115,7 @@ class BackupAudit:
     def _skipped(self, audit: str) -> str:
         if self._manifest is None and audit != "integrity":
             return "no manifest"
-        return (
-            "no ledger was given"
-            if audit == "acknowledged" and self._claims.ledgers is None
-            else ""
-        )
+        return "no ledger was given" if audit == "acknowledged" and self._claims.ledgers is None else ""
 
     def _check_users(self, manifest: Manifest) -> None:
         self._tally.checked["integrity"] += 1
@@ -155,12 +139,7 @@ class BackupAudit:
             found = [each for some in tasks.run(work) for each in some]
         else:
             found = scan_with_ledgers(
-                shuffle,
-                self._location,
-                scans,
-                weights,
-                ledgers,
-                is_complete=self._claims.is_complete,
+                shuffle, self._location, scans, weights, ledgers, is_complete=self._claims.is_complete
             )
         results, messages, contents = iter(found), 0, {}
         for place, saved, count in partitions:

@@ -65,9 +65,7 @@ def _location(path: str, *, is_meant: bool) -> BackupLocation | None:
 def _has_backup_files(directory: Path) -> bool:
     """Whether the directory has any file of a backup, even of an incomplete or damaged one."""
     return any(
-        pattern.fullmatch(each.name)
-        for folder, pattern in _OWN_FILES.items()
-        for each in directory.glob(f"{folder}/*")
+        pattern.fullmatch(each.name) for folder, pattern in _OWN_FILES.items() for each in directory.glob(f"{folder}/*")
     )
 
 

@@ -62,10 +62,7 @@ class _ReceiptRouter:
                 own = ((*each, number) for piece in pieces for each in piece.ranges)
                 found[place.queue, place.partition].extend(own)
         self._ranges = {key: sorted(each) for key, each in found.items()}
-        self._reach = {
-            key: list(accumulate((stop for _, stop, _ in each), max))
-            for key, each in self._ranges.items()
-        }
+        self._reach = {key: list(accumulate((stop for _, stop, _ in each), max)) for key, each in self._ranges.items()}
 
     def send(self, row: LedgerRow, output: ShuffleOutput) -> None:
         if not row.count:
@@ -88,9 +85,7 @@ def _list_scans(count: int, output: ShuffleOutput) -> None:
 def _distinct(items: Iterable[Any]) -> list[LedgerReceipt]:
     """One receipt for each send, by offset. Among copies, it prefers one that names the producer."""
     receipts = map(LedgerReceipt._make, set(items) - {None})
-    by_sender = sorted(
-        receipts, key=lambda each: (bool(each.producer), each.producer, each.sequence)
-    )
+    by_sender = sorted(receipts, key=lambda each: (bool(each.producer), each.producer, each.sequence))
     by_content = {(each.start, each.stop, each.digest): each for each in by_sender}
     return sorted(by_content.values(), key=lambda each: each[:2])
 

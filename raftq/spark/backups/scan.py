@@ -95,10 +95,7 @@ class ScanPieces(NamedTuple):
 
     def run(self, repository: BackupRepository) -> ScannedPieces:
         found = ScannedPieces()
-        digests, runs = (
-            _ReceiptDigests(self.receipts, found),
-            dict[tuple[int, int], list[SequenceRun]](),
-        )
+        digests, runs = (_ReceiptDigests(self.receipts, found), dict[tuple[int, int], list[SequenceRun]]())
         producers, offsets = self.expected or ((), [])
         acked = union(offsets)
         for piece in self.share.pieces:
@@ -186,9 +183,7 @@ class _ReceiptDigests:
             if receipt.digest is None or not start <= position < stop:
                 self._begun.append((receipt, position, digest))
                 continue
-            digest.update(
-                b"".join(messages.bodies(position - start, min(receipt.stop, stop) - start))
-            )
+            digest.update(b"".join(messages.bodies(position - start, min(receipt.stop, stop) - start)))
             if receipt.stop > stop:
                 self._begun.append((receipt, stop, digest))
             elif digest.intdigest() == receipt.digest & _UNSIGNED:

@@ -117,17 +117,13 @@ def read_piece(repository: BackupRepository, place: BackupPartition, piece: Save
         if header.queue != place.queue:
             raise Corrupted(f"objects/{piece.digest} has a batch of queue {header.queue}")
         start = offsets.pop()[0] if offsets and offsets[-1][1] == each.base_offset else None
-        offsets.append(
-            (each.base_offset if start is None else start, each.base_offset + header.count)
-        )
+        offsets.append((each.base_offset if start is None else start, each.base_offset + header.count))
     if offsets != piece.ranges:
         raise Corrupted(f"objects/{piece.digest} has other offsets than the manifest says")
     return found
 
 
-def read_state(
-    repository: BackupRepository, place: BackupPartition, parts: Sequence[str]
-) -> PartitionState:
+def read_state(repository: BackupRepository, place: BackupPartition, parts: Sequence[str]) -> PartitionState:
     """Decode a partition's saved state. Raises: Corrupted, UnsupportedVersion, OSError."""
     partition = finish(state_stream.decode([repository.get(digest) for digest in parts])).partition
     if (partition.queue, partition.number) != (place.queue, place.partition):
@@ -136,10 +132,7 @@ def read_state(
 
 
 def absent_offsets(
-    repository: BackupRepository,
-    place: BackupPartition,
-    state: PartitionState,
-    saved: Sequence[SavedPiece],
+    repository: BackupRepository, place: BackupPartition, state: PartitionState, saved: Sequence[SavedPiece]
 ) -> AbsentOffsets:
     """The offsets that readers leave out: those removed by key, and those skipped when a standby queue was promoted.
 
@@ -161,13 +154,10 @@ def absent_offsets(
                 return batch.base_offset, header
         return None
 
-    return absent_from(state) | AbsentOffsets(
-        skipped=OffsetSet(revealed_by_batches(state, batch_at))
-    )
+    return absent_from(state) | AbsentOffsets(skipped=OffsetSet(revealed_by_batches(state, batch_at)))
 
 
 def damaged(backup: str, place: BackupPartition, error: Exception) -> Corrupted:
     return Corrupted(
-        f"backup {backup} is damaged in partition {place.partition} of queue "
-        f"{place.queue_name!r}: {error}"
+        f"backup {backup} is damaged in partition {place.partition} of queue {place.queue_name!r}: {error}"
     )

@@ -33,9 +33,7 @@ class AuditTally:
         self.violations = Counter[str]()
         self.findings: dict[str, list[Finding]] = {name: [] for name in BACKUP_AUDITS}
 
-    def violation(
-        self, audit: str, place: BackupPartition | None, offset: int | None, detail: str
-    ) -> None:
+    def violation(self, audit: str, place: BackupPartition | None, offset: int | None, detail: str) -> None:
         self.violations[audit] += 1
         if self.violations[audit] <= FINDINGS_MAX:
             queue, _, partition, group = place or (None, None, None, None)
@@ -75,9 +73,7 @@ class PartitionContents(NamedTuple):
     removed: RangeSet
     altered: Collection[LedgerReceipt]
 
-    def check(
-        self, receipts: Iterable[LedgerReceipt], tally: AuditTally, *, are_before_cut: bool
-    ) -> None:
+    def check(self, receipts: Iterable[LedgerReceipt], tally: AuditTally, *, are_before_cut: bool) -> None:
         figures = tally.figures["acknowledged"]
         for receipt in receipts:
             start, stop = receipt.start, receipt.stop
@@ -96,9 +92,7 @@ class PartitionContents(NamedTuple):
                 problem = "a recovery gave them up"
             else:
                 unsaved = sum(high - low for low, high in absent)
-                removed = sum(
-                    high - low for part in absent for low, high in self.removed.covered(*part)
-                )
+                removed = sum(high - low for part in absent for low, high in self.removed.covered(*part))
                 figures.update(present=stop - start - unsaved, released=unsaved - removed)
                 if removed:
                     figures["removed"] += removed
@@ -124,9 +118,7 @@ class PartitionAudit:
         self._intact = union(each for scan in scans for each in scan.offsets)
         if isinstance(state, str):
             self._violation("integrity", None, f"the saved state cannot be read: {state}")
-            state = SavedStateNeeds(
-                max((stop for _, stop in self._listed), default=0), list(self._listed)
-            )
+            state = SavedStateNeeds(max((stop for _, stop in self._listed), default=0), list(self._listed))
         self._end, self._needed, self._lost = state.end, union(state.offsets), union(state.lost)
         self._removed = union(state.removed)
         self.messages = self._intact.count()

@@ -28,9 +28,7 @@ from raftq.spark.logs.rows import BatchRow, EntryRow
 from raftq.spark.logs.source import TableTask
 from raftq.spark.tables import BATCHES, MESSAGES
 
-_OF_LOGS: Final = frozenset(
-    {"node", "group", "index", "term", "chain", "chain_ok", "marked", "arrival", "imported"}
-)
+_OF_LOGS: Final = frozenset({"node", "group", "index", "term", "chain", "chain_ok", "marked", "arrival", "imported"})
 """The columns that say where a log has a batch. All but `group` and `marked` are null."""
 _NO_ENTRY: Final = cast("EntryRow", None)
 """Only the columns in `_OF_LOGS` would read it."""
@@ -83,15 +81,11 @@ class BackupScan:
                 raise shares.damaged(str(self.location.name), place, error) from error
             return OffsetSet()
 
-    def _all_pieces(
-        self, repository: BackupRepository, place: BackupPartition
-    ) -> Sequence[SavedPiece]:
+    def _all_pieces(self, repository: BackupRepository, place: BackupPartition) -> Sequence[SavedPiece]:
         saved = dict(shares.partitions_of(repository.manifest(self.location.name).queues))
         return saved[place].pieces
 
-    def _rows(
-        self, repository: BackupRepository, place: BackupPartition, piece: SavedPiece
-    ) -> Iterator[BatchRow]:
+    def _rows(self, repository: BackupRepository, place: BackupPartition, piece: SavedPiece) -> Iterator[BatchRow]:
         """Yield a row for each batch of a piece. A damaged piece gives one row, which says why."""
         where, name = (QueueId(place.queue), Partition(place.partition)), place.queue_name
         try:
@@ -101,9 +95,7 @@ class BackupScan:
                 raise shares.damaged(str(self.location.name), place, error) from error
             count = sum(stop - start for start, stop in piece.ranges)
             stamp = batch.Stamp(*where, Offset(piece.ranges[0][0]), count, batch.IMPORTED)
-            yield BatchRow(
-                _NO_ENTRY, stamp, memoryview(b""), None, False, str(error), queue_name=name
-            )
+            yield BatchRow(_NO_ENTRY, stamp, memoryview(b""), None, False, str(error), queue_name=name)
             return
         needs_contents = not _CONTENTS.isdisjoint(self.schema.names)
         for (offset, time, stored), packed in found:
@@ -127,14 +119,10 @@ class BackupScan:
 def check_table(table: str) -> None:
     """Raise InvalidArgument unless a backup has this table."""
     if table not in {MESSAGES, BATCHES}:
-        raise InvalidArgument(
-            f"a backup has no log, and so no table {table!r}; read {MESSAGES} or {BATCHES}"
-        )
+        raise InvalidArgument(f"a backup has no log, and so no table {table!r}; read {MESSAGES} or {BATCHES}")
 
 
-def plan_tasks(
-    location: BackupLocation, options: FileOptions, schema: pa.Schema
-) -> list[TableTask]:
+def plan_tasks(location: BackupLocation, options: FileOptions, schema: pa.Schema) -> list[TableTask]:
     """Plan the tasks, which read only the pieces of the selected partitions. Raises: RaftqError, OSError."""
     check_table(options.table)
     if options.nodes is not None:

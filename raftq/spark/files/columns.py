@@ -71,15 +71,9 @@ def _of_header(name: str) -> Callable[[Any], object]:
 
 
 BATCH: Final[Extracts] = {
-    **{
-        name: _of_entry(name)
-        for name in ("node", "group", "index", "term", "chain", "chain_ok", "marked")
-    },
+    **{name: _of_entry(name) for name in ("node", "group", "index", "term", "chain", "chain_ok", "marked")},
     **{name: _of_stamp(name) for name in ("queue", "partition", "base_offset", "count")},
-    **{
-        name: _of_header(name)
-        for name in ("producer", "epoch", "sequence", "payload_bytes", "checksum")
-    },
+    **{name: _of_header(name) for name in ("producer", "epoch", "sequence", "payload_bytes", "checksum")},
     "log_time": lambda row: row.log_time,
     "arrival": _of_stamp("arrival"),
     "imported": _of_stamp("is_imported"),
@@ -103,16 +97,12 @@ def replica_columns(planned: Iterable[PlannedReplica], schema: pa.Schema) -> pa.
     return _listed(list(planned), schema, _REPLICA)
 
 
-def entry_columns(
-    rows: Iterable[EntryRow], schema: pa.Schema, rows_at_once: int
-) -> Iterator[pa.RecordBatch]:
+def entry_columns(rows: Iterable[EntryRow], schema: pa.Schema, rows_at_once: int) -> Iterator[pa.RecordBatch]:
     for some in record_batch_rows(rows, rows_at_once):
         yield _listed(some, schema, _ENTRY)
 
 
-def batch_columns(
-    rows: Iterable[BatchRow], schema: pa.Schema, rows_at_once: int
-) -> Iterator[pa.RecordBatch]:
+def batch_columns(rows: Iterable[BatchRow], schema: pa.Schema, rows_at_once: int) -> Iterator[pa.RecordBatch]:
     for some in record_batch_rows(rows, rows_at_once):
         yield _listed(some, schema, BATCH)
 
@@ -150,9 +140,6 @@ def _nested(rows: list[EntryRow], kind: pa.ListType) -> pa.Array:
     ends = pa.array(accumulate((len(row.batches) for row in rows), initial=0), type=pa.int32())
     batches = [batch for row in rows for batch in row.batches]
     fields = list(kind.value_type)
-    values = [
-        pa.array([BATCH[field.name](batch) for batch in batches], type=field.type)
-        for field in fields
-    ]
+    values = [pa.array([BATCH[field.name](batch) for batch in batches], type=field.type) for field in fields]
     structs = pa.StructArray.from_arrays(values, fields=fields)
     return pa.ListArray.from_arrays(ends, structs, type=kind)

@@ -52,9 +52,7 @@ _OF_MESSAGE: Final[dict[str, Callable[[BatchArrays, list[BatchRow]], pa.Array]]]
 }
 
 
-def message_columns(
-    rows: Iterable[BatchRow], schema: pa.Schema, rows_at_once: int
-) -> Iterator[pa.RecordBatch]:
+def message_columns(rows: Iterable[BatchRow], schema: pa.Schema, rows_at_once: int) -> Iterator[pa.RecordBatch]:
     """The messages of the batches. A stored batch is never split between record batches."""
     for some in record_batch_rows(rows, rows_at_once, _messages_in):
         yield _joined(some, schema)

@@ -26,16 +26,7 @@ from raftq.spark.logs.events import EventScan
 from raftq.spark.logs.source import BatchPortion, LogSource, TableTask
 from raftq.spark.opening import open_source
 from raftq.spark.options import DataSourceOptions
-from raftq.spark.tables import (
-    BATCHES,
-    ENTRIES,
-    EVENTS,
-    MESSAGES,
-    REPLICAS,
-    arrow_schema,
-    columns_of,
-    schema_of,
-)
+from raftq.spark.tables import BATCHES, ENTRIES, EVENTS, MESSAGES, REPLICAS, arrow_schema, columns_of, schema_of
 
 
 class RaftqReader(DataSourceReader):
@@ -89,13 +80,9 @@ def log_tasks(source: LogSource, options: FileOptions, schema: pa.Schema) -> lis
     return list(source.event_tasks(scan))
 
 
-def _archive_tasks(
-    repository: ArchiveRepository, options: FileOptions, schema: pa.Schema
-) -> list[TableTask]:
+def _archive_tasks(repository: ArchiveRepository, options: FileOptions, schema: pa.Schema) -> list[TableTask]:
     if options.table in {REPLICAS, ENTRIES}:
-        raise InvalidArgument(
-            f"a log archive has no table {options.table!r}; read {EVENTS}, {MESSAGES} or {BATCHES}"
-        )
+        raise InvalidArgument(f"a log archive has no table {options.table!r}; read {EVENTS}, {MESSAGES} or {BATCHES}")
     source = select_archive(repository, options)
     gaps = source.gaps
     if gaps and options.fails:

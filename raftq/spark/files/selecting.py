@@ -24,9 +24,7 @@ def select_archive(repository: ArchiveRepository, options: FileOptions) -> Archi
         raise InvalidArgument("option node does not apply to a log archive")
     logs = ArchivedLogs(repository)
     queues = options.queue_ids(logs.catalog)
-    return ArchiveSource(
-        logs, queues, options.span, groups=options.groups, partitions=options.partitions
-    )
+    return ArchiveSource(logs, queues, options.span, groups=options.groups, partitions=options.partitions)
 
 
 def select_nodes(

@@ -39,10 +39,7 @@ class TableScan:
         entries = (self._checked(row) for chunk in portion.chunks for row in entry_rows(chunk))
         if self.options.table == ENTRIES:
             if "batches" in columns:
-                entries = (
-                    row._replace(batches=tuple(self._batches(row, columns, portion)))
-                    for row in entries
-                )
+                entries = (row._replace(batches=tuple(self._batches(row, columns, portion))) for row in entries)
             return entry_columns(entries, self.schema, self.options.rows_at_once)
         batches = (batch for row in entries for batch in self._batches(row, columns, portion))
         if self.options.span.is_bounded:
@@ -54,14 +51,11 @@ class TableScan:
             return message_columns(batches, self.schema, self.options.rows_at_once)
         return batch_columns(batches, self.schema, self.options.rows_at_once)
 
-    def _batches(
-        self, row: EntryRow, columns: frozenset[str], portion: BatchPortion
-    ) -> list[BatchRow]:
+    def _batches(self, row: EntryRow, columns: frozenset[str], portion: BatchPortion) -> list[BatchRow]:
         found = batch_rows(
             row,
             # Messages are decoded only from batches whose checksum is right.
-            check=self.options.table == MESSAGES
-            or not columns.isdisjoint(("checksum_ok", "batches")),
+            check=self.options.table == MESSAGES or not columns.isdisjoint(("checksum_ok", "batches")),
             contents=not columns.isdisjoint(_CONTENTS),
             queues=self.queues,
             partitions=self.options.partitions,
@@ -70,8 +64,7 @@ class TableScan:
             if self.options.fails and batch.error:
                 raise Corrupted(f"{_position(row)}: {batch.error}")
         found = [
-            each if portion.is_chosen(row.chunk.group, each.stamp) else each._replace(chosen=False)
-            for each in found
+            each if portion.is_chosen(row.chunk.group, each.stamp) else each._replace(chosen=False) for each in found
         ]
         if "queue_name" in columns:
             found = [each._replace(queue_name=self.names.get(each.stamp.queue)) for each in found]

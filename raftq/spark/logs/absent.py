@@ -43,10 +43,7 @@ def of_queue(found: AbsentInLogs, queue_id: int) -> dict[int, AbsentOffsets]:
 
 
 def find_removed(
-    planned: Sequence[PlannedReplica],
-    catalog: Catalog,
-    queues: Collection[int],
-    tasks: TaskRunner = IN_PROCESS,
+    planned: Sequence[PlannedReplica], catalog: Catalog, queues: Collection[int], tasks: TaskRunner = IN_PROCESS
 ) -> AbsentInLogs:
     """The removals of these queues. A group that cannot be replayed has none. Raises: Busy."""
     partitions_by_group: dict[int, list[tuple[int, int]]] = {}
@@ -69,9 +66,7 @@ def find_removed(
     return removed
 
 
-def _removed_in_group(
-    replicas: Sequence[PlannedReplica], partitions: Sequence[tuple[int, int]]
-) -> AbsentInLogs:
+def _removed_in_group(replicas: Sequence[PlannedReplica], partitions: Sequence[tuple[int, int]]) -> AbsentInLogs:
     machine = last_state(replicas)
     if machine is None:
         return {}

@@ -59,11 +59,7 @@ class StoredSeries:
     def append(self, later: "StoredSeries") -> None:
         self.move = self.move or later.move
         self.indexes = range(min(self.indexes.start, later.indexes.start), later.indexes.stop)
-        pairs = [
-            (self.whole, later.whole),
-            (self.compacted, later.compacted),
-            (self.singles, later.singles),
-        ]
+        pairs = [(self.whole, later.whole), (self.compacted, later.compacted), (self.singles, later.singles)]
         for own, more in pairs:
             for start, stop in more:
                 own.include(start, stop)
@@ -112,16 +108,12 @@ class GroupCopies(NamedTuple):
         def ends_in_service(key: CopySeries, stored: StoredSeries) -> bool:
             later = (step for step, index, _ in ends if index >= stored.indexes.stop)
             end = next((each for each in later if (each.queue, each.partition) == key[1:3]), None)
-            return (
-                end is not None and end.action == ACTIVATE and (end.is_promotion or not stored.move)
-            )
+            return end is not None and end.action == ACTIVATE and (end.is_promotion or not stored.move)
 
         return {
             key: stored
             for key, stored in self.series.items()
-            if not key.is_imported
-            or (stored.move, key.queue, key.partition) in moves
-            or ends_in_service(key, stored)
+            if not key.is_imported or (stored.move, key.queue, key.partition) in moves or ends_in_service(key, stored)
         }
 
 
@@ -208,9 +200,7 @@ def choose(groups: Iterable[GroupCopies]) -> CopyChoice:
     """Choose among the copies in these logs."""
     series = [item for each in groups for item in each.activated().items()]
     series.sort(key=lambda item: item[1].move)
-    choice = CopyChoice(
-        {key: RangeSet() for key, _ in series}, {key: RangeSet() for key, _ in series}
-    )
+    choice = CopyChoice({key: RangeSet() for key, _ in series}, {key: RangeSet() for key, _ in series})
     taken = {(key.queue, key.partition): RangeSet() for key, _ in series}
     offers: list[tuple[CopySeries, Iterable[tuple[int, int]]]] = []
     offers += [(key, stored.in_larger_batches()) for key, stored in series]

@@ -24,9 +24,7 @@ from raftq.spark.time_span import ALL_TIME, TimeSpan
 _ROWS_AT_ONCE: Final = 20_000
 
 
-def steps_of(
-    replay: Replay[QueueMachine], entries: Iterable[Entry], through: int = 0
-) -> Iterator[AppliedCommand]:
+def steps_of(replay: Replay[QueueMachine], entries: Iterable[Entry], through: int = 0) -> Iterator[AppliedCommand]:
     """Apply entries, and yield each command with its result.
 
     Raises: Corrupted if an entry cannot be applied, or the entries end before the index `through`.
@@ -61,9 +59,7 @@ class EventScan:
     names: Mapping[int, str]
     span: TimeSpan = ALL_TIME
 
-    def convert(
-        self, events: Iterable[LogEvent], *, group: int, mark: int
-    ) -> Iterator[pa.RecordBatch]:
+    def convert(self, events: Iterable[LogEvent], *, group: int, mark: int) -> Iterator[pa.RecordBatch]:
         """The rows of the selected events. `mark` is the group's highest recorded commit index.
 
         Raises: Corrupted, if `events` raises it and `fails` is set.
@@ -86,9 +82,7 @@ class EventScan:
         if problem:
             yield pa.RecordBatch.from_pylist([problem], self.schema)
 
-    def events_of(
-        self, replay: Replay[QueueMachine], steps: Iterable[AppliedCommand]
-    ) -> Iterator[LogEvent]:
+    def events_of(self, replay: Replay[QueueMachine], steps: Iterable[AppliedCommand]) -> Iterator[LogEvent]:
         """The events that the schema needs. Only `due_at` splits a range by its due times."""
         events = events_of_steps(replay, steps)
         if "due_at" in self.schema.names:

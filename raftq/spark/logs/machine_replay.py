@@ -35,9 +35,7 @@ def starts(directory: Location, replica: Replica) -> list[Index]:
     return [start.index for start in directories.starts(directory, replica)]
 
 
-def states(
-    directory: Location, replica: Replica, *, start: int, stop: int
-) -> Iterator[tuple[int, QueueMachine]]:
+def states(directory: Location, replica: Replica, *, start: int, stop: int) -> Iterator[tuple[int, QueueMachine]]:
     """Yield the index and the state machine at `start`, one of `starts`, and after each entry. The object is reused.
 
     Raises: Corrupted if the log cannot be replayed up to `stop`.

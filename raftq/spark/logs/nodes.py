@@ -23,10 +23,7 @@ from raftq.spark.logs.spans import ReplaySpan, spans_of
 
 
 def open_nodes(
-    place: Connection | Iterable[str | Path],
-    log_leases: ExitStack | None = None,
-    *,
-    keep_empty: bool = False,
+    place: Connection | Iterable[str | Path], log_leases: ExitStack | None = None, *, keep_empty: bool = False
 ) -> list[NodeFiles]:
     """The nodes of a cluster, or those in some directories. `keep_empty` is that of `data_directories`.
 
@@ -67,11 +64,7 @@ class NodeSource:
 
     def intervals(self) -> dict[int, list[ReplaySpan]]:
         """One for each group, so that the replay knows when each of its messages was published."""
-        return {
-            group: spans_of(members)
-            for group, members in self.groups.items()
-            if group != METADATA_GROUP
-        }
+        return {group: spans_of(members) for group, members in self.groups.items() if group != METADATA_GROUP}
 
     def event_tasks(self, scan: EventScan) -> list[TableTask]:
         return [partial(_read_events, scan, span) for [span] in self.intervals().values()]

@@ -70,9 +70,7 @@ def _try_rows(send: _Send, split: LedgerSplit, output: ShuffleOutput) -> LedgerS
         return None
 
 
-def _send_from_driver(
-    send: _Send, ledgers: Ledgers, split: LedgerSplit, output: ShuffleOutput
-) -> LedgerSummary:
+def _send_from_driver(send: _Send, ledgers: Ledgers, split: LedgerSplit, output: ShuffleOutput) -> LedgerSummary:
     return _send_rows(send, ledgers.numbered(split), output)
 
 

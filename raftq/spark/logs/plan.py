@@ -71,11 +71,7 @@ class SegmentChunk(NamedTuple):
 
     @property
     def indexes(self) -> range:
-        return (
-            range(self.live.first_index, self.live.last_index + 1)
-            if self.only is None
-            else self.only
-        )
+        return range(self.live.first_index, self.live.last_index + 1) if self.only is None else self.only
 
     @property
     def name(self) -> str:
@@ -149,9 +145,7 @@ LogPortion = list[Chunk]
 """What one task reads."""
 
 
-def plan(
-    directories: Iterable[str | Path], groups: frozenset[int] | None = None
-) -> list[PlannedReplica]:
+def plan(directories: Iterable[str | Path], groups: frozenset[int] | None = None) -> list[PlannedReplica]:
     """Scan all replicas in the directories, or those of `groups`.
 
     Raises: InvalidArgument, OSError.
@@ -159,9 +153,7 @@ def plan(
     return plan_nodes(local_nodes(data_directories(directories)), groups)
 
 
-def plan_nodes(
-    nodes: Sequence[NodeFiles], groups: frozenset[int] | None = None
-) -> list[PlannedReplica]:
+def plan_nodes(nodes: Sequence[NodeFiles], groups: frozenset[int] | None = None) -> list[PlannedReplica]:
     """Scan all replicas of the nodes, or those of `groups`."""
     return [
         one
@@ -173,9 +165,7 @@ def plan_nodes(
 
 def catalog_of(nodes: Sequence[NodeFiles]) -> Catalog:
     """The groups and queues that the nodes' metadata replicas record."""
-    return read_catalog(
-        scan(node, METADATA_GROUP) for node in nodes if METADATA_GROUP in node.groups
-    )
+    return read_catalog(scan(node, METADATA_GROUP) for node in nodes if METADATA_GROUP in node.groups)
 
 
 def plan_group(members: Sequence[ReplicaFiles]) -> list[PlannedReplica]:
@@ -220,9 +210,7 @@ def _common(one: Chains, other: Chains, limit: int) -> int:
     return equal
 
 
-def portions(
-    planned: Sequence[PlannedReplica], *, once: bool = False, with_kept: bool = True
-) -> list[LogPortion]:
+def portions(planned: Sequence[PlannedReplica], *, once: bool = False, with_kept: bool = True) -> list[LogPortion]:
     """Tasks that read all replicas, or with `once` each entry and message from one of them."""
     if once:
         kept, logs = distinct_kept(planned), distinct_chunks(planned)
@@ -275,14 +263,10 @@ def distinct_chunks(planned: Sequence[PlannedReplica]) -> Iterator[SegmentChunk]
                 compacted = live.not_whole / (live.last_index - live.first_index + 1)
                 offers.append(((compacted, one is not best), indexes, chunk))
         offers.sort(key=lambda offer: offer[0])
-        borders = sorted(
-            {index for _, indexes, _ in offers for index in (indexes.start, indexes.stop)}
-        )
+        borders = sorted({index for _, indexes, _ in offers for index in (indexes.start, indexes.stop)})
         sources: dict[int, SegmentChunk] = {}
         for _, indexes, chunk in offers:
-            for start in borders[
-                bisect_left(borders, indexes.start) : bisect_left(borders, indexes.stop)
-            ]:
+            for start in borders[bisect_left(borders, indexes.start) : bisect_left(borders, indexes.stop)]:
                 sources.setdefault(start, chunk)
         pieces = ((sources.get(start), start, stop) for start, stop in pairwise(borders))
         for chosen, run in groupby(pieces, key=lambda piece: piece[0]):
@@ -296,9 +280,7 @@ def within(chunks: Sequence[SegmentChunk], after: int, last: int) -> list[Segmen
     first = bisect_left(chunks, after + 2, key=lambda each: each.indexes.stop)
     stop = bisect_left(chunks, last + 1, key=lambda each: each.indexes.start)
     return [
-        each._replace(
-            only=range(max(each.indexes.start, after + 1), min(each.indexes.stop, last + 1))
-        )
+        each._replace(only=range(max(each.indexes.start, after + 1), min(each.indexes.stop, last + 1)))
         for each in chunks[first:stop]
     ]
 

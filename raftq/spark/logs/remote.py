@@ -19,14 +19,7 @@ from raftq.base.wire import operations as ops
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.partitions import PartitionClient
 from raftq.client.transport.url import Address, parse_url
-from raftq.errors import (
-    AccessDenied,
-    AuthenticationFailed,
-    Busy,
-    ClusterMismatch,
-    ConnectionFailed,
-    RaftqError,
-)
+from raftq.errors import AccessDenied, AuthenticationFailed, Busy, ClusterMismatch, ConnectionFailed, RaftqError
 from raftq.past.inventory import NodeFiles, group_of, read_node
 from raftq.spark.connection import Connection
 
@@ -116,13 +109,9 @@ class NodeDirectory:
             if self.lease is not None:
                 request["lease"] = self.lease
         with self.connected() as (thread, client):
-            replies = thread.run(
-                together(client.call_node(self.address, each, client.timeout) for each in requests)
-            )
+            replies = thread.run(together(client.call_node(self.address, each, client.timeout) for each in requests))
         if any(reply["incarnation"] != self.incarnation for reply in replies):
-            raise Busy(
-                f"{self.address} no longer leads to node {self.node}; each node needs its own address"
-            )
+            raise Busy(f"{self.address} no longer leads to node {self.node}; each node needs its own address")
         return replies
 
 
@@ -172,13 +161,9 @@ def remote_nodes(connection: Connection) -> list[NodeFiles]:
     shared = _SharedClient(connection)
     with shared.use() as (thread, client):
         members = thread.run(client.status())["nodes"]
-        advertised = {
-            member["name"]: _address(member["client"]) for member in members if member["client"]
-        }
+        advertised = {member["name"]: _address(member["client"]) for member in members if member["client"]}
         # The URL's addresses come second: they may be load balancers, or the only way to a node.
-        addresses = list(
-            dict.fromkeys((*advertised.values(), *parse_url(connection.url).addresses))
-        )
+        addresses = list(dict.fromkeys((*advertised.values(), *parse_url(connection.url).addresses)))
         probes = thread.run(together(_probe(client, address) for address in addresses))
         replies = dict(zip(addresses, probes, strict=True))
         nodes: dict[str, NodeFiles] = {}
@@ -187,22 +172,14 @@ def remote_nodes(connection: Connection) -> list[NodeFiles]:
         for address, reply in replies.items():
             if isinstance(reply, dict) and (name := reply["node"]) not in nodes:
                 directory = NodeDirectory(shared, name, reply["incarnation"], address)
-                if thread.run(
-                    _set_log_lease(
-                        client, address, lease, ops.SPARK_HOLDER, _IDLE_LOG_LEASE_SECONDS
-                    )
-                ):
+                if thread.run(_set_log_lease(client, address, lease, ops.SPARK_HOLDER, _IDLE_LOG_LEASE_SECONDS)):
                     directory.lease = lease
                 nodes[name] = read_node(name, directory, running=True)
     if not nodes:
         raise ConnectionFailed(f"no node serves its log files (release 0.1.0 cannot): {probes[0]}")
     for name, address in advertised.items():
         if name not in nodes:
-            reason = (
-                replies[address]
-                if isinstance(replies[address], str)
-                else "another node responds at its address"
-            )
+            reason = replies[address] if isinstance(replies[address], str) else "another node responds at its address"
             nodes[name] = NodeFiles(
                 name,
                 NodeDirectory(shared, name, 0, address),
@@ -227,9 +204,7 @@ def renewing_log_leases(nodes: Iterable[NodeFiles]) -> Iterator[None]:
 
     def send(seconds: int) -> None:
         with suppress(RaftqError):
-            thread.run(
-                together(_set_log_lease(client, *each, "audit", seconds) for each in leases.items())
-            )
+            thread.run(together(_set_log_lease(client, *each, "audit", seconds) for each in leases.items()))
 
     def renew() -> None:
         send(_RENEWED_LOG_LEASE_SECONDS)
@@ -247,9 +222,7 @@ def renewing_log_leases(nodes: Iterable[NodeFiles]) -> Iterator[None]:
             renewer.join()
 
 
-async def _set_log_lease(
-    client: PartitionClient, address: Address, lease: int, holder: str, seconds: int
-) -> bool:
+async def _set_log_lease(client: PartitionClient, address: Address, lease: int, holder: str, seconds: int) -> bool:
     request = ops.LOG_LEASE(lease=lease, holder=holder, ttl_us=seconds * SECOND)
     try:
         reply = await client.call_node(address, request, min(client.timeout, _PROBE_SECONDS))

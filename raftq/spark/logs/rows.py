@@ -50,11 +50,7 @@ class EntryRow(NamedTuple):
 
     @property
     def size(self) -> int:
-        return (
-            sum(len(each.data) for each in self.kept)
-            if self.found is None
-            else self.found.entry.size
-        )
+        return sum(len(each.data) for each in self.kept) if self.found is None else self.found.entry.size
 
     @property
     def marked(self) -> bool:
@@ -169,8 +165,7 @@ def batch_rows(
     return [
         _verified(row, stamp, None if is_compacted else data, check=check, contents=contents)
         for stamp, data, is_compacted in found
-        if (queues is None or stamp.queue in queues)
-        and (partitions is None or stamp.partition in partitions)
+        if (queues is None or stamp.queue in queues) and (partitions is None or stamp.partition in partitions)
     ]
 
 
@@ -194,9 +189,7 @@ def entry_publishes(entry: Entry) -> list[Publish]:
         (batch.read_stamp(header), memoryview(body), is_compacted)
         for (header, body), is_compacted in zip(commands(entry), compacted, strict=False)
         # A membership or a metadata command can look like a stamp, but has no body.
-        if (is_compacted or len(body))
-        and len(header) == batch.STAMP_BYTES
-        and header[0] == batch.PUBLISH
+        if (is_compacted or len(body)) and len(header) == batch.STAMP_BYTES and header[0] == batch.PUBLISH
     ]
 
 
@@ -231,9 +224,7 @@ def _runs(rows: list[BatchRow]) -> Iterator[tuple[BatchRun, list[int]]]:
         start = 0
         for end in range(1, len(positions) + 1):
             before = rows[positions[end - 1]].stamp
-            if end < len(positions) and (
-                rows[positions[end]].stamp.base_offset == before.base_offset + before.count
-            ):
+            if end < len(positions) and (rows[positions[end]].stamp.base_offset == before.base_offset + before.count):
                 continue
             yield _run([rows[position] for position in positions[start:end]]), positions[start:end]
             start = end
@@ -253,9 +244,7 @@ NO_STAMP = Stamp(QueueId(-1), Partition(-1), Offset(-1), 0, 0)
 """The stamp of an unreadable batch."""
 
 
-def _verified(
-    row: EntryRow, stamp: Stamp, data: memoryview | None, *, check: bool, contents: bool
-) -> BatchRow:
+def _verified(row: EntryRow, stamp: Stamp, data: memoryview | None, *, check: bool, contents: bool) -> BatchRow:
     if data is None:
         return BatchRow(row, stamp, memoryview(b""), None, None, None, body_released=True)
     return BatchRow(row, stamp, *verify_batch(stamp, data, check=check, contents=contents))

@@ -57,9 +57,7 @@ def find_skipped(planned: Sequence[PlannedReplica], choice: CopyChoice) -> Absen
     by_partition: dict[_Key, list[tuple[int, int]]] = {}
     for key, offsets in found:
         by_partition.setdefault(key, []).append(offsets)
-    return {
-        key: AbsentOffsets(skipped=united(sorted(ranges))) for key, ranges in by_partition.items()
-    }
+    return {key: AbsentOffsets(skipped=united(sorted(ranges))) for key, ranges in by_partition.items()}
 
 
 def last_state(replicas: Sequence[PlannedReplica]) -> QueueMachine | None:

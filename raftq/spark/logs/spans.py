@@ -94,11 +94,7 @@ def _earliest_start(members: Sequence[PlannedReplica]) -> ReplayStart:
         for one in members
         # Its entries must reach those that the most recent replica has with their bodies.
         if one is best or one.marked_through >= best.replica.replayed_from
-        for start in (
-            directories.starts(one.directory, one.replica)
-            if one.replica.replayed_from
-            else [BEGINNING]
-        )
+        for start in (directories.starts(one.directory, one.replica) if one.replica.replayed_from else [BEGINNING])
     ]
     if not starts:
         raise Corrupted("the log was compacted and has no valid snapshot to start from")

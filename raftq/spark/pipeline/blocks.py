@@ -21,15 +21,7 @@ from raftq.base import batch
 from raftq.base.batch import EncodedHeaders
 from raftq.base.limits import MIB
 from raftq.client.encryption import Keyring
-from raftq.client.partitions import (
-    BatchFields,
-    Columns,
-    Narrow,
-    PartitionClient,
-    Stretch,
-    fields_of,
-    partition_for,
-)
+from raftq.client.partitions import BatchFields, Columns, Narrow, PartitionClient, Stretch, fields_of, partition_for
 from raftq.client.producing.outgoing import full_at
 from raftq.client.reading.absent import united
 from raftq.client.transport.queue_info import QueueInfo
@@ -243,12 +235,7 @@ class OldGaps:
     """
 
     def __init__(
-        self,
-        client: PartitionClient,
-        queue: QueueInfo,
-        partition: int,
-        end: int,
-        last_read: range = range(0),
+        self, client: PartitionClient, queue: QueueInfo, partition: int, end: int, last_read: range = range(0)
     ) -> None:
         self._read, self._end = partial(client.stretches, queue, partition), end
         self._run = last_read
@@ -276,9 +263,7 @@ class OldGaps:
         return False
 
 
-def route(
-    rows: pa.RecordBatch, partitions: int, keyless: int
-) -> Iterator[tuple[int, pa.RecordBatch]]:
+def route(rows: pa.RecordBatch, partitions: int, keyless: int) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Split rows by the partition of their key, as a producer does, keeping their order."""
     if partitions == 1 or rows["key"].null_count == len(rows):
         yield keyless % partitions, rows

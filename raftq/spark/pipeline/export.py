@@ -27,13 +27,7 @@ from raftq.spark import tasks as spark_tasks
 from raftq.spark.pipeline.interval_export import export_intervals, older_messages
 from raftq.spark.pipeline.recordings import export_files, s3_files
 from raftq.spark.pipeline.recordings.export_files import Location
-from raftq.spark.pipeline.recordings.recording import (
-    Failures,
-    QueuePartition,
-    Recording,
-    RecordingCursor,
-    isolated,
-)
+from raftq.spark.pipeline.recordings.recording import Failures, QueuePartition, Recording, RecordingCursor, isolated
 from raftq.spark.pipeline.recordings.sources import Source, open_recording
 from raftq.spark.places import local_path
 from raftq.spark.time_span import Moment, TimeSpan
@@ -112,9 +106,7 @@ def export(
     destination = s3_files.S3Path(open_s3(str(to))) if is_s3(to) else local_path(to)
     failures: Failures = {}
     span = TimeSpan.parse(since, until)
-    reopen = partial(
-        open_recording, allow_gaps=allow_gaps, failures=failures, span=span, by_interval=True
-    )
+    reopen = partial(open_recording, allow_gaps=allow_gaps, failures=failures, span=span, by_interval=True)
     recording = reopen(source, queues)
     if queues and not recording.queues:
         _raise_first(failures, 0)
@@ -195,11 +187,7 @@ def _forget_deleted(
     warnings = []
     deleted = [name for name, error in failures.items() if isinstance(error, QueueNotFound)]
     for name in deleted:
-        if (
-            name in manifest.queues
-            and not manifest.queues[name].offsets
-            and not _has_files(root, name)
-        ):
+        if name in manifest.queues and not manifest.queues[name].offsets and not _has_files(root, name):
             del manifest.queues[name]
         if not queues:
             warnings.append(f"queue {name!r} disappeared during the export: {failures.pop(name)}")
@@ -325,11 +313,7 @@ class _ExportTaskResult(NamedTuple):
 
 
 async def _export(
-    root: Location,
-    failures: Failures,
-    recording: Recording,
-    *,
-    ends: Mapping[QueuePartition, int] | None = None,
+    root: Location, failures: Failures, recording: Recording, *, ends: Mapping[QueuePartition, int] | None = None
 ) -> _ExportTaskResult:
     """Write the files of some splits. Files beyond `ends` are from failed attempts, which this one continues."""
     exported = _partitions(root, recording)
@@ -340,9 +324,7 @@ async def _export(
     interrupted = {key: found[-1] for key, found in taken_over.items() if key not in ends}
     files = {key: set(found) for key, found in taken_over.items()}
     async with recording.client() as client:
-        cursor = RecordingCursor(
-            recording, client, resume, failures, skips_old_gaps=True, interrupted=interrupted
-        )
+        cursor = RecordingCursor(recording, client, resume, failures, skips_old_gaps=True, interrupted=interrupted)
         for each in exported:
             name, _ = each.key
             if client is not None and may_remove(recording.queues[name].config):
@@ -354,8 +336,7 @@ async def _export(
                 position = offsets.stop
         for split in recording.splits:
             writers = {
-                key: export_files.PartWriter(root, key, partial(cursor.is_removed, key))
-                for key in split.offsets
+                key: export_files.PartWriter(root, key, partial(cursor.is_removed, key)) for key in split.offsets
             }
             try:
                 async with aclosing(cursor.read(split)) as windows:
@@ -369,15 +350,11 @@ async def _export(
             finally:
                 for writer in writers.values():
                     writer.discard()
-    return _ExportTaskResult(
-        cursor.positions, cursor.skipped, failures, cursor.removed_since, files
-    )
+    return _ExportTaskResult(cursor.positions, cursor.skipped, failures, cursor.removed_since, files)
 
 
 async def _forgotten(
-    client: PartitionClient,
-    exported: export_files.ExportedPartition,
-    queue: export_files.ExportedQueue,
+    client: PartitionClient, exported: export_files.ExportedPartition, queue: export_files.ExportedQueue
 ) -> list[tuple[int, int]]:
     """Return the offsets, removed by key, that a failed attempt left out and that the manifest does not list.
 

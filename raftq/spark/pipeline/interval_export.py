@@ -47,11 +47,7 @@ class _IntervalTask(NamedTuple):
 
 
 def export_intervals(
-    executors: TaskRunner,
-    root: Location,
-    manifest: ExportManifest,
-    recording: Recording,
-    failures: Failures,
+    executors: TaskRunner, root: Location, manifest: ExportManifest, recording: Recording, failures: Failures
 ) -> int:
     """Write the files, and update `manifest`, which the caller stores. Returns how many offsets were missing."""
     excluded: dict[QueuePartition, OffsetSet] = {}
@@ -62,10 +58,7 @@ def export_intervals(
     for split in recording.splits:
         keys = [key for key in split.offsets if key in excluded]
         if any(_may_have_new(split.offsets[key], excluded[key]) for key in keys):
-            removed = {
-                (name, number): manifest.queues[name].absent_in(number).removed
-                for name, number in keys
-            }
+            removed = {(name, number): manifest.queues[name].absent_in(number).removed for name, number in keys}
             tasks.append(_IntervalTask(split, {key: excluded[key] for key in keys}, removed))
     for failed in executors.map(partial(_export_interval, root), tasks):
         for name, error in failed.items():
@@ -77,9 +70,7 @@ def export_intervals(
     return missing
 
 
-def older_messages(
-    executors: TaskRunner, manifest: ExportManifest, recording: Recording
-) -> list[str]:
+def older_messages(executors: TaskRunner, manifest: ExportManifest, recording: Recording) -> list[str]:
     """Warn of selected messages that precede the export's start. They are left out: it grows only at its end."""
     starts = {
         (name, number): start
@@ -91,8 +82,7 @@ def older_messages(
         split
         for split in recording.splits
         if any(
-            key in starts and (offsets is None or offsets.start < starts[key])
-            for key, offsets in split.offsets.items()
+            key in starts and (offsets is None or offsets.start < starts[key]) for key, offsets in split.offsets.items()
         )
     ]
     found = executors.map(partial(_queues_with_older, starts), splits) if splits else []
@@ -121,9 +111,7 @@ async def _queues_with_older(starts: Mapping[QueuePartition, int], split: InputS
 
 def _begin(root: Location, name: str, queue: ExportedQueue) -> dict[QueuePartition, OffsetSet]:
     """Mark the queue, and return the offsets of each partition that are not to be written."""
-    ranges = {
-        number: list(queue.absent_in(number).offsets().ranges) for number in range(queue.partitions)
-    }
+    ranges = {number: list(queue.absent_in(number).offsets().ranges) for number in range(queue.partitions)}
     for exported in export_files.exported_partitions(root, name, queue):
         _, number = exported.key
         if not queue.is_unfinished:
@@ -145,10 +133,7 @@ async def _export_interval(root: Location, task: _IntervalTask) -> Failures:
     """Write one interval's files, and return its queues' errors. A repeated attempt writes the same files again."""
     if not export_files.has_manifest(root):
         raise InvalidArgument(f"an executor cannot see {root}; export to a shared file system")
-    writers = {
-        key: export_files.PartWriter(root, key, partial(task.is_removed, key))
-        for key in task.excluded
-    }
+    writers = {key: export_files.PartWriter(root, key, partial(task.is_removed, key)) for key in task.excluded}
     try:
         async with aclosing(task.split.read(None, {})) as windows:
             async for window in windows:

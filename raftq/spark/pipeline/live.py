@@ -45,12 +45,7 @@ from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.duplicate_filter import DuplicateFilter
 from raftq.spark.tables import arrow_schema
 from raftq.spark.time_zones import parse_zone, zone_of_task
-from raftq.spark.versions import (
-    ReadAllAvailable,
-    ReadLimit,
-    ReadMaxRows,
-    SupportsTriggerAvailableNow,
-)
+from raftq.spark.versions import ReadAllAvailable, ReadLimit, ReadMaxRows, SupportsTriggerAvailableNow
 
 _COLUMNS: Final = {
     "queue_name": types.StringType(),
@@ -160,10 +155,7 @@ class _LiveSourceBase:
     """
 
     def __init__(
-        self,
-        options: Mapping[str, str],
-        schema: types.StructType,
-        registered_zone: str | None = None,
+        self, options: Mapping[str, str], schema: types.StructType, registered_zone: str | None = None
     ) -> None:
         _check_schema(schema)
         self._schema = arrow_schema(schema)
@@ -223,9 +215,7 @@ class _LiveSourceBase:
                 raise
             warnings.warn(f"{error}; its unread messages are left out", stacklevel=1)
 
-    async def _look_up(
-        self, client: PipelineClient, known: Container[str] = ()
-    ) -> dict[str, _QueueBounds]:
+    async def _look_up(self, client: PipelineClient, known: Container[str] = ()) -> dict[str, _QueueBounds]:
         """Fetch each queue's id and retained offsets.
 
         Only a queue that is `known` to have existed may be missing: others may be misspelled.
@@ -292,22 +282,15 @@ class _LiveSourceBase:
             return [[each] if each.offsets else [] for each in ranges]
         size = max(sum(len(each.offsets) for each in ranges) // self._min_tasks, 1)
         return [
-            [
-                replace(each, offsets=each.offsets[at : at + size])
-                for at in range(0, len(each.offsets), size)
-            ]
+            [replace(each, offsets=each.offsets[at : at + size]) for at in range(0, len(each.offsets), size)]
             for each in ranges
         ]
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         # Spark substitutes a partition of its own when none was planned.
-        return (
-            iterate(self._read(partition)) if isinstance(partition, LiveOffsetRange) else iter(())
-        )
+        return iterate(self._read(partition)) if isinstance(partition, LiveOffsetRange) else iter(())
 
-    async def _ranges(
-        self, _client: PipelineClient, task: LiveOffsetRange
-    ) -> list[LiveOffsetRange]:
+    async def _ranges(self, _client: PipelineClient, task: LiveOffsetRange) -> list[LiveOffsetRange]:
         """What a task reads when it runs."""
         return [task]
 
@@ -321,9 +304,7 @@ class _LiveSourceBase:
                     if each.is_cut_pass:
                         await _warn_of_removals(client, each)
 
-    async def _read_range(
-        self, client: PipelineClient, task: LiveOffsetRange
-    ) -> AsyncGenerator[pa.RecordBatch, None]:
+    async def _read_range(self, client: PipelineClient, task: LiveOffsetRange) -> AsyncGenerator[pa.RecordBatch, None]:
         async def check(offsets: range) -> None:
             if task.from_earliest and await old_gaps.precedes(offsets):
                 return
@@ -410,10 +391,7 @@ class LiveReader(_LiveSourceBase, DataSourceReader):
             bounds[side] = [found[partition][0] for partition in range(len(held))]
         offsets = map(range, bounds["starting"], bounds["ending"])
         is_pass = bool(queue.config.get("index_keys"))
-        return [
-            LiveOffsetRange(queue, partition, each, is_pass=is_pass)
-            for partition, each in enumerate(offsets)
-        ]
+        return [LiveOffsetRange(queue, partition, each, is_pass=is_pass) for partition, each in enumerate(offsets)]
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         if self._has_local_time:
@@ -425,8 +403,7 @@ class LiveReader(_LiveSourceBase, DataSourceReader):
         if queue.id != task.queue.id and self._names_positions(task.queue):
             self._data_loss(
                 OffsetOutOfRange(
-                    f"queue {queue.name!r} was recreated, so messages that the options ask for "
-                    f"are gone; {_ADVICE}"
+                    f"queue {queue.name!r} was recreated, so messages that the options ask for are gone; {_ADVICE}"
                 )
             )
         # Partitions that were added since the plan are shared among the planned ones.
@@ -458,9 +435,7 @@ class LiveReader(_LiveSourceBase, DataSourceReader):
             if side not in self._times
         )
 
-    async def _requested(
-        self, client: PipelineClient, queue: QueueInfo, partitions: range
-    ) -> list[LiveOffsetRange]:
+    async def _requested(self, client: PipelineClient, queue: QueueInfo, partitions: range) -> list[LiveOffsetRange]:
         """What the options mean now for these partitions."""
 
         async def look() -> dict[int, range]:
@@ -525,17 +500,12 @@ class LiveStreamReader(_LiveSourceBase, DataSourceStreamReader, SupportsTriggerA
     """`spark.readStream`. Progress is kept in Spark's checkpoint; nothing is consumed."""
 
     def __init__(
-        self,
-        options: Mapping[str, str],
-        schema: types.StructType,
-        registered_zone: str | None = None,
+        self, options: Mapping[str, str], schema: types.StructType, registered_zone: str | None = None
     ) -> None:
         super().__init__(options, schema, registered_zone)
         for name in ("endingOffsets", "endingTimestamp", "until"):
             if self._options.text(name) is not None:
-                raise InvalidArgument(
-                    f"option {name} is for batch reads; end a stream with trigger(availableNow=True)"
-                )
+                raise InvalidArgument(f"option {name} is for batch reads; end a stream with trigger(availableNow=True)")
         self._limit = self._options.number("maxOffsetsPerTrigger")
         self._initial: StreamOffset | None = None
         self._from_backlog: set[tuple[str, int]] = set()
@@ -619,10 +589,7 @@ class LiveStreamReader(_LiveSourceBase, DataSourceStreamReader, SupportsTriggerA
         return end
 
     def reportLatestOffset(self) -> StreamOffset:  # noqa: N802
-        return {
-            name: {"next": [held.stop for held in queue.held]}
-            for name, queue in self._queues.items()
-        }
+        return {name: {"next": [held.stop for held in queue.held]} for name, queue in self._queues.items()}
 
     def _is_same(self, queue: _QueueBounds, known: dict[str, Any], unread: StreamOffset) -> bool:
         """Whether the queue is the one in the checkpoint. If not, report a data loss.
@@ -657,14 +624,8 @@ class LiveStreamReader(_LiveSourceBase, DataSourceStreamReader, SupportsTriggerA
             starts = _padded(unread[name]["next"], len(last["next"]))
             for partition, bounds in enumerate(zip(starts, last["next"], strict=True)):
                 # Until the first read of a partition, "earliest" moves on with retention.
-                from_earliest = first is None or (
-                    start == self._initial and (name, partition) in self._from_backlog
-                )
-                ranges.append(
-                    LiveOffsetRange(
-                        queue.info, partition, range(*bounds), from_earliest, last.get("since")
-                    )
-                )
+                from_earliest = first is None or (start == self._initial and (name, partition) in self._from_backlog)
+                ranges.append(LiveOffsetRange(queue.info, partition, range(*bounds), from_earliest, last.get("since")))
         return [piece for pieces in self._split(ranges) for piece in pieces]
 
 

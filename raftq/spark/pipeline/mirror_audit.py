@@ -112,9 +112,7 @@ def audit_mirror(
     for partition, offsets in held.items():
         found += check_partition(
             _PartitionOffsets(offsets, left_out[partition]),
-            _PartitionOffsets(
-                copied.get(partition, range(0)), removed_copies.get(partition, NO_OFFSETS)
-            ),
+            _PartitionOffsets(copied.get(partition, range(0)), removed_copies.get(partition, NO_OFFSETS)),
             runs.get(partition, []),
             holes=holes[partition],
             complete_from=starts.get(partition, 0),
@@ -124,16 +122,12 @@ def audit_mirror(
     return MirrorReport(**found)
 
 
-async def _removed(
-    queue: QueueInfo, held: dict[int, range], client: PipelineClient
-) -> dict[int, OffsetSet]:
+async def _removed(queue: QueueInfo, held: dict[int, range], client: PipelineClient) -> dict[int, OffsetSet]:
     removed = await together(client.removed(queue, *partition) for partition in held.items())
     return dict(zip(held, removed, strict=True))
 
 
-async def _left_out(
-    queue: QueueInfo, held: dict[int, range], client: PipelineClient
-) -> dict[int, OffsetSet]:
+async def _left_out(queue: QueueInfo, held: dict[int, range], client: PipelineClient) -> dict[int, OffsetSet]:
     """The source offsets that a mirror need not copy, by partition."""
     absent = await together(client.absent(queue, *partition) for partition in held.items())
     return {partition: each.offsets() for partition, each in zip(held, absent, strict=True)}
@@ -164,12 +158,7 @@ class _PartitionOffsets:
 
 
 def check_partition(
-    source: _PartitionOffsets,
-    target: _PartitionOffsets,
-    runs: list[CopiedRun],
-    *,
-    holes: int,
-    complete_from: int,
+    source: _PartitionOffsets, target: _PartitionOffsets, runs: list[CopiedRun], *, holes: int, complete_from: int
 ) -> Counter[str]:
     """Check that the copies cover the source once. `holes` counts the target's offsets without a finding.
 
@@ -177,10 +166,7 @@ def check_partition(
     between the same neighbors. Otherwise the many superseded copies would hide any message that is missing.
     """
     unchecked = max(holes - target.count_left_out(target.held), 0)
-    end = CopiedRun(
-        source=range(source.held.stop, source.held.stop),
-        target=range(target.held.stop, target.held.stop),
-    )
+    end = CopiedRun(source=range(source.held.stop, source.held.stop), target=range(target.held.stop, target.held.stop))
     source_position = source.held.start
     target_position = target.held.start
     covered = []
@@ -227,15 +213,10 @@ def check_coverage(
     return +found
 
 
-async def _compare(
-    sides: _MirrorEndpoints, task: tuple[int, range]
-) -> tuple[Counter[str], list[CopiedRun]]:
+async def _compare(sides: _MirrorEndpoints, task: tuple[int, range]) -> tuple[Counter[str], list[CopiedRun]]:
     partition, offsets = task
     async with sides.source.client() as source, sides.target.client() as target:
         comparison = MirrorComparison(
-            (source, sides.original),
-            (target, sides.copy),
-            partition=partition,
-            producer=sides.producer,
+            (source, sides.original), (target, sides.copy), partition=partition, producer=sides.producer
         )
         return await comparison.run(offsets)

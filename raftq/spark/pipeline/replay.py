@@ -39,12 +39,7 @@ from raftq.spark.pipeline.recordings.recording import QueuePartition, RecordedQu
 from raftq.spark.pipeline.recordings.sources import Source, open_recording
 from raftq.spark.pipeline.replaying import player
 from raftq.spark.pipeline.replaying.deliverable import SubscriptionOutcomes
-from raftq.spark.pipeline.replaying.player import (
-    PublishResults,
-    ReplaySchedule,
-    ReplayTarget,
-    TargetCheck,
-)
+from raftq.spark.pipeline.replaying.player import PublishResults, ReplaySchedule, ReplayTarget, TargetCheck
 from raftq.spark.replay_names import RUN, prefixed, refuse_placeholder
 from raftq.spark.time_span import Moment, TimeSpan
 
@@ -90,9 +85,7 @@ class _ReplaySettings:
             raise InvalidArgument("--keys-in-turn and --keys-in-parallel need --consumers")
         has_start = self.span.since is not None and self.column == "log_time"
         if self.backlog and not (has_consumers and has_start):
-            raise InvalidArgument(
-                "--backlog needs --consumers and --since, and the default --timing"
-            )
+            raise InvalidArgument("--backlog needs --consumers and --since, and the default --timing")
 
 
 def replay(
@@ -174,9 +167,7 @@ def replay(
     return _replay(source, queues, settings, allow_gaps=allow_gaps)
 
 
-def _replay(
-    source: Source, queues: Sequence[str], settings: _ReplaySettings, *, allow_gaps: bool
-) -> ReplayReport:
+def _replay(source: Source, queues: Sequence[str], settings: _ReplaySettings, *, allow_gaps: bool) -> ReplayReport:
     if not settings.slots.amounts:
         recording = open_recording(source, queues, allow_gaps=allow_gaps, span=settings.span)
         return _replay_messages(recording, settings)
@@ -214,9 +205,7 @@ def _replay_messages(recording: Recording, settings: _ReplaySettings) -> ReplayR
     return replace(report, verified=not mismatches, mismatches=mismatches)
 
 
-def _replay_with_consumers(
-    source: Source, recording: Recording, settings: _ReplaySettings
-) -> ReplayReport:
+def _replay_with_consumers(source: Source, recording: Recording, settings: _ReplaySettings) -> ReplayReport:
     """Replay with simulated consumers. The target is changed only once it and the source are known to suit."""
     existing = _existing_queues(recording, settings, refuses_source=True)
     settings.progress("starting Spark", 0, None)
@@ -237,29 +226,18 @@ def _replay_with_consumers(
                 recording = _with_backlog(source, recording, attempts.backlog, settings.span)
                 fleet = fleet._replace(backlog_before=settings.span.since)
             consumed_target.refuse_unsuitable(
-                settings.connection,
-                existing,
-                subscriptions,
-                prefix=settings.prefix,
-                verify=settings.verify,
+                settings.connection, existing, subscriptions, prefix=settings.prefix, verify=settings.verify
             )
-            target, created = _create_missing(
-                recording, existing, settings, _NOT_COPIED_FOR_CONSUMERS
-            )
+            target, created = _create_missing(recording, existing, settings, _NOT_COPIED_FOR_CONSUMERS)
             with consumed_target.subscribed(target, subscriptions, verify=settings.verify):
                 report = _play_consumers(executors, attempts, recording, target, fleet, settings)
     return replace(
-        report,
-        created=created,
-        consumers=settings.slots.given,
-        recorded_consumers=settings.recorded_slots.given,
+        report, created=created, consumers=settings.slots.given, recorded_consumers=settings.recorded_slots.given
     )
 
 
 def _subscriptions_to_play(
-    subscriptions: list[playing.RecordedSubscription],
-    recording: Recording,
-    settings: _ReplaySettings,
+    subscriptions: list[playing.RecordedSubscription], recording: Recording, settings: _ReplaySettings
 ) -> list[playing.RecordedSubscription]:
     """Apply the settings to the recorded subscriptions.
 
@@ -283,9 +261,7 @@ def _subscriptions_to_play(
     return [each._replace(keys_in_turn=settings.keys_in_turn) for each in subscriptions]
 
 
-def _with_backlog(
-    source: Source, recording: Recording, backlog: recorded.EarlierBacklog, span: TimeSpan
-) -> Recording:
+def _with_backlog(source: Source, recording: Recording, backlog: recorded.EarlierBacklog, span: TimeSpan) -> Recording:
     """The recording from the backlog's first message on. The tasks pass over the other early ones."""
     longer = span._replace(since=backlog.first_send_us)
     queues = list(recording.queues)
@@ -346,9 +322,7 @@ def _doubts(fleet: playing.Fleet, target: ReplayTarget, given: SlotCounts) -> It
                 "--recorded-consumers is the sum of this subscription's workers' concurrency"
             )
         else:
-            reason = (
-                "the log fits several numbers of slots; give the real one with --recorded-consumers"
-            )
+            reason = "the log fits several numbers of slots; give the real one with --recorded-consumers"
         yield (
             f"queue {target.queues[subscription.queue].name!r}: the estimated handling times and "
             f"waits of subscription {subscription.name!r} are doubtful, because {reason}"
@@ -388,9 +362,7 @@ def parse_speed(speed: float | str) -> float | None:
     with suppress(ValueError):
         if 0 < (factor := float(text.removesuffix("x"))) < math.inf:
             return factor
-    raise InvalidArgument(
-        f"speed must be a positive number like 1 or 10, or max, not {text!r:.100}"
-    )
+    raise InvalidArgument(f"speed must be a positive number like 1 or 10, or max, not {text!r:.100}")
 
 
 def _target_options(queue: RecordedQueue, not_copied: frozenset[str]) -> dict[str, Any]:
@@ -403,9 +375,7 @@ def _target_options(queue: RecordedQueue, not_copied: frozenset[str]) -> dict[st
     return options
 
 
-def _existing_queues(
-    recording: Recording, settings: _ReplaySettings, *, refuses_source: bool
-) -> dict[str, QueueInfo]:
+def _existing_queues(recording: Recording, settings: _ReplaySettings, *, refuses_source: bool) -> dict[str, QueueInfo]:
     """The queues that the target already has, by source name.
 
     Raises: QueueNotFound; InvalidArgument if one cannot take the messages, or with `refuses_source` is
@@ -421,9 +391,7 @@ def _existing_queues(
             except QueueNotFound:
                 continue
             if refuses_source and queue.id == f"{cluster}/{info.id}":
-                raise InvalidArgument(
-                    f"queue {name!r} would be replayed into itself; use another cluster or --prefix"
-                )
+                raise InvalidArgument(f"queue {name!r} would be replayed into itself; use another cluster or --prefix")
             if info.is_encrypted != bool(queue.config.get("encrypted")):
                 side = "target" if info.is_encrypted else "source"
                 raise InvalidArgument(
@@ -438,10 +406,7 @@ def _existing_queues(
 
 
 def _create_missing(
-    recording: Recording,
-    existing: dict[str, QueueInfo],
-    settings: _ReplaySettings,
-    not_copied: frozenset[str],
+    recording: Recording, existing: dict[str, QueueInfo], settings: _ReplaySettings, not_copied: frozenset[str]
 ) -> tuple[ReplayTarget, list[str]]:
     """The target with all its queues, and the names of those that had to be created."""
 
@@ -449,9 +414,7 @@ def _create_missing(
         created = {}
         for name, queue in recording.queues.items():
             if name not in existing:
-                await client.create_queue(
-                    prefixed(settings.prefix, name), **_target_options(queue, not_copied)
-                )
+                await client.create_queue(prefixed(settings.prefix, name), **_target_options(queue, not_copied))
                 created[name] = await client.queue_info(prefixed(settings.prefix, name))
         return created
 
@@ -461,15 +424,11 @@ def _create_missing(
     return target, [info.name for info in created.values()]
 
 
-async def _filters_of(
-    queues: dict[str, QueueInfo], client: PartitionClient
-) -> dict[str, dict[str, str]]:
+async def _filters_of(queues: dict[str, QueueInfo], client: PartitionClient) -> dict[str, dict[str, str]]:
     texts = {}
     for name, info in queues.items():
         if filters := (await client.describe_queue(info.name)).filters:
-            texts[name] = {
-                subscription: encode_filter(own) for subscription, own in filters.items()
-            }
+            texts[name] = {subscription: encode_filter(own) for subscription, own in filters.items()}
     return texts
 
 
@@ -513,9 +472,7 @@ def _schedule(
 
 
 @contextmanager
-def _watching(
-    target: ReplayTarget, before: int, total: int | None, progress: spark_tasks.Progress
-) -> Iterator[None]:
+def _watching(target: ReplayTarget, before: int, total: int | None, progress: spark_tasks.Progress) -> Iterator[None]:
     """Report the growth of the target's queues once a second."""
     done = threading.Event()
 
@@ -558,9 +515,7 @@ def _verify(
             filtered = Counter[str]()
             for each in played:
                 filtered.update(each.filtered.get((name, partition), {}))
-            outcomes = SubscriptionOutcomes(
-                counts_before[name, partition], counts[name, partition], repeats, filtered
-            )
+            outcomes = SubscriptionOutcomes(counts_before[name, partition], counts[name, partition], repeats, filtered)
         checks.append(TargetCheck(target.queues[name], partition, offsets, expected, outcomes))
     count = min(executors.slots, len(checks))
     shares = [checks[at::count] for at in range(count)]

@@ -11,16 +11,7 @@ import pytest
 import zstandard
 from batch_forgery import forged
 
-from raftq.base.batch import (
-    Batch,
-    column,
-    encode,
-    read_header,
-    unpacked,
-    unpacked_bytes,
-    verify,
-    verify_checksum,
-)
+from raftq.base.batch import Batch, column, encode, read_header, unpacked, unpacked_bytes, verify, verify_checksum
 from raftq.base.batch import codecs as batch_codecs
 from raftq.base.batch.format import HEADER_BYTES, blobs_start
 from raftq.base.limits import MAX_BATCH_BYTES, MAX_COMPRESSED_BYTES, MAX_MESSAGE_BYTES
@@ -76,9 +67,7 @@ def test_columns_and_counts_are_those_of_the_plain_batch(codec, monkeypatch):
     monkeypatch.setattr(batch_codecs, "_library", None)
     plain, header = read_header(PLAIN), verify(data)
     stored = {"codec", "payload_bytes", "checksum"}
-    assert {name for name in plain._fields if getattr(plain, name) != getattr(header, name)} == (
-        stored
-    )
+    assert {name for name in plain._fields if getattr(plain, name) != getattr(header, name)} == (stored)
     for name in ("body_length", "key_length", "key_hash", "header_length", "time", "priority"):
         assert column(data, header, name) == column(PLAIN, plain, name)
     assert header.payload_bytes == len(data) - HEADER_BYTES
@@ -188,9 +177,7 @@ def test_columns_that_claim_more_than_a_batch_may_have_are_refused_by_brokers(co
     payload = b"".join(length.to_bytes(4, "little") for length in lengths)
     payload += squeezed(codec, bytes(2 * MAX_MESSAGE_BYTES))
     fields = {"count": 2, "body_bytes": sum(lengths), "codec": batch_codecs.CODECS[codec]}
-    hostile = forged(
-        encode([b"", b""], queue=1, partition=0), payload, payload_bytes=len(payload), **fields
-    )
+    hostile = forged(encode([b"", b""], queue=1, partition=0), payload, payload_bytes=len(payload), **fields)
     assert verify_checksum(hostile).body_bytes > MAX_BATCH_BYTES
     for read in (verify, Batch, unpacked_bytes):
         with pytest.raises(ProtocolError, match="claims to become"):

@@ -131,9 +131,7 @@ def test_columns_that_disagree_with_the_header_are_refused(fields):
         verify(hostile)
 
 
-@pytest.mark.parametrize(
-    "lengths", [(2**32 - 1, 10), (4, 4), (9, 1), (2**32 - 1, 2**32 - 1)], ids=str
-)
+@pytest.mark.parametrize("lengths", [(2**32 - 1, 10), (4, 4), (9, 1), (2**32 - 1, 2**32 - 1)], ids=str)
 def test_hostile_body_lengths_are_refused(lengths):
     column = b"".join(length.to_bytes(4, "little") for length in lengths)
     hostile = forged(PLAIN, payload=column + PLAIN[HEADER_BYTES + 8 :])

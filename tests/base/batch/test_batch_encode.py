@@ -20,17 +20,11 @@ from raftq.errors import InvalidArgument, MessageTooLarge
 TARGET = {"queue": 7, "partition": 3}
 MICROS = st.integers(0, TIMESTAMP_MICROS_MAX)
 HEADER_VALUES = st.one_of(
-    st.text(max_size=8),
-    st.binary(max_size=8),
-    st.integers(-(2**64), 2**64 - 1),
-    st.booleans(),
-    st.none(),
+    st.text(max_size=8), st.binary(max_size=8), st.integers(-(2**64), 2**64 - 1), st.booleans(), st.none()
 )
 OPTIONAL_COLUMNS = {
     "keys": st.one_of(st.none(), st.binary(max_size=20)),
-    "headers": st.one_of(
-        st.none(), st.dictionaries(st.text(max_size=4), HEADER_VALUES, max_size=3)
-    ),
+    "headers": st.one_of(st.none(), st.dictionaries(st.text(max_size=4), HEADER_VALUES, max_size=3)),
     "times": MICROS,
     "due": MICROS,
     "expire": MICROS,
@@ -101,11 +95,7 @@ def test_a_batch_decodes_to_the_fields_that_were_encoded(fields, buffer):
     assert header == read_header(data)
     for name in ("queue", "partition", "producer", "epoch", "sequence"):
         assert getattr(header, name) == fields[name]
-    assert (header.count, header.delay, header.ttl) == (
-        len(fields["bodies"]),
-        fields["delay_us"],
-        fields["ttl_us"],
-    )
+    assert (header.count, header.delay, header.ttl) == (len(fields["bodies"]), fields["delay_us"], fields["ttl_us"])
     assert seen_in(Batch(buffer(data))) == expected_of(fields)
 
 

@@ -67,10 +67,7 @@ def test_the_golden_batch_with_every_column_reads_back():
     assert (batch.header.producer, batch.header.epoch, batch.header.sequence) == (11, 2, 40)
     assert (batch.header.base_time, batch.header.max_time) == (NOON - 1, NOON + 1)
     assert (batch.header.min_due, batch.header.max_due) == (NOON + 1_000_000, NOON + 2_000_000)
-    assert (batch.header.min_expire, batch.header.max_expire) == (
-        NOON + 8_000_000,
-        NOON + 9_000_000,
-    )
+    assert (batch.header.min_expire, batch.header.max_expire) == (NOON + 8_000_000, NOON + 9_000_000)
     assert batch.header.priority == 9
     assert batch.bodies() == given["bodies"]
     assert batch.keys() == given["keys"]

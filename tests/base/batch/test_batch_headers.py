@@ -10,9 +10,7 @@ from raftq.base.batch.headers import decode_headers, encode_headers
 from raftq.base.limits import MAX_HEADERS_BYTES
 from raftq.errors import InvalidArgument, ProtocolError
 
-VALUES = st.one_of(
-    st.text(), st.binary(), st.integers(-(2**64), 2**64 - 1), st.booleans(), st.none()
-)
+VALUES = st.one_of(st.text(), st.binary(), st.integers(-(2**64), 2**64 - 1), st.booleans(), st.none())
 
 
 @given(st.dictionaries(st.text(), VALUES, max_size=30))
@@ -83,9 +81,7 @@ def test_headers_over_the_limit_are_refused_on_both_sides():
 
 
 @pytest.mark.parametrize(
-    "wrong",
-    [{1: "a"}, {b"a": 1}, {"a": 1.0}, {"a": [1]}, {"a": {}}, {"a": 2**64}, {"a": -(2**64) - 1}],
-    ids=str,
+    "wrong", [{1: "a"}, {b"a": 1}, {"a": 1.0}, {"a": [1]}, {"a": {}}, {"a": 2**64}, {"a": -(2**64) - 1}], ids=str
 )
 def test_other_types_cannot_be_sent(wrong):
     with pytest.raises(InvalidArgument, match="header"):

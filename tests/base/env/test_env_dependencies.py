@@ -23,12 +23,9 @@ def test_cbor2_decodes_any_buffer_to_lists_and_dicts(buffer):
 
 
 @pytest.mark.parametrize(
-    ("name", "version"),
-    [("msgspec", "0.19.0"), ("msgspec", "0.20.0"), ("cbor2", "6.0.0"), ("cbor2", "6.0.1")],
+    ("name", "version"), [("msgspec", "0.19.0"), ("msgspec", "0.20.0"), ("cbor2", "6.0.0"), ("cbor2", "6.0.1")]
 )
 def test_releases_that_lack_it_are_excluded(name, version):
     project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text("utf-8"))
-    [declared] = [
-        each for each in map(Requirement, project["project"]["dependencies"]) if each.name == name
-    ]
+    [declared] = [each for each in map(Requirement, project["project"]["dependencies"]) if each.name == name]
     assert version not in declared.specifier

@@ -542,9 +542,7 @@ def test_many_files_under_stress(disk):
     async def main():
         until = time.monotonic() + 1
         files = [disk.open(f"f{number}", create=True) for number in range(24)]
-        tasks = [
-            asyncio.ensure_future(writer(file, number, until)) for number, file in enumerate(files)
-        ]
+        tasks = [asyncio.ensure_future(writer(file, number, until)) for number, file in enumerate(files)]
         return [await task for task in tasks]
 
     rounds = asyncio.run(main())

@@ -88,9 +88,7 @@ def test_a_bug_in_the_work_is_a_failed_disk():
 def test_a_bug_in_one_completion_spares_the_others():
     async def main():
         reported = []
-        asyncio.get_running_loop().set_exception_handler(
-            lambda _, context: reported.append(context["exception"])
-        )
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context["exception"]))
         threads = DiskThreads(name="test", threads_max=1)
         results = []
         threads.submit(lambda: None, lambda _: 1 // 0)

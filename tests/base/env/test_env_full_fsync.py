@@ -17,8 +17,7 @@ def sync_file(disk):
 
 @pytest.mark.parametrize("sync", [sync_file, lambda disk: disk.sync_directory("")])
 @pytest.mark.parametrize(
-    ("failure", "expected"),
-    [(None, [51]), (errno.ENOTSUP, [51, "fsync"]), (errno.EIO, [51, "raised"])],
+    ("failure", "expected"), [(None, [51]), (errno.ENOTSUP, [51, "fsync"]), (errno.EIO, [51, "raised"])]
 )
 def test_only_an_unsupported_full_fsync_falls_back(tmp_path, monkeypatch, sync, failure, expected):
     disk, calls = RealDisk(str(tmp_path), sync_method="threads"), []

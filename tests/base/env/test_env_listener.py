@@ -33,8 +33,6 @@ def test_the_connection_is_handed_over_before_the_close_or_is_closed(is_standard
             with suppress(ConnectionResetError):
                 assert peer.recv(1) == b""
 
-    with asyncio.Runner(
-        loop_factory=asyncio.SelectorEventLoop if is_standard else loop_factory()
-    ) as runner:
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop if is_standard else loop_factory()) as runner:
         runner.run(main())
     gc.collect(1)  # An unclosed transport warns.

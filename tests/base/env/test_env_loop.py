@@ -36,8 +36,6 @@ def test_a_loop_that_cannot_be_used_is_an_error(monkeypatch):
 def test_tests_and_their_child_processes_run_on_the_chosen_loop():
     chosen = os.environ.get("RAFTQ_EVENT_LOOP")
     assert asyncio.run(running_loop()) == (chosen or "asyncio")
-    program = (
-        "from raftq.base.env.loop import loop_factory; print(type(loop_factory()()).__module__)"
-    )
+    program = "from raftq.base.env.loop import loop_factory; print(type(loop_factory()()).__module__)"
     output = subprocess.check_output([sys.executable, "-c", program], text=True)
     assert output.startswith(chosen or "uvloop")

@@ -35,10 +35,7 @@ def can_mount():
         ("mount --bind 'a b' data", "tmpfs"),
         ("mount -t ramfs none data; mount -t tmpfs none data", "tmpfs"),
         ("ln -s '../a b' data/group-1", "tmpfs"),
-        (
-            f"mkdir 'a b/u' 'a b/w'; mount -t overlay none data -o {LAYERS}",
-            "overlay on tmpfs",
-        ),
+        (f"mkdir 'a b/u' 'a b/w'; mount -t overlay none data -o {LAYERS}", "overlay on tmpfs"),
         ("mkdir data2; mount -t ramfs none data2", None),
         ("mount -t ramfs none data; mount --bind disk data", None),
     ],
@@ -55,11 +52,7 @@ def test_the_real_mount_decides(tmp_path, script, name):
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 @pytest.mark.parametrize(
     ("device", "expected"),
-    [
-        ("zram0", ("ext4 on zram", True)),
-        ("ram1p2", ("ext4 on ram", True)),
-        ("sda", ("ext4", False)),
-    ],
+    [("zram0", ("ext4 on zram", True)), ("ram1p2", ("ext4 on ram", True)), ("sda", ("ext4", False))],
 )
 def test_a_device_in_memory_is_volatile(tmp_path, monkeypatch, device, expected):
     (tmp_path / "9:1").symlink_to(device)
@@ -90,9 +83,7 @@ def test_a_failed_examination_is_repeated(tmp_path, monkeypatch):
 @pytest.mark.skipif(not can_mount(), reason="needs root and mount namespaces")
 def test_a_boot_id_that_a_container_has_replaced_is_recognized(tmp_path):
     (tmp_path / "id").write_text("its own")
-    program = (
-        "from raftq.base.env.machine import *; print(RealMachineInfo(Path()).is_kernel_masked)"
-    )
+    program = "from raftq.base.env.machine import *; print(RealMachineInfo(Path()).is_kernel_masked)"
 
     def is_masked(source, target):
         script = f'mount --bind {source} {target}; "$0" -c "$1"'

@@ -48,9 +48,7 @@ def test_bytes_go_both_ways(runner):
     async def main():
         network = RealNetwork()
         accepted = []
-        listener = await network.listen(
-            "127.0.0.1", 0, lambda: accepted.append(Echo(echoes=True)) or accepted[-1]
-        )
+        listener = await network.listen("127.0.0.1", 0, lambda: accepted.append(Echo(echoes=True)) or accepted[-1])
         host, port = listener.address
         assert host == "127.0.0.1"
         assert port > 0

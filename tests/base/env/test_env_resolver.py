@@ -103,9 +103,7 @@ def test_the_last_address_is_used_until_a_lookup_returns_another(run, dns, liste
     run(main())
 
 
-def test_a_resolver_that_hangs_holds_few_threads_and_stops_no_dial(
-    run, dns, listen, gate, monkeypatch
-):
+def test_a_resolver_that_hangs_holds_few_threads_and_stops_no_dial(run, dns, listen, gate, monkeypatch):
     network, dns.address = RealNetwork(), listen()
 
     async def main():
@@ -141,9 +139,7 @@ def test_a_stuck_lookup_neither_hides_nor_undoes_a_change(run, dns, listen, gate
     run(main())
 
 
-def test_a_dial_of_a_silent_old_address_changes_over_when_a_slow_lookup_ends(
-    run, dns, listen, gate
-):
+def test_a_dial_of_a_silent_old_address_changes_over_when_a_slow_lookup_ends(run, dns, listen, gate):
     network, new = RealNetwork(), listen()
 
     async def main():

@@ -11,8 +11,7 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 
 NEEDS_PROMETHEUS = pytest.mark.skipif(
-    not (shutil.which("prometheus") and shutil.which("promtool")),
-    reason="needs prometheus and promtool",
+    not (shutil.which("prometheus") and shutil.which("promtool")), reason="needs prometheus and promtool"
 )
 
 
@@ -61,7 +60,5 @@ def check_queries(directory, series, expected, *, interval="1m", rule_files=()):
     }
     path = directory / "test.yml"
     files = list(map(str, rule_files))
-    path.write_text(
-        json.dumps({"rule_files": files, "evaluation_interval": interval, "tests": [test]})
-    )
+    path.write_text(json.dumps({"rule_files": files, "evaluation_interval": interval, "tests": [test]}))
     subprocess.run(["promtool", "test", "rules", path], check=True)

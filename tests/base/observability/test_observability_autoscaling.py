@@ -74,10 +74,7 @@ def test_a_partition_that_is_seen_twice_or_not_at_all_leaves_the_value(tmp_path)
 def start_nodes(stack, root):
     free = list(map(str, asyncio.run(free_addresses(RealNetwork(), RealEntropy(), 3))))
     members = dict(zip(("n1", "n2", "n3"), free, strict=True))
-    nodes = [
-        Node(name, data=root / name, members=members, admin_listen="127.0.0.1:0")
-        for name in members
-    ]
+    nodes = [Node(name, data=root / name, members=members, admin_listen="127.0.0.1:0") for name in members]
     return [stack.enter_context(node) for node in nodes]
 
 

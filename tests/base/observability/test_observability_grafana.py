@@ -67,8 +67,7 @@ def record_scrapes():
 
     with ServerCluster() as world:
         pages = {
-            name: metrics_page(node, SecurityCollector(node, AdminPort({}), None))
-            for name, node in world.nodes.items()
+            name: metrics_page(node, SecurityCollector(node, AdminPort({}), None)) for name, node in world.nodes.items()
         }
         world.carry_out(scenario)
         for name, at in (("n3", ONE_DOWN), ("n2", TWO_DOWN)):
@@ -99,11 +98,9 @@ def expand(query):
 def panel(api, title, at=BUSY):
     """The values that a panel shows, by legend."""
     return {
-        re.sub(
-            r"{{(\w+)}}",
-            lambda found, row=row: row["metric"][found[1]],
-            target.get("legendFormat", ""),
-        ): float(row["value"][1])
+        re.sub(r"{{(\w+)}}", lambda found, row=row: row["metric"][found[1]], target.get("legendFormat", "")): float(
+            row["value"][1]
+        )
         for target in PANELS[title]
         for row in api("query", {"query": expand(target["expr"]), "time": at})["result"]
     }
@@ -115,9 +112,7 @@ def test_every_panel_shows_numbers_of_one_cluster(api):
         assert values, title
         assert all(value >= 0 for value in values), title
         for target in targets:
-            assert not re.search(
-                r'\b(raftq_\w+|process_\w+|up)\b(?!{job="\$job")', target["expr"]
-            ), title
+            assert not re.search(r'\b(raftq_\w+|process_\w+|up)\b(?!{job="\$job")', target["expr"]), title
 
 
 def test_the_variables_offer_the_clusters_and_queues(api):

@@ -25,10 +25,7 @@ def node(name, when=ALWAYS, *, job="raftq-a", members=NAMES, instance=None):
     return {
         f"up{{{labels}}}": when.format(1),
         f"raftq_node_is_ready{{{labels}}}": when.format(1),
-        **{
-            f'raftq_member_is_self{{{labels},member="{each}"}}': when.format(int(each == name))
-            for each in members
-        },
+        **{f'raftq_member_is_self{{{labels},member="{each}"}}': when.format(int(each == name)) for each in members},
     }
 
 
@@ -44,10 +41,7 @@ MISSING = alert("NodeMissing", job="raftq-a", member="n3")
 NO_TARGETS = alert("ClusterMissing", job="raftq-a")
 
 CASES = {
-    "a pod vanishes": (
-        TWO | node("n3", VANISHES) | OTHER,
-        {"9m": ({}, 0), "12m": (MISSING, 1)},
-    ),
+    "a pod vanishes": (TWO | node("n3", VANISHES) | OTHER, {"9m": ({}, 0), "12m": (MISSING, 1)}),
     "a pod stays away": (TWO | node("n3", VANISHES), {"40h": (MISSING, 1)}),
     "a pod was never seen": (TWO, {"2m": (MISSING, 1)}),
     "a pod returns at another address": (
@@ -70,10 +64,7 @@ CASES = {
         ALL_VANISH | OTHER,
         {"9h": ({}, 0), "12h": (NO_TARGETS, 3), "32h": (NO_TARGETS, 3), "36h": ({}, None)},
     ),
-    "the only cluster vanishes": (
-        ALL_VANISH,
-        {"12h": (NO_TARGETS, 3), "36h": (alert("ClusterMissing"), None)},
-    ),
+    "the only cluster vanishes": (ALL_VANISH, {"12h": (NO_TARGETS, 3), "36h": (alert("ClusterMissing"), None)}),
     "a cluster has just vanished": (ALL_VANISH, {"12m": (NO_TARGETS, 3)}),
     "nodes that list no members": (
         node("n1", members=()) | node("n2", members=()) | node("n3", VANISHES, members=()),

@@ -16,9 +16,7 @@ DAY = 86_400
 def check_alert(directory, alert, label, series, firing, interval):
     """`firing` has, by time, the values of `label` for which the alert fires."""
     query = f'count by ({label}) (ALERTS{{alertname="{alert}",alertstate="firing"}})'
-    expected = [
-        (query, at, {f'{{{label}="{name}"}}': 1 for name in names}) for at, names in firing.items()
-    ]
+    expected = [(query, at, {f'{{{label}="{name}"}}': 1 for name in names}) for at, names in firing.items()]
     check_queries(directory, series, expected, interval=interval, rule_files=[ALERTS])
 
 
@@ -98,8 +96,7 @@ def test_an_alert_has_the_threshold_of_the_cluster_check(alert, text):
 
 
 @pytest.mark.parametrize(
-    ("expiries", "earliest"),
-    [([9, 5, None], 5), ([-1, 9], 9), ([-1, None], None), ([-9, -1], -1), ([-8 * DAY], None)],
+    ("expiries", "earliest"), [([9, 5, None], 5), ([-1, 9], 9), ([-1, None], None), ([-9, -1], -1), ([-8 * DAY], None)]
 )
 def test_which_expiry_counts(expiries, earliest):
     assert earliest_expiry(expiries, now=0) == earliest

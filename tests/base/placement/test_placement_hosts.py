@@ -7,12 +7,7 @@ from itertools import combinations
 import pytest
 
 from raftq.base.placement.hosts import host_of
-from raftq.base.placement.plan import (
-    NodeState,
-    plan_metadata_voters,
-    plan_replicas,
-    with_racks_of_hosts,
-)
+from raftq.base.placement.plan import NodeState, plan_metadata_voters, plan_replicas, with_racks_of_hosts
 
 
 def cluster(*sizes):
@@ -43,8 +38,7 @@ def converge(nodes, placement, factor=3):
 
 
 @pytest.mark.parametrize(
-    ("peer", "host"),
-    [("db.example:7500", "db.example"), ("[fd00::1]:7500", "fd00::1"), ("fd00::1:7500", "fd00::1")],
+    ("peer", "host"), [("db.example:7500", "db.example"), ("[fd00::1]:7500", "fd00::1"), ("fd00::1:7500", "fd00::1")]
 )
 def test_the_host_of_a_peer_address(peer, host):
     assert host_of(peer) == host

@@ -11,13 +11,7 @@ from raftq.base.placement.plan import NodeState, awaited_nodes, plan_metadata_vo
 def cluster(*sizes, failed=(), draining=()):
     names = [f"{host}{n}" for host, size in zip("abcdef", sizes, strict=False) for n in range(size)]
     return [
-        NodeState(
-            name,
-            host=name[0],
-            is_up=name not in failed,
-            has_failed=name in failed,
-            is_draining=name in draining,
-        )
+        NodeState(name, host=name[0], is_up=name not in failed, has_failed=name in failed, is_draining=name in draining)
         for name in names
     ]
 
@@ -38,9 +32,7 @@ def random_cluster(draw):
     racks = "xyz"[: draw.randint(1, 3)]
     rack_of = {host: draw.choice(racks) for host in "abcde"}
     crosses_hosts = draw.random() < 0.3
-    return [
-        n._replace(rack=draw.choice(racks) if crosses_hosts else rack_of[n.host]) for n in nodes
-    ]
+    return [n._replace(rack=draw.choice(racks) if crosses_hosts else rack_of[n.host]) for n in nodes]
 
 
 def with_a_failure(draw, nodes):

@@ -50,9 +50,7 @@ def test_random_clusters_converge_without_losing_replicas():
         nodes = []
         for node in cluster(draw.randint(5, 12), draw.randint(1, 4)):
             up, draining, failed = draw.random() < 0.8, draw.random() < 0.15, draw.random() < 0.5
-            nodes.append(
-                node._replace(is_up=up, is_draining=draining, has_failed=failed and not up)
-            )
+            nodes.append(node._replace(is_up=up, is_draining=draining, has_failed=failed and not up))
         names, factor = [node.name for node in nodes], draw.choice((1, 3, 5))
         before = {g: tuple(draw.sample(names, draw.randint(1, 5))) for g in range(1, 12)}
         plan = plan_replicas(nodes, before, factor)

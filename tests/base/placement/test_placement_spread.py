@@ -51,10 +51,7 @@ def test_nodes_without_a_label_share_one_rack():
     assert "n3" in choose_nodes(1, nodes, 2)
 
 
-@given(
-    st.lists(st.tuples(st.sampled_from("abcd"), st.integers(0, 9)), min_size=1, max_size=12),
-    st.data(),
-)
+@given(st.lists(st.tuples(st.sampled_from("abcd"), st.integers(0, 9)), min_size=1, max_size=12), st.data())
 @settings(deadline=None, max_examples=150, derandomize=True)
 def test_no_rack_has_two_more_than_one_with_nodes_left(labels, data):
     nodes = [Candidate(f"n{number}", rack, load) for number, (rack, load) in enumerate(labels)]

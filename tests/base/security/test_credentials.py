@@ -123,9 +123,7 @@ def test_a_worker_waits_for_a_late_token(admin, account, caplog):
     def current():
         return account.token
 
-    worker = raftq.Worker(
-        lambda _: handled.release(), account.name, url=admin.url, credentials=current, timeout=0.5
-    )
+    worker = raftq.Worker(lambda _: handled.release(), account.name, url=admin.url, credentials=current, timeout=0.5)
     thread = threading.Thread(target=lambda: asyncio.run(worker.serve()))
     thread.start()
     try:
@@ -180,9 +178,7 @@ def test_kombu_rotates(admin, account):
 
 def test_a_gateway_rotates_and_never_lends_its_login(admin, account):
     async def main():
-        clients = GatewayClients(
-            Settings(url=admin.url, client_options={"token_file": account.path})
-        )
+        clients = GatewayClients(Settings(url=admin.url, client_options={"token_file": account.path}))
         try:
             with clients.for_user("admin") as client:
                 assert (await client.whoami()).name == "admin"
@@ -268,9 +264,7 @@ def test_the_variable_yields_to_any_other_login(monkeypatch):
 
 def test_a_gateway_closes_the_unused_clients_of_deleted_users(admin, account):
     async def main():
-        clients = GatewayClients(
-            Settings(url=admin.url, client_options={"token_file": account.path})
-        )
+        clients = GatewayClients(Settings(url=admin.url, client_options={"token_file": account.path}))
         try:
             with clients.for_user("deleted-but-busy"):
                 for user in ("admin", *(f"deleted-{number}" for number in range(40))):
@@ -292,9 +286,7 @@ def test_a_gateway_stops_logging_in_as_a_deleted_user(admin, account, monkeypatc
 
     async def main():
         options = {"token_file": account.path}
-        clients = GatewayClients(
-            Settings(url=admin.url, client_options=options, federation=federation)
-        )
+        clients = GatewayClients(Settings(url=admin.url, client_options=options, federation=federation))
         try:
             with clients.for_user(name) as client:
                 await client.whoami()

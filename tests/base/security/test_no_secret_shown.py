@@ -152,11 +152,7 @@ def test_representations(planted):
                 [client, federated, federated.status(), client.status(), client.whoami()],
                 [client.list_users(), client.list_tokens(), planted.node],
                 [parse_url(url), parse_url(url).with_login(), ServerOptions(url, 1.0)],
-                [
-                    Settings(url=url),
-                    SparkConnection.resolve(url),
-                    raftq.Worker(print, "q", url=url),
-                ],
+                [Settings(url=url), SparkConnection.resolve(url), raftq.Worker(print, "q", url=url)],
             )
 
 
@@ -292,10 +288,7 @@ def test_kombu_and_celery_reports_show_no_secret(planted):
     url, token = planted.node.url, planted.token
     logins = [{"token": token}, {"user": "admin", "password": PASSWORD}]
     settings = [
-        *(
-            {"broker_url": each}
-            for each in (*planted.urls, planted.urls, ";".join(planted.urls[1:2] * 2))
-        ),
+        *({"broker_url": each} for each in (*planted.urls, planted.urls, ";".join(planted.urls[1:2] * 2))),
         *({"broker_url": url, "broker_transport_options": each} for each in logins),
         {"broker_url": url, "broker_transport_options": {"credentials": [token].pop}},
         {"broker_url": url, "broker_user": token},
@@ -317,11 +310,7 @@ def test_kombu_and_celery_reports_show_no_secret(planted):
 
 def test_a_copy_of_a_kombu_connection_still_logs_in(planted):
     original = Connection(planted.urls[1])
-    for link in (
-        original.clone(),
-        pickle.loads(pickle.dumps(original)),
-        Connection(**original.info()),
-    ):
+    for link in (original.clone(), pickle.loads(pickle.dumps(original)), Connection(**original.info())):
         with link:
             assert link.connect()
     assert Connection("memory://a:b@c").info()["password"] == "b"
@@ -344,18 +333,13 @@ def arguments_of_children(pid):
     ],
 )
 def test_processes(planted, tmp_path, line, ready):
-    (tmp_path / "tasks.py").write_text(
-        "import celery, raftq.contrib.kombu\napp = celery.Celery()\n"
-    )
+    (tmp_path / "tasks.py").write_text("import celery, raftq.contrib.kombu\napp = celery.Celery()\n")
     variables = os.environ | dict.fromkeys(("RAFTQ_URL", "CELERY_BROKER_URL"), planted.urls[1])
     with raftq.Client(planted.urls[1]) as client:
         client.send("q", b"work")
     python, log = [sys.executable, "-u", "-m"], tmp_path / "log"
     options = {"cwd": tmp_path, "env": variables, "stderr": subprocess.STDOUT}
-    with (
-        log.open("w") as output,
-        subprocess.Popen([*python, *line.split()], stdout=output, **options) as process,
-    ):
+    with log.open("w") as output, subprocess.Popen([*python, *line.split()], stdout=output, **options) as process:
         try:
             while not re.search(ready, log.read_text()):
                 assert process.poll() is None, log.read_text()

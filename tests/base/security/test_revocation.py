@@ -6,14 +6,7 @@ from itertools import product
 import pytest
 
 from raftq import InvalidArgument
-from raftq.base.security.permissions import (
-    ADMIN,
-    Grant,
-    User,
-    check_revocable,
-    make_grants,
-    overlaps,
-)
+from raftq.base.security.permissions import ADMIN, Grant, User, check_revocable, make_grants, overlaps
 
 
 def words(letters, longest):

@@ -18,23 +18,14 @@ from raftq.base.wire.frames import FrameKind
 from raftq.broker.server.access.guard import CHECKS
 
 VERDICTS = {
-    (
-        "receive",
-        "own",
-    ): "subscribe lease settle_leases pass_letters dead_letters why largest_keys message_states",
-    (
-        "manage",
-        "own",
-    ): "update_subscription unsubscribe purge_leases purge_queue purge_dead redrive",
+    ("receive", "own"): "subscribe lease settle_leases pass_letters dead_letters why largest_keys message_states",
+    ("manage", "own"): "update_subscription unsubscribe purge_leases purge_queue purge_dead redrive",
     ("receive", "any"): "dead_letter_sources release_imported",
     ("manage", "any"): "holds_batch",
     ("either", "any"): """metadata status node_memory node_usage federation federation_names
         queue_departure list_queues queue_names queue_stats describe_queue open_session attach close_session
         subscription_filter standby_queues whoami create_token list_tokens revoke_token""",
-    (
-        "neither",
-        "any",
-    ): """put_federation_queue close_queue unsettled undelivered set_hold remove_hold
+    ("neither", "any"): """put_federation_queue close_queue unsettled undelivered set_hold remove_hold
         subscribe_partition create_queue update_queue update_labels delete_queue message_details
         find_original trim cancel message_status await_messages read_key delete_key skipped_offsets
         removed_offsets offsets_at cursors commit_cursor drop_cursor open_producer wait_for_room
@@ -154,11 +145,7 @@ def test_using_the_own_subscription_opens_no_other_frame(world, node):
     kind, parts = commit("billing")
     user.answer(kind, *parts)
     left = world.call(lambda admin: admin.describe_queue(queue["name"])).subscriptions
-    assert {name: it.depth for name, it in left.items()} == {
-        "billing": 0,
-        "default": 1,
-        "shipping": 1,
-    }
+    assert {name: it.depth for name, it in left.items()} == {"billing": 0, "default": 1, "shipping": 1}
 
 
 def test_a_service_causes_no_denial(world):
@@ -182,18 +169,14 @@ def test_a_service_causes_no_denial(world):
 
     left = world.call(serve, "service")
     assert {name: each.depth for name, each in left.items()} == {"billing": 0, "default": 5}
-    outcomes = {
-        each["outcome"] for each in world.records("__audit") if each.get("user") == "service"
-    }
+    outcomes = {each["outcome"] for each in world.records("__audit") if each.get("user") == "service"}
     assert outcomes == {"ok"}
 
 
 @pytest.mark.parametrize("node", NAMES)
 def test_a_worker_is_given_no_offsets_that_it_may_not_read(world, node):
     name = create_topic(world, f"orders-busy-{node}")["name"]
-    request = ops.MESSAGE_STATES(
-        name=name, subscription="billing", partition=0, start=0, skipping=False
-    )
+    request = ops.MESSAGE_STATES(name=name, subscription="billing", partition=0, start=0, skipping=False)
     assert world.login("admin", node).control(**request)["ranges"]
     assert not world.login("receive", node).control(**request)["ranges"]
 
@@ -225,9 +208,7 @@ def test_only_a_stored_grant_raises_the_metadata_log(way):
         before = metadata.level
         for user, permission in ("billing", "send"), ("missing", "receive"):
             with pytest.raises(InvalidArgument):
-                admin.control(
-                    do="grant", user=user, permissions=permission, queues="orders~billing"
-                )
+                admin.control(do="grant", user=user, permissions=permission, queues="orders~billing")
         world.call(lambda it: it.revoke("billing", ["receive"], "orders", keep_subscriptions=True))
         world.call(lambda it: it.revoke("billing", ["receive"], "orders~billing"))
         assert metadata.level == before < levels.SUBSCRIPTION_GRANTS.level
@@ -261,17 +242,13 @@ def test_each_side_of_a_pattern_is_matched_separately(pattern, allowed):
     assert not user.may("receive", "__audit", "billing")
 
 
-@pytest.mark.parametrize(
-    "pattern", ["~", "a~", "~b", "a~b~c", "a~[b]", "__audit~b", "a~" + "b" * 82]
-)
+@pytest.mark.parametrize("pattern", ["~", "a~", "~b", "a~b~c", "a~[b]", "__audit~b", "a~" + "b" * 82])
 def test_a_malformed_pattern_is_refused(pattern):
     with pytest.raises(InvalidArgument, match="pattern"):
         make_grants(["receive"], pattern)
 
 
-@pytest.mark.parametrize(
-    ("held", "revoked"), [("a", "a~b"), ("a", "a~*"), ("a~*", "a~b"), ("*~b", "a")]
-)
+@pytest.mark.parametrize(("held", "revoked"), [("a", "a~b"), ("a", "a~*"), ("a~*", "a~b"), ("*~b", "a")])
 def test_a_revocation_that_would_leave_access_is_refused(held, revoked):
     with pytest.raises(InvalidArgument, match="nothing was revoked"):
         check_revocable(User("u", (Grant("receive", held),)), [Grant("receive", revoked)])
@@ -282,7 +259,5 @@ def test_a_subscriber_creates_its_subscription_with_a_filter(world):
     world.call(lambda it: it.subscribe("orders-filtered", "billing", filter={"to": "a"}), "receive")
     headers = [{"to": "b"}, {"to": "a"}]
     world.call(lambda admin: admin.send_many("orders-filtered", [b"b", b"a"], headers=headers))
-    received = world.call(
-        lambda it: it.receive("orders-filtered", subscription="billing"), "receive"
-    )
+    received = world.call(lambda it: it.receive("orders-filtered", subscription="billing"), "receive")
     assert [each.body for each in received] == [b"a"]

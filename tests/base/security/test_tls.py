@@ -29,18 +29,12 @@ def certs(tmp_path):
 
 
 def files(directory):
-    return {
-        "tls_cert": directory / "node.pem",
-        "tls_key": directory / "node.key",
-        "tls_ca": directory / "ca.pem",
-    }
+    return {"tls_cert": directory / "node.pem", "tls_key": directory / "node.key", "tls_ca": directory / "ca.pem"}
 
 
 def lone_node(certs, **options):
     options = {"members": {"n2": f"{HOST}:0"}, **files(certs), **options}
-    return Node(
-        "n2", data=certs.parent / "data", listen=f"{HOST}:0", admin_listen=f"{HOST}:0", **options
-    )
+    return Node("n2", data=certs.parent / "data", listen=f"{HOST}:0", admin_listen=f"{HOST}:0", **options)
 
 
 async def exchange(address, request, context):
@@ -61,10 +55,7 @@ def test_messages_of_all_sizes_survive_a_failover(certs, tmp_path, run):
     bodies = [os.urandom(size) for size in (0, 1, 16_384, 16_385, 262_144, 1_000_000, 1_000_000)]
 
     async def main():
-        async with (
-            Cluster(3, data=tmp_path, groups=1, **files(certs)) as cluster,
-            cluster.client() as client,
-        ):
+        async with Cluster(3, data=tmp_path, groups=1, **files(certs)) as cluster, cluster.client() as client:
             await client.create_queue("q")
             await client.send_many("q", bodies)
             cluster.kill_node((await client.describe_queue("q")).partitions[0].leader)
@@ -150,17 +141,13 @@ def test_the_admin_port_serves_https_only(certs):
         request = b"GET /metrics HTTP/1.0\r\n\r\n"
         context = ssl.create_default_context(cafile=certs / "ca.pem")
         async with lone_node(certs) as node:
-            assert b"raftq_tls_certificate_expiry" in await exchange(
-                node.admin_address, request, context
-            )
+            assert b"raftq_tls_certificate_expiry" in await exchange(node.admin_address, request, context)
             assert b"use https://" in await exchange(node.admin_address, request, None)
 
     asyncio.run(main())
 
 
-@pytest.mark.parametrize(
-    "caller", ["node", "client", "other host", "other CA", "anonymous", "plain"]
-)
+@pytest.mark.parametrize("caller", ["node", "client", "other host", "other CA", "anonymous", "plain"])
 def test_only_a_node_certificate_opens_the_peer_port(certs, tmp_path, caller):
     own = tmp_path / "caller"
     if caller == "other CA":
@@ -238,9 +225,7 @@ def test_rolling_restarts_move_a_loaded_cluster_to_tls(certs, tmp_path):
     async def main():
         async with Cluster(3, data=tmp_path, groups=1) as cluster, cluster.client() as plain:
             await plain.create_queue("q")
-            secure = raftq.AsyncClient(
-                cluster.url.replace("raftq", "raftqs"), tls_ca=certs / "ca.pem"
-            )
+            secure = raftq.AsyncClient(cluster.url.replace("raftq", "raftqs"), tls_ca=certs / "ca.pem")
             clients, done = [plain], asyncio.Event()
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(produce(clients, done))

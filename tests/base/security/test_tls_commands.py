@@ -24,17 +24,12 @@ def test_init_never_overwrites_and_renew_keeps_the_authority(tmp_path):
 
     assert raftq("tls", "init", tmp_path, "--hosts", "A.test, 10.0.0.2,[::1],").exit_code == 0
     first = contents()
-    assert [(tmp_path / name).stat().st_mode & 0o777 for name in ("ca.key", "node.key")] == [
-        0o600
-    ] * 2
+    assert [(tmp_path / name).stat().st_mode & 0o777 for name in ("ca.key", "node.key")] == [0o600] * 2
     assert raftq("tls", "init", tmp_path, "--hosts", "b").exit_code == 1
     assert contents() == first
     renewed = json.loads(raftq("tls", "renew", tmp_path, "--json").stdout)
     assert renewed["hosts"] == ["a.test", "10.0.0.2", "::1"]
-    assert {name for name, data in contents().items() if data != first[name]} == {
-        "node.key",
-        "node.pem",
-    }
+    assert {name for name, data in contents().items() if data != first[name]} == {"node.key", "node.pem"}
 
 
 @pytest.mark.parametrize("hosts", ["", "a:7400", "::", "raftq://a"])
@@ -69,9 +64,7 @@ def test_the_advice_to_renew_quotes_the_directory(tmp_path):
 @pytest.mark.cluster
 def test_commands_work_against_a_secure_dev_cluster(tmp_path):
     options = ["--secure", "--nodes=1", "--port=0", "--json", f"--data={tmp_path}"]
-    with subprocess.Popen(
-        [sys.executable, "-m", "raftq", "dev", *options], stdout=subprocess.PIPE
-    ) as dev:
+    with subprocess.Popen([sys.executable, "-m", "raftq", "dev", *options], stdout=subprocess.PIPE) as dev:
         try:
             started = json.loads(dev.stdout.readline())
             url, ca = f"--url={started['url']}", f"--tls-ca={started['tls_ca']}"

@@ -48,9 +48,7 @@ def leaf(signer, **options):
 
 def install(directory, roots, *chain, prefix="tls"):
     """Write the files; returns them as arguments of a node."""
-    private = chain[0][1].private_bytes(
-        PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
+    private = chain[0][1].private_bytes(PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     contents = {
         f"{prefix}_cert": b"".join(each[0].public_bytes(PEM) for each in chain),
         f"{prefix}_key": private,
@@ -109,9 +107,7 @@ def test_a_truncated_file_is_refused(tmp_path, name):
 
 def test_without_a_ca_file_hosts_and_chain_are_compared_with_the_previous_ones(tmp_path):
     files = install(tmp_path, [], leaf(MIDDLE), MIDDLE)
-    tls = identity.TlsIdentity(
-        files["tls_cert"], files["tls_key"], None, for_peers=False, log=Mock()
-    )
+    tls = identity.TlsIdentity(files["tls_cert"], files["tls_key"], None, for_peers=False, log=Mock())
     for chain, is_refused in (
         ([leaf(MIDDLE)], True),
         ([leaf(MIDDLE, host="127.0.0.2"), MIDDLE], True),
@@ -179,15 +175,10 @@ def test_peer_files_come_from_toml_and_need_no_client_certificate(tmp_path):
     files = install(tmp_path, [ROOT], leaf(ROOT), prefix="peer_tls")
     values = {"name": "n1", "data": tmp_path / "data", "listen": f"{HOST}:0", **files}
     values["peer_listen"] = f"{HOST}:0"
-    (tmp_path / "n1.toml").write_text(
-        "".join(f'{key} = "{each}"\n' for key, each in values.items())
-    )
+    (tmp_path / "n1.toml").write_text("".join(f'{key} = "{each}"\n' for key, each in values.items()))
 
     async def main():
-        async with (
-            make_node(load_settings(tmp_path / "n1.toml", {})) as node,
-            node.client() as client,
-        ):
+        async with make_node(load_settings(tmp_path / "n1.toml", {})) as node, node.client() as client:
             assert node.url.startswith("raftq://")
             assert node.server.environment.peer_network is not None
             await client.create_queue("q")
@@ -222,9 +213,7 @@ def test_consumers_wait_through_a_lapse(tmp_path, caplog):
                 await cluster.start_node("n1")
                 late = cluster.client()
                 tasks.append(asyncio.create_task(first_body(late, "late")))
-                while not all(
-                    f"'{each}' is unavailable" in caplog.text for each in ("early", "late")
-                ):
+                while not all(f"'{each}' is unavailable" in caplog.text for each in ("early", "late")):
                     assert not any(task.done() for task in tasks)
                     await asyncio.sleep(0.05)
                 with pytest.raises(raftq.TlsError, match="has expired"):
@@ -243,10 +232,7 @@ def test_probes_pass_among_unfinished_handshakes(tmp_path, monkeypatch):
     files = install(tmp_path, [ROOT], leaf(ROOT))
     context = ssl.create_default_context(cafile=files["tls_ca"])
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # `issue` adds no key identifiers.
-    with (
-        Node(data=tmp_path / "data", admin_listen=f"{HOST}:0", **files) as node,
-        ExitStack() as stack,
-    ):
+    with Node(data=tmp_path / "data", admin_listen=f"{HOST}:0", **files) as node, ExitStack() as stack:
         for number in range(30):
             idle = stack.enter_context(socket.create_connection(parse_address(node.admin_address)))
             idle.sendall(b"\x16\x03\x01"[: number % 4])
@@ -262,9 +248,7 @@ def test_handshakes_are_paced_and_limited_in_size(tmp_path):
     accept = Mock(side_effect=lambda: tls.current().accept)
     # A ClientHello that announces 100,000 bytes, in records of 16,000.
     body = (b"\x01" + (100_000).to_bytes(3)).ljust(80_000, b"\0")
-    data = b"".join(
-        b"\x16\x03\x01\x3e\x80" + body[at : at + 16_000] for at in range(0, 80_000, 16_000)
-    )
+    data = b"".join(b"\x16\x03\x01\x3e\x80" + body[at : at + 16_000] for at in range(0, 80_000, 16_000))
 
     async def main():
         acceptor = stream.TlsAcceptor(stream.TlsPolicy(accept=accept))

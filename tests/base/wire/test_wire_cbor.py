@@ -22,9 +22,7 @@ scalars = (
 )
 values = st.recursive(
     scalars,
-    lambda inner: (
-        st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=8), inner, max_size=4)
-    ),
+    lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=8), inner, max_size=4),
     max_leaves=12,
 )
 maps = st.dictionaries(st.text(max_size=8), values, max_size=5)
@@ -127,14 +125,7 @@ def test_what_has_no_place_is_refused_when_encoding():
         cbor.decode(cbor2.dumps({"a": 1 << 70}))
 
 
-@pytest.mark.parametrize(
-    "request_map",
-    [
-        {},
-        {"do": "make_coffee"},
-        {"do": ["metadata"]},
-    ],
-)
+@pytest.mark.parametrize("request_map", [{}, {"do": "make_coffee"}, {"do": ["metadata"]}])
 def test_unknown_operations(request_map):
     with pytest.raises(ProtocolError, match="no operation"):
         ops.check_request(request_map)
@@ -151,10 +142,7 @@ def test_unknown_operations(request_map):
         ({"do": "subscribe", "name": "a", "subscription": "b/c", "start": 0}, "subscription name"),
         ({"do": "subscribe", "name": "a", "subscription": "b", "start": "now"}, "'earliest'"),
         ({"do": "dead_letters", "name": "a", "subscription": "b", "limit": 0}, "1 to 1000"),
-        (
-            {"do": "redrive", "name": "a", "subscription": "b", "dry_run": True, "offsets": [[1]]},
-            "list of",
-        ),
+        ({"do": "redrive", "name": "a", "subscription": "b", "dry_run": True, "offsets": [[1]]}, "list of"),
     ],
 )
 def test_wrong_fields(request_map, message):
@@ -163,8 +151,7 @@ def test_wrong_fields(request_map, message):
 
 
 @pytest.mark.parametrize(
-    "name",
-    ["", ".a", "__a", "a" * 81, "a/b", "ä", "a\n", "a\x00", "..", "a b", "\uff052e", "\uff21"],
+    "name", ["", ".a", "__a", "a" * 81, "a/b", "ä", "a\n", "a\x00", "..", "a b", "\uff052e", "\uff21"]
 )
 def test_bad_queue_names(name):
     with pytest.raises(InvalidQueueName):

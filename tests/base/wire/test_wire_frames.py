@@ -88,10 +88,7 @@ def test_any_cut_gives_the_same_frames(step):
 )
 def test_random_streams(sizes, steps, hold):
     """Whatever the sizes and reads, and whether slices are held or not: the frames are right."""
-    expected = [
-        (FrameKind.PUBLISH, number, bytes([number % 256]) * size)
-        for number, size in enumerate(sizes)
-    ]
+    expected = [(FrameKind.PUBLISH, number, bytes([number % 256]) * size) for number, size in enumerate(sizes)]
     data = b"".join(frame(*each) for each in expected)
     reader = opened()
     held, got = [], []

@@ -21,21 +21,8 @@ from wire_samples import (
 )
 
 from raftq.base.batch import encode_stamp
-from raftq.base.limits import (
-    MAX_ACK_RANGES,
-    MAX_ENTRY_BYTES,
-    MAX_TRANSACTION_BATCHES,
-    MAX_TRANSACTION_BYTES,
-)
-from raftq.base.wire import (
-    cbor,
-    forwarding,
-    handshake,
-    presence_messages,
-    reading,
-    requests,
-    transactions,
-)
+from raftq.base.limits import MAX_ACK_RANGES, MAX_ENTRY_BYTES, MAX_TRANSACTION_BATCHES, MAX_TRANSACTION_BYTES
+from raftq.base.wire import cbor, forwarding, handshake, presence_messages, reading, requests, transactions
 from raftq.base.wire import errors as wire_errors
 from raftq.broker.queue.commands.commit import encode_commit
 from raftq.errors import (
@@ -263,9 +250,7 @@ def test_mutations_raise_typed_errors_only(data):
         position = data.draw(st.integers(0, len(mutated) - 1))
         width = data.draw(st.sampled_from([1, 1, 2, 4, 8]))
         value = data.draw(st.sampled_from([0, 1, 0x7F, 0x80, 0xFF]) | st.integers(0, 255))
-        mutated[position : position + width] = bytes([value]) * len(
-            mutated[position : position + width]
-        )
+        mutated[position : position + width] = bytes([value]) * len(mutated[position : position + width])
     try:
         decoder(memoryview(mutated))
     except refusals(name):
@@ -282,8 +267,7 @@ def test_random_bytes_raise_typed_errors_only(name, body):
 
 
 @pytest.mark.parametrize(
-    "name",
-    ["delivered", "batches", "settled", "settle", "receive", "append", "entries_given", "commit"],
+    "name", ["delivered", "batches", "settled", "settle", "receive", "append", "entries_given", "commit"]
 )
 def test_claims_allocate_nothing(name):
     """Counts of four billion in a short body must not be believed."""
@@ -334,9 +318,7 @@ ONE_ITEM = (requests.SettleItem(0, 1, 0, 1),)
     [
         NO_TRANSACTION._replace(batches=(bytes(MAX_TRANSACTION_BYTES),)),
         NO_TRANSACTION._replace(batches=(b"x",) * (MAX_TRANSACTION_BATCHES + 1)),
-        NO_TRANSACTION._replace(
-            acks=(transactions.SubscriptionAcks(1, "default", ONE_ITEM * MAX_ACK_RANGES),) * 2
-        ),
+        NO_TRANSACTION._replace(acks=(transactions.SubscriptionAcks(1, "default", ONE_ITEM * MAX_ACK_RANGES),) * 2),
     ],
     ids=["bytes", "batches", "items"],
 )

@@ -2,15 +2,7 @@
 
 from raftq import errors
 from raftq.base.ids import ClusterId, GroupId, Index, Micros, NodeIncarnation, ReplicaId, Term
-from raftq.base.wire import (
-    cbor,
-    forwarding,
-    handshake,
-    presence_messages,
-    reading,
-    requests,
-    transactions,
-)
+from raftq.base.wire import cbor, forwarding, handshake, presence_messages, reading, requests, transactions
 from raftq.base.wire import errors as wire_errors
 from raftq.base.wire import operations as ops
 from raftq.log.host.transport import raft_messages, repair_messages
@@ -32,13 +24,7 @@ CHAIN = bytes(range(16))
 
 
 def entries():
-    first = entry.build(
-        previous_chain=entry.GENESIS,
-        index=Index(1),
-        term=Term(2),
-        kind=entry.NOOP,
-        log_time=Micros(5),
-    )
+    first = entry.build(previous_chain=entry.GENESIS, index=Index(1), term=Term(2), kind=entry.NOOP, log_time=Micros(5))
     second = entry.build(
         previous_chain=first.chain,
         index=Index(2),
@@ -100,28 +86,12 @@ REPAIRS = {
 }  # fmt: skip
 
 HEARTBEATS = [
-    (
-        GroupId(4),
-        Heartbeat(ReplicaId(1), ReplicaId(2), Term(3), 17, Index(9), CHAIN, Index(8), CHAIN[::-1]),
-    ),
-    (
-        GroupId(5),
-        Heartbeat(
-            ReplicaId(6), ReplicaId(7), Term(1), 18, Index(0), bytes(16), Index(0), bytes(16)
-        ),
-    ),
+    (GroupId(4), Heartbeat(ReplicaId(1), ReplicaId(2), Term(3), 17, Index(9), CHAIN, Index(8), CHAIN[::-1])),
+    (GroupId(5), Heartbeat(ReplicaId(6), ReplicaId(7), Term(1), 18, Index(0), bytes(16), Index(0), bytes(16))),
 ]
-HEARTBEAT_REPLIES = [
-    (
-        GroupId(4),
-        HeartbeatReply(ReplicaId(2), ReplicaId(1), Term(3), 17, Index(11), Micros(99), True),
-    )
-]
+HEARTBEAT_REPLIES = [(GroupId(4), HeartbeatReply(ReplicaId(2), ReplicaId(1), Term(3), 17, Index(11), Micros(99), True))]
 
-BATCHES = (
-    reading.StoredBatch(1, 100, 5_000, b"first batch"),
-    reading.StoredBatch(2, 7, 6_000, b"second"),
-)
+BATCHES = (reading.StoredBatch(1, 100, 5_000, b"first batch"), reading.StoredBatch(2, 7, 6_000, b"second"))
 ITEMS = (requests.SettleItem(1, 55, 100, 101), requests.SettleItem(2, 56, 7, 19))
 REQUESTS = {
     "publish": requests.Publish(requests.ACKS_QUORUM, 30_000, b"a batch"),
@@ -180,11 +150,7 @@ CODECS = {
 }
 
 HANDSHAKES = {
-    "hello": (
-        handshake.Hello((1,), ("a",), "raftq-python/1", "ada"),
-        handshake.encode_hello,
-        handshake.decode_hello,
-    ),
+    "hello": (handshake.Hello((1,), ("a",), "raftq-python/1", "ada"), handshake.encode_hello, handshake.decode_hello),
     "welcome": (
         handshake.Welcome(1, (), ClusterId(1 << 100), "n1", dict(handshake.LIMITS)),
         handshake.encode_welcome,

@@ -15,11 +15,7 @@ from raftq.broker.metadata import (
 from raftq.log.machine import Meta
 
 CLUSTER = ClusterId(0x0123456789ABCDEF0123456789ABCDEF)
-FOUNDERS = [
-    ("n1", NodeIncarnation(101)),
-    ("n2", NodeIncarnation(2**64 - 1)),
-    ("n3", NodeIncarnation(103)),
-]
+FOUNDERS = [("n1", NodeIncarnation(101)), ("n2", NodeIncarnation(2**64 - 1)), ("n3", NodeIncarnation(103))]
 INCARNATIONS = dict(FOUNDERS)
 
 
@@ -37,9 +33,7 @@ def apply(machine, command):
     reply, effects = apply_header(machine, encode(command))
     assert (machine.digest() == digest) == (machine.version == before)
     assert machine.version >= before
-    assert [effect.version for effect in effects] == (
-        [machine.version] if machine.version != before else []
-    )
+    assert [effect.version for effect in effects] == ([machine.version] if machine.version != before else [])
     if isinstance(reply, Exception):
         assert machine.version == before
     return reply
@@ -54,10 +48,7 @@ def create_groups(machine, count=3):
 def do_node_work(machine):
     for name, incarnation in FOUNDERS:
         for work in machine.work_for_node(name, incarnation).create:
-            apply(
-                machine,
-                ReplicaCreated(group=work.group, replica=work.replica, incarnation=incarnation),
-            )
+            apply(machine, ReplicaCreated(group=work.group, replica=work.replica, incarnation=incarnation))
 
 
 def create_queue(machine, name="orders", **config):

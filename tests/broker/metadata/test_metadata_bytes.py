@@ -42,9 +42,7 @@ CONFIG = {"partitions": 3, "delivery_limit": 9, "protected": True, "label:grün"
 HOME, SHARD = "ab" * 16, "cd" * 16
 
 COMMANDS = {
-    "register_node": RegisterNode(
-        name="n2", incarnation=2**64 - 1, host="10.0.0.2", port=7402, labels={"rack": "a"}
-    ),
+    "register_node": RegisterNode(name="n2", incarnation=2**64 - 1, host="10.0.0.2", port=7402, labels={"rack": "a"}),
     "create_group": CreateGroup(nodes=("n1", "n3"), group=4),
     "ensure_groups": EnsureGroups(count=3),
     "start_rebalance": commands.StartRebalance(force=True),
@@ -55,8 +53,7 @@ COMMANDS = {
     "activate_level": commands.ActivateLevel(level=2),
     "partition_dropped_at": PartitionDropped(queue=7, partition=2, index=90),
     "record_queues": commands.RecordQueues(
-        rows=(commands.QueueHistory(7, 10, ((20, 1),), 30, b"row", ((1, 90),)),),
-        completes_backfill=True,
+        rows=(commands.QueueHistory(7, 10, ((20, 1),), 30, b"row", ((1, 90),)),), completes_backfill=True
     ),
     "move_partition": commands.MovePartition(queue=7, partition=3, target=2, at_least=2**50),
     "export_queue": commands.ExportQueue(queue=7, note="west", at_least=2**50),
@@ -72,17 +69,10 @@ COMMANDS = {
     "replace_node": ReplaceNode(name="n3", incarnation=103, successor=2**64 - 2),
     "left": ReplicasLeft(group=0, replicas=(3, 300)),
     "recovered": GroupRecovered(
-        group=1,
-        replica=1 << 22,
-        node="n1",
-        incarnation=101,
-        former=(4, 5, 6),
-        highest=(1 << 22) + 2,
+        group=1, replica=1 << 22, node="n1", incarnation=101, former=(4, 5, 6), highest=(1 << 22) + 2
     ),
     "join_node": commands.JoinNode(name="n4", incarnation=104, host="10.0.0.4", port=7500),
-    "relocate_cluster": commands.RelocateCluster(
-        cluster="0f" * 16, addresses=(("n1", "10.1.0.1", 7500),)
-    ),
+    "relocate_cluster": commands.RelocateCluster(cluster="0f" * 16, addresses=(("n1", "10.1.0.1", 7500),)),
     "drain_node": commands.DrainNode(name="n1", incarnation=101, departure="remove"),
     "remove_node": commands.RemoveNode(name="n1", incarnation=101),
     "move_group": commands.MoveGroup(group=1, nodes=("n2", "n3", "n4")),
@@ -107,9 +97,7 @@ COMMANDS = {
     "create_token": commands.CreateToken(id="t", user="app", verifier="v", expires_at=9, now=1),
     "create_access_key": commands.CreateAccessKey(id="k", user="app", master="m"),
     "delete_credential": commands.DeleteCredential(id="k"),
-    "set_quota": commands.SetQuota(
-        kind="user", name="app", messages_per_second=1, bytes_per_second=2, connections=3
-    ),
+    "set_quota": commands.SetQuota(kind="user", name="app", messages_per_second=1, bytes_per_second=2, connections=3),
     "add_shard": commands.AddShard("b"),
     "create_shard_map": commands.CreateShardMap(HOME, "raftq://a:7400", "rqt_0", "verifier"),
     "mark_cluster_lost": commands.MarkClusterLost("b"),
@@ -123,9 +111,7 @@ COMMANDS = {
     ),
     "check_shard_settled": commands.CheckShardSettled(3),
     "freeze_records": commands.FreezeRecords(1, SHARD),
-    "receive_records": commands.ReceiveRecords(
-        1, HOME, (QueueRecord("q", 9, Layout({"b": 7}, ("b",))),), {"q": "app"}
-    ),
+    "receive_records": commands.ReceiveRecords(1, HOME, (QueueRecord("q", 9, Layout({"b": 7}, ("b",))),), {"q": "app"}),
     "release_records": commands.ReleaseRecords(1, SHARD, 5),
     "activate_records": commands.ActivateRecords(1, HOME, 5, 90),
     "prune_records": commands.PruneRecords(1, SHARD, ("q",)),
@@ -186,9 +172,7 @@ def test_the_snapshot_has_the_golden_bytes():
     apply_header(made, encode(COMMANDS["replace_node"]))
     create_queue(made, **CONFIG)
     apply_header(made, encode(DeleteQueue(name="orders", force=False)))
-    apply_header(
-        made, encode(PartitionRefused(queue=1, partition=2, version=2, reason="5 are ready"))
-    )
+    apply_header(made, encode(PartitionRefused(queue=1, partition=2, version=2, reason="5 are ready")))
     golden = same_as_golden("snapshot", b"".join(made.snapshot()))
     restored = new_machine()
     restored.restore(iter([golden]))
@@ -227,15 +211,12 @@ BAD = {
     "longer": GOOD + b"\x00",
     "no map": b"\x01\x80",
     "a number": b"\x01\x05",
-    "too long": b"\x01"
-    + cbor2.dumps({"do": "delete_queue", "name": "a" * MAX_CBOR_BYTES, "force": False}),
+    "too long": b"\x01" + cbor2.dumps({"do": "delete_queue", "name": "a" * MAX_CBOR_BYTES, "force": False}),
     "unknown command": b"\x01" + cbor2.dumps({"do": "delete_cluster"}),
     "no command": b"\x01" + cbor2.dumps({"name": "orders", "force": False}),
     "a field missing": b"\x01" + cbor2.dumps({"do": "delete_queue", "name": "orders"}),
-    "a field too many": b"\x01"
-    + cbor2.dumps({"do": "delete_queue", "name": "orders", "force": False, "x": 1}),
-    "a field of another type": b"\x01"
-    + cbor2.dumps({"do": "delete_queue", "name": "orders", "force": 0}),
+    "a field too many": b"\x01" + cbor2.dumps({"do": "delete_queue", "name": "orders", "force": False, "x": 1}),
+    "a field of another type": b"\x01" + cbor2.dumps({"do": "delete_queue", "name": "orders", "force": 0}),
     "a key twice": b"\x01\xa3\x62do\x6cdelete_queue\x64name\x61a\x64name\x61b",
     "a key that is no text": b"\x01\xa1\x01\x02",
     "a map as a key": b"\x01\xa1\xa0\x01",

@@ -49,9 +49,7 @@ def test_where_a_queue_lies_is_said_when_it_is_created(machine):
         refused = apply(machine, command)
         assert isinstance(refused, InvalidArgument)
         assert "colocate_with" in str(refused)
-    kept = UpdateQueue(
-        name="out", config=out.config | {"delivery_limit": 2}, expected_version=out.version
-    )
+    kept = UpdateQueue(name="out", config=out.config | {"delivery_limit": 2}, expected_version=out.version)
     assert apply(machine, kept).state == "updating"
 
 

@@ -26,9 +26,7 @@ def test_the_dead_letter_queue_is_there_and_dead_letters_do_not_come_back():
     create_queue(machine, "end", dead_letter_queue=[])
     create_queue(machine, "graveyard", dead_letter_queue="end")
     create_queue(machine, "orders", dead_letter_queue="graveyard")
-    assert "larger ones" in refusal(
-        creation("films", dead_letter_queue="end", max_message_bytes=2**21)
-    )
+    assert "larger ones" in refusal(creation("films", dead_letter_queue="end", max_message_bytes=2**21))
     for name, to in (("end", "orders"), ("graveyard", "orders"), ("end", "end")):
         config = {"dead_letter_queue": to}
         assert "come back" in refusal(UpdateQueue(name=name, config=config, expected_version=1))

@@ -1,15 +1,7 @@
 """Queues with Raft groups of their own: made with the queue, unknown to the ring, used again."""
 
 import pytest
-from metadata_driver import (
-    apply,
-    create_groups,
-    create_queue,
-    do_group_work,
-    do_node_work,
-    group_ids,
-    new_machine,
-)
+from metadata_driver import apply, create_groups, create_queue, do_group_work, do_node_work, group_ids, new_machine
 
 from raftq.broker.metadata import CreateQueue, DeleteQueue, Drop, UpdateQueue, groups
 from raftq.errors import Busy, InvalidArgument

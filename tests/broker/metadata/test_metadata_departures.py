@@ -5,13 +5,7 @@ from metadata_driver import apply, create_groups, create_queue, do_group_work, n
 
 from raftq.base.placement.federation import Destination
 from raftq.broker.metadata import ActivateLevel, DeleteQueue, Drop, UpdateQueue, departures
-from raftq.broker.metadata.commands import (
-    CloseQueue,
-    EndMove,
-    ExportQueue,
-    ImportQueue,
-    MoveFollowed,
-)
+from raftq.broker.metadata.commands import CloseQueue, EndMove, ExportQueue, ImportQueue, MoveFollowed
 from raftq.errors import InvalidArgument, QueueNotFound, UnsupportedVersion
 
 

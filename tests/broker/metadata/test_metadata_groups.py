@@ -13,14 +13,7 @@ from metadata_driver import (
 )
 
 from raftq.base.limits import MAX_NODES
-from raftq.broker.metadata import (
-    CreateGroup,
-    EnsureGroups,
-    RegisterNode,
-    ReplicaCreated,
-    ReplicaLost,
-    encode,
-)
+from raftq.broker.metadata import CreateGroup, EnsureGroups, RegisterNode, ReplicaCreated, ReplicaLost, encode
 from raftq.broker.metadata.commands import MAX_GROUPS
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument
 

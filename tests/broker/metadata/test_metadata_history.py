@@ -3,14 +3,7 @@
 import pytest
 from metadata_driver import apply, create_groups, create_queue, do_group_work, new_machine
 
-from raftq.broker.metadata import (
-    ActivateLevel,
-    CreateQueue,
-    DeleteQueue,
-    Drop,
-    PartitionDropped,
-    encode,
-)
+from raftq.broker.metadata import ActivateLevel, CreateQueue, DeleteQueue, Drop, PartitionDropped, encode
 from raftq.broker.metadata.commands import ForgetQueues, RecordQueues
 from raftq.broker.metadata.history import known_queues
 from raftq.broker.metadata.records import QueueHistory
@@ -29,9 +22,7 @@ def delete(machine, name):
     do_group_work(machine, (Drop,))
 
 
-@pytest.mark.parametrize(
-    "command", [RecordQueues(()), ForgetQueues((1,)), PartitionDropped(1, 0, index=9)]
-)
+@pytest.mark.parametrize("command", [RecordQueues(()), ForgetQueues((1,)), PartitionDropped(1, 0, index=9)])
 def test_below_level_3_nothing_is_recorded(command):
     machine = machine_at(2)
     create_queue(machine)

@@ -30,9 +30,7 @@ def secured():
     machine = new_machine()
     apply(machine, c.ActivateLevel(LOG_LEVEL))
     create_groups(machine)
-    apply(
-        machine, c.CreateUser("admin", "v", "first", tuple(n.incarnation for n in machine.nodes()))
-    )
+    apply(machine, c.CreateUser("admin", "v", "first", tuple(n.incarnation for n in machine.nodes())))
     assert machine.is_secured
     return machine
 
@@ -75,14 +73,7 @@ def any_command(random, machine):
 
 
 def shown(view):
-    return (
-        view.closed,
-        view.standbys,
-        view.homes,
-        view.placements,
-        view.sized_queues,
-        view.restoring,
-    )
+    return (view.closed, view.standbys, view.homes, view.placements, view.sized_queues, view.restoring)
 
 
 def check_against_rows(machine):
@@ -114,9 +105,7 @@ def check_against_rows(machine):
         for partition, version in enumerate(each.reported)
         if version != each.version
     ]
-    assert list(machine.queues_after(3)) == [
-        tables.queues[queue] for queue in sorted(tables.queues) if queue > 3
-    ]
+    assert list(machine.queues_after(3)) == [tables.queues[queue] for queue in sorted(tables.queues) if queue > 3]
     for name in NAMES:
         sources = [each.queue for each in queues if each.config.get("dead_letter_queue") == name]
         assert sorted(each.queue for each in machine.forwarding_to(name)) == sources
@@ -152,11 +141,7 @@ def test_a_draft_foresees_replies_while_its_original_changes(seed):
         draft, twin = machine.draft(), new_machine()
         twin.restore(machine.snapshot())
         for _ in range(10):
-            command, before, digest = (
-                any_command(random, twin),
-                [*twin.snapshot()],
-                machine.digest(),
-            )
+            command, before, digest = (any_command(random, twin), [*twin.snapshot()], machine.digest())
             outcome, reply = draft.attempt(encode(command)), apply(twin, command)
             assert repr(outcome.reply) == repr(reply)
             assert outcome.is_change == ([*twin.snapshot()][1:] != before[1:])
@@ -184,19 +169,14 @@ def test_steps_are_short_and_see_the_state_of_their_start():
 
 def test_work_is_as_the_tables_ask_for_it_when_it_is_taken():
     machine = secured()
-    first, second, third = (
-        apply(machine, c.CreateQueue(name, {"partitions": 9})) for name in "abc"
-    )
+    first, second, third = (apply(machine, c.CreateQueue(name, {"partitions": 9})) for name in "abc")
     work = machine.work_for_group(machine.queue_by_name("a").groups[0])
     assert next(work)[:2] == (first.queue, 0)
     for each in all_work(machine):
         if each.queue == second.queue:
             apply(machine, report_of(each))
     apply(machine, c.DeleteQueue("a", force=True))
-    assert {(type(each), each.queue) for each in work} == {
-        (Drop, first.queue),
-        (Configure, third.queue),
-    }
+    assert {(type(each), each.queue) for each in work} == {(Drop, first.queue), (Configure, third.queue)}
 
 
 def test_the_rows_that_a_snapshot_replaces_are_freed_in_steps():

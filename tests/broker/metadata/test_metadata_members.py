@@ -1,23 +1,9 @@
 """Nodes that are replaced, replicas that are lost: who joins, who leaves, and whose id is whose."""
 
 import pytest
-from metadata_driver import (
-    FOUNDERS,
-    INCARNATIONS,
-    apply,
-    create_queue,
-    do_node_work,
-    new_machine,
-)
+from metadata_driver import FOUNDERS, INCARNATIONS, apply, create_queue, do_node_work, new_machine
 
-from raftq.broker.metadata import (
-    CreateGroup,
-    RegisterNode,
-    ReplaceNode,
-    ReplicaCreated,
-    ReplicaLost,
-    ReplicasLeft,
-)
+from raftq.broker.metadata import CreateGroup, RegisterNode, ReplaceNode, ReplicaCreated, ReplicaLost, ReplicasLeft
 from raftq.errors import ClusterMismatch, InvalidArgument
 
 OLD = INCARNATIONS["n3"]

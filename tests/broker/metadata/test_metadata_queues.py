@@ -28,13 +28,7 @@ from raftq.broker.metadata import (
     queues,
 )
 from raftq.broker.metadata.queues import MAX_CONFIG_BYTES
-from raftq.errors import (
-    Busy,
-    InvalidArgument,
-    InvalidQueueName,
-    QueueExists,
-    QueueNotFound,
-)
+from raftq.errors import Busy, InvalidArgument, InvalidQueueName, QueueExists, QueueNotFound
 
 
 @pytest.fixture
@@ -158,9 +152,7 @@ def test_true_is_not_one(machine):
     assert isinstance(apply(machine, creation(limit=True)), QueueExists)
 
 
-@pytest.mark.parametrize(
-    "name", ["", ".a", "__a", "a b", "a/b", "ü", "a\n", "a" * 81, "a" * 500_000]
-)
+@pytest.mark.parametrize("name", ["", ".a", "__a", "a b", "a/b", "ü", "a\n", "a" * 81, "a" * 500_000])
 def test_a_bad_name_is_refused(machine, name):
     assert isinstance(apply(machine, creation(name)), InvalidQueueName)
 
@@ -208,9 +200,7 @@ def test_queues_and_partitions_are_bounded(machine, monkeypatch):
 
 def test_an_update_is_active_when_all_partitions_have_its_version(machine):
     create_queue(machine, partitions=2)
-    command = UpdateQueue(
-        name="orders", config={"partitions": 2, "delivery_limit": 7}, expected_version=1
-    )
+    command = UpdateQueue(name="orders", config={"partitions": 2, "delivery_limit": 7}, expected_version=1)
     reply = apply(machine, command)
     assert reply == (1, "updating", 2, machine.version)
     assert apply(machine, command) == reply
@@ -226,9 +216,7 @@ def test_an_update_is_active_when_all_partitions_have_its_version(machine):
 def test_an_update_while_creating_stays_creating(machine):
     apply(machine, creation(partitions=2))
     apply(machine, ready(1, 0, 1))
-    reply = apply(
-        machine, UpdateQueue(name="orders", config={"partitions": 2, "x": 1}, expected_version=1)
-    )
+    reply = apply(machine, UpdateQueue(name="orders", config={"partitions": 2, "x": 1}, expected_version=1))
     assert (reply.state, reply.config_version) == ("creating", 2)
     assert apply(machine, ready(1, 1, 1)).state == "creating"
     do_group_work(machine)
@@ -367,10 +355,7 @@ def test_force_works_in_every_state(machine, state):
     else:
         create_queue(machine, partitions=2)
     if state == "updating":
-        apply(
-            machine,
-            UpdateQueue(name="orders", config={"partitions": 2, "x": 1}, expected_version=1),
-        )
+        apply(machine, UpdateQueue(name="orders", config={"partitions": 2, "x": 1}, expected_version=1))
     if state == "sealing":
         apply(machine, deletion())
     assert machine.queue_by_id(1).state == state

@@ -6,16 +6,7 @@ invariants are checked, and now and then the machine is replaced by one restored
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from metadata_driver import (
-    FOUNDERS,
-    INCARNATIONS,
-    all_work,
-    apply,
-    do_group_work,
-    do_node_work,
-    new_machine,
-    report_of,
-)
+from metadata_driver import FOUNDERS, INCARNATIONS, all_work, apply, do_group_work, do_node_work, new_machine, report_of
 
 from raftq.broker.metadata import (
     Configure,
@@ -44,22 +35,16 @@ CONFIG = st.fixed_dictionaries({"partitions": st.integers(0, 3), "x": st.integer
 SMALL = st.integers(1, 6)
 
 COMMAND = st.one_of(
+    st.builds(RegisterNode, name=NODES, incarnation=INCARNATION, host=st.just("h"), port=st.integers(1, 2)),
     st.builds(
-        RegisterNode, name=NODES, incarnation=INCARNATION, host=st.just("h"), port=st.integers(1, 2)
-    ),
-    st.builds(
-        CreateGroup,
-        nodes=st.lists(NODES, min_size=1, max_size=3).map(tuple),
-        group=st.none() | st.integers(0, 5),
+        CreateGroup, nodes=st.lists(NODES, min_size=1, max_size=3).map(tuple), group=st.none() | st.integers(0, 5)
     ),
     st.builds(EnsureGroups, count=st.integers(1, 4), replicas=st.integers(1, 3)),
     st.builds(ReplicaCreated, group=SMALL, replica=st.integers(1, 12), incarnation=INCARNATION),
     st.builds(ReplicaLost, group=SMALL, replica=st.integers(1, 12), incarnation=INCARNATION),
     st.builds(ReplaceNode, name=NODES, incarnation=INCARNATION, successor=INCARNATION),
     st.builds(
-        ReplicasLeft,
-        group=st.integers(0, 3),
-        replicas=st.lists(st.integers(1, 12), min_size=1, max_size=3).map(tuple),
+        ReplicasLeft, group=st.integers(0, 3), replicas=st.lists(st.integers(1, 12), min_size=1, max_size=3).map(tuple)
     ),
     st.builds(
         GroupRecovered,
@@ -74,9 +59,7 @@ COMMAND = st.one_of(
     st.builds(UpdateQueue, name=NAME, config=CONFIG, expected_version=SMALL),
     st.builds(DeleteQueue, name=NAME, force=st.booleans()),
     st.builds(PartitionReady, queue=SMALL, partition=st.integers(0, 3), version=SMALL),
-    st.builds(
-        PartitionRefused, queue=SMALL, partition=st.integers(0, 3), version=SMALL, reason=st.text()
-    ),
+    st.builds(PartitionRefused, queue=SMALL, partition=st.integers(0, 3), version=SMALL, reason=st.text()),
     st.builds(PartitionDropped, queue=SMALL, partition=st.integers(0, 3)),
 )
 STEP = st.one_of(
@@ -127,9 +110,7 @@ class Watcher:
                 for replica in group.replicas:
                     report = (group.group, replica.replica, replica.incarnation)
                     assert replica.state == "pending" or report in self.reports
-                assert (
-                    sum(replica.state == "created" for replica in group.replicas) or group.leaving
-                )
+                assert sum(replica.state == "created" for replica in group.replicas) or group.leaving
         names = [queue.name for queue in machine.queues()]
         assert len(set(names)) == len(names)
         for queue in machine.queues():
@@ -165,11 +146,7 @@ class Watcher:
         elif step == "node work":
             for name, incarnation in FOUNDERS:
                 for work in self.machine.work_for_node(name, incarnation).create:
-                    self.do(
-                        ReplicaCreated(
-                            group=work.group, replica=work.replica, incarnation=incarnation
-                        )
-                    )
+                    self.do(ReplicaCreated(group=work.group, replica=work.replica, incarnation=incarnation))
         elif isinstance(step, tuple):
             work = all_work(self.machine)
             if work:

@@ -140,9 +140,7 @@ def test_an_abandoned_group_restarts_on_one_node_and_the_others_join(machine):
     assert "has continued" in str(recover(machine))
 
 
-@pytest.mark.parametrize(
-    "changes", [{"group": 0}, {"group": 9}, {"nodes": ("n9",)}, {"highest": 5}]
-)
+@pytest.mark.parametrize("changes", [{"group": 0}, {"group": 9}, {"nodes": ("n9",)}, {"highest": 5}])
 def test_a_refused_abandonment_changes_nothing(machine, changes):
     apply(machine, ActivateLevel(level=3))
     version = machine.version

@@ -14,14 +14,7 @@ from raftq.base.ids import ClusterId
 from raftq.base.placement.federation import Layout
 from raftq.base.placement.shards import ShardMap
 from raftq.broker.metadata import MetadataMachine, commands, encode
-from raftq.errors import (
-    Busy,
-    ClusterMismatch,
-    InvalidArgument,
-    QueueNotEmpty,
-    RaftqError,
-    UnsupportedVersion,
-)
+from raftq.errors import Busy, ClusterMismatch, InvalidArgument, QueueNotEmpty, RaftqError, UnsupportedVersion
 
 IDS = {name: name * 32 for name in "abcde"}
 HOME, URL = IDS["a"], "raftq://home:7400"
@@ -132,20 +125,14 @@ class Federation:
         self.run()
         assert not any(machine.shard_jobs() for machine in self.machines.values())
         for cluster, machine in self.machines.items():
-            own = {
-                name: row for name, row in self.records.items() if self.map.owner(name) == cluster
-            }
+            own = {name: row for name, row in self.records.items() if self.map.owner(name) == cluster}
             assert machine.federation[1] == own
         for cluster in self.map.holders:
             assert self.machines[cluster].federation[0] == self.machines[HOME].federation[0]
         assert all(self.readers(name) == [self.map.owner(name)] for name in NAMES)
 
     def random_event(self):
-        rng, cluster, member = (
-            self.rng,
-            self.rng.choice(list(self.machines)),
-            self.rng.choice("abcde"),
-        )
+        rng, cluster, member = (self.rng, self.rng.choice(list(self.machines)), self.rng.choice("abcde"))
         roll = rng.random()
         if roll < 0.15:
             self.write(rng.choice(NAMES), rng.choice([None, None, *"aaabbbbbbe"]))

@@ -75,7 +75,5 @@ class PresenceCluster:
         return self.boards[on].row(of).facts
 
     def leader(self):
-        (found,) = {
-            self.boards[name]._engine.leader for name in self.names if name not in self.down
-        }
+        (found,) = {self.boards[name]._engine.leader for name in self.names if name not in self.down}
         return found

@@ -146,9 +146,7 @@ def test_a_board_on_which_nothing_moves_begins_anew(world):
     world.meddle = lambda sender, to, body: None
     world.run((STALL_TICKS_MAX + 40) * TICK_MICROS / SECOND)
     assert {name for name, _ in world.restarts} == set(NAMES)
-    assert {reason for _, reason in world.restarts} == {
-        "no command was applied although a majority is connected"
-    }
+    assert {reason for _, reason in world.restarts} == {"no command was applied although a majority is connected"}
     world.meddle = lambda sender, to, body: body
     world.run(BEGIN_SECONDS)
     assert agree(world)
@@ -172,11 +170,7 @@ def lie(choose, message):
         elif field == "entries":
             first = told["prevLogIdx"] or 0
             told[field] = [
-                [
-                    choose.choice((b"\x00", b"\x01", b"\x02", b"\x03")) + choose.randbytes(9),
-                    first + at,
-                    1,
-                ]
+                [choose.choice((b"\x00", b"\x01", b"\x02", b"\x03")) + choose.randbytes(9), first + at, 1]
                 for at in range(1, choose.randrange(1, 9))
             ]
     return told

@@ -6,18 +6,7 @@ says how arguments are chosen, for a search as for a random walk.
 
 from itertools import pairwise
 
-from queue_model import (
-    LIMIT,
-    MAX_BYTES,
-    MAX_MESSAGES,
-    NAMES,
-    VISIBILITY,
-    Held,
-    Message,
-    Model,
-    states_in,
-    states_of,
-)
+from queue_model import LIMIT, MAX_BYTES, MAX_MESSAGES, NAMES, VISIBILITY, Held, Message, Model, states_in, states_of
 from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, offsets
 
 from raftq.base.batch import encode
@@ -25,13 +14,7 @@ from raftq.broker.queue import commands
 from raftq.broker.queue.commands.forward import DeadLetterShipment, encode_forward
 from raftq.broker.queue.commands.reader import decode
 from raftq.broker.queue.replies import HistoryReleased, LogsExpired, Published
-from raftq.errors import (
-    InvalidArgument,
-    OffsetOutOfRange,
-    QueueFull,
-    RaftqError,
-    TransactionAborted,
-)
+from raftq.errors import InvalidArgument, OffsetOutOfRange, QueueFull, RaftqError, TransactionAborted
 from raftq.log.machine import RetentionBound
 
 
@@ -40,10 +23,7 @@ class Both:
 
     def __init__(self):
         self.world = CheckedQueue(
-            delivery_limit=LIMIT,
-            visibility_timeout=10,
-            max_messages=MAX_MESSAGES,
-            max_bytes=MAX_BYTES,
+            delivery_limit=LIMIT, visibility_timeout=10, max_messages=MAX_MESSAGES, max_bytes=MAX_BYTES
         )
         self.clients = [Client(self.world) for _ in range(3)]
         self.model = Model()
@@ -70,11 +50,7 @@ class Both:
         if not taken:
             return
         (delivery,) = reply
-        got = [
-            (offset, found.delivery_count)
-            for found in delivery.ranges
-            for offset in range(found.start, found.stop)
-        ]
+        got = [(offset, found.delivery_count) for found in delivery.ranges for offset in range(found.start, found.stop)]
         assert got == [(message.offset, message.count + 1) for message in taken]
         for message in taken:
             message.state, message.delivery = "in_flight", delivery.delivery
@@ -197,9 +173,7 @@ class Both:
     def unsubscribe(self):
         self.world.operate(commands.encode_unsubscribe, subscription="billing")
         self.model.messages.pop("billing", None)
-        self.model.deliveries = {
-            d: held for d, held in self.model.deliveries.items() if held.name == DEFAULT
-        }
+        self.model.deliveries = {d: held for d, held in self.model.deliveries.items() if held.name == DEFAULT}
 
     def purge(self, name, dead):
         reply = self.world.operate(commands.encode_purge, subscription=name, dead=dead)
@@ -248,9 +222,7 @@ class Both:
         ranges = [(start, start + length)] if length else []
         found = [messages[at] for at in offsets(*ranges) if at in messages]
         found = [message for message in found if message.state == "dead"]
-        header = encode_forward(
-            QUEUE, 0, name, DeadLetterShipment(9, 1, self.sequences[name]), ranges
-        )
+        header = encode_forward(QUEUE, 0, name, DeadLetterShipment(9, 1, self.sequences[name]), ranges)
         reply = self.world.apply(header)
         if name not in self.model.messages:
             assert isinstance(reply, InvalidArgument)
@@ -271,11 +243,7 @@ class Both:
         """Up to an offset counted from the floor; two partitions that are not here change nothing."""
         model = self.model
         bound = max(0, model.floor + ahead)
-        bounds = [
-            RetentionBound(QUEUE + 9, 0, 5),
-            RetentionBound(QUEUE, 0, bound),
-            RetentionBound(QUEUE, 7, 5),
-        ]
+        bounds = [RetentionBound(QUEUE + 9, 0, 5), RetentionBound(QUEUE, 0, bound), RetentionBound(QUEUE, 7, 5)]
         reply = self.world.apply(self.world.machine.expire_command(tuple(bounds)))
         bound = min(bound, model.next_offset)
         forgotten = []
@@ -296,9 +264,7 @@ class Both:
         model, world = self.model, self.world
         bound, through = max(0, model.first_needed() + ahead), max(0, world.index + 1 + through)
         header = world.machine.release_command(
-            through,
-            b"%16d" % through,
-            (RetentionBound(QUEUE, 0, bound), RetentionBound(QUEUE, 7, 5)),
+            through, b"%16d" % through, (RetentionBound(QUEUE, 0, bound), RetentionBound(QUEUE, 7, 5))
         )
         before = world.machine.digest()
         reply = world.apply(header)
@@ -408,18 +374,12 @@ ACTIONS = {
     "pass_time": (10, lambda choose: {"seconds": choose([0, 0.5, 1, 3, 9, 20])}),
     "change_leader": (2, lambda choose: {"gap": choose([0, 1, 4, 60]) * SECOND}),
     "leave": (3, lambda choose: {"client": choose(range(3)), "goodbye": choose([True, False])}),
-    "subscribe": (
-        4,
-        lambda choose: {"start": choose(["earliest", "earliest", "latest", -1, 0, 1, 5, 60])},
-    ),
+    "subscribe": (4, lambda choose: {"start": choose(["earliest", "earliest", "latest", -1, 0, 1, 5, 60])}),
     "retain": (2, lambda choose: {"log": choose([True, True, False])}),
     "expire": (4, lambda choose: {"ahead": choose([-1, 0, 1, 3, 8, 20, 1_000])}),
     "release": (
         4,
-        lambda choose: {
-            "ahead": choose([0, 0, 0, -1, -4, 1, 9]),
-            "through": choose([-1, -1, -1, -3, 0, 1]),
-        },
+        lambda choose: {"ahead": choose([0, 0, 0, -1, -4, 1, 9]), "through": choose([-1, -1, -1, -3, 0, 1])},
     ),
     "unsubscribe": (2, lambda _: {}),
     "purge": (2, lambda choose: {"name": choose(NAMES), "dead": choose([True, False])}),

@@ -1,28 +1,12 @@
 """A group whose backlogs exceed every bound on the work of a command; see docs/reference/bounds.md."""
 
-from queue_world import (
-    DEFAULT,
-    QUEUE,
-    SECOND,
-    CheckedQueue,
-    Client,
-    check_invariants,
-    copy_of,
-    offsets,
-)
+from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, check_invariants, copy_of, offsets
 
 from raftq.base.limits import FEATURE_LEVEL
 from raftq.broker.queue.administration import operations, tick
 from raftq.broker.queue.commands import sweep
 from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.consuming import (
-    bulk_expiry,
-    eviction,
-    fairness,
-    overdue,
-    receive_limit,
-    session_commands,
-)
+from raftq.broker.queue.consuming import bulk_expiry, eviction, fairness, overdue, receive_limit, session_commands
 from raftq.broker.queue.ordering import fair, key_fifos, message_groups, per_key, scan_budget
 from raftq.broker.queue.state import retries, sweeps
 from raftq.broker.queue.structures import packed_rows

@@ -32,9 +32,7 @@ def by_type(names):
 
 def send(world, types, **options):
     headers = [{"type": each} for each in types]
-    return world.publish(
-        len(types), headers=headers, **{"times": [world.now] * len(types)} | options
-    )
+    return world.publish(len(types), headers=headers, **{"times": [world.now] * len(types)} | options)
 
 
 def partition_of(world):
@@ -44,11 +42,7 @@ def partition_of(world):
 def standings(world, name):
     """By offset, the state and the reason of each message in one subscription."""
     found = world.machine.standings(QUEUE, 0, 0, world.partition().next_offset)[name]
-    return {
-        offset: (each.state, each.reason)
-        for each in found
-        for offset in range(each.start, each.stop)
-    }
+    return {offset: (each.state, each.reason) for each in found for offset in range(each.start, each.stop)}
 
 
 def filter_command(world, name, wanted, **options):

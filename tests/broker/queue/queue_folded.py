@@ -23,9 +23,7 @@ def fold(site, queue):
         partition = machine._state.partitions[site.queues[queue], 0]
         if not any(each.is_joining for each in partition.subscriptions.values()):
             machine._state.touch(partition)
-            partition.traits.fold(
-                partition.gone(partition.bounds.needed_from, partition.next_offset)
-            )
+            partition.traits.fold(partition.gone(partition.bounds.needed_from, partition.next_offset))
 
 
 class FoldedTwins(MovingTwins):
@@ -58,9 +56,7 @@ class FoldedTwins(MovingTwins):
             self.retries = []  # Sessions give up old replies, and those of another cluster.
         for queue in range(2):
             fold(self.copy, queue)
-            self.folded += (
-                self.copy.partition(queue).traits.size != self.original.partition(queue).traits.size
-            )
+            self.folded += self.copy.partition(queue).traits.size != self.original.partition(queue).traits.size
 
 
 def behind_a_dead_letter(**options):

@@ -51,10 +51,7 @@ class Group:
             assert isinstance(verdict, RaftqError), verdict
             return verdict
         self.index += 1
-        entry = [
-            (verdict.header, body),
-            *zip(verdict.rest, [each for _, each in rest], strict=True),
-        ]
+        entry = [(verdict.header, body), *zip(verdict.rest, [each for _, each in rest], strict=True)]
         meta, before = Meta(self.index, 1, self.now, 0), with_ready(self.machine)
         replies, effects = self.machine.apply_all(meta, entry)
         assert with_ready(self.machine) - before <= set(effects), "a receive would not be woken"
@@ -157,9 +154,7 @@ class Transfer:
     def state_steps(self, data, stream=1, size=1 << 18):
         """Send the state, and pause after each command."""
         for at in range(0, len(data), size):
-            yield self.send(
-                self.target, move.STATE, data[at : at + size], stream=stream, position=at
-            )
+            yield self.send(self.target, move.STATE, data[at : at + size], stream=stream, position=at)
 
     def load(self, stream=1):
         return self.send(self.target, move.LOAD, stream=stream, shift=self.shift)

@@ -40,9 +40,7 @@ class Judge:
 
     def __init__(self, **options):
         self.options = options
-        self.world = CheckedQueue(
-            delivery_limit=LIMIT, visibility_timeout=10, dedup_window=30, **options
-        )
+        self.world = CheckedQueue(delivery_limit=LIMIT, visibility_timeout=10, dedup_window=30, **options)
         self.config = self.world.config
         self.clients = [Client(self.world) for _ in range(2)]
         self.messages = []
@@ -73,9 +71,7 @@ class Judge:
             times=[now - wish["age"] for wish in wishes],
             due=None if by_time else [wish["delay"] and now + wish["delay"] for wish in wishes],
             expire=[wish["ttl"] and now + wish["ttl"] for wish in wishes],
-            priorities=[wish["priority"] for wish in wishes]
-            if self.config.priorities > 1
-            else None,
+            priorities=[wish["priority"] for wish in wishes] if self.config.priorities > 1 else None,
             dedup_hashes=[wish["id"] and dedup_hash(wish["id"]) for wish in wishes],
         )
         if isinstance(reply, RaftqError):
@@ -94,9 +90,7 @@ class Judge:
             due = time + window if by_time else now + (wish["delay"] or self.config.delay_us)
             ends = [end for end in (wish["ttl"], self.config.message_ttl_us) if end]
             level = min(wish["priority"], self.config.priorities - 1)
-            message = Message(
-                offset, wish["key"], level, time, due, now + min(ends) if ends else 1 << 62
-            )
+            message = Message(offset, wish["key"], level, time, due, now + min(ends) if ends else 1 << 62)
             message.state = "delayed" if due > now else "ready"
             if by_time and time < now - window:
                 message.state = "dead"
@@ -138,17 +132,11 @@ class Judge:
         ready = self.of("ready")
         if self.config.ordering != "key":
             return ready
-        closed = {
-            message.key: message.offset
-            for message in reversed(self.unfinished())
-            if message.state != "ready"
-        }
+        closed = {message.key: message.offset for message in reversed(self.unfinished()) if message.state != "ready"}
         # A lane is closed behind what waits for its time, and as a whole while something is out.
         out = {message.key for message in self.unfinished() if self.is_out(message)}
         return [
-            message
-            for message in ready
-            if message.key not in out and message.offset < closed.get(message.key, 1 << 62)
+            message for message in ready if message.key not in out and message.offset < closed.get(message.key, 1 << 62)
         ]
 
     @staticmethod
@@ -161,9 +149,7 @@ class Judge:
         if self.config.ordering == "key":
             for key in {message.key for message in given}:
                 mine = [message.offset for message in given if message.key == key]
-                assert (
-                    mine == [message.offset for message in free if message.key == key][: len(mine)]
-                )
+                assert mine == [message.offset for message in free if message.key == key][: len(mine)]
         if self.config.ordering == "timestamp":
             order = [(message.time, message.offset) for message in given]
             assert order == sorted(order)
@@ -208,9 +194,7 @@ class Judge:
                 for other in self.of("in_flight")
                 if other not in messages
                 and any(
-                    other.key == message.key
-                    and other.delivery == message.delivery
-                    and other.offset > message.offset
+                    other.key == message.key and other.delivery == message.delivery and other.offset > message.offset
                     for message in messages
                 )
             ]
@@ -245,9 +229,7 @@ class Judge:
             elif kind == 2 and self.messages[subject].state in {"ready", "delayed"}:
                 self.expire(self.messages[subject])
         live = {message.delivery for message in self.of("in_flight")}
-        self.deliveries = {
-            number: found for number, found in self.deliveries.items() if number in live
-        }
+        self.deliveries = {number: found for number, found in self.deliveries.items() if number in live}
 
     def what_is_due(self):
         rows = [(until, 0, number) for number, (_, until) in self.deliveries.items()]
@@ -261,9 +243,7 @@ class Judge:
             return
         message = self.messages[-1 - which % min(len(self.messages), 12)]
         waits = message.state == "delayed" and not message.tried
-        reply = self.world.apply(
-            encode_cancel(SESSIONLESS, queue=QUEUE, partition=0, offsets=[message.offset])
-        )
+        reply = self.world.apply(encode_cancel(SESSIONLESS, queue=QUEUE, partition=0, offsets=[message.offset]))
         # Who asks again is told the same.
         assert reply.count == (waits or message.offset in self.cancelled)
         if waits:

@@ -71,9 +71,7 @@ class KeyedRun(RandomRun):
     def fail(self):
         if self.held:
             client, part = self.part()
-            client.nack(
-                *part, **self.random.choice([{}, {"delay_us": 9 * SECOND}, {"reject": True}])
-            )
+            client.nack(*part, **self.random.choice([{}, {"delay_us": 9 * SECOND}, {"reject": True}]))
 
     def pass_time(self):
         self.world.tick(self.random.choice([0, 1, 5, 12]))

@@ -43,9 +43,7 @@ class RandomRun:
         self.held = []
         self.forwarded = 0
         for partition in range(PARTITIONS):
-            self.world.operate(
-                commands.encode_subscribe, partition=partition, subscription="billing"
-            )
+            self.world.operate(commands.encode_subscribe, partition=partition, subscription="billing")
         self.sequences = {}
 
     def step(self):
@@ -68,10 +66,7 @@ class RandomRun:
         action()
 
     def where(self):
-        return {
-            "partition": self.random.randrange(PARTITIONS),
-            "subscription": self.random.choice(SUBSCRIPTIONS),
-        }
+        return {"partition": self.random.randrange(PARTITIONS), "subscription": self.random.choice(SUBSCRIPTIONS)}
 
     def publish(self):
         partition, producer = self.random.randrange(PARTITIONS), self.random.randrange(4)
@@ -153,8 +148,7 @@ class RandomRun:
         chosen = [found for found in (self.chosen(), self.chosen()) if found]
         partitions = self.random.choices(range(PARTITIONS), k=self.random.randrange(3))
         publishes = [
-            encode([b"x" * self.random.randrange(30)] * 2, queue=QUEUE, partition=partition)
-            for partition in partitions
+            encode([b"x" * self.random.randrange(30)] * 2, queue=QUEUE, partition=partition) for partition in partitions
         ]
         if chosen or publishes:
             acked = [(delivery, *(ranges or delivery.ranges)) for _, delivery, ranges in chosen]
@@ -163,9 +157,7 @@ class RandomRun:
     def extend(self):
         if chosen := self.chosen():
             client, delivery, ranges = chosen
-            client.extend(
-                delivery, *ranges, visibility_us=self.random.choice([SECOND, 30 * SECOND])
-            )
+            client.extend(delivery, *ranges, visibility_us=self.random.choice([SECOND, 30 * SECOND]))
 
     def pass_time(self):
         if self.random.random() < 0.2:
@@ -188,9 +180,7 @@ class RandomRun:
 
     def subscribe(self):
         self.world.operate(
-            commands.encode_subscribe,
-            **self.where(),
-            start=self.random.choice(["earliest", "latest", 3]),
+            commands.encode_subscribe, **self.where(), start=self.random.choice(["earliest", "latest", 3])
         )
 
     def operate(self):
@@ -206,9 +196,7 @@ class RandomRun:
             self.forwarded += self.random.randrange(2)
             shipment = DeadLetterShipment(QUEUE + 9, self.random.randrange(9) // 8, self.forwarded)
             start = self.random.randrange(60)
-            self.world.apply(
-                encode_forward(QUEUE, *where.values(), shipment, [(start, start + 40)])
-            )
+            self.world.apply(encode_forward(QUEUE, *where.values(), shipment, [(start, start + 40)]))
         else:
             options = self.random.choice([{}, {"reason": "rejected"}, {"ranges": [(2, 9)]}])
             self.world.operate(commands.encode_redrive, **where, **options)
@@ -223,13 +211,9 @@ class RandomRun:
             ahead = self.random.choice([1, 5, 50])
             self.world.expire((partition, stats.first_offset + ahead))
         else:
-            others = [
-                self.world.partition(partition=other).needed_from for other in range(PARTITIONS)
-            ]
+            others = [self.world.partition(partition=other).needed_from for other in range(PARTITIONS)]
             others[partition] = self.random.randrange(stats.next_offset + 1)
-            self.world.release(
-                *enumerate(others), through=self.world.index - self.random.randrange(-2, 5)
-            )
+            self.world.release(*enumerate(others), through=self.world.index - self.random.randrange(-2, 5))
 
     def open_producer(self):
         partition, producer = self.random.randrange(PARTITIONS), self.random.randrange(1, 4)

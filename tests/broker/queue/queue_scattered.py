@@ -80,9 +80,7 @@ class ScatteredRun:
     def receive(self):
         choice = self.draw.choice
         wanted = (choice(self.subscriptions), choice([1, 30, 500, 1_500]))
-        taker = commands.DeliverRequest(
-            *self.by(), 1, *wanted, max_bytes=choice([9, 900, 10**6, 10**6])
-        )
+        taker = commands.DeliverRequest(*self.by(), 1, *wanted, max_bytes=choice([9, 900, 10**6, 10**6]))
         (result,) = self.apply(commands.encode_deliver([taker])).results
         for each in result.deliveries:
             self.note([tuple(part) for part in each.ranges])

@@ -80,11 +80,7 @@ class Site:
         """The session here that takes a numbered command."""
         session, machine = self.sessions[client], self.group.machine
         is_retry = machine.knows_number(self._guest(client, queue), number)
-        return (
-            self._open_guest(client, queue)
-            if is_retry or session.group is not self.group
-            else session.id
-        )
+        return self._open_guest(client, queue) if is_retry or session.group is not self.group else session.id
 
     def _all_of(self, client):
         """Its guests, and then its session, each with its group."""
@@ -150,9 +146,7 @@ class Site:
 
     def settle(self, encoder, client, number, delivery, ranges, **options):
         def header(session):
-            return encoder(
-                self._by(client, session, number), self._items(delivery, ranges), **options
-            )
+            return encoder(self._by(client, session, number), self._items(delivery, ranges), **options)
 
         home = self._home(client, delivery.queue)
         reply = home and home.send(header(self.sessions[client].id))
@@ -167,17 +161,13 @@ class Site:
         group, session = self.sessions[client].group, self.sessions[client].id
         if not group.machine.knows_number(session, number):
             group, session = self.group, self._serving(client, delivery.queue, number)
-        header = encode_commit(
-            self._by(client, session, number), self._items(delivery, ranges), stamps
-        )
+        header = encode_commit(self._by(client, session, number), self._items(delivery, ranges), stamps)
         reply = group.send(header, b"", rest)
         return [each[2:] for each in reply.published] if isinstance(reply, Committed) else reply
 
     def lease(self, queue, subscription, messages, visibility, request):
         key = b"%16d" % self.group.origin
-        command = leases.TakeLeases(
-            self.queues[queue], subscription, messages, visibility, request, key
-        )
+        command = leases.TakeLeases(self.queues[queue], subscription, messages, visibility, request, key)
         reply = self.send(leases.encode_take(command))
         if isinstance(reply, RaftqError):
             return reply
@@ -215,15 +205,10 @@ class Site:
         return {
             "counts": stats._replace(queue=0, version=0, sessions=0, statuses=()),
             "next": [
-                (each.first_ready, self.time(each.next_due), self.time(each.next_expiry))
-                for each in stats.statuses
+                (each.first_ready, self.time(each.next_due), self.time(each.next_expiry)) for each in stats.statuses
             ],
-            "messages": {
-                name: _joined(map(self._standing, found)) for name, found in standings.items()
-            },
-            "outcomes": [
-                (each.discarded, each.released) for each in partition.subscriptions.values()
-            ],
+            "messages": {name: _joined(map(self._standing, found)) for name, found in standings.items()},
+            "outcomes": [(each.discarded, each.released) for each in partition.subscriptions.values()],
             "shipments": [each.dead.shipment for each in partition.subscriptions.values()],
             "cursors": machine.cursors(*where),
             "holds": partition.holds,

@@ -74,12 +74,7 @@ class Twins:
         self.draw, self.clock = Random(seed), Clock()
         self.original, self.copy = Site(Group(0, self.clock)), Site(Group(1, self.clock))
         self.groups = [self.copy.group]
-        usual = {
-            "delivery_limit": 3,
-            "visibility_timeout": 6,
-            "max_messages": 60,
-            "dedup_window": 20,
-        }
+        usual = {"delivery_limit": 3, "visibility_timeout": 6, "max_messages": 60, "dedup_window": 20}
         kinds = QUEUE_KINDS[seed % len(QUEUE_KINDS)], self.draw.choice(QUEUE_KINDS)
         self.configs = [QueueConfig.from_user({"partitions": 1} | usual | kind) for kind in kinds]
         self.number = self.shipped = 0
@@ -176,9 +171,7 @@ class Twins:
 
     def publish(self):
         (queue, _), producer = self._where(), self.draw.randrange(4)
-        bodies = [
-            b"%d" % self._next() * self.draw.randrange(20) for _ in range(self.draw.randint(1, 9))
-        ]
+        bodies = [b"%d" % self._next() * self.draw.randrange(20) for _ in range(self.draw.randint(1, 9))]
         epoch, sequence = self.sequences.get((queue, producer), (0, 0))
         options = self._options(self.configs[queue], len(bodies))
         if producer:
@@ -199,9 +192,7 @@ class Twins:
         (queue, _), producer, opener = self._where(), self.draw.randint(1, 3), 9 + self._next()
         known = {"epoch": self.sequences.get((queue, producer), (0, 0))[0], "opener": opener}
         reply = self._retriable(
-            lambda site: site.send(
-                commands.encode_open_producer(site.queues[queue], 0, producer, **known)
-            )
+            lambda site: site.send(commands.encode_open_producer(site.queues[queue], 0, producer, **known))
         )
         self.sequences[queue, producer] = (reply.epoch, reply.last_sequence + 1)
 
@@ -215,10 +206,7 @@ class Twins:
         draw = self.draw
         client = draw.choice(self.clients)
         arguments = (client, self._next(), *self._where(), draw.choice((1, 2, 5, 40)))
-        options = {
-            "prefetch": draw.random() < 0.4,
-            "visibility_us": draw.choice((0, SECOND, 60 * SECOND)),
-        }
+        options = {"prefetch": draw.random() < 0.4, "visibility_us": draw.choice((0, SECOND, 60 * SECOND))}
         found = self._retriable(lambda site: site.receive(*arguments, **options), client)
         if isinstance(found, list):
             self.held = [*self.held[-12:], *((client, each) for each in found)]
@@ -312,19 +300,11 @@ class Twins:
 
     def configure(self, queue):
         version, config = self._next(), self.configs[queue]
-        return self.both(
-            lambda site: site.send(
-                commands.encode_configure(site.queues[queue], 0, version, config)
-            )
-        )
+        return self.both(lambda site: site.send(commands.encode_configure(site.queues[queue], 0, version, config)))
 
     def update(self):
         queue, _ = self._where()
-        options = {
-            "max_messages": (25, 60, None),
-            "message_ttl": (None, 30),
-            "delivery_limit": (1, 5),
-        }
+        options = {"max_messages": (25, 60, None), "message_ttl": (None, 30), "delivery_limit": (1, 5)}
         name = self.draw.choice(list(options))
         self.configs[queue] = self.configs[queue].updated({name: self.draw.choice(options[name])})
         self.configure(queue)
@@ -344,21 +324,14 @@ class Twins:
     def sweep(self):
         draw = self.draw
         if not self.sweeps or draw.random() < 0.5:
-            action = draw.choice(
-                (sweep.PURGE, sweep.PURGE_DEAD, sweep.COUNT_DEAD, *[sweep.REDRIVE] * 3)
-            )
+            action = draw.choice((sweep.PURGE, sweep.PURGE_DEAD, sweep.COUNT_DEAD, *[sweep.REDRIVE] * 3))
             self.sweeps = [*self.sweeps[-2:], (*self._where(), self._next(), action)]
             (queue, *fields), phase = self.sweeps[-1], sweep.START
         else:
-            (queue, *fields), phase = (
-                draw.choice(self.sweeps),
-                draw.choice((sweep.POLL, sweep.CLOSE)),
-            )
+            (queue, *fields), phase = (draw.choice(self.sweeps), draw.choice((sweep.POLL, sweep.CLOSE)))
 
         def request(site):
-            reply = site.send(
-                sweep.encode_sweep(sweep.Sweep(site.queues[queue], 0, *fields, phase))
-            )
+            reply = site.send(sweep.encode_sweep(sweep.Sweep(site.queues[queue], 0, *fields, phase)))
             if isinstance(reply, Swept):
                 return reply[:2], [each.ranges for each in reply.redriven]
             return reply
@@ -370,9 +343,7 @@ class Twins:
         (queue, name), shipment = self._where(), DeadLetterShipment(NEIGHBOUR, 0, self.shipped)
         start = self._offset(queue)
         ranges = [(start, start + 9)] * self.draw.randrange(2)
-        self.both(
-            lambda site: site.send(encode_forward(site.queues[queue], 0, name, shipment, ranges))
-        )
+        self.both(lambda site: site.send(encode_forward(site.queues[queue], 0, name, shipment, ranges)))
 
     def mark(self):
         """Set a cursor or a hold, or cancel scheduled messages."""
@@ -385,17 +356,11 @@ class Twins:
         if kind == 1:
             self._operate(queue, encode_set_cursor, cursor=name, offset=offset)
         else:
-            self.both(
-                lambda site: site.send(
-                    encode_set_hold(SetHold(site.queues[queue], 0, name, offset))
-                )
-            )
+            self.both(lambda site: site.send(encode_set_hold(SetHold(site.queues[queue], 0, name, offset))))
 
     def retain(self):
         (queue, _), expires = self._where(), self.draw.random() < 0.4
-        offset = (
-            self._offset(queue) if expires else self.original.partition(queue).bounds.needed_from
-        )
+        offset = self._offset(queue) if expires else self.original.partition(queue).bounds.needed_from
 
         def request(site):
             machine, bounds = site.group.machine, (RetentionBound(site.queues[queue], 0, offset),)
@@ -415,16 +380,11 @@ class MovingTwins(Twins):
         self.moves, self.sent, self.outcomes = 0, [], []
         for origin in (2, 3):
             skew = self.draw.choice((0, 0, 3 * SECOND, -3_000 * SECOND, 100_000 * SECOND))
-            self.groups.append(
-                Group(origin, self.clock, skew=skew, index=self.draw.choice((0, 5_000)))
-            )
+            self.groups.append(Group(origin, self.clock, skew=skew, index=self.draw.choice((0, 5_000))))
             self._add_neighbour(self.groups[-1])
 
     def _add_neighbour(self, group):
-        site, config = (
-            Site(group),
-            QueueConfig.from_user({"partitions": 1, "visibility_timeout": 40_000}),
-        )
+        site, config = (Site(group), QueueConfig.from_user({"partitions": 1, "visibility_timeout": 40_000}))
         site.queues[0] = NEIGHBOUR
         site.send(commands.encode_configure(NEIGHBOUR, 0, 1, config))
         site.send(b"\x01", site.batch(0, [b""] * 30))
@@ -454,9 +414,7 @@ class MovingTwins(Twins):
         draw, site = self.draw, self.copy
         target = draw.choice([each for each in self.groups if each is not site.group])
         self.moves += 1
-        queues = (
-            self._new_queues(target) if self._may_export() and draw.random() < 0.15 else site.queues
-        )
+        queues = self._new_queues(target) if self._may_export() and draw.random() < 0.15 else site.queues
         transfers = [
             Transfer(self.moves, site.group, target, old, new_queue=new)
             for old, new in zip(site.queues, queues, strict=True)
@@ -476,9 +434,7 @@ class MovingTwins(Twins):
             self.original.group.change_leader(self.clock.now - self._fenced_at)
 
     def _may_export(self):
-        subscriptions = [
-            each for n in range(2) for each in self.copy.partition(n).subscriptions.values()
-        ]
+        subscriptions = [each for n in range(2) for each in self.copy.partition(n).subscriptions.values()]
         return not any(each.dead.shipment for each in subscriptions)
 
     def _new_queues(self, target):
@@ -520,8 +476,7 @@ class MovingTwins(Twins):
             [
                 (batch, stop)
                 for batch, stop in transfer.uncopied()[:most]
-                if settled(transfer.queue, 0, batch.base_offset, stop)
-                != [(batch.base_offset, stop)]
+                if settled(transfer.queue, 0, batch.base_offset, stop) != [(batch.base_offset, stop)]
                 or self.draw.random() < 0.5
             ]
         )
@@ -547,9 +502,7 @@ class MovingTwins(Twins):
             each.fence()
             each.begin()
             if each.new_queue != each.queue:
-                each.target.send(
-                    b"\x01", Site.batch(_at(each.target, each.new_queue), 0, [b""], times=[1])
-                )
+                each.target.send(b"\x01", Site.batch(_at(each.target, each.new_queue), 0, [b""], times=[1]))
 
     def _switch(self, transfers, queues):
         self.outcomes.append("switched" if queues is self.copy.queues else "exported")

@@ -60,9 +60,7 @@ class Client:
         wanted = self.wanted if wanted is None else wanted
         return self.session, self.attachment, number, number if wanted is None else wanted
 
-    def receive(
-        self, messages=10, *, queue=QUEUE, subscription=DEFAULT, number=None, wanted=None, **options
-    ):
+    def receive(self, messages=10, *, queue=QUEUE, subscription=DEFAULT, number=None, wanted=None, **options):
         """The deliveries that one taker got, or its error."""
         by = self.by(number=number, wanted=wanted)
         taker = commands.DeliverRequest(*by, queue, subscription, messages, **options)
@@ -301,20 +299,15 @@ def check_standings(machine, stats):
 def check_retention(partition):
     """Bytes add up, outcomes are known of every message, and what is gone is not there."""
     finished = RangeSet()
-    for part in partition.backlog.finished_elsewhere(
-        None, partition.bounds.needed_from, partition.next_offset
-    ):
+    for part in partition.backlog.finished_elsewhere(None, partition.bounds.needed_from, partition.next_offset):
         finished.add(*part)
     counted = list(finished.missing(partition.bounds.needed_from, partition.next_offset))
-    assert partition.backlog.message_bytes == sum(
-        partition.sizes.between(*part) for part in counted
-    )
+    assert partition.backlog.message_bytes == sum(partition.sizes.between(*part) for part in counted)
     assert partition.backlog.messages == sum(stop - start for start, stop in counted)
     check_offset_bounds(partition)
     for subscription in partition.subscriptions.values():
         remembered = {
-            reason: gone.count_below(partition.next_offset)
-            for reason, gone in subscription.discarded_ranges.items()
+            reason: gone.count_below(partition.next_offset) for reason, gone in subscription.discarded_ranges.items()
         }
         for reason, count in subscription.discarded.items():
             if reason == "filtered":

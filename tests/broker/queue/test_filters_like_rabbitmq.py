@@ -77,9 +77,7 @@ def delivered(bindings, keys):
             found.append([key async for key in received(client, name)])
 
     async def received(client, name):
-        while messages := await client.receive(
-            "orders", subscription=name, max_messages=len(keys), wait=0
-        ):
+        while messages := await client.receive("orders", subscription=name, max_messages=len(keys), wait=0):
             for message in messages:
                 yield message.headers["type"]
 

@@ -42,9 +42,7 @@ def world_with(**options):
 
 
 @pytest.mark.parametrize(
-    "seeds",
-    [range(len(KINDS)), pytest.param(range(len(KINDS), 300), marks=pytest.mark.soak)],
-    ids=str,
+    "seeds", [range(len(KINDS)), pytest.param(range(len(KINDS), 300), marks=pytest.mark.soak)], ids=str
 )
 def test_random_commands_add_up_wherever_the_intervals_end(seeds):
     for seed in seeds:
@@ -64,24 +62,17 @@ def log_with_evictions_and_cancels(seed):
         run.step()
         if number % 25 == 10:
             world.update(
-                max_bytes=draw.choice([None, 2_000, 5_000, 9_000]),
-                overflow=draw.choice(["drop_oldest", "dead_letter"]),
+                max_bytes=draw.choice([None, 2_000, 5_000, 9_000]), overflow=draw.choice(["drop_oldest", "dead_letter"])
             )
         if number % 5 == 0:
             partition = draw.randrange(PARTITIONS)
             end = world.partition(partition=partition).next_offset
-            where = {
-                "queue": QUEUE,
-                "partition": partition,
-                "offsets": range(max(end - 9, 0), end + 1),
-            }
+            where = {"queue": QUEUE, "partition": partition, "offsets": range(max(end - 9, 0), end + 1)}
             world.apply(encode_cancel(SESSIONLESS, **where, ready=draw.random() < 0.2))
     return world
 
 
-@pytest.mark.parametrize(
-    "seeds", [(7, 8), pytest.param(range(9, 70), marks=pytest.mark.soak)], ids=str
-)
+@pytest.mark.parametrize("seeds", [(7, 8), pytest.param(range(9, 70), marks=pytest.mark.soak)], ids=str)
 def test_random_evictions_by_size_and_cancels_are_valid(seeds):
     reasons = set()
     for seed in seeds:
@@ -96,12 +87,7 @@ def test_random_evictions_by_size_and_cancels_are_valid(seeds):
 def shop():
     """Orders that end in most of the ways that there are."""
     world = world_with(delivery_limit=2, dedup_window=60, on_expiry="discard")
-    world.operate(
-        commands.encode_subscribe,
-        subscription="billing",
-        start="latest",
-        filter='{"type":["paid"]}',
-    )
+    world.operate(commands.encode_subscribe, subscription="billing", start="latest", filter='{"type":["paid"]}')
     client = Client(world)
     world.publish(4, headers=[{"type": "paid"}, {"type": "new"}] * 2)
     delivery = client.take(4)
@@ -150,9 +136,7 @@ def forwarding():
     client = Client(world)
     client.nack(client.take(), reject=True)
     for sequence in 5, 5, 6:  # The first attempt does not arrive.
-        world.apply(
-            encode_forward(QUEUE, 0, "default", DeadLetterShipment(2, 0, sequence), [(0, 1)])
-        )
+        world.apply(encode_forward(QUEUE, 0, "default", DeadLetterShipment(2, 0, sequence), [(0, 1)]))
     return world
 
 
@@ -177,17 +161,9 @@ def test_the_balance_has_every_ending():
     assert audit(shop()) == (
         [],
         (
+            Balance(QUEUE, "billing", stored=9, discarded={"filtered": 6, "repeated": 1}, waiting=2),
             Balance(
-                QUEUE, "billing", stored=9, discarded={"filtered": 6, "repeated": 1}, waiting=2
-            ),
-            Balance(
-                QUEUE,
-                "default",
-                stored=9,
-                acknowledged=2,
-                dead=2,
-                discarded={"repeated": 1, "cancelled": 1},
-                waiting=3,
+                QUEUE, "default", stored=9, acknowledged=2, dead=2, discarded={"repeated": 1, "cancelled": 1}, waiting=3
             ),
         ),
     )
@@ -205,9 +181,7 @@ def drop_in_silence(partition, subscription, start, stop, **_):
 
 
 def expiries_after(seconds):
-    return lambda _config, header, _body, base, clock: [
-        (clock.now + seconds * SECOND, base, base + header.count)
-    ]
+    return lambda _config, header, _body, base, clock: [(clock.now + seconds * SECOND, base, base + header.count)]
 
 
 BUGS = {
@@ -225,12 +199,7 @@ BUGS = {
     "another delivery had offset 0": (keyed, OutstandingKeys, "has", lambda *_: False),
     "stayed in flight": (nacked, PerKeyQueue, "successors", lambda *_: []),
     "do not call for that": (full, QueueConfig, "messages_share", lambda *_: 2),
-    "confirms their arrival": (
-        forwarding,
-        DeadLetterShipment,
-        "has_arrived_before",
-        lambda *_: True,
-    ),
+    "confirms their arrival": (forwarding, DeadLetterShipment, "has_arrived_before", lambda *_: True),
     "the partition's limit is 2": (limited, Throttle, "room", lambda *_: 5),
 }
 

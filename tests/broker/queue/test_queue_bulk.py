@@ -52,9 +52,7 @@ def test_a_range_set_of_many_blocks_behaves_like_a_set(monkeypatch):
         part = set(range(start, stop))
         assert found.overlaps(start, stop) == bool(part & model)
         assert found.first_missing(start) == min(set(range(start, 99)) - model)
-        assert members(found.covered(start, start + 20)) == sorted(
-            model & set(range(start, start + 20))
-        )
+        assert members(found.covered(start, start + 20)) == sorted(model & set(range(start, start + 20)))
         if step % 97 == 0:
             found.forget_below(start)
             model -= set(range(start))

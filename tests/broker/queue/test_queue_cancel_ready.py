@@ -52,8 +52,7 @@ def waiting_everywhere(world):
     """According to the read-only query, which shares no code with the command."""
     standings = world.machine.standings(QUEUE, 0, 0, world.partition().next_offset)
     waiting = [
-        set(offsets(*(each for each in rows if each.state in {"ready", "delayed"})))
-        for rows in standings.values()
+        set(offsets(*(each for each in rows if each.state in {"ready", "delayed"}))) for rows in standings.values()
     ]
     return set.intersection(*waiting)
 

@@ -16,11 +16,7 @@ LOOKS_LIKE_A_PLACEHOLDER = b"\xff<chunks>"
 def values(size):
     parts = [encode_rows(ROWS[at : at + size]) for at in range(0, len(ROWS), size)]
     rows = SnapshotChunks(parts, as_array(len(ROWS)))
-    return [
-        7,
-        [rows, LOOKS_LIKE_A_PLACEHOLDER],
-        {"a": SnapshotChunks([b"ab", b"c"]), "b": SnapshotChunks([])},
-    ]
+    return [7, [rows, LOOKS_LIKE_A_PLACEHOLDER], {"a": SnapshotChunks([b"ab", b"c"]), "b": SnapshotChunks([])}]
 
 
 def written(values, level):

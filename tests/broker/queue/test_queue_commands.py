@@ -58,11 +58,7 @@ from raftq.log.machine import Admitted, ClockLead, Meta, RetentionBound
 GOLDEN = Path(__file__).parents[2] / "golden" / "queue"
 WHERE = {"queue": 7, "partition": 3, "subscription": "billing"}
 BY = (2**40, 2, 9, 4)
-ITEMS = [
-    (7, 3, "default", 5, 0, 10),
-    (7, 2, "billing", 6, 2**40, 2**41),
-    (8, 0, "billing", 7, 1, 2),
-]
+ITEMS = [(7, 3, "default", 5, 0, 10), (7, 2, "billing", 6, 2**40, 2**41), (8, 0, "billing", 7, 1, 2)]
 TAKERS = [
     commands.DeliverRequest(*BY, 7, "default", 100),
     commands.DeliverRequest(9, 0, 1, 1, 7, "billing", 1, 1_000, 5_000_000, (0, 3)),
@@ -110,9 +106,7 @@ HEADERS = {
     "subscribe_latest": commands.encode_subscribe(BY, **WHERE, start="latest"),
     "subscribe_offset": commands.encode_subscribe(BY, **WHERE, start=2**40),
     "subscribe_expires": commands.encode_subscribe(BY, **WHERE, expires_us=2**40),
-    "cancel_filtered": encode_cancel_filtered(
-        BY, queue=7, partition=3, names=NINE, masks={5: 1, 6: 1, 7: 257, 9: 257}
-    ),
+    "cancel_filtered": encode_cancel_filtered(BY, queue=7, partition=3, names=NINE, masks={5: 1, 6: 1, 7: 257, 9: 257}),
     "cancel_ready": encode_cancel(BY, queue=7, partition=3, offsets=[5], ready=True),
     "cancel": encode_cancel(BY, queue=7, partition=3, offsets=[5, 2**40, 6]),
     "set_cursor": encode_set_cursor(BY, queue=7, partition=3, cursor="audit", offset=2**40),
@@ -124,9 +118,7 @@ HEADERS = {
     "attach": commands.encode_attach(2**40, 3, 2**33),
     "release": commands.encode_release(2**40, 3, goodbye=True),
     "open_producer": commands.encode_open_producer(7, 3, 2**64 - 1, epoch=6, opener=11),
-    "open_producer_at": commands.encode_open_producer(
-        7, 3, 5, epoch=6, opener=11, min_sequence=2**40
-    ),
+    "open_producer_at": commands.encode_open_producer(7, 3, 5, epoch=6, opener=11, min_sequence=2**40),
     "deliver": commands.encode_deliver(TAKERS),
     "ack": commands.encode_ack(BY, ITEMS),
     "nack": commands.encode_nack(BY, ITEMS, delay_us=5_000_000, reason="näh", count=False),
@@ -146,9 +138,7 @@ HEADERS = {
         BY, queue=7, partition=3, subscription="a", start="latest", filter='{"h":[1]}'
     ),
     "set_filter": encode_set_filter(
-        SetFilter(
-            7, 3, SubscriptionSpec("a", 0, '{"h":[1]}', 2, (5, 6)), FilterPrecondition(2**40, 1, 6)
-        )
+        SetFilter(7, 3, SubscriptionSpec("a", 0, '{"h":[1]}', 2, (5, 6)), FilterPrecondition(2**40, 1, 6))
     ),
     "wake": encode_wake(Wake(7, 3, "billing", 2, ((5, 7), (2**40, 2**40 + 1)))),
     "set_erasure": removal.encode_set_erasure(2**40),
@@ -172,29 +162,21 @@ HEADERS = {
 }
 MEANINGS = {
     "tick": commands.Tick(),
-    "add_partition": commands.Configure(
-        7, 3, 2, LIMITED, False, (SubscriptionSpec("a"), SubscriptionSpec("b", 9))
-    ),
+    "add_partition": commands.Configure(7, 3, 2, LIMITED, False, (SubscriptionSpec("a"), SubscriptionSpec("b", 9))),
     "configure": commands.Configure(7, 3, 2**33, LIMITED),
-    "restart_partition": RestartPartition(
-        4, commands.Configure(7, 3, 2, LIMITED, False, (SubscriptionSpec("a"),))
-    ),
+    "restart_partition": RestartPartition(4, commands.Configure(7, 3, 2, LIMITED, False, (SubscriptionSpec("a"),))),
     "drop": commands.Drop(7, 3, force=True),
     "subscribe_earliest": commands.Subscribe(CommandSender(*BY), 7, 3, "billing", "earliest"),
     "subscribe_latest": commands.Subscribe(CommandSender(*BY), 7, 3, "billing", "latest"),
     "subscribe_offset": commands.Subscribe(CommandSender(*BY), 7, 3, "billing", 2**40),
     "subscribe_expires": commands.Subscribe(CommandSender(*BY), 7, 3, "billing", "earliest", 2**40),
-    "cancel_filtered": Cancel(
-        CommandSender(*BY), 7, 3, ((5, 7), (7, 8), (9, 10)), True, NINE, (1, 257, 257)
-    ),
+    "cancel_filtered": Cancel(CommandSender(*BY), 7, 3, ((5, 7), (7, 8), (9, 10)), True, NINE, (1, 257, 257)),
     "cancel_ready": Cancel(CommandSender(*BY), 7, 3, ((5, 6),), ready=True),
     "cancel": Cancel(CommandSender(*BY), 7, 3, ((5, 7), (2**40, 2**40 + 1))),
     "set_cursor": SetCursor(CommandSender(*BY), 7, 3, "audit", 2**40),
     "drop_cursor": SetCursor(CommandSender(*BY), 7, 3, "audit", None),
     "unsubscribe": commands.Unsubscribe(CommandSender(*BY), 7, 3, "billing"),
-    "expire_subscription": commands.Unsubscribe(
-        CommandSender(*BY), 7, 3, "billing", has_expired=True
-    ),
+    "expire_subscription": commands.Unsubscribe(CommandSender(*BY), 7, 3, "billing", has_expired=True),
     "renew_subscription": commands.core.RenewSubscription(7, "billing"),
     "open_session": commands.OpenSession(),
     "attach": commands.Attach(2**40, 3, 2**33),
@@ -203,12 +185,8 @@ MEANINGS = {
     "open_producer_at": commands.OpenProducer(7, 3, 5, 6, 11, 2**40),
     "deliver": commands.Deliver(tuple(TAKERS)),
     "ack": commands.Ack(CommandSender(*BY), ITEMS),
-    "nack": commands.Nack(
-        CommandSender(*BY), ITEMS, 5_000_000, counts=False, reject=False, reason="näh"
-    ),
-    "nack_reject": commands.Nack(
-        CommandSender(*BY), ITEMS[:1], 0, counts=True, reject=True, reason=""
-    ),
+    "nack": commands.Nack(CommandSender(*BY), ITEMS, 5_000_000, counts=False, reject=False, reason="näh"),
+    "nack_reject": commands.Nack(CommandSender(*BY), ITEMS[:1], 0, counts=True, reject=True, reason=""),
     "extend": commands.Extend(CommandSender(*BY), ITEMS, 60_000_000),
     "purge": commands.Purge(CommandSender(*BY), 7, 3, "billing"),
     "purge_dead": commands.PurgeDead(CommandSender(*BY), 7, 3, "billing"),
@@ -221,9 +199,7 @@ MEANINGS = {
     "remove_messages": REMOVAL,
     "forget_keys": removal.ForgetKeys(7, 3, 2, ((2**63, 2**40), (5, 6))),
     "subscribe_filtered": commands.Subscribe(BY, 7, 3, "a", "latest", 0, '{"h":[1]}'),
-    "set_filter": SetFilter(
-        7, 3, SubscriptionSpec("a", 0, '{"h":[1]}', 2, (5, 6)), FilterPrecondition(2**40, 1, 6)
-    ),
+    "set_filter": SetFilter(7, 3, SubscriptionSpec("a", 0, '{"h":[1]}', 2, (5, 6)), FilterPrecondition(2**40, 1, 6)),
     "wake": Wake(7, 3, "billing", 2, ((5, 7), (2**40, 2**40 + 1))),
     "set_erasure": removal.SetErasure(2**40),
     "clean_up": CleanUp(((2, 9),)),
@@ -329,13 +305,7 @@ WORLDS = [busy_world()]
 
 
 @pytest.mark.parametrize(
-    "items",
-    [
-        [],
-        [(1, 0, "default", 1, 5, 5)],
-        [(1, 0, "default", 1, 6, 5)],
-        [(1, 0, "default", 1, 0, 2**63)],
-    ],
+    "items", [[], [(1, 0, "default", 1, 5, 5)], [(1, 0, "default", 1, 6, 5)], [(1, 0, "default", 1, 0, 2**63)]]
 )
 def test_ranges_that_mean_nothing_are_refused(items):
     with pytest.raises((InvalidArgument, ProtocolError)):
@@ -352,21 +322,11 @@ def test_a_count_larger_than_the_header_is_refused_before_it_is_read():
 
 @pytest.mark.parametrize(
     "bounds",
-    [
-        BOUNDS[::-1],
-        BOUNDS[:1] * 2,
-        [RetentionBound(7, 3, 1), RetentionBound(7, 3, 2)],
-        [RetentionBound(7, 3, 2**63)],
-    ],
+    [BOUNDS[::-1], BOUNDS[:1] * 2, [RetentionBound(7, 3, 1), RetentionBound(7, 3, 2)], [RetentionBound(7, 3, 2**63)]],
 )
-def test_partitions_of_a_release_or_expiry_are_named_once_ascending_and_with_possible_offsets(
-    bounds,
-):
+def test_partitions_of_a_release_or_expiry_are_named_once_ascending_and_with_possible_offsets(bounds):
     ranges = tuple(ReleasedRange(*bound[:2], 0, bound.offset, ()) for bound in bounds)
-    for header in (
-        encode_expire(bounds),
-        encode_release_history(RELEASE._replace(ranges=ranges)),
-    ):
+    for header in (encode_expire(bounds), encode_release_history(RELEASE._replace(ranges=ranges))):
         with pytest.raises(InvalidArgument):
             decode(header)
 
@@ -443,14 +403,9 @@ def test_apply_answers_bytes_that_are_no_command_with_a_refusal():
 
 
 def test_the_package_docstring_lists_every_command_with_its_feature_level():
-    rows = re.findall(
-        r"^ +(\d+) ([A-Z_]+)  +(?:\[(\d)\])?", raftq.broker.queue.__doc__, re.MULTILINE
-    )
+    rows = re.findall(r"^ +(\d+) ([A-Z_]+)  +(?:\[(\d)\])?", raftq.broker.queue.__doc__, re.MULTILINE)
     listed = [(int(kind), name, int(level or 1)) for kind, name, level in rows]
     names = {kind: name for name, kind in vars(layout).items() if isinstance(kind, int)}
     assert names.keys() == reader._READERS.keys()
     names[PUBLISH] = "PUBLISH"
-    assert listed == [
-        (kind, name, layout.NEEDS.get(kind, levels.BASE).level)
-        for kind, name in sorted(names.items())
-    ]
+    assert listed == [(kind, name, layout.NEEDS.get(kind, levels.BASE).level) for kind, name in sorted(names.items())]

@@ -23,9 +23,7 @@ def test_a_send_in_flight_affects_only_its_own_key(ids):
 
     def append(key, version, offset=NONE):
         body = encode([b"x"], queue=QUEUE, partition=0, keys=[key])
-        conditions = encode_conditions(
-            [AppendCondition(QUEUE, 0, offset, [(key_hash(key), version)])]
-        )
+        conditions = encode_conditions([AppendCondition(QUEUE, 0, offset, [(key_hash(key), version)])])
         header = encode_commit(client.by(), [], [STAMP])
         return admission.admit(header, conditions, index + 1, NOON, [(STAMP, body)])
 

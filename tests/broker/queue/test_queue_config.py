@@ -37,9 +37,7 @@ def test_the_map_holds_what_differs_and_reads_back():
     config = QueueConfig.from_user(GIVEN)
     assert QueueConfig.from_map(config.to_map()) == config
     assert QueueConfig().to_map() == {}
-    assert QueueConfig.from_user({"visibility_timeout": 1}).to_map() == {
-        "visibility_timeout_us": 1_000_000
-    }
+    assert QueueConfig.from_user({"visibility_timeout": 1}).to_map() == {"visibility_timeout_us": 1_000_000}
 
 
 def test_an_elastic_queue_has_all_its_partitions_from_the_beginning():
@@ -90,10 +88,7 @@ def test_the_only_value_there_is_may_be_said():
         ({"partitions": 0}, "partitions must be 1 to 1024"),
         ({"max_partitions": 1_025}, "max_partitions must be 1 to 1024, or 0 for none"),
         ({"partitions": 2, "max_partitions": 8}, "leave partitions out, or give the same"),
-        (
-            {"min_partitions": 9, "max_partitions": 8},
-            "min_partitions=9 is more than max_partitions, which is 8",
-        ),
+        ({"min_partitions": 9, "max_partitions": 8}, "min_partitions=9 is more than max_partitions, which is 8"),
         ({"max_partitions": 8, "max_messages": 80}, "max_messages is split evenly"),
         ({"partitions": 1_025}, "partitions must be 1 to 1024"),
         ({"partitions": None}, "partitions must be a whole number"),
@@ -125,10 +120,7 @@ def test_the_only_value_there_is_may_be_said():
         ({"max_bytes": 3, "partitions": 4}, "max_bytes is split over the partitions"),
         ({"max_message_bytes": 2**30}, "max_message_bytes must be 1 to"),
         ({"protected": 1}, "protected must be true or false"),
-        (
-            {"dead_letter_queue": "a b"},
-            "dead_letter_queue must be the name of another queue, not 'a b'",
-        ),
+        ({"dead_letter_queue": "a b"}, "dead_letter_queue must be the name of another queue, not 'a b'"),
         ({"dead_letter_queue": 0}, "dead_letter_queue must be the name of another queue, not 0"),
         ({"dead_letter_queue": "__audit"}, "dead_letter_queue must be the name of another queue"),
         ({"labels": {"a": 1}}, "label"),
@@ -233,21 +225,7 @@ def test_names_of_queues_and_subscriptions(name):
 
 @pytest.mark.parametrize(
     "name",
-    [
-        "",
-        ".hidden",
-        "__audit",
-        "a b",
-        "ä",
-        "a/b",
-        "a\n",
-        "x" * 81,
-        "a\x00",
-        None,
-        5,
-        b"a",
-        "\N{FULLWIDTH DIGIT ONE}",
-    ],
+    ["", ".hidden", "__audit", "a b", "ä", "a/b", "a\n", "x" * 81, "a\x00", None, 5, b"a", "\N{FULLWIDTH DIGIT ONE}"],
 )
 def test_what_is_no_name_is_refused(name):
     with pytest.raises(InvalidQueueName):

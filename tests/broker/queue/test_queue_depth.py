@@ -202,9 +202,7 @@ def test_delayed_messages_expire_and_lose_their_time_to_live_in_a_redrive(kind, 
 def test_bulk_expiry_spares_the_reminders_between_overdue_messages(kind, depth):
     world = DeepWorld(kind)
     soon = world.scattered(60)
-    sent = world.send(
-        depth, due=world.scattered(600, every=2), expire=lambda at: soon(at) if at % 4 else 0
-    )
+    sent = world.send(depth, due=world.scattered(600, every=2), expire=lambda at: soon(at) if at % 4 else 0)
     fresh = world.send()
     world.tick(61)
     while not (deliveries := world.client.receive()):
@@ -242,9 +240,7 @@ def test_only_many_overdue_expiries_call_for_a_higher_level(depth):
 
 def leave_reminders(world, depth):
     """Return the offsets of reminders that lie between settled messages. They have one key."""
-    sent = world.send(
-        depth, keys=lambda at: b"%d" % (at % 2 * at), due=world.scattered(600, every=2)
-    )
+    sent = world.send(depth, keys=lambda at: b"%d" % (at % 2 * at), due=world.scattered(600, every=2))
     assert sorted(world.consume()) == sent[1::2]
     return sent[::2]
 
@@ -408,8 +404,6 @@ def test_a_long_purge_leaves_the_letters_that_are_being_forwarded(depth):
     world = DeepWorld()
     world.send(depth)
     world.fail_all(reject=True)
-    world.apply(
-        encode_forward(QUEUE, 0, DEFAULT, DeadLetterShipment(2, 0, 0), [(depth - 1, depth)])
-    )
+    world.apply(encode_forward(QUEUE, 0, DEFAULT, DeadLetterShipment(2, 0, 0), [(depth - 1, depth)]))
     assert world.sweep(PURGE_DEAD) == depth - 1
     assert world.sweep(REDRIVE) == 0

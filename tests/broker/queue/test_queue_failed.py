@@ -3,16 +3,7 @@
 from random import Random
 
 import pytest
-from queue_large import (
-    HOUR,
-    Unchecked,
-    by_message,
-    deep_size,
-    failed_world,
-    finish,
-    run_ticks,
-    sweep,
-)
+from queue_large import HOUR, Unchecked, by_message, deep_size, failed_world, finish, run_ticks, sweep
 from queue_random import KINDS, PARTITIONS, RandomRun
 from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, copy_of, replay
 
@@ -224,8 +215,7 @@ class TestSweeps:
 
 @pytest.mark.usefixtures("small_steps")
 @pytest.mark.parametrize(
-    "seed",
-    [pytest.param(seed, marks=[pytest.mark.soak] * (seed > 2)) for seed in range(4 * len(KINDS))],
+    "seed", [pytest.param(seed, marks=[pytest.mark.soak] * (seed > 2)) for seed in range(4 * len(KINDS))]
 )
 def test_a_sweep_ends_like_the_single_command(seed):
     run, draw = RandomRun(seed), Random(seed)
@@ -369,9 +359,7 @@ def test_retries_wake_together_below_level_3(monkeypatch):
     subscriptions = [each.subscriptions[DEFAULT] for each in world.machine.partitions_of(QUEUE)]
     dues = sorted(due for each in subscriptions for due, _ in each.delayed)
     calls, discard = [], packed_rows.PackedRows.discard
-    monkeypatch.setattr(
-        packed_rows.PackedRows, "discard", lambda *both: calls.append(1) or discard(*both)
-    )
+    monkeypatch.setattr(packed_rows.PackedRows, "discard", lambda *both: calls.append(1) or discard(*both))
     world.tick(60)
     assert sorted(due for each in subscriptions for due, _ in each.delayed) == dues[300:]
     assert len(calls) == 4

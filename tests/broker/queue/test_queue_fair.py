@@ -144,9 +144,7 @@ def test_one_in_flight_per_key_makes_an_ordered_batch_parallel():
     assert [world.work() for _ in range(4)] == ["abc", "ab", "b", ""]
 
 
-@pytest.mark.parametrize(
-    ("rate", "burst", "expected"), [(10, 0, 10 + 100), ("30/m", 0, 1 + 5), ("600/m", 2, 2 + 100)]
-)
+@pytest.mark.parametrize(("rate", "burst", "expected"), [(10, 0, 10 + 100), ("30/m", 0, 1 + 5), ("600/m", 2, 2 + 100)])
 def test_a_rate_holds_over_time_and_leader_changes(rate, burst, expected):
     world = Keyed(delivery_rate=rate, delivery_burst=burst, visibility_timeout=3_600)
     world.send("-" * 1_000)
@@ -223,8 +221,7 @@ def test_they_need_feature_level_3(options):
 
 
 @pytest.mark.parametrize(
-    ("given", "stored"),
-    [(10, 10), ("600/m", 10), (0.5, "30/m"), (1 / 3_600, "1/h"), ("100 / 7s", "100/7s"), (None, 0)],
+    ("given", "stored"), [(10, 10), ("600/m", 10), (0.5, "30/m"), (1 / 3_600, "1/h"), ("100 / 7s", "100/7s"), (None, 0)]
 )
 def test_a_rate_is_stored_exactly(given, stored):
     config = QueueConfig.from_user({"delivery_rate": given})
@@ -233,23 +230,7 @@ def test_a_rate_is_stored_exactly(given, stored):
 
 
 @pytest.mark.parametrize(
-    "rate",
-    [
-        -1,
-        True,
-        1e-9,
-        10**400,
-        float("nan"),
-        "inf",
-        "",
-        "/m",
-        "5/",
-        "5/0s",
-        "5/2",
-        "5/M",
-        "1,5/s",
-        [],
-    ],
+    "rate", [-1, True, 1e-9, 10**400, float("nan"), "inf", "", "/m", "5/", "5/0s", "5/2", "5/M", "1,5/s", []]
 )
 def test_a_bad_rate_is_refused(rate):
     with pytest.raises(InvalidArgument, match="delivery_rate"):

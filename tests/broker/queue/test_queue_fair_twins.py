@@ -98,16 +98,9 @@ def in_flight_by_key(subscription):
 def check_lists(partition, subscription):
     """Everything that a fair queue derives agrees with the subscription's messages."""
     queue, end = subscription.ready_queue, partition.next_offset
-    in_flight, retrying = (
-        in_flight_by_key(subscription),
-        offsets_of(subscription.delayed.ranges(0, end)),
-    )
+    in_flight, retrying = (in_flight_by_key(subscription), offsets_of(subscription.delayed.ranges(0, end)))
     busy = {*offsets_of(subscription.in_flight.spans()), *retrying}
-    waiting = [
-        o
-        for o in offsets_of(subscription.finished.missing(subscription.start, end))
-        if o not in busy
-    ]
+    waiting = [o for o in offsets_of(subscription.finished.missing(subscription.start, end)) if o not in busy]
     scheduled = set(offsets_of(partition.timers.scheduled.waiting))
     assert offsets_of(queue.ready.ranges(0)) == [o for o in waiting if o not in scheduled]
     is_ordered, retries = partition.config.ordering == "key", Counter(map(queue._key_of, retrying))
@@ -120,14 +113,8 @@ def check_lists(partition, subscription):
     eligible = 0
     for key, offsets in listed.items():
         backlog = queue._keys[key]
-        assert (queue._waiting(backlog), queue._first(backlog)) == (
-            len(offsets),
-            min(offsets, default=None),
-        )
-        assert (backlog.outstanding, backlog.retrying) == (
-            in_flight[key] + retries[key],
-            retries[key],
-        )
+        assert (queue._waiting(backlog), queue._first(backlog)) == (len(offsets), min(offsets, default=None))
+        assert (backlog.outstanding, backlog.retrying) == (in_flight[key] + retries[key], retries[key])
         is_behind = is_ordered and (backlog.outstanding or scheduled.intersection(offsets[:1]))
         has_token = queue.rates is None or queue.rates.tokens(key)
         has_room = in_flight[key] < partition.limits.key.in_flight
@@ -147,9 +134,7 @@ def run(seed, steps, monkeypatch):
         monkeypatch.setattr(fair, "_INDEXED_PER_WORK", 1)
     twins = LimitedTwins(seed)
     for step in range(steps):
-        before = {
-            each: (each.ready_queue, in_flight_by_key(each)) for _, each in twins.subscriptions()
-        }
+        before = {each: (each.ready_queue, in_flight_by_key(each)) for _, each in twins.subscriptions()}
         twins.step()
         for partition, each in twins.subscriptions():
             now, limits = in_flight_by_key(each), partition.limits

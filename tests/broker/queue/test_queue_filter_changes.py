@@ -5,13 +5,7 @@ from queue_filtered import by_type, filter_command, partition_of, send, subscrib
 from queue_world import QUEUE, copy_of
 
 from raftq.base.filters.periods import MAX_PERIOD_BYTES, FilterPeriod, with_period
-from raftq.base.filters.revisions import (
-    MAX_FORMER_FILTERS,
-    filter_hash,
-    has_had,
-    newest,
-    with_filter,
-)
+from raftq.base.filters.revisions import MAX_FORMER_FILTERS, filter_hash, has_had, newest, with_filter
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.broker.queue import commands
 from raftq.broker.queue.administration import filter_rules
@@ -67,9 +61,7 @@ def test_the_replaced_filter_does_not_count_against_the_limits(world, monkeypatc
     monkeypatch.setattr(filter_rules, "MAX_QUEUE_FILTER_BYTES", len('{"type":["a"]}'))
     assert world.apply(filter_command(world, "a", {"type": "b"})) == FilterSet()
     assert isinstance(world.apply(filter_command(world, "a", {"type": "bb"})), InvalidArgument)
-    assert (
-        world.apply(filter_command(world, "a", {"type": "bb"}, checks_limits=False)) == FilterSet()
-    )
+    assert world.apply(filter_command(world, "a", {"type": "bb"}, checks_limits=False)) == FilterSet()
 
 
 def test_a_former_text_outlasts_a_restart_and_ends_with_its_messages(world):
@@ -87,9 +79,7 @@ def test_a_former_text_outlasts_a_restart_and_ends_with_its_messages(world):
 def test_the_former_texts_are_bounded_in_size():
     periods = ()
     for start in range(3):
-        periods = with_period(
-            periods, FilterPeriod(start, start + 1, "x" * (MAX_PERIOD_BYTES // 2))
-        )
+        periods = with_period(periods, FilterPeriod(start, start + 1, "x" * (MAX_PERIOD_BYTES // 2)))
     assert [each.start for each in periods] == [1, 2]
 
 

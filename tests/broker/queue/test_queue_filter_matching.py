@@ -16,10 +16,7 @@ def test_the_canonical_text():
     text = encode_filter({"z": [True, 1, None, b"\xff", "é", Exact("*"), Exact("é"), 1], "a": "#"})
     assert text == '{"a":["#"],"z":["\\u00e9",1,null,true,{"bytes":"ff"},{"exact":"*"}]}'
     assert encode_filter(json.loads(text)) == encode_filter(decode_filter(text)) == text
-    assert (
-        describe_filter(text)
-        == r"""a="#" and z=("é" or 1 or null or true or b'\xff' or exactly "*")"""
-    )
+    assert describe_filter(text) == r"""a="#" and z=("é" or 1 or null or true or b'\xff' or exactly "*")"""
 
 
 @pytest.mark.parametrize(
@@ -106,9 +103,7 @@ def test_the_cache_changes_no_result_whichever_byte_differs():
     texts = [encode_filter({"h": "a.*"}), encode_filter({"k": 300}), ""]
     matcher = BatchMatcher(texts)
     uncached = Matcher(texts)
-    known = encode_headers(
-        {"i": "id", "h": "a.b", "j": "é", "k": 300, "l": b"x", "m": -300, "n": None}
-    )
+    known = encode_headers({"i": "id", "h": "a.b", "j": "é", "k": 300, "l": b"x", "m": -300, "n": None})
     for position, byte in product(range(len(known)), range(256)):
         changed = known[:position] + bytes([byte]) + known[position + 1 :]
         try:

@@ -79,9 +79,7 @@ class Run:
         (action,) = self.draw.choices(list(weights), list(weights.values()))
         action()
         for twin in self.twins:
-            expected = dict.fromkeys(
-                range(self.world.partition().next_offset), ("discarded", "filtered")
-            )
+            expected = dict.fromkeys(range(self.world.partition().next_offset), ("discarded", "filtered"))
             expected |= dict.fromkeys(self.duplicates, ("discarded", "repeated"))
             expected |= zip(twin.originals, standings(twin.world, twin.name).values(), strict=True)
             assert standings(self.world, twin.name) == expected
@@ -115,9 +113,7 @@ class Run:
         repeated = dict(reply.repeated) if is_stored else {}
         self.duplicates.update(reply.base_offset + at for at in repeated)
         for twin in self.twins:
-            wanted = [
-                at for at, each in enumerate(types) if each in twin.types and at not in repeated
-            ]
+            wanted = [at for at, each in enumerate(types) if each in twin.types and at not in repeated]
             if not wanted:
                 assert is_stored
                 continue
@@ -157,9 +153,7 @@ class Run:
         encoder = self.draw.choice([commands.encode_purge, commands.encode_redrive])
         others = [each for each in self.twins if each is not twin]
         if any(self.world.stats(subscription=each.name).in_flight for each in others):
-            encoder = (
-                commands.encode_purge
-            )  # A redrive ends a message's expiry in every subscription.
+            encoder = commands.encode_purge  # A redrive ends a message's expiry in every subscription.
         for each in self, twin:
             each.world.operate(encoder, subscription=twin.name)
 
@@ -185,9 +179,7 @@ class FilteredRun(RandomRun):
         for partition in range(PARTITIONS):
             subscribe(self.world, "audit", {"type": ["a", "b.#"]}, partition=partition)
             for name in ["billing", "default"][: partition + 1]:
-                self.world.operate(
-                    commands.encode_unsubscribe, partition=partition, subscription=name
-                )
+                self.world.operate(commands.encode_unsubscribe, partition=partition, subscription=name)
             subscribe(self.world, "billing", {"type": ["b", "c"]}, partition=partition)
 
     def wishes(self, count):

@@ -24,13 +24,7 @@ from raftq.broker.queue.structures import schedule
 from raftq.errors import Busy, InvalidArgument, ProtocolError, UnsupportedVersion
 from raftq.log.machine import RetentionBound
 
-ORDERS = [
-    {},
-    {"ordering": "key"},
-    {"fair": True},
-    {"priorities": 3},
-    {"ordering": "timestamp", "reorder_window": 1},
-]
+ORDERS = [{}, {"ordering": "key"}, {"fair": True}, {"priorities": 3}, {"ordering": "timestamp", "reorder_window": 1}]
 
 
 @pytest.fixture
@@ -69,9 +63,7 @@ def test_a_refused_filter_changes_nothing(name, options, text):
     assert all_bytes(world.machine) == before
 
 
-@pytest.mark.parametrize(
-    ("prefix", "fitting"), [("*." * 100, 1), ("x" * 250, 10)], ids=["words", "bytes"]
-)
+@pytest.mark.parametrize(("prefix", "fitting"), [("*." * 100, 1), ("x" * 250, 10)], ids=["words", "bytes"])
 def test_the_filters_of_a_queue_have_limits(prefix, fitting):
     def large(number):
         return {"type": [f"{prefix}{number}-{each}" for each in range(100)]}
@@ -122,9 +114,7 @@ def test_a_publish_wakes_only_those_who_want_it(types):
 def test_undecodable_headers_in_the_log_count_as_none():
     world = topic(by_type("a") | {"all": None})
     headers = EncodedHeaders([b"\xff", b"\xa1dtypeaa", None])
-    world.apply(
-        encode_stamp(QUEUE, 0, 0, 3), encode([b""] * 3, queue=QUEUE, partition=0, headers=headers)
-    )
+    world.apply(encode_stamp(QUEUE, 0, 0, 3), encode([b""] * 3, queue=QUEUE, partition=0, headers=headers))
     client = Client(world)
     assert (drain(client, "a"), drain(client, "all")) == ([1], [0, 1, 2])
 
@@ -145,24 +135,16 @@ def test_a_cancel_does_not_believe_that_a_subscription_without_a_filter_has_filt
     world = topic(by_type("a") | {"all": None})
     send(world, "a")
     assert drain(Client(world), "all") == [0]
-    cancel = encode_cancel_filtered(
-        commands.SESSIONLESS, queue=QUEUE, partition=0, names=["a", "all"], masks={0: 0b01}
-    )
+    cancel = encode_cancel_filtered(commands.SESSIONLESS, queue=QUEUE, partition=0, names=["a", "all"], masks={0: 0b01})
     assert world.apply(cancel).count == 0
 
 
 def test_a_message_that_others_have_filtered_can_be_cancelled():
     world = topic(by_type("ab"))
     send(world, "abz")
-    cancel = encode_cancel(
-        commands.SESSIONLESS, queue=QUEUE, partition=0, offsets=[0, 1, 2], ready=True
-    )
+    cancel = encode_cancel(commands.SESSIONLESS, queue=QUEUE, partition=0, offsets=[0, 1, 2], ready=True)
     assert world.apply(cancel).count == 2
-    assert [reason for _, reason in standings(world, "a").values()] == [
-        "cancelled",
-        "filtered",
-        "filtered",
-    ]
+    assert [reason for _, reason in standings(world, "a").values()] == ["cancelled", "filtered", "filtered"]
 
 
 @pytest.mark.parametrize("options", [{}, {"fair": True}, {"semantics": "sqs"}], ids=str)
@@ -249,9 +231,7 @@ class TestBoundedState:
         assert max(sizes[12:]) <= max(sizes[:6]) + 100, sizes
 
     @pytest.mark.parametrize("types", ["z", "z" * 20])
-    @pytest.mark.parametrize(
-        "options", [*ORDERS, {"delay": 900}, {"message_ttl": 900}, {"semantics": "sqs"}], ids=str
-    )
+    @pytest.mark.parametrize("options", [*ORDERS, {"delay": 900}, {"message_ttl": 900}, {"semantics": "sqs"}], ids=str)
     def test_unwanted_messages_are_freed_without_any_consumer(self, options, types):
         world = topic(by_type("ab"), **options)
         self.assert_stops_growing(world, lambda: send(world, types))
@@ -296,9 +276,7 @@ class TestBoundedState:
         world = topic(by_type("a"))
         send(world, "az" * 20)
         drain(Client(world), "a")
-        truncation = world.machine.release_command(
-            world.index, b"c" * 16, (RetentionBound(QUEUE, 0, 10),)
-        )
+        truncation = world.machine.release_command(world.index, b"c" * 16, (RetentionBound(QUEUE, 0, 10),))
         send(world, "az")
         assert partition_of(world).subscriptions["a"].filtered_from > 10
         assert world.apply(truncation).messages == 10

@@ -49,9 +49,7 @@ def record_from_cluster(world):
 
 @pytest.mark.parametrize("page_ranges", [1, 2_000])
 @pytest.mark.parametrize("read_record", [record_from_backup, record_from_cluster])
-def test_a_guess_does_not_drop_a_live_message_between_folded_ones(
-    read_record, page_ranges, monkeypatch
-):
+def test_a_guess_does_not_drop_a_live_message_between_folded_ones(read_record, page_ranges, monkeypatch):
     monkeypatch.setattr("raftq.broker.queue.administration.unsettled._PAGE_RANGES", page_ranges)
     world = CheckedQueue(configure=False)
     world.apply(encode_activate_level(3))

@@ -48,9 +48,7 @@ def check_reads(column, model, start, stop):
     taken = []
     assert column.take(1, start, stop, 3, taken) == min(ones[3:], default=stop)
     assert members(taken) == ones[:3]
-    assert column.edges(1, start, stop, len(ones[:3])) == [
-        e for part in union(t[:2] for t in taken) for e in part
-    ]
+    assert column.edges(1, start, stop, len(ones[:3])) == [e for part in union(t[:2] for t in taken) for e in part]
 
 
 @pytest.mark.usefixtures("_small_pages")
@@ -75,9 +73,7 @@ def test_a_folded_column_reads_like_a_dict(seed):
 
 
 @pytest.mark.usefixtures("_small_pages")
-@pytest.mark.parametrize(
-    "seed", [*range(len(KINDS)), *(pytest.param(n, marks=pytest.mark.soak) for n in range(7, 70))]
-)
+@pytest.mark.parametrize("seed", [*range(len(KINDS)), *(pytest.param(n, marks=pytest.mark.soak) for n in range(7, 70))])
 def test_folding_changes_nothing_that_clients_see(seed, monkeypatch):
     use_same_draws(monkeypatch)
     if seed % 2:
@@ -99,9 +95,7 @@ def test_scattered_dead_letters_cost_only_their_own_values(kind):
     site.open()
     dead = range(every - 1, 5 * every, every)
     for number, last in enumerate(dead):
-        site.send(
-            b"\x01", site.batch(0, [b""] * every, keys=[b"%d" % number] * every, times=[-1] * every)
-        )
+        site.send(b"\x01", site.batch(0, [b""] * every, keys=[b"%d" % number] * every, times=[-1] * every))
         group.clock.now += 2 * SECOND
         group.tick()
         (held,) = site.receive(0, 3 * number + 1, 0, "default", every)
@@ -117,11 +111,7 @@ def test_scattered_dead_letters_cost_only_their_own_values(kind):
     site.group = Group(2, group.clock, skew=900 * SECOND)
     Transfer(1, group, site.group, queue).run()
     where = {"queue": queue, "partition": 0}
-    site.send(
-        commands.encode_subscribe(
-            commands.SESSIONLESS, subscription="late", start="earliest", **where
-        )
-    )
+    site.send(commands.encode_subscribe(commands.SESSIONLESS, subscription="late", start="earliest", **where))
     site.send(commands.encode_redrive(commands.SESSIONLESS, subscription="default", **where))
     site.group.tick()
     site.open()

@@ -5,16 +5,7 @@ import queue_world
 from queue_folded import CHURNED, behind_a_dead_letter, churn
 from queue_groups import Group, Transfer
 from queue_random import KINDS, PARTITIONS, RandomRun
-from queue_world import (
-    QUEUE,
-    SECOND,
-    CheckedQueue,
-    Client,
-    all_bytes,
-    check_invariants,
-    copy_of,
-    offsets,
-)
+from queue_world import QUEUE, SECOND, CheckedQueue, Client, all_bytes, check_invariants, copy_of, offsets
 
 from raftq.base import levels
 from raftq.base.batch import encode
@@ -217,9 +208,7 @@ def test_duplicates_stay_on_record_within_the_audit_retention():
     churn(world, client, 3)
     world.apply(world.machine.activation_command(levels.KEPT_FILES))
     for audit_from, repeated, recorded_from in (0, [2, 6, 10], 0), (9, [10], 7), (13, [], 11):
-        bound = TruncationBound(
-            QUEUE, partition=0, offset=0, passed=13, arrival=0, audit_from=audit_from
-        )
+        bound = TruncationBound(QUEUE, partition=0, offset=0, passed=13, arrival=0, audit_from=audit_from)
         world.apply(world.machine.release_past_command(3, CHAIN, (bound,)))
         assert not stay_idle(world, 30)
         page = world.machine.unsettled(QUEUE, 0, 0)
@@ -243,15 +232,9 @@ def test_producer_epochs_wrap_and_still_fence():
     world = CheckedQueue()
     (partition,) = world.machine.partitions_of(QUEUE)
     partition.epoch = EPOCH_MAX - 1
-    assert (
-        world.apply(commands.encode_open_producer(QUEUE, 0, 7, epoch=0, opener=1)).epoch
-        == EPOCH_MAX
-    )
+    assert world.apply(commands.encode_open_producer(QUEUE, 0, 7, epoch=0, opener=1)).epoch == EPOCH_MAX
     world.apply(world.machine.cleanup_command(lambda *_: False))
-    assert (
-        world.apply(commands.encode_open_producer(QUEUE, 0, 7, epoch=EPOCH_MAX, opener=2)).epoch
-        == 1
-    )
+    assert world.apply(commands.encode_open_producer(QUEUE, 0, 7, epoch=EPOCH_MAX, opener=2)).epoch == 1
     assert isinstance(world.publish(producer=7, epoch=EPOCH_MAX), ProducerFenced)
     assert world.publish(producer=7, epoch=1).base_offset == 0
 

@@ -75,9 +75,7 @@ class Traffic:
             delivery = self.deliveries.pop(draw.randrange(len(self.deliveries)))
             encoder = commands.encode_ack if draw.random() < 0.8 else commands.encode_nack
             return encoder(by, items_of(delivery))
-        return commands.encode_deliver(
-            [commands.DeliverRequest(*by, QUEUE, DEFAULT, draw.randint(1, 40))]
-        )
+        return commands.encode_deliver([commands.DeliverRequest(*by, QUEUE, DEFAULT, draw.randint(1, 40))])
 
     def entry(self):
         share = self.draw.choice([0, 0.3, 0.6, 1])

@@ -130,9 +130,7 @@ def returning(world):
         yield
 
 
-@pytest.mark.parametrize(
-    ("options", "nack"), [({}, {"delay_us": HOUR}), ({"semantics": "sqs"}, {"reject": True})]
-)
+@pytest.mark.parametrize(("options", "nack"), [({}, {"delay_us": HOUR}), ({"semantics": "sqs"}, {"reject": True})])
 def test_memory_and_the_work_of_a_step_do_not_grow_with_failures(options, nack, monkeypatch):
     keep_loose(monkeypatch, 50)
     monkeypatch.setattr(chunks, "BATCH_ROWS", 128)

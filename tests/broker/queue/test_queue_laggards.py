@@ -72,8 +72,7 @@ def test_subscriptions_at_different_speeds_lead_to_the_same_state(seed, monkeypa
     for _ in range(500):
         name = draw.choice(names)
         [action] = draw.choices(
-            ["publish", "receive", "ack", "reject", "redrive", "subscribe again"],
-            weights=[6, 40, 60, 2, 4, 1],
+            ["publish", "receive", "ack", "reject", "redrive", "subscribe again"], weights=[6, 40, 60, 2, 4, 1]
         )
         if action == "publish":
             world.publish(draw.randrange(1, 12), size=draw.randrange(1, 30))
@@ -154,9 +153,7 @@ def reject(client, delivery):
 @pytest.mark.parametrize("settle", [Client.ack, reject])
 @pytest.mark.parametrize("situation", ["all in turn", "the others are idle", "the others are done"])
 def test_a_message_costs_about_the_same_with_ten_times_the_subscriptions(situation, settle):
-    assert calls_per_message(200, situation, settle) < 1.5 * calls_per_message(
-        20, situation, settle
-    )
+    assert calls_per_message(200, situation, settle) < 1.5 * calls_per_message(20, situation, settle)
 
 
 @pytest.mark.parametrize("options", [{"ordering": "key"}, {"max_in_flight": 1}])

@@ -20,9 +20,7 @@ def world_with(count, **options):
 
 
 def take_command(count=10, seconds=10, request=b""):
-    return leases.encode_take(
-        leases.TakeLeases(QUEUE, DEFAULT, count, seconds * SECOND, request, b"k" * 16)
-    )
+    return leases.encode_take(leases.TakeLeases(QUEUE, DEFAULT, count, seconds * SECOND, request, b"k" * 16))
 
 
 def take(world, count=10, seconds=10, request=None):
@@ -89,9 +87,7 @@ def test_a_key_is_blocked_until_all_its_leases_end():
     assert offsets(take(world)) == [0, 1, 2]
 
 
-@pytest.mark.parametrize(
-    "options", [{}, {"ordering": "key"}, {"priorities": 3}, {"message_ttl": 8, "backoff": 1}]
-)
+@pytest.mark.parametrize("options", [{}, {"ordering": "key"}, {"priorities": 3}, {"message_ttl": 8, "backoff": 1}])
 def test_a_restored_snapshot_continues_like_the_original(options):
     world, choose = world_with(5, partitions=2, **options), random.Random(1)
     taken = list(take(world))

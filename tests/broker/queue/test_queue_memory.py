@@ -45,9 +45,7 @@ class Bare:
         """Each of one message."""
         for _ in range(deliveries):
             self.number += 1
-            taker = commands.DeliverRequest(
-                self.session, 0, self.number, self.number, QUEUE, "default", 1
-            )
+            taker = commands.DeliverRequest(self.session, 0, self.number, self.number, QUEUE, "default", 1)
             self.apply(commands.encode_deliver([taker]))
 
 
@@ -99,9 +97,7 @@ def test_a_level_without_messages_is_not_searched_for_any():
     bare.publish(3)
     levels = bare.machine._state.partitions[QUEUE, 0].subscriptions["default"].ready_queue._fifos
     end = 3 * BATCH
-    assert [(level.first, level.last) for level in levels] == [
-        (0 if level == 3 else end, end) for level in range(5)
-    ]
+    assert [(level.first, level.last) for level in levels] == [(0 if level == 3 else end, end) for level in range(5)]
 
 
 def test_a_delivery_of_one_range_costs_at_most_200_bytes():

@@ -63,9 +63,7 @@ def chooser(data):
 
 
 TestSearch = Search.TestCase
-TestSearch.settings = settings(
-    deadline=None, max_examples=30, stateful_step_count=40, derandomize=True
-)
+TestSearch.settings = settings(deadline=None, max_examples=30, stateful_step_count=40, derandomize=True)
 
 
 @pytest.mark.campaign("seed")

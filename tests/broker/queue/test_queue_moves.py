@@ -152,11 +152,7 @@ def large_site(messages):
     for first in range(0, messages, 20):
         numbers = range(first, first + 20)
         names = [b"%16d" % number for number in numbers]
-        options = {
-            "keys": names,
-            "dedup_hashes": names,
-            "expire": [90 * SECOND + n for n in numbers],
-        }
+        options = {"keys": names, "dedup_hashes": names, "expire": [90 * SECOND + n for n in numbers]}
         site.send(b"\x01", site.batch(0, [b""] * 20, **options))
     for producer in range(1, messages // 4):
         site.send(commands.encode_open_producer(1, 0, producer, epoch=0, opener=producer))
@@ -164,9 +160,7 @@ def large_site(messages):
         (delivery,) = site.receive(0, 2 * number, 0, "default", 3)
         options = {"delay_us": SECOND, "reject": number % 2 == 0}
         start = delivery.ranges[0][0]
-        site.settle(
-            commands.encode_nack, 0, 2 * number + 1, delivery, [(start, start + 1)], **options
-        )
+        site.settle(commands.encode_nack, 0, 2 * number + 1, delivery, [(start, start + 1)], **options)
     return site
 
 
@@ -214,9 +208,7 @@ def test_the_work_of_a_command_does_not_grow_with_the_state(monkeypatch):
     monkeypatch.setattr("raftq.broker.queue.structures.packed_rows.CHUNK_ROWS", 32)
     monkeypatch.setattr("raftq.broker.queue.ordering.key_fifos.LOOSE_MAX", 16)
     small, large = work_per_command(500), work_per_command(2_000)
-    assert {
-        name: (small[name], work) for name, work in large.items() if work > 1.6 * small[name]
-    } == {}
+    assert {name: (small[name], work) for name, work in large.items() if work > 1.6 * small[name]} == {}
 
 
 def test_a_guest_receives_only_from_the_partition_that_it_moves_with():

@@ -78,11 +78,7 @@ def test_a_long_walk_is_lawful(kind, seed):
 
 
 @pytest.mark.parametrize(
-    "kind",
-    [
-        pytest.param(kind, marks=pytest.mark.soak) if kind in SIMPLER_KINDS else kind
-        for kind in KINDS
-    ],
+    "kind", [pytest.param(kind, marks=pytest.mark.soak) if kind in SIMPLER_KINDS else kind for kind in KINDS]
 )
 def test_a_restored_machine_goes_on_as_if_nothing_had_been(kind):
     random = Random(kind)
@@ -127,13 +123,7 @@ def free_by_forgetting(world, client, delivery):
 
 @pytest.mark.parametrize(
     ("free", "wait"),
-    [
-        (free_by_ack, 0),
-        (free_by_death, 0),
-        (free_by_expiry, 0),
-        (free_by_cancelling, 9),
-        (free_by_forgetting, 9),
-    ],
+    [(free_by_ack, 0), (free_by_death, 0), (free_by_expiry, 0), (free_by_cancelling, 9), (free_by_forgetting, 9)],
 )
 def test_the_next_message_of_a_freed_key_is_announced_as_available(free, wait):
     """Whatever ends what stood before it, a message that can be taken is announced."""

@@ -62,9 +62,7 @@ def test_a_change_packs_a_bounded_number_of_rows(monkeypatch: pytest.MonkeyPatch
     rows, generator, packed = PackedRows(8), random.Random(1), list[int]()
     rows.add((pack(">Q", 2 * key), b"") for key in range(20_000))
     original = packed_rows._pack
-    monkeypatch.setattr(
-        packed_rows, "_pack", lambda some, texts: packed.append(len(some)) or original(some, texts)
-    )
+    monkeypatch.setattr(packed_rows, "_pack", lambda some, texts: packed.append(len(some)) or original(some, texts))
     for key in generator.sample(range(20_000), 3_000):
         before = len(packed)
         rows.add([(pack(">Q", 2 * key + 1), b"")])

@@ -51,9 +51,7 @@ class Pipeline:
         self.config, self.machine = self.world.config, self.world.machine
         self.clients = [Client(self.world) for _ in range(3)]
         for partition in range(PARTITIONS):
-            self.world.operate(
-                commands.encode_subscribe, partition=partition, subscription="billing"
-            )
+            self.world.operate(commands.encode_subscribe, partition=partition, subscription="billing")
         self.admission = self.machine.admission()
         self.now = self.world.now
         self.last = self.applied = self.world.index
@@ -107,13 +105,7 @@ class Pipeline:
     def step(self):
         draw = self.draw
         self.now += draw.choice([0, 0, 1_000, SECOND // 2])
-        actions = {
-            self.publish: 35,
-            self.receive: 25,
-            self.settle: 20,
-            self.commit: 12,
-            self.operate: 12,
-        }
+        actions = {self.publish: 35, self.receive: 25, self.settle: 20, self.commit: 12, self.operate: 12}
         draw.choices(list(actions), weights=list(actions.values()))[0]()
         if draw.random() < 0.25:
             self.apply_to(self.applied + draw.randrange(1, 12))
@@ -140,9 +132,7 @@ class Pipeline:
         draw = self.draw
         by, subscription = draw.choice(self.clients).by(), draw.choice(["default", "billing"])
         size = draw.choice([100, 10_000])
-        taker = commands.DeliverRequest(
-            *by, QUEUE, subscription, draw.randrange(1, 9), max_bytes=size
-        )
+        taker = commands.DeliverRequest(*by, QUEUE, subscription, draw.randrange(1, 9), max_bytes=size)
         self.propose(commands.encode_deliver([taker]))
 
     def settle(self):
@@ -151,9 +141,7 @@ class Pipeline:
             self.propose(commands.encode_ack(by, items))
         else:
             delay, reject = self.draw.choice([0, SECOND]), self.draw.random() < 0.2
-            self.propose(
-                commands.encode_nack(by, items, delay_us=0 if reject else delay, reject=reject)
-            )
+            self.propose(commands.encode_nack(by, items, delay_us=0 if reject else delay, reject=reject))
 
     def commit(self):
         draw = self.draw

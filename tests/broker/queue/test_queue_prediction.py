@@ -59,11 +59,7 @@ def test_a_job_and_the_ack_of_the_last_one_are_predicted(partitions):
     predicted, replies = run(world, publish(world), deliver_to(taker(worker)))
     assert predicted == replies
     (delivery,) = replies[-1].results[0].deliveries
-    entry = (
-        ack(worker, delivery),
-        publish(world, partition=partitions - 1),
-        deliver_to(taker(other)),
-    )
+    entry = (ack(worker, delivery), publish(world, partition=partitions - 1), deliver_to(taker(other)))
     predicted, replies = run(world, *entry)
     assert predicted == [None, *replies[1:]]
 
@@ -214,9 +210,7 @@ class RandomEntries:
                     client.ack(delivery)
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(4), *(pytest.param(each, marks=pytest.mark.soak) for each in range(4, 60))]
-)
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(each, marks=pytest.mark.soak) for each in range(4, 60))])
 @pytest.mark.parametrize("config", [{}, TASK_QUEUE], ids=["plain", "tasks"])
 def test_random_entries_are_predicted_exactly_or_not_at_all(seed, config, monkeypatch):
     for module in (deliver, overdue, predictions) if seed % 5 == 3 else ():

@@ -37,10 +37,7 @@ def test_status_lists_holders_by_message_count_with_their_earliest_deadlines():
     many.take(4)
     found = status(world)
     assert found.next_expiry == NOON + 30 * SECOND
-    assert found.holders == (
-        (many.session, 7, NOON + 31 * SECOND),
-        (few.session, 2, NOON + 30 * SECOND),
-    )
+    assert found.holders == ((many.session, 7, NOON + 31 * SECOND), (few.session, 2, NOON + 30 * SECOND))
 
 
 def test_status_gives_the_next_due_time_of_delayed_messages():

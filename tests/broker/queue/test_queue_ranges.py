@@ -62,9 +62,7 @@ def test_dead_letters_are_found_within_a_range(ranges, asked):
 
 
 @SMALL
-@given(
-    st.lists(st.lists(st.integers(0, 9), min_size=1, max_size=6), min_size=1, max_size=8), st.data()
-)
+@given(st.lists(st.lists(st.integers(0, 9), min_size=1, max_size=6), min_size=1, max_size=8), st.data())
 def test_bytes_add_up_and_are_exact_where_each_length_is_given(batches, data):
     exact, coarse = MessageBytes(), MessageBytes()
     lengths = []
@@ -82,9 +80,7 @@ def test_bytes_add_up_and_are_exact_where_each_length_is_given(batches, data):
     assert sum(lengths[start:stop]) == exact.between(start, stop)
     for sizes in (exact, coarse):
         if middle < end:
-            assert sizes.between(start, stop) == sizes.between(start, middle) + (
-                sizes.between(middle, stop)
-            )
+            assert sizes.between(start, stop) == sizes.between(start, middle) + (sizes.between(middle, stop))
         limit = data.draw(st.integers(0, 60))
         fit = sizes.fitting(start, stop, limit)
         assert start <= fit <= stop
@@ -115,9 +111,7 @@ def test_a_batch_of_equal_messages_is_exact_with_one_mark():
 @pytest.mark.parametrize("restore_every", [64, 1])
 @pytest.mark.parametrize("forgotten", [0, 700, 5_000])
 @pytest.mark.parametrize("size", [0, 100, STRETCH_BYTES // 3, 2 * STRETCH_BYTES])
-def test_marks_are_thinned_out_to_a_bounded_number_and_stay_near_the_truth(
-    size, forgotten, restore_every
-):
+def test_marks_are_thinned_out_to_a_bounded_number_and_stay_near_the_truth(size, forgotten, restore_every):
     """Goal: memory goes with the bytes, not with the batches. Each batch is one message here."""
     random = Random(size)
     sizes, truth = MessageBytes(), [0]

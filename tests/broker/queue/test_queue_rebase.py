@@ -50,10 +50,7 @@ FIELDS = {
     ),
     "OffsetSchedule": ("_by_offset _by_time", "_clear_at _scanned waiting"),
     "MessageTraits": ("times", "is_stepped scan_budget keys levels"),
-    "DedupIndex": (
-        "_batches",
-        "_buckets _captures _first _first_batch _ids _indexed _mask _offsets _seed",
-    ),
+    "DedupIndex": ("_batches", "_buckets _captures _first _first_batch _ids _indexed _mask _offsets _seed"),
     "KeyVersions": ("", "_bounds _length _pages _snapshots"),
     "EvictedProducers": ("periods", ""),
     "PublishOrigins": ("", "annulled folded_below periods since"),
@@ -61,10 +58,7 @@ FIELDS = {
     "Producer": ("check_at used", "epoch last_offset max_time next_sequence opener owner window"),
     "SweepProgress": (
         "polled started",
-        (
-            "action counts cursor is_anonymous is_closed is_handed_over ranges reason refusal request "
-            "room stage stop"
-        ),
+        ("action counts cursor is_anonymous is_closed is_handed_over ranges reason refusal request room stage stop"),
     ),
     "DeadLetters": ("_rows", "forwarding messages shipment"),
     "DeadSpan": ("died_at history", "delivery_count error reason start stop"),
@@ -191,9 +185,7 @@ def test_producers_wait_for_the_new_index_and_lose_foreign_owners(keeps_owners):
         world.publish(producer=5, sequence=sequence)
     world.machine._state.partitions[QUEUE, 0].producers[5].owner = 9
     producer = rebased(world, index=77, keeps_owners=keeps_owners).producers[5]
-    assert [producer.find(sequence)[:4] for sequence in range(3)] == [
-        (n, 1, n, 77) for n in range(3)
-    ]
+    assert [producer.find(sequence)[:4] for sequence in range(3)] == [(n, 1, n, 77) for n in range(3)]
     assert producer.owner == 9 * keeps_owners
 
 

@@ -224,9 +224,7 @@ def test_a_joining_subscription_gets_only_what_is_retained(monkeypatch):
     client.nack(client.take(1), reject=True)
     drain(client)
     delete(world, *range(0, 20, 2))
-    assert isinstance(world.subscribe("later"), Busy), (
-        "the removed ranges make the backlog scattered"
-    )
+    assert isinstance(world.subscribe("later"), Busy), "the removed ranges make the backlog scattered"
     delete(world, 19)
     world.tick(1)
     assert drain(client, "later") == list(range(1, 19, 2))
@@ -278,9 +276,7 @@ def test_any_queue_with_many_removals_takes_a_new_subscription(options, short_jo
         client.ack(taken[0])
     assert sorted(received) == [offset for offset in range(len(keys)) if offset not in removed]
     if options.get("ordering") == "key":
-        assert sorted(received, key=keys.__getitem__) == sorted(
-            sorted(received), key=keys.__getitem__
-        )
+        assert sorted(received, key=keys.__getitem__) == sorted(sorted(received), key=keys.__getitem__)
     if options.get("ordering") == "timestamp":
         assert received == sorted(received, key=times.__getitem__)
 
@@ -315,9 +311,7 @@ def test_a_joining_subscription_keeps_a_queue_within_its_bound(option, size, sho
     assert len(drain(Client(world), "later")) == 11
 
 
-@pytest.mark.parametrize(
-    ("options", "subscriptions"), [*((each, 2) for each in ORDERINGS), ({}, 6)], ids=str
-)
+@pytest.mark.parametrize(("options", "subscriptions"), [*((each, 2) for each in ORDERINGS), ({}, 6)], ids=str)
 def test_every_message_is_either_removed_or_delivered(options, subscriptions):
     choose = random.Random(1)
     world = log_with(delivery_limit=None, **options)

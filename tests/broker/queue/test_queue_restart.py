@@ -18,9 +18,7 @@ from raftq.log.machine import Meta
 
 
 def opening(generation, **options):
-    header = encode_add_partition(
-        QUEUE, 0, 1, QueueConfig.from_user(options), [SubscriptionSpec("default")]
-    )
+    header = encode_add_partition(QUEUE, 0, 1, QueueConfig.from_user(options), [SubscriptionSpec("default")])
     return encode_restart_partition(generation, header) if generation else header
 
 

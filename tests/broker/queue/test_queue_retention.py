@@ -39,40 +39,20 @@ def test_a_queue_machine_says_what_it_keeps():
     client = Client(world)
     client.ack(client.take(3), (0, 1))
     assert sorted(world.machine.kept()) == [
+        PartitionRetention(QUEUE, partition=0, needed_from=0, audit_micros=0, expire_micros=None, expire_bytes=None),
         PartitionRetention(
-            QUEUE, partition=0, needed_from=0, audit_micros=0, expire_micros=None, expire_bytes=None
-        ),
-        PartitionRetention(
-            QUEUE,
-            partition=1,
-            needed_from=1,
-            audit_micros=0,
-            expire_micros=None,
-            expire_bytes=None,
-            end=3,
+            QUEUE, partition=1, needed_from=1, audit_micros=0, expire_micros=None, expire_bytes=None, end=3
         ),
     ]
     world.update(retain_seconds=1.5, retain_bytes=7, audit_retention=None)
     assert tuple(world.machine.expiring()) == (
         PartitionRetention(
-            QUEUE,
-            partition=1,
-            needed_from=1,
-            audit_micros=0,
-            expire_micros=1_500_000,
-            expire_bytes=3,
-            end=3,
+            QUEUE, partition=1, needed_from=1, audit_micros=0, expire_micros=1_500_000, expire_bytes=3, end=3
         ),
     )
     assert tuple(settled_world(retain="log").machine.kept()) == (
         PartitionRetention(
-            QUEUE,
-            partition=0,
-            needed_from=0,
-            audit_micros=DAY,
-            expire_micros=None,
-            expire_bytes=None,
-            end=10,
+            QUEUE, partition=0, needed_from=0, audit_micros=DAY, expire_micros=None, expire_bytes=None, end=10
         ),
     )
 
@@ -85,9 +65,7 @@ def test_a_release_is_in_the_state_with_its_chain_and_its_outcomes():
     world = settled_world()
     world.publish(2)
     world.operate(commands.encode_purge)
-    header = world.machine.release_command(
-        4, CHAIN, (RetentionBound(QUEUE, partition=0, offset=11),)
-    )
+    header = world.machine.release_command(4, CHAIN, (RetentionBound(QUEUE, partition=0, offset=11),))
     verdict = world.admission.admit(header, b"", world.index + 1, NOON)
     assert verdict == Admitted(header)
     assert world.apply(header) == HistoryReleased(4, 11)
@@ -95,13 +73,8 @@ def test_a_release_is_in_the_state_with_its_chain_and_its_outcomes():
     assert world.machine.released == (4, CHAIN)
     assert world.partition().released == 11
     (found,) = decode(header).ranges
-    assert found.outcomes == (
-        OutcomeCount("default", "settled", 10),
-        OutcomeCount("default", "purged", 1),
-    )
-    again = decode(
-        world.machine.release_command(9, CHAIN, (RetentionBound(QUEUE, partition=0, offset=12),))
-    )
+    assert found.outcomes == (OutcomeCount("default", "settled", 10), OutcomeCount("default", "purged", 1))
+    again = decode(world.machine.release_command(9, CHAIN, (RetentionBound(QUEUE, partition=0, offset=12),)))
     assert (again.after, again.chain_after) == (4, CHAIN)
     assert again.ranges[0].outcomes == (OutcomeCount("default", "purged", 1),)
     assert copy_of(world.machine).released == (4, CHAIN)
@@ -109,29 +82,18 @@ def test_a_release_is_in_the_state_with_its_chain_and_its_outcomes():
 
 def test_the_same_release_is_not_applied_twice():
     world = settled_world()
-    header = world.machine.release_command(
-        3, CHAIN, (RetentionBound(QUEUE, partition=0, offset=5),)
-    )
+    header = world.machine.release_command(3, CHAIN, (RetentionBound(QUEUE, partition=0, offset=5),))
     assert world.apply(header).messages == 5
     assert isinstance(world.apply(header), InvalidArgument)
 
 
 @pytest.mark.parametrize(
-    "change",
-    [
-        {"after": 2},
-        {"chain_after": b"\x01" * 16},
-        {"through": 0},
-        {"through": 99},
-        {"through": 6},
-    ],
+    "change", [{"after": 2}, {"chain_after": b"\x01" * 16}, {"through": 0}, {"through": 99}, {"through": 6}]
 )
 def test_a_release_that_does_not_follow_the_last_one_is_refused(change):
     world = settled_world()
     assert world.index == 5
-    command = decode(
-        world.machine.release_command(3, CHAIN, (RetentionBound(QUEUE, partition=0, offset=5),))
-    )
+    command = decode(world.machine.release_command(3, CHAIN, (RetentionBound(QUEUE, partition=0, offset=5),)))
     before = world.machine.digest()
     reply = world.apply(encode_release_history(command._replace(**change)))
     assert isinstance(reply, InvalidArgument)
@@ -152,10 +114,7 @@ def test_a_release_that_does_not_follow_the_last_one_is_refused(change):
 def test_a_release_that_is_not_exactly_right_changes_no_partition(change):
     world = settled_world()
     world.configure(queue=QUEUE + 1)
-    bounds = (
-        RetentionBound(QUEUE, partition=0, offset=5),
-        RetentionBound(QUEUE + 1, partition=0, offset=0),
-    )
+    bounds = (RetentionBound(QUEUE, partition=0, offset=5), RetentionBound(QUEUE + 1, partition=0, offset=0))
     command = decode(world.machine.release_command(3, CHAIN, bounds))
     second, first = command.ranges[1], command.ranges[0]._replace(**change)
     before = world.machine.digest()
@@ -167,9 +126,7 @@ def test_a_release_that_is_not_exactly_right_changes_no_partition(change):
 def test_what_was_in_flight_when_a_release_was_made_does_not_change_it():
     world = settled_world()
     world.publish(5)
-    header = world.machine.release_command(
-        3, CHAIN, (RetentionBound(QUEUE, partition=0, offset=10),)
-    )
+    header = world.machine.release_command(3, CHAIN, (RetentionBound(QUEUE, partition=0, offset=10),))
     client = Client(world)
     delivery = client.take(5)
     client.ack(delivery, (10, 12))
@@ -221,9 +178,7 @@ def test_a_release_past_a_dead_letter_waits_until_it_is_purged():
 def test_a_checker_can_be_checked():
     world = CheckedQueue()
     world.publish(5)
-    header = world.machine.release_command(
-        2, CHAIN, (RetentionBound(QUEUE, partition=0, offset=4),)
-    )
+    header = world.machine.release_command(2, CHAIN, (RetentionBound(QUEUE, partition=0, offset=4),))
     meta = Meta(3, 1, NOON, 0)
     assert world.machine.apply(meta, header, b"").reply == HistoryReleased(2, 4)
     assert world.machine._state.partitions[QUEUE, 0].bounds.released == 4
@@ -258,9 +213,7 @@ def test_an_unsubscription_lets_a_release_go_further_and_makes_an_older_one_wron
     client = Client(world)
     client.ack(client.take(2))
     world.operate(commands.encode_purge, subscription="billing")
-    header = world.machine.release_command(
-        3, CHAIN, (RetentionBound(QUEUE, partition=0, offset=12),)
-    )
+    header = world.machine.release_command(3, CHAIN, (RetentionBound(QUEUE, partition=0, offset=12),))
     world.operate(commands.encode_unsubscribe, subscription="billing")
     assert isinstance(world.apply(header), InvalidArgument)
     assert world.release((0, 12)).messages == 12

@@ -21,9 +21,7 @@ SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
 def shown(ranges):
-    return " ".join(
-        f"{start}-{stop - 1}" if stop - start > 1 else f"{start}" for start, stop in ranges
-    )
+    return " ".join(f"{start}-{stop - 1}" if stop - start > 1 else f"{start}" for start, stop in ranges)
 
 
 def seconds(time):
@@ -58,10 +56,7 @@ class Story:
 
     def queue(self, **options):
         """Options of a queue; numbers are numbers."""
-        values = {
-            name: float(v) if "." in v else int(v) if v.isdigit() else v
-            for name, v in options.items()
-        }
+        values = {name: float(v) if "." in v else int(v) if v.isdigit() else v for name, v in options.items()}
         self.world = CheckedQueue(partitions=values.pop("partitions", 1), **values)
         return ["ok"]
 
@@ -93,9 +88,7 @@ class Story:
         result = "opened" if reply.opened else "told"
         return [f"{result}: epoch {reply.epoch}, last sequence {reply.last_sequence}"]
 
-    def receive(
-        self, name, messages="10", *, subscription=DEFAULT, visibility=0, size=10**6, number=None
-    ):
+    def receive(self, name, messages="10", *, subscription=DEFAULT, visibility=0, size=10**6, number=None):
         found = self.clients[name].receive(
             int(messages),
             subscription=subscription,
@@ -110,9 +103,7 @@ class Story:
         for delivery in deliveries:
             name = f"d{delivery.delivery}"
             self.deliveries[name] = delivery
-            ranges = ", ".join(
-                f"{shown([found[:2]])} (x{found.delivery_count})" for found in delivery.ranges
-            )
+            ranges = ", ".join(f"{shown([found[:2]])} (x{found.delivery_count})" for found in delivery.ranges)
             until = seconds(delivery.deadline - NOON)
             lines.append(f"{name}: partition {delivery.partition}: {ranges} until {until}")
         return lines or ["nothing"]
@@ -171,17 +162,13 @@ class Story:
     def release_history(self, below, *, through=None):
         through = None if through is None else int(through)
         header = self.world.machine.release_command(
-            self.world.index if through is None else through,
-            bytes(16),
-            (RetentionBound(1, 0, int(below)),),
+            self.world.index if through is None else through, bytes(16), (RetentionBound(1, 0, int(below)),)
         )
         reply = self.world.apply(header)
         if isinstance(reply, RaftqError):
             return self.error(reply)
         (found,) = decode(header).ranges
-        said = ", ".join(
-            f"{row.messages} {row.outcome} ({row.subscription})" for row in found.outcomes
-        )
+        said = ", ".join(f"{row.messages} {row.outcome} ({row.subscription})" for row in found.outcomes)
         return [f"{reply.messages} messages through index {reply.through}: {said or 'nothing'}"]
 
     def settled(self, *ranges):
@@ -216,8 +203,7 @@ class Story:
         lines = []
         for letter in self.world.dead():
             story = ", ".join(
-                f"d{attempt.delivery} {attempt.outcome}"
-                + f" {attempt.error!r}" * bool(attempt.error)
+                f"d{attempt.delivery} {attempt.outcome}" + f" {attempt.error!r}" * bool(attempt.error)
                 for attempt in letter.history
             )
             lines.append(f"{letter.offset}: {letter.reason} {letter.error!r} [{story}]")

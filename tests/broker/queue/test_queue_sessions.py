@@ -214,9 +214,7 @@ def test_deliveries_lost_with_a_leader_are_sent_again():
     client.ack(partly, (7, 8))
     world.change_leader(SECOND)
     reply = client.attach(seen.delivery)
-    assert reply == Attached(
-        client.session, 1, (lost, partly._replace(ranges=(Range(6, 7, 1), Range(8, 9, 1))))
-    )
+    assert reply == Attached(client.session, 1, (lost, partly._replace(ranges=(Range(6, 7, 1), Range(8, 9, 1)))))
     assert client.ack(lost) == Settled(())
     assert client.attach(partly.delivery).held == ()
 
@@ -239,9 +237,7 @@ def test_a_release_without_goodbye_counts_against_the_oldest_message_of_each_del
     first, second = client.take(500), client.take(500)
     client.ack(first, (0, 10))
     assert client.release() == Released(990)
-    spans = sorted(
-        world.machine._state.partitions[QUEUE, 0].subscriptions[DEFAULT].ready_queue.waiting
-    )
+    spans = sorted(world.machine._state.partitions[QUEUE, 0].subscriptions[DEFAULT].ready_queue.waiting)
     failed = [(span.start, span.stop) for span in spans if span.failures]
     assert failed == [(10, 11), (second.ranges[0].start, second.ranges[0].start + 1)]
     assert {span.delivery_count for span in spans} == {1}

@@ -146,9 +146,7 @@ def test_extending_puts_off_the_deadline_and_never_shortens_it():
     client = Client(world)
     delivery = client.take()
     world.now += 5 * SECOND
-    assert client.extend(delivery, (0, 2), (6, 9), visibility_us=20 * SECOND) == stale(
-        delivery, (6, 9)
-    )
+    assert client.extend(delivery, (0, 2), (6, 9), visibility_us=20 * SECOND) == stale(delivery, (6, 9))
     client.extend(delivery, visibility_us=SECOND)
     world.tick(19)
     assert world.stats().in_flight == 4

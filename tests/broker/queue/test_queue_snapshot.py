@@ -115,9 +115,7 @@ def test_a_restored_session_holds_its_deliveries_in_their_order():
 
 
 def golden_world():
-    world = CheckedQueue(
-        partitions=2, max_messages=500, delivery_limit=2, visibility_timeout=10, labels={"a": "b"}
-    )
+    world = CheckedQueue(partitions=2, max_messages=500, delivery_limit=2, visibility_timeout=10, labels={"a": "b"})
     world.subscribe("billing", "latest")
     client, other = Client(world), Client(world)
     world.publish(10, producer=5)
@@ -154,9 +152,7 @@ def featured(world, queue, **options):
     """A queue with something of all that an order needs."""
     world.partitions = 1
     world.configure(queue=queue, **options)
-    wishes = (
-        {"dedup_hashes": [b"1" * 16, b"2" * 16, b"1" * 16]} if "dedup_window" in options else {}
-    )
+    wishes = {"dedup_hashes": [b"1" * 16, b"2" * 16, b"1" * 16]} if "dedup_window" in options else {}
     if "priorities" in options:
         wishes["priorities"] = [1, 0, 1]
     if "ordering" in options:
@@ -224,9 +220,7 @@ def test_an_unchanged_partition_is_not_digested_again(monkeypatch):
     world.machine.digest()
     encoded = []
     capture = snapshot.capture
-    monkeypatch.setattr(
-        snapshot, "capture", lambda item, level: encoded.append(item) or capture(item, level)
-    )
+    monkeypatch.setattr(snapshot, "capture", lambda item, level: encoded.append(item) or capture(item, level))
     world.publish(1, partition=7)
     world.machine.digest()
     assert [item.number for item in encoded] == [7]

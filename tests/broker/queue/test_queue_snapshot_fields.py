@@ -16,9 +16,7 @@ from raftq.broker.queue.state.partition import FoldProgress
 def machine():
     random_run = RandomRun(1)
     random_run.world.apply(encode_activate_level())
-    random_run.world.operate(
-        encode_subscribe, subscription="some", start="latest", filter='{"a":[1]}'
-    )
+    random_run.world.operate(encode_subscribe, subscription="some", start="latest", filter='{"a":[1]}')
     for _ in range(60):
         random_run.step()
     random_run.world.apply(encode_move(Move(BEGIN, queue=99, partition=0, move=1)))

@@ -370,9 +370,7 @@ def random_step(world, choose, client, handles, names):
     elif action < 6:
         handles += world.lease(choose.randint(1, 4), choose.choice((0, 1, 5)))
     elif action < 8 and handles:
-        world.change(
-            choose.choice((ACK, 0, 2 * SECOND)), *dict.fromkeys(choose.choices(handles[-8:], k=2))
-        )
+        world.change(choose.choice((ACK, 0, 2 * SECOND)), *dict.fromkeys(choose.choices(handles[-8:], k=2)))
     elif action < 10:
         world.tick(choose.randrange(3))
     elif action == 10:
@@ -381,13 +379,8 @@ def random_step(world, choose, client, handles, names):
         for delivery in client.receive(most, subscription=name, visibility_us=2 * SECOND):
             choose.choice((client.ack, client.nack, lambda _: None))(delivery)
     elif action == 11:
-        settings = {
-            "message_ttl": choose.choice((None, 5, 20)),
-            "delay": choose.choice((0, 0, 3)),
-        }
-        world.update(
-            **{"semantics": "sqs", **settings} if choose.randrange(4) else {"semantics": "native"}
-        )
+        settings = {"message_ttl": choose.choice((None, 5, 20)), "delay": choose.choice((0, 0, 3))}
+        world.update(**{"semantics": "sqs", **settings} if choose.randrange(4) else {"semantics": "native"})
     elif action == 12:
         world.operate(commands.encode_redrive)
     elif not choose.randrange(8):
@@ -396,9 +389,7 @@ def random_step(world, choose, client, handles, names):
 
 @pytest.mark.parametrize("ordering", ["arrival", "key"])
 @pytest.mark.parametrize(
-    "seeds",
-    [range(4), pytest.param(range(4, 200), marks=[pytest.mark.soak, pytest.mark.timeout(900)])],
-    ids=str,
+    "seeds", [range(4), pytest.param(range(4, 200), marks=[pytest.mark.soak, pytest.mark.timeout(900)])], ids=str
 )
 def test_random_commands_satisfy_the_model_and_replay_from_snapshots(ordering, seeds):
     for seed in seeds:

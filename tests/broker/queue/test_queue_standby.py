@@ -34,9 +34,7 @@ class Group:
         return reply
 
     def step(self, action, run, body=b"", **fields):
-        return self.apply(
-            move.encode_move(move.Move(action, STANDBY, 0, run, True, **fields)), body
-        )
+        return self.apply(move.encode_move(move.Move(action, STANDBY, 0, run, True, **fields)), body)
 
     def follow(self, run, committed):
         return self.step(move.FOLLOW, run, origin=committed, stream=PRIMARY)
@@ -70,9 +68,7 @@ def group():
     return group
 
 
-@pytest.mark.parametrize(
-    ("generation", "label"), [(1, "run-1-1"), (2, "run-1-1"), (3, "run-1-3"), (9, "run-1-3")]
-)
+@pytest.mark.parametrize(("generation", "label"), [(1, "run-1-1"), (2, "run-1-1"), (3, "run-1-3"), (9, "run-1-3")])
 def test_the_newest_state_up_to_the_committed_generation_is_promoted(group, generation, label):
     group.save(1, 2, 1)
     group.save(1, 3, 1)

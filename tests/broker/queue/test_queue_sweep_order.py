@@ -43,9 +43,7 @@ def standings(world):
 
 
 @pytest.mark.parametrize("options", [{}, {"max_messages": 24}], ids=str)
-@pytest.mark.parametrize(
-    "actions", list(permutations((PURGE, PURGE_DEAD, REDRIVE, COUNT_DEAD), 2)), ids=str
-)
+@pytest.mark.parametrize("actions", list(permutations((PURGE, PURGE_DEAD, REDRIVE, COUNT_DEAD), 2)), ids=str)
 def test_overlapping_sweeps_end_as_if_one_followed_the_other(actions, options):
     world, twin = mixed_world(**options), mixed_world(**options)
     calls = list(enumerate(actions, 1))

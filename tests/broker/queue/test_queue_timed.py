@@ -75,9 +75,7 @@ class LeasingRun(RandomRun):
     def step(self):
         draw = self.random
         if draw.random() < 0.1:
-            take = lease_command(
-                draw.randint(1, 6), draw.choice([0, 2, 30]), b"%d" % draw.randrange(9)
-            )
+            take = lease_command(draw.randint(1, 6), draw.choice([0, 2, 30]), b"%d" % draw.randrange(9))
             self.leases += getattr(self.world.apply(take), "leases", ())
         elif self.leases and draw.random() < 0.1:
             actions = [leases.ACK, leases.PURGE, 0, 9 * SECOND]
@@ -265,18 +263,13 @@ class Backlog:
         for _ in range(thousands):
             times = [self.now + self.draw.randrange(1, HOUR // 2) for _ in range(1_000)]
             name = {"delayed": "due", "expiring": "expire", "timestamp": "times"}.get(self.kind)
-            body = encode(
-                [b""] * 1_000, queue=QUEUE, partition=0, **({name: times} if name else {})
-            )
+            body = encode([b""] * 1_000, queue=QUEUE, partition=0, **({name: times} if name else {}))
             self.apply(encode_stamp(QUEUE, 0, self.offset, 1_000), body)
             if self.kind in {"leased", "sqs"}:
                 self.apply(lease_command(1_000, 3_600, b"%d" % self.index))
             elif self.kind == "in_flight":
                 numbers = range(self.offset + 1, self.offset + 1_001)
-                takers = [
-                    commands.DeliverRequest(self.session, 0, n, n, QUEUE, DEFAULT, 1)
-                    for n in numbers
-                ]
+                takers = [commands.DeliverRequest(self.session, 0, n, n, QUEUE, DEFAULT, 1) for n in numbers]
                 for at in range(0, 1_000, 250):
                     self.apply(commands.encode_deliver(takers[at : at + 250]))
             self.offset += 1_000

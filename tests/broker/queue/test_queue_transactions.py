@@ -212,9 +212,7 @@ HARMLESS = {
     "an ack of others": lambda d, _: settle(commands.encode_ack, d, (0, 2), (5, 9)),
     "a nack of some behind them": lambda d, _: settle(commands.encode_nack, d, (5, 9)),
     "an extension": lambda d, _: settle(commands.encode_extend, d, (0, 9), visibility_us=5),
-    "the end of another session": lambda _, c: commands.encode_release(
-        c.session + 1, 0, goodbye=True
-    ),
+    "the end of another session": lambda _, c: commands.encode_release(c.session + 1, 0, goodbye=True),
     "a tick before their deadline": lambda *_: commands.encode_tick(),
     "a session": lambda *_: commands.encode_open_session(),
     "a purge": lambda *_: commands.encode_purge(SESSIONLESS, queue=QUEUE, partition=0),

@@ -138,9 +138,7 @@ class UnfoldedTwins(FoldedTwins):
                         run(column.restore(*stored))
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(len(KINDS)), *(pytest.param(n, marks=pytest.mark.soak) for n in range(7, 70))]
-)
+@pytest.mark.parametrize("seed", [*range(len(KINDS)), *(pytest.param(n, marks=pytest.mark.soak) for n in range(7, 70))])
 def test_unfolded_columns_change_nothing_that_clients_see(seed, monkeypatch):
     use_same_draws(monkeypatch)
     twins = UnfoldedTwins(seed)

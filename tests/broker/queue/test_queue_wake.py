@@ -5,17 +5,7 @@ from random import Random
 
 import pytest
 from queue_filtered import partition_of, standings, subscribe
-from queue_world import (
-    DEFAULT,
-    QUEUE,
-    SECOND,
-    CheckedQueue,
-    Client,
-    all_bytes,
-    copy_of,
-    offsets,
-    replay,
-)
+from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, all_bytes, copy_of, offsets, replay
 
 from raftq.base.limits import MAX_WOKEN_MESSAGES
 from raftq.broker.queue.administration.key_waits import behind_their_keys
@@ -212,24 +202,13 @@ class RandomRun:
         if not delayed:
             return
         first = self.choose.choice(delayed)
-        start, stop, count = (
-            first.start,
-            first.start + self.choose.randint(1, 5),
-            first.delivery_count,
-        )
-        chosen = [
-            each.start
-            for each in delayed
-            if start <= each.start < stop and each.delivery_count == count
-        ]
+        start, stop, count = (first.start, first.start + self.choose.randint(1, 5), first.delivery_count)
+        chosen = [each.start for each in delayed if start <= each.start < stop and each.delivery_count == count]
         for states in [expected[name]] if count else expected.values():
             for offset in chosen:
                 if states[offset].state == "delayed":
                     states[offset] = states[offset]._replace(state="ready", until=0)
-        assert (
-            offsets(*wake(self.world, (start, stop), count=count, subscription=name).ranges)
-            == chosen
-        )
+        assert offsets(*wake(self.world, (start, stop), count=count, subscription=name).ranges) == chosen
         assert {each: self.states(each) for each in self.NAMES} == expected
         self.woken += len(chosen)
         self.check_key_waits(name, expected[name])

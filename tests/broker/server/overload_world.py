@@ -92,9 +92,7 @@ class OverloadWorld(ServerCluster):
         self.fabric.partition(["client"], [self.leading])
 
     def client(self, **options):
-        return AsyncClient(
-            f"raftq://{self.followers[0]}:{CLIENT_PORT}", outside=self.client_environment, **options
-        )
+        return AsyncClient(f"raftq://{self.followers[0]}:{CLIENT_PORT}", outside=self.client_environment, **options)
 
     def bodies(self, count, size):
         self._numbers += count
@@ -112,9 +110,7 @@ class OverloadWorld(ServerCluster):
         for body, outcome in zip(bodies, outcomes, strict=True):
             self.tally.outcomes[int.from_bytes(body[:8])] = outcome
 
-    async def offer(
-        self, call, *, size, count=1, clients=8, rate=2 * CAPACITY, seconds=8, patience=2
-    ):
+    async def offer(self, call, *, size, count=1, clients=8, rate=2 * CAPACITY, seconds=8, patience=2):
         """The clients together start calls at `rate` bytes per second, whatever becomes of them."""
         pause = clients * count * size / rate
 

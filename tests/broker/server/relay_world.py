@@ -62,9 +62,7 @@ class Caller:
         return fenced(wire or self.wire, self.queue, self.other, self.moving, cancel=cancel)
 
     def publish(self, *bodies, partition=None):
-        self.wire.publish(
-            self.queue, bodies, partition=self.moving if partition is None else partition
-        )
+        self.wire.publish(self.queue, bodies, partition=self.moving if partition is None else partition)
 
     def receive(self, **changes):
         return self.wire.receive(self.session, self.queue, **changes)
@@ -99,13 +97,9 @@ class Caller:
         """`outputs` are pairs of a queue and a partition, which get one message each."""
         session = self.session
         acks = (
-            (transactions.SubscriptionAcks(self.queue["id"], "default", tuple(delivered.items())),)
-            if delivered
-            else ()
+            (transactions.SubscriptionAcks(self.queue["id"], "default", tuple(delivered.items())),) if delivered else ()
         )
-        batches = tuple(
-            batch.encode([b"out"], queue=queue["id"], partition=at) for queue, at in outputs
-        )
+        batches = tuple(batch.encode([b"out"], queue=queue["id"], partition=at) for queue, at in outputs)
         commit = transactions.Commit(
             session.group, session.id, session.attachment, session.number, 0, acks, batches
         )._replace(**changes)
@@ -135,8 +129,6 @@ class Caller:
         for group in 1, 2, 3:
             replicas = [world.group(name, group) for name in world.nodes]
             machine = max(replicas, key=lambda each: each.applied_index).machine
-            found += [
-                each.subscriptions["default"] for each in machine.partitions_of(self.queue["id"])
-            ]
+            found += [each.subscriptions["default"] for each in machine.partitions_of(self.queue["id"])]
         ready = sum(each.ready_queue.messages for each in found)
         return ready, sum(each.in_flight_messages for each in found)

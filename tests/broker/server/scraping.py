@@ -16,8 +16,7 @@ class Scraper:
         certificate = Mock(expiry_timestamp=lambda: 0, is_stale=lambda: False)
         tls = Mock(identities=[certificate], failures=Counter())
         self.pages = {
-            name: metrics_page(node, SecurityCollector(node, AdminPort({}), tls))
-            for name, node in world.nodes.items()
+            name: metrics_page(node, SecurityCollector(node, AdminPort({}), tls)) for name, node in world.nodes.items()
         }
 
     async def scrape(self):

@@ -165,11 +165,7 @@ def test_access_keys_survive_a_replaced_node_and_their_secret_is_in_no_log(world
 
     node = world.nodes["n1"]
     snapshot = b"".join(node.metadata.machine.snapshot())
-    for secret in (
-        key.secret.encode(),
-        PASSWORD.encode(),
-        *node.access.master_keys._keys.values(),
-    ):
+    for secret in (key.secret.encode(), PASSWORD.encode(), *node.access.master_keys._keys.values()):
         assert secret not in snapshot
     with pytest.raises(RaftqError, match="not a log file"):
         world.login().control(do="log_read", file="master-keys", position=0, length=100)
@@ -182,8 +178,7 @@ def test_access_keys_survive_a_replaced_node_and_their_secret_is_in_no_log(world
 
 
 @pytest.mark.parametrize(
-    "quota",
-    [{"user": "shop", "messages_per_second": 100}, {"queue": "orders", "bytes_per_second": 10_400}],
+    "quota", [{"user": "shop", "messages_per_second": 100}, {"queue": "orders", "bytes_per_second": 10_400}]
 )
 def test_a_rate_holds_across_nodes_and_the_client_waits(world, quota):
     world.call(lambda admin: admin.set_quota(**quota))
@@ -225,9 +220,7 @@ def test_usage_counts_each_message_once(world):
             shop.publish(world.queue, [bytes(100)] * 10, producer=number)
     assert len(bodies_of(shop.receive(shop.open_session(1), world.queue, max_messages=15))) == 15
     records = world.records("__usage")
-    assert {(each["user"], each["queue"], each["minute"] % 60) for each in records} == {
-        ("shop", "orders", 0)
-    }
+    assert {(each["user"], each["queue"], each["minute"] % 60) for each in records} == {("shop", "orders", 0)}
     expected = {"sent": 30, "sent_bytes": 30 * 104, "received": 15, "received_bytes": 15 * 104}
     assert {name: sum(each[name] for each in records) for name in expected} == expected
 
@@ -292,15 +285,10 @@ def test_a_consumer_stops_when_its_permission_is_revoked(world):
     assert world.loop.now - began < 2 * SECOND
     world.run(2)  # What a failed client held is requeued after a second.
     [partition] = world.call(lambda admin: admin.describe_queue("orders")).partitions
-    assert (
-        partition.subscriptions["default"].ready,
-        partition.subscriptions["default"].settled,
-    ) == (3, 0)
+    assert (partition.subscriptions["default"].ready, partition.subscriptions["default"].settled) == (3, 0)
 
 
-@pytest.mark.parametrize(
-    "message", [None, "", "n,,", "n,,n=\0,r=a", "p=x,,n=a,r=b", "n,,n=admin,r=a"]
-)
+@pytest.mark.parametrize("message", [None, "", "n,,", "n,,n=\0,r=a", "p=x,,n=a,r=b", "n,,n=admin,r=a"])
 def test_a_malformed_login_is_refused(world, message):
     wire = world.connect(greet=False)
     hello = handshake.Hello((1,), (handshake.LOGIN,), "test", scram=message)

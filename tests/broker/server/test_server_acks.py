@@ -4,14 +4,7 @@ import pytest
 from support.server_world import CLIENT_PORT, NAMES, ServerCluster, read_bodies
 
 from raftq.base.limits import HOLD_MICROS
-from raftq.base.wire.requests import (
-    ACKS_LEADER,
-    ACKS_NAMES,
-    ACKS_NONE,
-    ACKS_QUEUE,
-    ACKS_QUORUM,
-    NO_OFFSET,
-)
+from raftq.base.wire.requests import ACKS_LEADER, ACKS_NAMES, ACKS_NONE, ACKS_QUEUE, ACKS_QUORUM, NO_OFFSET
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, QueueFull
 
@@ -119,11 +112,7 @@ def test_the_default_never_weakens(world):
     client = after_it(world, leader)
     client.control(do="update_queue", name="q", config={"acks": "quorum"})
     assert client.publish(queue, [b"b"], acks=ACKS_QUEUE).acks == ACKS_QUORUM
-    for config, expected in (
-        ({}, "quorum"),
-        ({"acks": None}, "quorum"),
-        ({"acks": "none"}, "none"),
-    ):
+    for config, expected in (({}, "quorum"), ({"acks": None}, "quorum"), ({"acks": "none"}, "none")):
         other = client.create(f"q-{len(config)}-{expected}", **config)
         published = client.publish(other, [b"a"], acks=ACKS_QUEUE)
         assert ACKS_NAMES[published.acks] == expected
@@ -157,12 +146,7 @@ def test_what_was_lost_is_no_reason_for_its_producer_to_stop(world):
     world.kill(leader)
     later = run(client.send_many("q", [b"x", b"y"]))
     assert [receipt.offset for receipt in later] == [2, 3]
-    assert read_bodies(world.connect(world.leader(1)).read(queue)) == [
-        b"first",
-        b"kept",
-        b"x",
-        b"y",
-    ]
+    assert read_bodies(world.connect(world.leader(1)).read(queue)) == [b"first", b"kept", b"x", b"y"]
 
 
 def test_a_failed_write_to_one_client_does_not_block_responses_to_others():

@@ -273,9 +273,7 @@ async def test_the_versions_of_a_transaction_count_all_of_its_messages(client, l
 
 
 @with_log()
-async def test_an_expected_queue_id_refuses_a_queue_that_was_created_again(
-    client, log, monkeypatch
-):
+async def test_an_expected_queue_id_refuses_a_queue_that_was_created_again(client, log, monkeypatch):
     [old] = await client.append(log, [b"old"], keys=b"k")
     stale = client._router.known(log)
     await client.delete_queue(log, force=True)

@@ -61,19 +61,13 @@ def test_simultaneous_nacks_and_retries_are_spread_over_entries(world):
             await client.send_many("q", [b"x"] * (WORKERS * JOBS))
             held = [await worker.receive("q", max_messages=JOBS) for worker in workers]
             ranges = Ranges(world)
-            await asyncio.gather(
-                *(worker.nack(jobs[::2]) for worker, jobs in zip(workers, held, strict=True))
-            )
-            again = await asyncio.gather(
-                *(worker.receive("q", max_messages=JOBS // 2) for worker in workers)
-            )
+            await asyncio.gather(*(worker.nack(jobs[::2]) for worker, jobs in zip(workers, held, strict=True)))
+            again = await asyncio.gather(*(worker.receive("q", max_messages=JOBS // 2) for worker in workers))
             offsets = sorted(message.offset for jobs in again for message in jobs)
             assert offsets == list(range(0, WORKERS * JOBS, 2))
             assert sum(ranges.nacked) == sum(ranges.delivered) == WORKERS * JOBS // 2
             assert max(ranges.nacked) <= 1_100
-            assert max(ranges.delivered) <= 1.5 * JOBS, (
-                "one receive within the budget, and two more"
-            )
+            assert max(ranges.delivered) <= 1.5 * JOBS, "one receive within the budget, and two more"
 
     world.carry_out(scenario)
 
@@ -87,9 +81,7 @@ def test_simultaneous_delayed_sends_and_disconnects_are_spread_over_entries(worl
                 await worker.send_many("q", [b"x"] * JOBS)
                 assert len(await worker.receive("q", max_messages=JOBS)) == JOBS
             ranges, delays = Ranges(world), list(range(1_000, 1_000 + JOBS))
-            await asyncio.gather(
-                *(worker.send_many("q", [b"x"] * JOBS, delay=delays) for worker in workers)
-            )
+            await asyncio.gather(*(worker.send_many("q", [b"x"] * JOBS, delay=delays) for worker in workers))
             await asyncio.gather(*(worker.close() for worker in workers))
             await asyncio.sleep(5)
             for kind, most in ((PUBLISH, 2), (layout.RELEASE, 1)):

@@ -130,10 +130,7 @@ async def forwarded(client, count):
         assert letters
         await client.ack(letters)
         count -= len(letters)
-    await until_async(
-        lambda: client.queue_stats("q"),
-        holds=lambda stats: not stats[0].subscriptions["default"].dead,
-    )
+    await until_async(lambda: client.queue_stats("q"), holds=lambda stats: not stats[0].subscriptions["default"].dead)
 
 
 def test_deaths_need_attention_after_they_were_forwarded(world, monkeypatch):

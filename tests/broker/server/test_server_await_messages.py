@@ -340,9 +340,7 @@ def test_a_deposed_leader_reports_no_death_from_before_a_redrive(monkeypatch):
         wire = world.connect(world.leader(number, among=others))
         session = wire.open_session(number)
         wire.settle(session, queue, wire.receive(session, queue), requests.NACK, reject=True)
-        for _ in range(
-            APPLY_ENTRIES
-        ):  # The redrive is then applied in a later step than the death.
+        for _ in range(APPLY_ENTRIES):  # The redrive is then applied in a later step than the death.
             wire.publish(queue, [b"y"])
         wire.control(**ops.REDRIVE(name="q", subscription="default", dry_run=False))
         response = outdated.ask(FrameKind.CONTROL, request_for(queue))

@@ -17,9 +17,7 @@ from raftq.log.host.tuning import Tuning
 from raftq.log.storage.sizes import Sizes
 
 TUNING = Tuning(
-    snapshot_entries=20,
-    retention_micros=SECOND,
-    sizes=Sizes(segment_bytes_first=MIB, segment_bytes_max=MIB),
+    snapshot_entries=20, retention_micros=SECOND, sizes=Sizes(segment_bytes_first=MIB, segment_bytes_max=MIB)
 )
 
 

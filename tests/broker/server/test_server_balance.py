@@ -148,9 +148,7 @@ def test_a_node_that_cannot_reach_all_peers_gets_no_leadership(world):
 
 def test_a_replica_that_diverged_stops_nobody_from_giving(world):
     world.connect("n1").create("q", partitions=6)
-    (kept, *_) = [
-        each for each in world.nodes["n2"].host.groups.values() if each.leading and each.group
-    ]
+    (kept, *_) = [each for each in world.nodes["n2"].host.groups.values() if each.leading and each.group]
     hand_all(world, "n1", but=kept)
     replica = world.group("n1", kept.group)
     world.machines["n1"].process.call(replica.raft.diverge, "another entry")

@@ -83,9 +83,7 @@ def test_idle_sockets_make_room_for_users_and_peers():
             assert not port.pending
 
 
-@pytest.mark.parametrize(
-    ("host", "stage"), [("a", Stage.SILENT), ("a", Stage.LOGIN), ("b", Stage.TLS)]
-)
+@pytest.mark.parametrize(("host", "stage"), [("a", Stage.SILENT), ("a", Stage.LOGIN), ("b", Stage.TLS)])
 def test_a_flood_displaces_only_itself(host, stage):
     pending = PendingConnections()
     pending.add("user", ("a", 1))

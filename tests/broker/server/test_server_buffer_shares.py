@@ -5,12 +5,7 @@ from collections import deque
 import pytest
 
 from raftq.base.limits import KIB, MIB
-from raftq.broker.server.buffers.responses import (
-    MemoryNeed,
-    Reservation,
-    ResponseMemory,
-    ResponseRecipient,
-)
+from raftq.broker.server.buffers.responses import MemoryNeed, Reservation, ResponseMemory, ResponseRecipient
 
 LIMIT = 128 * MIB
 SMALL = 64 * KIB
@@ -29,9 +24,7 @@ class Budget:
         """Reserve, by default on a new connection."""
         recipient = recipient or ResponseRecipient(self.memory, lambda: 0, disconnect=pytest.fail)
         reservation = Reservation(recipient, pytest.fail, user, queue)
-        if reservation.take(
-            MemoryNeed(size, size, is_remote), lambda: self.served.append(reservation)
-        ):
+        if reservation.take(MemoryNeed(size, size, is_remote), lambda: self.served.append(reservation)):
             self.served.append(reservation)
         self._settle()
         return reservation

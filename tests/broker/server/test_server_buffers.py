@@ -41,9 +41,7 @@ class Scene:
 
     def fill(self, subscriptions=0):
         for number in range(subscriptions):
-            self.admin.control(
-                do="subscribe", name="images", subscription=f"s{number}", start="latest"
-            )
+            self.admin.control(do="subscribe", name="images", subscription=f"s{number}", start="latest")
         for body in self.bodies:
             self.admin.publish(self.queue, [body])
 
@@ -72,9 +70,7 @@ class Scene:
 
         def observed():
             for name, node in self.world.nodes.items():
-                unsent = sum(
-                    each._writer._unsent_bytes() for each in node.listener.connections.values()
-                )
+                unsent = sum(each._writer._unsent_bytes() for each in node.listener.connections.values())
                 self.peaks[name] = max(self.peaks[name], unsent)
             return condition()
 
@@ -83,9 +79,7 @@ class Scene:
     def assert_bounded_and_freed(self):
         assert max(self.peaks.values()) <= HALF + OVERDRAFT, self.peaks
         pools = [self.buffers(name) for name in self.world.nodes]
-        self.world.until(
-            lambda: not any(each.requests.used or each.responses.used for each in pools)
-        )
+        self.world.until(lambda: not any(each.requests.used or each.responses.used for each in pools))
         assert not any(each.responses.waiting for each in pools)
         assert not self.world.failures
 
@@ -199,9 +193,7 @@ def test_a_shortage_disconnects_a_stalled_client_and_spares_a_slow_one(one):
 
     def respond_to(name):
         recipient = ResponseRecipient(
-            one.buffers().responses,
-            measure=lambda: unsent.get(name, 0),
-            disconnect=lambda: unsent.pop(name),
+            one.buffers().responses, measure=lambda: unsent.get(name, 0), disconnect=lambda: unsent.pop(name)
         )
         recipient.add_response(unsent[name])
         recipient.refresh()
@@ -259,9 +251,7 @@ def test_a_receive_does_not_hold_messages_of_one_group_while_another_has_no_memo
 
         async def scenario(client):
             # Each receive begins with the next group, so the one without memory is asked last.
-            while (
-                leaders[(await client.receive("jobs", max_messages=1))[0].partition] != scene.leader
-            ):
+            while leaders[(await client.receive("jobs", max_messages=1))[0].partition] != scene.leader:
                 pass
             for each in stalled:
                 each.transport.pause_reading()
@@ -327,8 +317,7 @@ def test_leases_stay_within_the_budget(through):
         fleet = [world.connect(getattr(scene, through)) for _ in range(8)]
         asked = [
             client.ask(
-                FrameKind.CONTROL,
-                cbor.encode({"do": "lease", "max_messages": 3, "request_id": str(id_), **fields}),
+                FrameKind.CONTROL, cbor.encode({"do": "lease", "max_messages": 3, "request_id": str(id_), **fields})
             )
             for id_, client in enumerate(fleet)
         ]
@@ -512,8 +501,7 @@ def test_a_page_of_dead_letters_is_not_read_from_every_partition(monkeypatch):
 
 @pytest.mark.parametrize("message_bytes", [10 * KIB, MESSAGE, 3 * MIB])
 @pytest.mark.parametrize(
-    ("slow_at", "quiet_at"),
-    [("leader", "leader"), ("leader", "follower"), ("follower", "follower")],
+    ("slow_at", "quiet_at"), [("leader", "leader"), ("leader", "follower"), ("follower", "follower")]
 )
 def test_a_quiet_queue_does_not_wait_for_slow_clients(slow_at, quiet_at, message_bytes):
     async def prepare(client):
@@ -535,9 +523,7 @@ def test_a_quiet_queue_does_not_wait_for_slow_clients(slow_at, quiet_at, message
                     assert len(await client.dead_letters("jobs")) == 1
                     await client.send("jobs", body)
                     assert len(await client.lease("jobs")) == 1
-            assert [each.body for each in (await client.read_key("events", b"k")).messages] == [
-                b"event"
-            ]
+            assert [each.body for each in (await client.read_key("events", b"k")).messages] == [b"event"]
         assert scene.buffers(getattr(scene, slow_at)).responses.waiting
 
     with ServerCluster(groups=1, buffer_bytes=2 * BUDGET) as world:

@@ -29,9 +29,7 @@ async def take(client, queue, count, **options):
     """Receive and acknowledge so many; their bodies, in the order in which they came."""
     bodies = []
     while len(bodies) < count:
-        messages = await client.receive(
-            queue, max_messages=count - len(bodies), wait=60.0, **options
-        )
+        messages = await client.receive(queue, max_messages=count - len(bodies), wait=60.0, **options)
         assert messages, f"only {bodies} came"
         await client.ack(messages)
         bodies += [message.body for message in messages]
@@ -45,9 +43,7 @@ def test_later_is_never_early_and_hardly_late(run, world):
         loop = asyncio.get_running_loop()
         await client.create_queue("later")
         begun = loop.time()
-        moment = datetime.fromtimestamp(
-            world.client_environment.clock.wall() / SECOND, UTC
-        ) + timedelta(seconds=4)
+        moment = datetime.fromtimestamp(world.client_environment.clock.wall() / SECOND, UTC) + timedelta(seconds=4)
         await client.send("later", b"at", deliver_at=moment)
         await client.send_many("later", [b"2", b"6", b"0"], delay=[2.0, 6.0, None])
         for body, seconds in ((b"0", 0), (b"2", 2), (b"at", 4), (b"6", 6)):

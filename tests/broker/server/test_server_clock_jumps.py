@@ -131,9 +131,7 @@ def test_downtime_counts_at_once(reboot):
 @pytest.fixture
 def ahead(request):
     """A cluster whose log is a day ahead: its machines booted with wrong clocks."""
-    with ServerCluster(
-        *getattr(request, "param", ()), groups=1, tuning=TUNING, start=False
-    ) as world:
+    with ServerCluster(*getattr(request, "param", ()), groups=1, tuning=TUNING, start=False) as world:
         jump(world, DAY)
         world.start()
         send_backlog(world)

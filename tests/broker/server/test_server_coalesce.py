@@ -51,8 +51,7 @@ def answered(world, asked):
     world.until(lambda: all(asked))
     heard = [one for (one,) in asked]
     return [
-        decode_error(memoryview(body)) if kind == FrameKind.ERROR else decode_published(body)
-        for kind, body in heard
+        decode_error(memoryview(body)) if kind == FrameKind.ERROR else decode_published(body) for kind, body in heard
     ]
 
 
@@ -140,10 +139,7 @@ def test_a_producers_batches_keep_their_order_whatever_their_way(world, companie
     client = world.connect(world.leader(1))
     queue = client.create("q", partitions=1)
     wishes = [{}, {"keys": [b"k"]}, {"headers": [{"a": 1}]}, {"priorities": [0]}, {}]
-    asked = [
-        client.ask_publish(queue, [b"%d" % at], producer=7, sequence=at, **wishes[at % 5])
-        for at in range(60)
-    ]
+    asked = [client.ask_publish(queue, [b"%d" % at], producer=7, sequence=at, **wishes[at % 5]) for at in range(60)]
     found = answered(world, asked)
     assert [reply.base_offset for reply in found] == list(range(60))
     assert read_bodies(client.read(queue)) == [b"%d" % at for at in range(60)]
@@ -173,16 +169,11 @@ def test_a_lost_leadership_is_told_to_all_members(world, companies):
     known_producers(client, queue)
     companies.clear()
     world.isolate(leader)
-    asked = [
-        client.ask_publish(queue, [b"x"], producer=number, sequence=1)
-        for number in range(1, PUBLISHERS + 1)
-    ]
+    asked = [client.ask_publish(queue, [b"x"], producer=number, sequence=1) for number in range(1, PUBLISHERS + 1)]
     world.until(lambda: sum(companies) == PUBLISHERS)
     assert not any(asked)
     errors = answered(world, asked)
-    assert {(type(error).__name__, error.outcome) for error in errors} == {
-        ("ConnectionFailed", "unknown")
-    }
+    assert {(type(error).__name__, error.outcome) for error in errors} == {("ConnectionFailed", "unknown")}
 
 
 def test_a_failed_write_to_one_publisher_does_not_block_coalesced_responses(world, companies):
@@ -197,10 +188,7 @@ def test_a_failed_write_to_one_publisher_does_not_block_coalesced_responses(worl
 
     broken._transport.writelines = fail
     world.fabric.set_latency(EVEN)
-    asked = [
-        client.ask_publish(queue, [b"x"], producer=number, sequence=1)
-        for number, client in enumerate(clients, 1)
-    ]
+    asked = [client.ask_publish(queue, [b"x"], producer=number, sequence=1) for number, client in enumerate(clients, 1)]
     world.until(lambda: asked[1] and asked[2])
     world.until(lambda: clients[0].lost)
     assert max(companies) == 3

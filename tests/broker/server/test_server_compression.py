@@ -164,8 +164,7 @@ def test_batches_that_do_not_fit_a_response_come_in_the_next(run, monkeypatch):
     Method: an answer has room for two of the batches, and everything is asked for at once.
     """
     monkeypatch.setattr(
-        "raftq.broker.server.handlers.delivered_batches._WHOLE_BYTES_MAX",
-        2 * sum(map(len, BODIES)) + 1_000,
+        "raftq.broker.server.handlers.delivered_batches._WHOLE_BYTES_MAX", 2 * sum(map(len, BODIES)) + 1_000
     )
 
     async def scenario(client):
@@ -213,9 +212,7 @@ def test_a_reader_unpacks_one_batch_after_the_other(run, monkeypatch):
 
 def test_limits_count_what_messages_are_not_what_they_take(run):
     async def scenario(client):
-        await client.create_queue(
-            "bounded", compression="zstd", max_bytes=30_000, max_message_bytes=20_000
-        )
+        await client.create_queue("bounded", compression="zstd", max_bytes=30_000, max_message_bytes=20_000)
         await client.send("bounded", bytes(20_000))
         with pytest.raises(MessageTooLarge):
             await client.send("bounded", bytes(20_001))

@@ -44,11 +44,7 @@ class Offline:
 
     def open(self, directory, incarnation):
         return GroupLog.open(
-            self.disk,
-            self.environment.clock,
-            directory,
-            incarnation=incarnation,
-            boot=self.environment.boot,
+            self.disk, self.environment.clock, directory, incarnation=incarnation, boot=self.environment.boot
         )
 
     def fill(self, entries, *, behind_snapshot):
@@ -128,9 +124,7 @@ def test_a_copy_that_was_cut_is_begun_anew(offline):
     def work():
         index, chain = offline.fill(5, behind_snapshot=True)
         for _ in range(2):
-            copy_log(
-                offline.environment, SalvagedLog(offline.disk, SOURCE), TARGET, incarnation=NEW
-            )
+            copy_log(offline.environment, SalvagedLog(offline.disk, SOURCE), TARGET, incarnation=NEW)
         log = offline.open(TARGET, NEW)
         assert log.chain(index) == chain
         log.close()

@@ -9,12 +9,7 @@ from support.server_world import NAMES, ServerCluster
 from raftq.base.limits import SECOND
 from raftq.base.wire import cbor
 from raftq.base.wire.frames import FrameKind
-from raftq.broker.server.admin.create_pacing import (
-    BURST,
-    SPACING_MICROS,
-    WAIT_MICROS_MAX,
-    CreatePacer,
-)
+from raftq.broker.server.admin.create_pacing import BURST, SPACING_MICROS, WAIT_MICROS_MAX, CreatePacer
 from raftq.broker.server.controller.members import MembershipController
 from raftq.broker.server.controller.reconcile import Reconciler
 from raftq.errors import Busy
@@ -43,9 +38,7 @@ def test_users_share_the_rate_equally(users):
 def waits(monkeypatch):
     monkeypatch.setattr("raftq.broker.server.admin.create_pacing.BURST", 1)
     found, reserve = [], CreatePacer.reserve
-    monkeypatch.setattr(
-        CreatePacer, "reserve", lambda *args: found.append(reserve(*args)) or found[-1]
-    )
+    monkeypatch.setattr(CreatePacer, "reserve", lambda *args: found.append(reserve(*args)) or found[-1])
     return found
 
 
@@ -127,9 +120,7 @@ def test_members_are_not_reconciled_for_each_new_queue(monkeypatch):
     passes, follow = [], MembershipController.follow
     with ServerCluster("n1") as world:
         world.run(2)
-        monkeypatch.setattr(
-            MembershipController, "follow", lambda *args: passes.append(1) or follow(*args)
-        )
+        monkeypatch.setattr(MembershipController, "follow", lambda *args: passes.append(1) or follow(*args))
         world.carry_out(scenario)
 
 
@@ -146,8 +137,6 @@ def test_failing_partition_work_does_not_postpone_the_full_pass(monkeypatch):
     with ServerCluster("n1") as world:
         world.run(2)
         monkeypatch.setattr(Reconciler, "_propose", lambda *args: args[-1](Busy("refused")))
-        monkeypatch.setattr(
-            MembershipController, "follow", lambda *args: passes.append(1) or follow(*args)
-        )
+        monkeypatch.setattr(MembershipController, "follow", lambda *args: passes.append(1) or follow(*args))
         world.carry_out(scenario)
     assert len(passes) >= 5

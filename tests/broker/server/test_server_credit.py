@@ -43,9 +43,7 @@ class Site:
 @pytest.mark.soak_cases("plain-True", "small-False", "early-False")
 @pytest.mark.parametrize("forwarded", [False, True])
 @pytest.mark.parametrize(
-    "options",
-    [{}, {"producer": 7}, {"acks": requests.ACKS_LEADER}],
-    ids=["plain", "small", "early"],
+    "options", [{}, {"producer": 7}, {"acks": requests.ACKS_LEADER}], ids=["plain", "small", "early"]
 )
 def test_a_publish_and_its_delivery_are_one_entry(world, options, forwarded):
     site = Site(world)
@@ -150,9 +148,7 @@ def test_credit_of_a_replaced_connection_does_not_strand_the_message(world):
     site = Site(world)
     _, session, fenced = site.waiting()
     client, _, heard = site.waiting()
-    site.client.control(
-        do="attach", group=site.number, session=session.id, attachment=1, last_seen=0
-    )
+    site.client.control(do="attach", group=site.number, session=session.id, attachment=1, last_seen=0)
     site.client.publish(site.queue, [b"x"])
     assert bodies_of(client.delivered(heard, seconds=0.02)) == [b"x"]
     assert fenced[0][0] == FrameKind.ERROR

@@ -11,13 +11,7 @@ from support.server_world import NAMES, SECOND, ServerCluster, read_bodies
 from support.small_segments import SMALL
 
 from raftq.base.limits import MIB
-from raftq.base.wire.tunnels import (
-    WINDOW_BYTES,
-    TunnelMessage,
-    TunnelStep,
-    decode_tunnel,
-    encode_tunnel,
-)
+from raftq.base.wire.tunnels import WINDOW_BYTES, TunnelMessage, TunnelStep, decode_tunnel, encode_tunnel
 from raftq.embedded.readiness import not_ready
 from raftq.errors import AccessDenied, Busy, ProtocolError
 from raftq.gateway.ui.health import problems
@@ -58,9 +52,7 @@ def cut(world, one, other):
 async def use_everything(client, name):
     async with client:
         await client.create_queue(f"{name}-dead")
-        await client.create_queue(
-            name, partitions=3, delivery_limit=1, dead_letter_queue=f"{name}-dead"
-        )
+        await client.create_queue(name, partitions=3, delivery_limit=1, dead_letter_queue=f"{name}-dead")
         await client.subscribe(name, "audit")
         for key in (b"a", b"b", b"c"):
             await client.send(name, b"x", key=key)
@@ -73,10 +65,7 @@ async def use_everything(client, name):
 
 @pytest.mark.parametrize(
     ("shape", "user"),
-    [
-        pytest.param(*case, marks=() if case in SAMPLE else pytest.mark.soak)
-        for case in product(CUTS, ("admin", None))
-    ],
+    [pytest.param(*case, marks=() if case in SAMPLE else pytest.mark.soak) for case in product(CUTS, ("admin", None))],
 )
 def test_everything_works_through_every_node_within_five_seconds(shape, user):
     names, blocks = CUTS[shape]
@@ -275,10 +264,7 @@ def test_a_malformed_frame_is_refused(body):
 
 
 def test_a_frame_has_the_documented_bytes():
-    message, body = (
-        TunnelMessage(TunnelStep.DATA, "n2", b"data", is_relayed=True),
-        b"\4\1\2\0n2data",
-    )
+    message, body = (TunnelMessage(TunnelStep.DATA, "n2", b"data", is_relayed=True), b"\4\1\2\0n2data")
     assert b"".join(encode_tunnel(message)) == body
     assert decode_tunnel(memoryview(body)) == message
 

@@ -74,9 +74,7 @@ def test_below_feature_level_3_no_command_names_groups_to_avoid():
         world.call(world.client.create_queue("other"))
         world.call(world.client.update_queue("other", partitions=2))
         command = encode(CreateQueue(name="new", config={}, avoid=AvoidList(groups=(1,))))
-        assert isinstance(
-            world.group("n1", 0).machine.draft().attempt(command).reply, UnsupportedVersion
-        )
+        assert isinstance(world.group("n1", 0).machine.draft().attempt(command).reply, UnsupportedVersion)
 
 
 async def send_in_every_way(client, named, tag):
@@ -199,9 +197,7 @@ def test_dead_letters_without_a_key_are_forwarded_around_the_dead_group(five):
     five.run(1)
     assert [each.body for each in five.drain("jobs")] == [b"keyless"] * 10
     five.revive()
-    assert [(each.body, each.partition) for each in five.drain("jobs")] == [
-        (b"keyed", five.partition)
-    ]
+    assert [(each.body, each.partition) for each in five.drain("jobs")] == [(b"keyed", five.partition)]
 
 
 @pytest.mark.parametrize("damage", ["amnesia", "lost directory", "empty node"])

@@ -27,11 +27,7 @@ def highest_level(world):
 
 @pytest.mark.parametrize(
     ("options", "way"),
-    [
-        ({"ordering": "key"}, "subscribe"),
-        ({"fair": True}, "receive"),
-        ({"max_messages": 200}, "without markers"),
-    ],
+    [({"ordering": "key"}, "subscribe"), ({"fair": True}, "receive"), ({"max_messages": 200}, "without markers")],
     ids=str,
 )
 def test_a_subscription_joins_beside_scattered_reminders(world, monkeypatch, options, way):
@@ -51,9 +47,7 @@ def test_a_subscription_joins_beside_scattered_reminders(world, monkeypatch, opt
             await client.subscribe("jobs", "billing")
         received = []
         while len(received) < 30:
-            received += await client.receive(
-                "jobs", subscription="billing", max_messages=60, wait=5
-            )
+            received += await client.receive("jobs", subscription="billing", max_messages=60, wait=5)
         assert sorted(message.body for message in received) == bodies[::2]
         assert highest_level(world) == levels.SCATTERED_JOINS.level
 

@@ -279,9 +279,7 @@ def test_a_value_that_only_the_leader_has_compacted_does_not_return(monkeypatch)
             group, _ = world.leading("log")
             stored = group.log.batches
             monkeypatch.setattr(
-                group.log,
-                "batches",
-                lambda *span: [batch for batch in stored(*span) if batch.base_offset != 2],
+                group.log, "batches", lambda *span: [batch for batch in stored(*span) if batch.base_offset != 2]
             )
             await client.delete_key("log", b"a")
 

@@ -58,9 +58,7 @@ def test_a_pause_holds_in_every_partition_and_survives_a_declaration(world):
         for _ in range(2):
             await client.resume_queue("paused")
         assert await waiting
-        assert (
-            "paused" not in (await client.create_queue("paused", partitions=4, paused=True)).config
-        )
+        assert "paused" not in (await client.create_queue("paused", partitions=4, paused=True)).config
 
     world.carry_out(scenario)
 
@@ -68,9 +66,7 @@ def test_a_pause_holds_in_every_partition_and_survives_a_declaration(world):
 def test_a_pause_does_not_wait_behind_concurrent_updates(world):
     async def scenario(client):
         await client.create_queue("contended")
-        updates = [
-            asyncio.create_task(client.update_labels("contended", {f"n{n}": "x"})) for n in range(5)
-        ]
+        updates = [asyncio.create_task(client.update_labels("contended", {f"n{n}": "x"})) for n in range(5)]
         await asyncio.sleep(0)
         began = asyncio.get_running_loop().time()
         await client.pause_queue("contended")
@@ -173,9 +169,7 @@ def test_the_largest_keys_are_merged_over_partitions(world, monkeypatch):
         assert [(each.key, each.ready) for each in found] == [(b"a", 20), (None, 8), (b"\xff", 4)]
         assert [bool(each.key_hash) for each in found] == [True, False, True]
         monkeypatch.setattr(keys, "_READ_BYTES_MAX", 0)
-        assert await client.largest_keys("keys", limit=1) == [
-            raftq.KeyBacklog(None, found[0].key_hash, 20, 0)
-        ]
+        assert await client.largest_keys("keys", limit=1) == [raftq.KeyBacklog(None, found[0].key_hash, 20, 0)]
         for wrong in ({"subscription": "none"}, {"limit": 0}, {"limit": 101}):
             with pytest.raises(raftq.InvalidArgument):
                 await client.largest_keys("keys", **wrong)

@@ -107,9 +107,7 @@ def test_in_a_larger_cluster_clients_learn_every_leader_from_any_node(passed_on)
         world.fabric.set_latency(DISTANT)
         queue = world.connect("n1").create("q", partitions=5)
         groups = [each["group"] for each in queue["partitions"]]
-        hosts = [
-            [name for name in names if group in world.nodes[name].host.groups] for group in groups
-        ]
+        hosts = [[name for name in names if group in world.nodes[name].host.groups] for group in groups]
         assert len(set(map(tuple, hosts))) > 1, "no node has them all"
 
         async def scenario(client):

@@ -28,9 +28,7 @@ def drain(wire, queue):
         wire.settle(session, queue, found)
 
 
-@pytest.mark.parametrize(
-    ("names", "how"), [(NAMES[:1], "drain"), (NAMES[:1], "purge"), (NAMES, "delete")]
-)
+@pytest.mark.parametrize(("names", "how"), [(NAMES[:1], "drain"), (NAMES[:1], "purge"), (NAMES, "delete")])
 def test_space_returns_when_the_backlog_is_gone(names, how):
     with ServerCluster(*names, groups=1, tuning=SMALL) as world:
         wire = world.connect(world.leader(1))

@@ -28,12 +28,7 @@ SECRET = {"key": MARKER + b" key", "headers": {"name": "MARKER header"}}
 def holders(world, text=MARKER):
     """The files that contain `text`, as (node, path)."""
     disks = {name: world.machines[name].disk for name in world.names}
-    return [
-        (name, path)
-        for name, disk in disks.items()
-        for path in disk.paths()
-        if text in disk.contents(path)
-    ]
+    return [(name, path) for name, disk in disks.items() for path in disk.paths() if text in disk.contents(path)]
 
 
 def nodes_with(world, text=MARKER):
@@ -74,14 +69,9 @@ def send_secret(world, **options):
     """Create the queue "q" with one batch: the marked message, and then a neighbour."""
 
     async def scenario(client):
-        await client.create_queue(
-            "q", **{"audit_retention": 0, "visibility_timeout": 600} | options
-        )
+        await client.create_queue("q", **{"audit_retention": 0, "visibility_timeout": 600} | options)
         await client.send_many(
-            "q",
-            [MARKER + b" body", b"neighbour"],
-            keys=[SECRET["key"], b"other"],
-            headers=[SECRET["headers"], {}],
+            "q", [MARKER + b" body", b"neighbour"], keys=[SECRET["key"], b"other"], headers=[SECRET["headers"], {}]
         )
 
     world.carry_out(scenario)
@@ -137,10 +127,7 @@ ENDINGS = {
     "retention": ({"retain_seconds": 3}, lambda _: asyncio.sleep(3)),
     "trim": (LOG, lambda client: client.trim("q", before=1)),
     "delete_key": (INDEXED, lambda client: client.delete_key("q", SECRET["key"])),
-    "deleted queue": (
-        {"audit_retention": 3_600},
-        lambda client: client.delete_queue("q", force=True),
-    ),
+    "deleted queue": ({"audit_retention": 3_600}, lambda client: client.delete_queue("q", force=True)),
 }
 
 
@@ -327,9 +314,7 @@ def test_a_moved_partition_leaves_both_groups(three_groups):
 
 
 @pytest.mark.parametrize("is_in_kept_files", [False, True])
-def test_a_shorter_audit_retention_reaches_the_group_that_a_partition_has_left(
-    three_groups, is_in_kept_files
-):
+def test_a_shorter_audit_retention_reaches_the_group_that_a_partition_has_left(three_groups, is_in_kept_files):
     async def cut_history(client):
         await client.create_queue("short", audit_retention=0, colocate_with="q")
         await client.send("short", b"x")
@@ -354,9 +339,7 @@ def test_the_group_that_a_partition_has_left_holds_its_report_back(three_groups)
     world = three_groups
     send_secret(world)
     (source,) = result_of(world, lambda client: groups_of(client, "q"))
-    world.connect().control(
-        do="log_lease", lease=1, holder="t", ttl_us=3 * PERIOD * SECOND, after=[[source, 0]]
-    )
+    world.connect().control(do="log_lease", lease=1, holder="t", ttl_us=3 * PERIOD * SECOND, after=[[source, 0]])
     world.carry_out(lambda client: move(client, "q"))
     world.carry_out(ack_secret)
     acked_at = wall_seconds(world)
@@ -468,9 +451,7 @@ def test_a_torn_write_in_a_segment_without_messages_is_erased(single):
     sequence, position = single.group("n1", 1).log.tail
     single.kill("n1")
     # Only a later sector of the write has reached the disk.
-    single.machines["n1"].disk.overwrite(
-        f"group-1/{segment_name(sequence)}", position + 8_192, MARKER
-    )
+    single.machines["n1"].disk.overwrite(f"group-1/{segment_name(sequence)}", position + 8_192, MARKER)
     single.start()
     single.leader(1)
     assert holders(single)
@@ -499,11 +480,7 @@ def test_a_follower_that_was_down_erases_its_old_files(world):
 def test_the_snapshot_for_a_replaced_replica_does_not_hold_its_leader_back(world):
     def has_installed_snapshot():
         replica = world.nodes["n3"].host.groups.get(1)
-        return (
-            replica is not None
-            and replica.log.fetches > 1
-            and not replica.maintenance.repair.health
-        )
+        return replica is not None and replica.log.fetches > 1 and not replica.maintenance.repair.health
 
     send_secret(world)
     world.run(PERIOD)

@@ -17,11 +17,7 @@ def test_without_a_majority_questions_end_as_sends_do(pause):
         assert [queue.name for queue in await client.list_queues()] == ["q"]
         (reason, *_) = await client.why("q")
         assert reason.code == "no_leader"
-        for ask in (
-            client.describe_queue,
-            client.purge_queue,
-            lambda name: client.send(name, b"x"),
-        ):
+        for ask in (client.describe_queue, client.purge_queue, lambda name: client.send(name, b"x")):
             with pytest.raises(NoQuorum, match="bring nodes back"):
                 await ask("q")
 
@@ -59,9 +55,7 @@ def test_queues_are_named_by_their_names():
         client.control(do="delete_queue", name="small", force=True)
         world.run(0.1)  # Every node hears of it.
         for name in NAMES:
-            with pytest.raises(
-                QueueNotFound, match="queue 'small' was not found: the queue was del"
-            ):
+            with pytest.raises(QueueNotFound, match="queue 'small' was not found: the queue was del"):
                 world.connect(name).publish(queue, [b"x"])
 
 

@@ -33,9 +33,7 @@ def test_an_updated_queue_is_kept_and_the_given_options_that_differ_are_logged(w
                 await client.create_queue("mails", **bad)
 
     world.call(scenario)
-    assert warnings(caplog) == [
-        "queue 'mails' exists and is used as it is: delivery_limit is None, not 3"
-    ]
+    assert warnings(caplog) == ["queue 'mails' exists and is used as it is: delivery_limit is None, not 3"]
 
 
 def test_a_plain_queue_is_not_accepted_for_an_encrypted_one(world):

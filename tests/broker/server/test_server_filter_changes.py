@@ -112,9 +112,7 @@ def test_consumers_with_any_of_its_filters_continue_and_undo_nothing(world, capl
             for types in "cd":
                 await change(client, types)
                 await send(client, "abcd")
-            async with client.consumer(
-                "q", subscription="billing", filter=wanting(declared)
-            ) as consumer:
+            async with client.consumer("q", subscription="billing", filter=wanting(declared)) as consumer:
                 assert await take(consumer, 2) == "cd"
             assert filters(world) == [encode_filter(wanting("d"))] * 4
         with pytest.raises(InvalidArgument, match="raftq queue update-subscription"):
@@ -127,9 +125,7 @@ def test_consumers_with_any_of_its_filters_continue_and_undo_nothing(world, capl
 def test_a_consumer_still_ends_if_its_subscription_was_created_again(world):
     async def scenario(client):
         await create_topic(client)
-        async with client.consumer(
-            "q", subscription="billing", filter=wanting("a"), prefetch=0
-        ) as consumer:
+        async with client.consumer("q", subscription="billing", filter=wanting("a"), prefetch=0) as consumer:
             await client.unsubscribe("q", "billing")
             await client.subscribe("q", "billing", filter=wanting("b"))
             await change(client, "c")
@@ -177,9 +173,7 @@ def test_concurrent_changes_take_turns_and_a_late_duplicate_undoes_none(world):
         await asyncio.gather(*(change(client, types) for types in "bcde"))
         [spec] = set(specs(world))
         assert len(spec.former_filters) >= 4
-        late = ops.UPDATE_SUBSCRIPTION(
-            name="q", subscription="billing", filter='{"n": 1}', revision=0
-        )
+        late = ops.UPDATE_SUBSCRIPTION(name="q", subscription="billing", filter='{"n": 1}', revision=0)
         assert not (await client._call(late))["is_done"]
         assert set(specs(world)) == {spec}
 
@@ -217,9 +211,7 @@ def test_growth_during_a_change_gets_the_new_filter(world):
 
 
 @pytest.mark.parametrize("has_failover", [False, True])
-def test_an_interrupted_change_serves_consumers_and_is_finished_unasked(
-    world, monkeypatch, has_failover
-):
+def test_an_interrupted_change_serves_consumers_and_is_finished_unasked(world, monkeypatch, has_failover):
     encode = filter_changes.encode_set_filter
     leaders = []
 
@@ -254,16 +246,12 @@ def test_leaders_stop_comparing_filters_that_agree(monkeypatch):
         await create_topic(client, partitions=3)
         await change(client, "b")
         await asyncio.sleep(10)
-        monkeypatch.setattr(
-            filter_changes, "_query_copies", None
-        )  # A further one would fail the node.
+        monkeypatch.setattr(filter_changes, "_query_copies", None)  # A further one would fail the node.
         await send(client, "ab" * 6)
         await asyncio.sleep(10)
         assert await drain(client) == "b" * 6
 
-    with ServerCluster(
-        "n1", groups=3
-    ) as world:  # With more nodes, new leaders would compare them again.
+    with ServerCluster("n1", groups=3) as world:  # With more nodes, new leaders would compare them again.
         world.carry_out(scenario)
 
 
@@ -286,9 +274,7 @@ def test_a_lost_group_prevents_a_change_and_restarts_with_the_newest_filter():
 
 @pytest.mark.parametrize("kept_ranges", [4, 4_096])
 @pytest.mark.parametrize("kept_periods", [1, 100])
-def test_the_new_filter_is_not_applied_to_earlier_messages(
-    world, monkeypatch, kept_ranges, kept_periods
-):
+def test_the_new_filter_is_not_applied_to_earlier_messages(world, monkeypatch, kept_ranges, kept_periods):
     is_forgotten = (kept_ranges, kept_periods) == (4, 1)
 
     async def scenario(client):
@@ -319,9 +305,7 @@ def test_a_consumer_asks_once_about_the_backlog_of_a_former_filter(world, monkey
         await create_topic(client)
         await send(client, "a" * 10)
         await change(client, "b")
-        async with client.consumer(
-            "q", subscription="billing", filter=wanting("b"), prefetch=1
-        ) as consumer:
+        async with client.consumer("q", subscription="billing", filter=wanting("b"), prefetch=1) as consumer:
             assert await take(consumer, 10) == "a" * 10
 
     monkeypatch.setattr(client_module, "changed_filter", ask)

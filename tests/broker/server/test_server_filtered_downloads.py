@@ -126,9 +126,7 @@ def test_an_excerpt_keeps_its_messages_and_empties_the_others():
     keys = [b"key %d" % each for each in range(9)]
     headers = [{"number": each} for each in range(9)]
     numbers = list(range(1, 10))
-    data = batch.encode(
-        bodies, queue=1, partition=2, keys=keys, headers=headers, times=numbers, priorities=numbers
-    )
+    data = batch.encode(bodies, queue=1, partition=2, keys=keys, headers=headers, times=numbers, priorities=numbers)
     excerpt = batch.Batch(batch.Batch(data).excerpt([(2, 4), (6, 7)]))
     assert excerpt.bodies() == [*bodies[2:4], b"", b"", bodies[6]]
     assert excerpt.keys() == [*keys[2:4], None, None, keys[6]]

@@ -261,9 +261,7 @@ def test_the_label_misses_no_name_and_mistakes_few():
 def test_a_consumer_with_a_filter_never_receives_unfiltered(world, recreated):
     async def scenario(client):
         await client.create_queue("q")
-        async with client.consumer(
-            "q", subscription="billing", filter=PAID, prefetch=0
-        ) as consumer:
+        async with client.consumer("q", subscription="billing", filter=PAID, prefetch=0) as consumer:
             await asyncio.sleep(0.1)
             await client.unsubscribe("q", "billing")
             if recreated == "queue":
@@ -325,9 +323,7 @@ def test_the_failures_of_one_subscription_refuse_only_its_own_messages(world, mo
     world.carry_out(scenario, timeout=2)
 
 
-def test_too_much_matching_refuses_a_transaction_whole_and_blocks_no_dead_letter(
-    world, monkeypatch
-):
+def test_too_much_matching_refuses_a_transaction_whole_and_blocks_no_dead_letter(world, monkeypatch):
     async def scenario(client):
         await create_topic(client)
         transaction = client.transaction()
@@ -360,11 +356,7 @@ def test_the_status_of_old_messages_of_a_log_comes_from_their_headers(world, mon
         assert partition.subscriptions["billing"].filtered_from > 120
         for receipts, outcome in (purged, "purged"), (acked, "acked"):
             found = await client.message_status("q", list(receipts), subscription="billing")
-            assert [each.reason or each.state for each in found] == [
-                outcome,
-                "filtered",
-                "filtered",
-            ] * 20
+            assert [each.reason or each.state for each in found] == [outcome, "filtered", "filtered"] * 20
 
     monkeypatch.setattr(filtering, "KEPT_RANGES", 4)
     world.carry_out(scenario)
@@ -427,8 +419,7 @@ def test_the_full_batches_of_older_clients_are_admitted(world, monkeypatch):
         await create_topic(client)
         count = outgoing.BATCH_MESSAGES
         headers = [
-            {"type": f"order.{n}.{'paid' if n % 2 else 'new'}", "id": f"{n:032x}", "region": "eu"}
-            for n in range(count)
+            {"type": f"order.{n}.{'paid' if n % 2 else 'new'}", "id": f"{n:032x}", "region": "eu"} for n in range(count)
         ]
         await client.send_many("q", [b"x"] * count, headers=headers)
         assert (await client.describe_queue("q", subscription="billing")).depth == count // 2
@@ -443,9 +434,7 @@ def test_a_producer_from_before_the_filter_sends_smaller_batches(world, monkeypa
         await client.create_queue("q")
         await client.send("q", b"")
         # This bypasses the client's cache, as the subscription of another client does.
-        await client._call(
-            ops.SUBSCRIBE(name="q", subscription="billing", start="latest", filter='{"a": 1}')
-        )
+        await client._call(ops.SUBSCRIBE(name="q", subscription="billing", start="latest", filter='{"a": 1}'))
         if was_idle:
             await asyncio.sleep(5)
         else:
@@ -484,12 +473,7 @@ def test_a_mirror_does_not_keep_updating_a_target_with_filters_of_its_own(world)
 
 
 @pytest.mark.parametrize(
-    "limit",
-    [
-        "operations.MAX_SUBSCRIPTIONS",
-        "filter_rules.MAX_QUEUE_FILTER_BYTES",
-        "filter_rules.MAX_PATTERN_STATES",
-    ],
+    "limit", ["operations.MAX_SUBSCRIPTIONS", "filter_rules.MAX_QUEUE_FILTER_BYTES", "filter_rules.MAX_PATTERN_STATES"]
 )
 def test_a_filter_past_a_limit_of_the_queue_leaves_no_label_or_level(world, limit, monkeypatch):
     async def scenario(client):

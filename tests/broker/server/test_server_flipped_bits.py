@@ -181,10 +181,7 @@ def test_a_single_server_rebuilds_a_lost_horizon(is_packed):
         world.carry_out(check_all_is_there)
 
 
-@pytest.mark.parametrize(
-    "path",
-    ["access-control", "node.former", "replicas.former", "recover", "refused", "rival"],
-)
+@pytest.mark.parametrize("path", ["access-control", "node.former", "replicas.former", "recover", "refused", "rival"])
 def test_the_files_of_rare_states_are_corrected_and_never_removed(path):
     with stopped(1).copy() as world:
         disk = world.machines["n1"].disk

@@ -117,9 +117,7 @@ async def hire_workers(crew, count, *, seconds, prefetch=None):
     for _ in range(count):
         client = await crew.client()
         consumers = [client.consumer(queue, prefetch=prefetch) for queue in ("q", "other")]
-        worker = JobDispatcher(
-            consumers, SlowRunner(got, seconds), policy, WorkerStats(), ShutdownDeadline(0)
-        )
+        worker = JobDispatcher(consumers, SlowRunner(got, seconds), policy, WorkerStats(), ShutdownDeadline(0))
         crew.stack.push_async_callback(stop, asyncio.create_task(worker.run()))
         await asyncio.sleep(0.3)
     return got
@@ -156,8 +154,7 @@ def credit(world):
 
 @pytest.mark.soak_cases("5-6-10")
 @pytest.mark.parametrize(
-    ("workers", "partitions", "prefetch"),
-    [(5, 1, 1), (5, 1, None), (1, 6, 10), (5, 6, 10), (15, 6, 1)],
+    ("workers", "partitions", "prefetch"), [(5, 1, 1), (5, 1, None), (1, 6, 10), (5, 6, 10), (15, 6, 1)]
 )
 def test_jobs_are_delivered_in_the_entry_that_publishes_them(world, workers, partitions, prefetch):
     async def scenario(client):
@@ -299,10 +296,7 @@ def test_a_delivery_to_a_frozen_consumer_is_verified(world, frozen):
 
     async def consume():
         url = f"raftq://n1:{CLIENT_PORT}"
-        async with (
-            AsyncClient(url, outside=environment) as client,
-            client.consumer("q") as consumer,
-        ):
+        async with AsyncClient(url, outside=environment) as client, client.consumer("q") as consumer:
             got.append(await anext(consumer))
             await asyncio.sleep(60)
 
@@ -410,9 +404,7 @@ def test_cancelling_again_and_again_counts_no_failure(world, with_consumer):
                 some = []
                 with suppress(TimeoutError):
                     async with asyncio.timeout(step % 10 * 0.0004):
-                        some = (
-                            [await anext(consumer)] if with_consumer else await client.receive("q")
-                        )
+                        some = [await anext(consumer)] if with_consumer else await client.receive("q")
                 for message in some:
                     await message.ack()
                 got += some
@@ -502,9 +494,7 @@ def test_giving_up_at_any_moment_leaves_nothing_in_flight(world, how):
         async with AsyncExitStack() as stack:
             if how == "close":
                 consumer = await stack.enter_async_context(client.consumer("q", prefetch=3))
-            task = asyncio.create_task(
-                anext(consumer) if how == "close" else client.receive("q", wait=60)
-            )
+            task = asyncio.create_task(anext(consumer) if how == "close" else client.receive("q", wait=60))
             await asyncio.sleep(0.05 + after)
             await stop(task)
         if task.cancelled():
@@ -575,9 +565,7 @@ def test_idle_consumers_write_nothing_and_ask_rarely(world, monkeypatch):
         async with crew_of(world, client, partitions=1) as crew:
             await crew.hire(2, prefetch=1)
             entries, asked, check = Entries(world), [], ReceiveHandler._misses_partitions
-            monkeypatch.setattr(
-                ReceiveHandler, "_misses_partitions", lambda *each: asked.append(1) or check(*each)
-            )
+            monkeypatch.setattr(ReceiveHandler, "_misses_partitions", lambda *each: asked.append(1) or check(*each))
             await asyncio.sleep(21)
             assert not any(layout.DELIVER in kinds for kinds in entries.kinds)
             assert len(asked) <= 8, "a renewal each, or four requests if the leader has moved"

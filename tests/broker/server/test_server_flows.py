@@ -59,17 +59,14 @@ def test_creating_it_again_is_the_same_queue_and_otherwise_is_refused(client, qu
         client.create(queue["name"], partitions=2)
 
 
-@pytest.mark.parametrize(
-    "name", ["", ".hidden", "__audit", "a/b", "a" * 81, "ä", "a b", "..", "a\n"]
-)
+@pytest.mark.parametrize("name", ["", ".hidden", "__audit", "a/b", "a" * 81, "ä", "a b", "..", "a\n"])
 def test_a_bad_name_is_named(client, name):
     with pytest.raises(InvalidQueueName):
         client.control(do="create_queue", name=name, config={})
 
 
 @pytest.mark.parametrize(
-    "config",
-    [{"partitions": 0}, {"partitons": 1}, {"visibility_timeout": "long"}, {"ordering": "?"}],
+    "config", [{"partitions": 0}, {"partitons": 1}, {"visibility_timeout": "long"}, {"ordering": "?"}]
 )
 def test_a_bad_configuration_is_named(client, config):
     with pytest.raises(InvalidArgument):
@@ -153,15 +150,11 @@ def test_a_full_queue_refuses_until_there_is_room(client):
 
 def test_nothing_is_scheduled_beyond_the_longest_delay(world, client, queue):
     far = world.nodes["n1"].environment.clock.wall() + DELAY_MICROS_MAX
-    with pytest.raises(
-        InvalidArgument, match="deliver_at must be at most 315360000 seconds from now"
-    ):
+    with pytest.raises(InvalidArgument, match="deliver_at must be at most 315360000 seconds from now"):
         client.publish(queue, [b"x"], due=[far + 3_600 * SECOND])
 
 
-def test_a_publish_that_waits_for_its_place_longer_than_it_may_is_refused(
-    world, client, queue, monkeypatch
-):
+def test_a_publish_that_waits_for_its_place_longer_than_it_may_is_refused(world, client, queue, monkeypatch):
     def ask(timeout_ms):
         data = batch.encode([b"%d" % timeout_ms], queue=queue["id"], partition=0)
         publish = requests.Publish(requests.ACKS_QUORUM, timeout_ms, data)
@@ -183,9 +176,7 @@ def test_a_publish_that_waits_for_its_place_longer_than_it_may_is_refused(
 
 
 def test_an_idempotent_producer_repeats_without_doubling(client, queue):
-    opened = client.control(
-        do="open_producer", queue=queue["id"], partition=0, producer=77, epoch=0, opener=1
-    )
+    opened = client.control(do="open_producer", queue=queue["id"], partition=0, producer=77, epoch=0, opener=1)
     options = {"producer": 77, "epoch": opened["epoch"], "sequence": opened["last_sequence"] + 1}
     heard = [client.ask_publish(queue, [b"a", b"b"], **options) for _ in range(3)]
     replies = [requests.decode_published(client.reply(each)[1]) for each in heard]
@@ -194,14 +185,7 @@ def test_an_idempotent_producer_repeats_without_doubling(client, queue):
     again = client.publish(queue, [b"a", b"b"], **options)
     assert (again.base_offset, again.duplicate) == (0, True)
     assert read_bodies(client.read(queue)) == [b"a", b"b"]
-    client.control(
-        do="open_producer",
-        queue=queue["id"],
-        partition=0,
-        producer=77,
-        epoch=opened["epoch"],
-        opener=2,
-    )
+    client.control(do="open_producer", queue=queue["id"], partition=0, producer=77, epoch=opened["epoch"], opener=2)
     with pytest.raises(RaftqError) as fenced:
         client.publish(queue, [b"c"], **options | {"sequence": options["sequence"] + 2})
     assert type(fenced.value).__name__ == "ProducerFenced"

@@ -119,9 +119,7 @@ def test_older_and_current_tools_take_turns_while_a_queue_folds_moves_and_fails_
     """Each backup builds on the other tool's, and the standby gets folded and unfolded states in turn."""
 
     def is_folded(offset):
-        machines = [
-            g.machine for node in east.nodes.values() for n, g in node.host.groups.items() if n
-        ]
+        machines = [g.machine for node in east.nodes.values() for n, g in node.host.groups.items() if n]
         partitions = [each for machine in machines for each in machine._state.partitions.values()]
         return all(each.bounds.folded.overlaps(offset, offset + 1) for each in partitions)
 
@@ -152,12 +150,7 @@ def test_older_and_current_tools_take_turns_while_a_queue_folds_moves_and_fails_
 
     with Sites(nodes=3, groups=(2, 1), tuning=TUNING) as sites:
         east, repository, dead = sites.east, new_repository(), []
-        options = {
-            "ordering": "key",
-            "delivery_limit": 1,
-            "audit_retention": 0,
-            "compression": "none",
-        }
+        options = {"ordering": "key", "delivery_limit": 1, "audit_retention": 0, "compression": "none"}
         sites.run(lambda client: client.create_queue("q", **options), east)
         for is_older in True, False, True:
             sites.run(age, east)
@@ -192,8 +185,7 @@ def test_passed_messages_fold_when_they_are_settled_later():
 
 
 @pytest.mark.parametrize(
-    ("audit_from", "skips", "between"),
-    [(4, True, ["gap"]), (4, False, ["gap"]), (0, True, [b"b"])],
+    ("audit_from", "skips", "between"), [(4, True, ["gap"]), (4, False, ["gap"]), (0, True, [b"b"])]
 )
 def test_a_reader_never_takes_a_folded_duplicate_for_an_original(audit_from, skips, between):
     async def read(client):

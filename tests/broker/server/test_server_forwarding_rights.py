@@ -138,9 +138,7 @@ def test_a_source_key_opens_dead_letters_while_the_forwarding_user_may_read_the_
 
     async def forward(eve):
         await eve.create_queue("eve-end", encrypted=True)
-        await eve.create_queue(
-            "eve-via", encrypted=True, message_ttl=0.1, dead_letter_queue="eve-end"
-        )
+        await eve.create_queue("eve-via", encrypted=True, message_ttl=0.1, dead_letter_queue="eve-end")
         await eve.create_queue("pay", encrypted=True, message_ttl=0.1, dead_letter_queue="eve-via")
 
     async def publish(admin):

@@ -48,9 +48,7 @@ def test_clients_that_only_send_poll_or_read_notice_too(world):
             await drain(poller, "poll")
             async with sender.producer("poll", name="one") as named:
                 await client.update_queue("poll", partitions=2)
-                assert [
-                    each async for each in poller.reader("poll", partition=1, follow=False)
-                ] == []
+                assert [each async for each in poller.reader("poll", partition=1, follow=False)] == []
                 for _ in range(2):
                     await asyncio.sleep(3)
                     receipts = await sender.send_many("poll", KEYS, keys=KEYS)
@@ -85,9 +83,7 @@ def test_every_subscription_covers_the_new_partitions_after_a_leader_crash(step)
         await growing
         for row in (await client.describe_queue("jobs")).partitions:
             assert set(row.subscriptions) == {"before", "during"}
-        assert (
-            len({each.partition for each in await client.send_many("jobs", KEYS, keys=KEYS)}) == 6
-        )
+        assert len({each.partition for each in await client.send_many("jobs", KEYS, keys=KEYS)}) == 6
         for name in ("before", "during"):
             assert await drain(client, "jobs", name) == sorted(KEYS)
 

@@ -109,9 +109,7 @@ def test_a_small_body_is_not_resent_to_a_full_queue(method):
     body = bytes(3 * KIB)
     with CountingWorld("n1", max_messages=4) as world:
         world.fill()
-        world.check_refused(
-            lambda client: getattr(client, method)("q", [body]), QueueFull, copies=1
-        )
+        world.check_refused(lambda client: getattr(client, method)("q", [body]), QueueFull, copies=1)
         assert world.uploaded < 3 * len(body)
 
 
@@ -120,9 +118,7 @@ def test_an_older_node_gets_one_body_after_each_long_pause(call, copies, monkeyp
     forget_batches(monkeypatch)
     with CountingWorld("n1", max_messages=4) as world:
         world.fill()
-        world.fabric.lines["client", "n1"] = SimSlowLink(
-            delay_micros=500, bytes_per_second=MIB, buffer_bytes=256 * KIB
-        )
+        world.fabric.lines["client", "n1"] = SimSlowLink(delay_micros=500, bytes_per_second=MIB, buffer_bytes=256 * KIB)
         world.check_refused(call, QueueFull, copies=copies)
         for tenths in range(20, 30):
             world.check_refused(call, QueueFull, copies=copies, timeout=tenths / 10)

@@ -50,8 +50,7 @@ def warnings_of(caplog):
 
 
 @pytest.mark.parametrize(
-    ("port", "data"),
-    [pytest.param(port, data, id=f"{port}: {name}") for port, name, data in strangers()],
+    ("port", "data"), [pytest.param(port, data, id=f"{port}: {name}") for port, name, data in strangers()]
 )
 def test_what_is_not_raftq_is_refused(world, caplog, port, data):
     raw = world.raw("n1", PORTS[port][0])
@@ -166,9 +165,7 @@ def test_a_greeted_client_that_breaks_the_protocol_is_closed(world, caplog, data
 def waiting_watch(world, stream):
     """A request that is not answered for a minute."""
     group, queue = world.empty["partitions"][0]["group"], world.empty["id"]
-    wanted = requests.Receive(
-        group, 0, 0, 0, 0, queue, "default", 1, 1, 0, 60_000_000, notify_only=True
-    )
+    wanted = requests.Receive(group, 0, 0, 0, 0, queue, "default", 1, 1, 0, 60_000_000, notify_only=True)
     return encode_frame(FrameKind.RECEIVE, stream, *requests.encode_receive(wanted))
 
 
@@ -218,9 +215,7 @@ def test_bad_batches_are_refused_whole_and_the_connection_goes_on(world):
         assert "internal" not in str(refused.value)
     for cut in range(0, len(good), 41):
         with pytest.raises((Corrupted, ProtocolError, InvalidArgument)):
-            client.answer(
-                FrameKind.PUBLISH, *requests.encode_publish(requests.Publish(2, 0, good[:cut]))
-            )
+            client.answer(FrameKind.PUBLISH, *requests.encode_publish(requests.Publish(2, 0, good[:cut])))
     assert client.read(world.queue, 1 << 40).end_offset == before, "nothing of them is stored"
 
 
@@ -246,9 +241,7 @@ def draw_request(choose, queue):
         items = []
         for _ in range(choose.randrange(4)):
             start, stop = sorted((long(), long()))
-            items.append(
-                requests.SettleItem(short(), long(), start, max(stop, start + 1) % (1 << 64))
-            )
+            items.append(requests.SettleItem(short(), long(), start, max(stop, start + 1) % (1 << 64)))
         items = tuple(item for item in items if item.start < item.stop)
         settle = requests.Settle(
             group, long(), short(), long(), long(), number, "default", choose.choice([1, 2, 3]),
@@ -264,9 +257,7 @@ def draw_request(choose, queue):
 
 def publish_parts(choose, queue, options):
     try:
-        data = batch.encode(
-            [b"edge"], queue=queue, partition=choose.choice([0, 1, 2, 7]), **options
-        )
+        data = batch.encode([b"edge"], queue=queue, partition=choose.choice([0, 1, 2, 7]), **options)
     except (RaftqError, OverflowError, ValueError, AssertionError, TypeError):
         data = batch.encode([b"edge"], queue=queue, partition=0)
     return requests.encode_publish(requests.Publish(2, choose.choice(NUMBERS), data))
@@ -290,9 +281,7 @@ def test_numbers_from_the_edges_break_nothing(world, caplog, seed):
 
 
 def is_waiting(world):
-    return any(
-        list(node.receive_handler.dispatcher.subscriptions()) for node in world.nodes.values()
-    )
+    return any(list(node.receive_handler.dispatcher.subscriptions()) for node in world.nodes.values())
 
 
 def control_requests(choose):

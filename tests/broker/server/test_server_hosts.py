@@ -10,13 +10,7 @@ from support.growing_world import BODIES, Growing
 from support.server_world import SHORT_LOGS
 
 from raftq.base.limits import LOG_LEVEL, SECOND
-from raftq.broker.metadata import (
-    CreateGroup,
-    MoveGroup,
-    ReplicaCreated,
-    ReplicaLost,
-    ReplicasPromoted,
-)
+from raftq.broker.metadata import CreateGroup, MoveGroup, ReplicaCreated, ReplicaLost, ReplicasPromoted
 from raftq.broker.server import Address, NodeConfig
 from raftq.broker.server.admin import status
 from raftq.broker.server.controller.cluster import ClusterController
@@ -51,9 +45,7 @@ class SharedHosts(Growing):
         members = tuple(Member(each, each[0], 7500 + int(each[1])) for each in self.names)
         for name in names:
             process, environment = self.machines[name].start()
-            config = NodeConfig(
-                name, client_address(name), members, tuning=self.tuning, **self.config
-            )
+            config = NodeConfig(name, client_address(name), members, tuning=self.tuning, **self.config)
             self.call(self._run(name, environment, config), process)
 
     @property
@@ -205,9 +197,7 @@ def test_one_host_acknowledges_nothing_after_a_long_outage_of_another(names):
         world.call(world.client.send("q", b"on two hosts"))
         world.kill_host("b")
         world.run(3)
-        assert not any(
-            group.leading for node in world.nodes.values() for group in node.host.groups.values()
-        )
+        assert not any(group.leading for node in world.nodes.values() for group in node.host.groups.values())
 
 
 def test_replicas_return_to_a_host_that_was_drained_while_it_was_down():

@@ -34,18 +34,13 @@ async def idle_consumer(world, admin):
     await admin.create_queue("q", partitions=1)
     await asyncio.sleep(REBALANCE_DELAY_MICROS / SECOND + 5)
     url = f"raftq://{queue_group(world).leader_node}:{CLIENT_PORT}"
-    async with (
-        AsyncClient(url, outside=world.client_environment) as client,
-        client.consumer("q"),
-    ):
+    async with AsyncClient(url, outside=world.client_environment) as client, client.consumer("q"):
         await asyncio.sleep(6)
         yield client._router
 
 
 @pytest.mark.parametrize(("has_feature", "expected"), [(True, 0), (False, 3)])
-def test_an_idle_consumer_polls_only_nodes_that_send_no_checksum(
-    world, polls, monkeypatch, has_feature, expected
-):
+def test_an_idle_consumer_polls_only_nodes_that_send_no_checksum(world, polls, monkeypatch, has_feature, expected):
     if not has_feature:
         monkeypatch.setattr(handshake, "ROUTES", "unknown to the client")
 

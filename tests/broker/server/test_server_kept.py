@@ -142,9 +142,7 @@ def test_a_single_node_outlasts_a_transient_read_error():
 def test_a_power_loss_at_any_step_of_a_copy_loses_nothing():
     with ServerCluster("n1", groups=1, tuning=TUNING) as world:
         machine, steps, sent = world.machines["n1"], [], []
-        machine.disk.on_operation = lambda _, kind, path: (
-            ("kept" in path or "horizon" in path) and steps.append(kind)
-        )
+        machine.disk.on_operation = lambda _, kind, path: ("kept" in path or "horizon" in path) and steps.append(kind)
         events = world.connect(world.leader(1)).create("events", retain="log")
         for count in range(1, 30):
             wire = world.connect(world.leader(1))

@@ -7,16 +7,7 @@ from contextlib import suppress
 import pytest
 from support.backup_world import back_up, in_new_cluster, new_repository
 from support.kept_copies import check_unharmed, churn, groups
-from support.kept_files import (
-    EVENTS,
-    LOSSES,
-    TUNING,
-    accept_loss,
-    age,
-    check_all_is_there,
-    find,
-    kept_paths,
-)
+from support.kept_files import EVENTS, LOSSES, TUNING, accept_loss, age, check_all_is_there, find, kept_paths
 from support.lost_majority import Offline
 from support.server_world import ServerCluster
 from support.standby_world import Sites, sync

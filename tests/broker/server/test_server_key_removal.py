@@ -387,9 +387,7 @@ def test_keys_are_compared_in_compressed_and_encrypted_batches(world, options):
         assert retained(world) == [2, 3]
         assert (await client.read_key("log", b"a")).messages[0].body == bytes(500)
 
-    world.carry_out(
-        scenario, encryption_keys={"log": bytes(32)} if "encrypted" in options else None
-    )
+    world.carry_out(scenario, encryption_keys={"log": bytes(32)} if "encrypted" in options else None)
 
 
 def test_a_colliding_key_is_neither_removed_nor_forgotten(world, collisions):
@@ -512,9 +510,7 @@ def test_an_idle_log_costs_no_command_and_removed_rows_leave_the_index(world, mo
 
     run(world, scenario)
     disk = world.nodes["n1"].environment.disk
-    assert (
-        0 < sum(len(disk.contents(path)) for path in disk.paths() if "/keys-" in path) < PAGE_BYTES
-    )
+    assert 0 < sum(len(disk.contents(path)) for path in disk.paths() if "/keys-" in path) < PAGE_BYTES
 
 
 # --- read_key during removal --------------------------------------------------------------------
@@ -545,9 +541,7 @@ def between_pages(monkeypatch, change):
         (4, 9, 4, [9, 10, 11, 12, 13]),
     ],
 )
-def test_a_removal_between_pages_leaves_no_hole(
-    world, monkeypatch, reverse, sent, before, limit, expected
-):
+def test_a_removal_between_pages_leaves_no_hole(world, monkeypatch, reverse, sent, before, limit, expected):
     async def scenario(client):
         async def change():
             for _ in range(sent):
@@ -571,11 +565,7 @@ def test_a_key_that_is_overwritten_while_its_read_waits_is_not_empty(world, monk
 
     def skip_when_overwritten(index, partition, key_hash, wanted):
         waiting.append(wanted)
-        return (
-            real_skip(index, partition, key_hash, wanted)
-            if partition.bounds.removed
-            else (0, False)
-        )
+        return real_skip(index, partition, key_hash, wanted) if partition.bounds.removed else (0, False)
 
     async def pause(_seconds):
         await real_sleep(0.01)

@@ -64,9 +64,7 @@ def test_a_follower_loads_a_snapshot_in_steps_beside_its_old_state(fault, monkey
         leader = world.leader(1)
         term = world.group(leader, 1).raft.term
         run = stepping.Stepper.run
-        monkeypatch.setattr(
-            stepping.Stepper, "run", lambda *args: world.loop.call_later(0.001, run, *args)
-        )
+        monkeypatch.setattr(stepping.Stepper, "run", lambda *args: world.loop.call_later(0.001, run, *args))
         monkeypatch.setattr(QueueMachine, "load", slow_load)
         monkeypatch.setattr(QueueMachine, "restore", lambda *_: pytest.fail("loaded at once"))
         world.start(away)
@@ -96,10 +94,7 @@ def test_a_requested_digest_is_that_of_the_reported_index():
         publish(wire, wire.create("jobs"), range(20))
         group = world.group(leader, 1)
         found = wire.control(do="digest", group=1)
-        assert (found["applied_index"], found["digest"]) == (
-            group.applied_index,
-            group.machine.digest(),
-        )
+        assert (found["applied_index"], found["digest"]) == (group.applied_index, group.machine.digest())
 
 
 @pytest.mark.parametrize(("large_bytes", "every"), [(1 << 20, 5), (1, 80)])

@@ -90,9 +90,7 @@ def test_an_ack_shares_the_next_entry(world, forwarded, producer):
 
 @pytest.mark.parametrize("producer", [0, 7], ids=["plain", "coalesced"])
 @pytest.mark.parametrize(("messages", "reads"), [(2, 0), (1, 1)], ids=["whole", "part"])
-def test_a_batch_that_its_own_entry_delivers_whole_is_not_read_back(
-    world, monkeypatch, producer, messages, reads
-):
+def test_a_batch_that_its_own_entry_delivers_whole_is_not_read_back(world, monkeypatch, producer, messages, reads):
     site = Site(world)
     site.held_ack()
     log = site.group.log
@@ -221,8 +219,7 @@ def now():
 
 @pytest.mark.soak_cases("5-1-1-0")
 @pytest.mark.parametrize(
-    ("workers", "prefetch", "tasks", "seconds"),
-    [(5, None, 1, 0), (5, 1, 1, 0), (5, 1, 1, 0.004), (1, 20, 10, 0.03)],
+    ("workers", "prefetch", "tasks", "seconds"), [(5, None, 1, 0), (5, 1, 1, 0), (5, 1, 1, 0.004), (1, 20, 10, 0.03)]
 )
 def test_a_job_costs_one_entry(world, workers, prefetch, tasks, seconds):
     site, chance, handled, jobs = Site(world), random.Random(1), [], 100
@@ -253,9 +250,7 @@ def test_a_job_costs_one_entry(world, workers, prefetch, tasks, seconds):
     assert site.unacked == 0
 
 
-def test_a_delivery_is_decoded_as_it_is_read_and_handled_before_the_last_ack_ends(
-    world, monkeypatch
-):
+def test_a_delivery_is_decoded_as_it_is_read_and_handled_before_the_last_ack_ends(world, monkeypatch):
     site, events = Site(world), []
 
     def note(owner, name, event):

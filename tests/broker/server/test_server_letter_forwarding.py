@@ -89,9 +89,7 @@ def redriven(client, queue):
     return client.control(do="redrive", **asked)["redriven"]
 
 
-def test_those_that_are_dead_already_go_too_in_several_batches_and_in_order(
-    world, client, monkeypatch
-):
+def test_those_that_are_dead_already_go_too_in_several_batches_and_in_order(world, client, monkeypatch):
     monkeypatch.setattr(forwarder, "_LETTERS_MAX", 4)
     monkeypatch.setattr(forwarder, "_BYTES_MAX", 1_000)
     end = client.create("order-end")
@@ -169,9 +167,7 @@ def test_letters_on_their_way_to_a_queue_that_is_deleted_come_back(world, client
     assert redriven(client, queue) == 2
 
 
-def test_a_letter_whose_headers_are_full_or_unreadable_goes_all_the_same(
-    world, client, monkeypatch
-):
+def test_a_letter_whose_headers_are_full_or_unreadable_goes_all_the_same(world, client, monkeypatch):
     end = client.create("patient-end")
     queue = client.create("patient", dead_letter_queue="patient-end")
     full = {"x": b"x" * (MAX_HEADERS_BYTES - 10)}
@@ -208,18 +204,13 @@ STEPS = 24
 
 FAULTS = {
     "killed": (ServerCluster.kill, ServerCluster.start),
-    "paused": (
-        lambda world, name: world.machines[name].pause(),
-        lambda world, name: world.machines[name].resume(),
-    ),
+    "paused": (lambda world, name: world.machines[name].pause(), lambda world, name: world.machines[name].resume()),
     "cut off": (ServerCluster.isolate, lambda world, _: world.fabric.heal()),
 }
 """What befalls a leader, and what ends it; the last two go on where they were, as if they still led."""
 
 
-@pytest.mark.soak_cases(
-    "orders-paused-some steps", "graveyard-killed-some steps", "graveyard-cut off-some steps"
-)
+@pytest.mark.soak_cases("orders-paused-some steps", "graveyard-killed-some steps", "graveyard-cut off-some steps")
 @pytest.mark.campaign("stride")
 @pytest.mark.parametrize("stride", [3, 1], ids=["some steps", "every step"])
 @pytest.mark.parametrize("fault", FAULTS)
@@ -319,11 +310,7 @@ def test_deleting_a_queue_forwards_its_messages_to_the_dead_letter_queue(world, 
     client.publish(queue, [b"later"], delay_us=3_600_000_000)
     client.publish(queue, [b"ready"], partition=1)
     client.control(do="delete_queue", name="given-up", force=True)
-    world.until(
-        lambda: all(
-            n.metadata.machine.queue_by_name("given-up") is None for n in world.nodes.values()
-        )
-    )
+    world.until(lambda: all(n.metadata.machine.queue_by_name("given-up") is None for n in world.nodes.values()))
     found = {body: headers["raftq-dead-reason"] for body, _, headers, _ in stored(client, kept)}
     assert found == {
         b"dead": "rejected",
@@ -388,10 +375,7 @@ def test_letters_wait_while_nobody_knows_whether_their_queue_stays(world, client
     queue = client.create("given-up-too", dead_letter_queue="nearly-gone")
     client.publish(queue, [b"x"])
     asked = world.connect("n2")
-    heard = asked.ask(
-        FrameKind.CONTROL,
-        cbor.encode({"do": "delete_queue", "name": "nearly-gone", "force": False}),
-    )
+    heard = asked.ask(FrameKind.CONTROL, cbor.encode({"do": "delete_queue", "name": "nearly-gone", "force": False}))
     client.control(do="delete_queue", name="given-up-too", force=True)
     world.until(lambda: heard)
     assert isinstance(errors.decode_error(heard[0][1]), QueueNotEmpty)

@@ -40,13 +40,8 @@ def test_dead_letters_are_listed_and_redriven(client):
     session = client.open_session(queue["partitions"][0]["group"])
     delivered = client.receive(session, queue)
     client.settle(session, queue, delivered, requests.NACK, reason="no use")
-    found = client.control(do="dead_letters", name="poison", subscription="default", limit=10)[
-        "letters"
-    ]
-    assert [(body_of(each), each["error"]) for each in found] == [
-        (b"bad", "no use"),
-        (b"good", "no use"),
-    ]
+    found = client.control(do="dead_letters", name="poison", subscription="default", limit=10)["letters"]
+    assert [(body_of(each), each["error"]) for each in found] == [(b"bad", "no use"), (b"good", "no use")]
     asked = {"do": "redrive", "name": "poison", "subscription": "default"}
     assert client.control(**asked, dry_run=True)["redriven"] == 2
     assert client.control(**asked, dry_run=False, offsets=[[0, 1]])["redriven"] == 1

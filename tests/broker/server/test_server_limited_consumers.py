@@ -57,9 +57,7 @@ class Fleet:
             if kind == "worker":
                 consumers = [client.consumer(queue, prefetch=500) for queue in queues]
                 policy = DispatchOptions(slots, None, 1, None)
-                work = JobDispatcher(
-                    consumers, self, policy, WorkerStats(), ShutdownDeadline(0)
-                ).run()
+                work = JobDispatcher(consumers, self, policy, WorkerStats(), ShutdownDeadline(0)).run()
             else:
                 prefetch = 500 if kind == "prefetch" else None
                 consumer = client.consumer("q", prefetch=prefetch, **options)
@@ -110,9 +108,7 @@ def run(scenario, **config):
         assert world.failures == []
 
 
-@pytest.mark.parametrize(
-    ("kind", "options"), [*((kind, {}) for kind in KINDS), ("prefetch", {"auto_ack": True})]
-)
+@pytest.mark.parametrize(("kind", "options"), [*((kind, {}) for kind in KINDS), ("prefetch", {"auto_ack": True})])
 def test_stalled_handlers_get_no_more_than_the_burst_afterwards(kind, options):
     async def scenario(fleet):
         await fleet.send(200)
@@ -402,9 +398,7 @@ def test_a_receive_of_one_message_asks_the_busy_group_last():
     run(scenario, fair=True, partitions=3)
 
 
-@pytest.mark.parametrize(
-    ("kind", "count", "slots"), [("consumer", 4, 1), ("worker", 4, 1), ("worker", 1, 4)]
-)
+@pytest.mark.parametrize(("kind", "count", "slots"), [("consumer", 4, 1), ("worker", 4, 1), ("worker", 1, 4)])
 def test_a_slow_key_in_another_group_does_not_occupy_every_worker(kind, count, slots):
     async def scenario(fleet):
         slow, quick, _ = await fleet.keys_in_each_group()

@@ -65,9 +65,7 @@ async def check_refilled(client, name, *, since):
 async def check_in_force(client, held, *, since):
     for name in LIMITS:
         assert await take(client, name) == []
-    await check_woken(
-        client, "paused", lambda: client.update_queue("paused", paused=False), messages=len(KEYS)
-    )
+    await check_woken(client, "paused", lambda: client.update_queue("paused", paused=False), messages=len(KEYS))
     for name in "max_in_flight", "max_in_flight_per_key":
         await check_woken(client, name, lambda name=name: client.ack(held[name][:1]), messages=1)
     await asyncio.gather(*(check_refilled(client, name, since=since) for name in RATES))
@@ -87,9 +85,7 @@ async def move_all(_world, client):
 
 
 EVENTS = pytest.mark.parametrize(
-    ("event", "nodes", "groups"),
-    [(kill_leader, (), 1), (move_all, ("n1",), 3)],
-    ids=["kill", "move"],
+    ("event", "nodes", "groups"), [(kill_leader, (), 1), (move_all, ("n1",), 3)], ids=["kill", "move"]
 )
 
 
@@ -134,9 +130,7 @@ async def check_restored(client, suffix=""):
         assert len(held) == LIMITS[name][1]
         await check_woken(client, name + suffix, lambda held=held: client.ack(held[:1]), messages=1)
     paused = "paused" + suffix
-    await check_woken(
-        client, paused, lambda: client.update_queue(paused, paused=False), messages=len(KEYS)
-    )
+    await check_woken(client, paused, lambda: client.update_queue(paused, paused=False), messages=len(KEYS))
     found = await asyncio.gather(*(take(client, name + suffix, 61) for name in RATES))
     assert list(map(len, found)) == [1, 2]
 
@@ -216,9 +210,7 @@ async def poll(client, seconds, how):
     return found
 
 
-@pytest.mark.soak_cases(
-    "delivery_rate-lease", "delivery_rate_per_key-receive", "delivery_rate_per_key-consumer"
-)
+@pytest.mark.soak_cases("delivery_rate-lease", "delivery_rate_per_key-receive", "delivery_rate_per_key-consumer")
 @pytest.mark.parametrize("how", ["receive", "lease", "consumer"])
 @pytest.mark.parametrize("option", RATES)
 def test_waiting_for_a_rate_costs_few_entries_per_refill(option, how):
@@ -252,9 +244,7 @@ def test_waiting_for_a_rate_costs_few_entries_per_refill(option, how):
 def test_an_idle_or_held_subscription_writes_nothing(state, how):
     async def scenario(client):
         rates = dict.fromkeys(RATES, 2)
-        await client.create_queue(
-            "q", partitions=1, visibility_timeout=HOUR, fair=True, max_in_flight=2, **rates
-        )
+        await client.create_queue("q", partitions=1, visibility_timeout=HOUR, fair=True, max_in_flight=2, **rates)
         await client.send_many("q", [b"x"] * (2 if state == "empty" else 50), keys=b"a")
         held = await take(client, "q")
         assert len(held) == 2

@@ -46,9 +46,7 @@ def take_everywhere(world, user="tool", number=7, **changes):
 
 
 def held(world, name):
-    return [
-        (each["owner"], each["holder"]) for each in world.nodes[name].context.log_leases.describe()
-    ]
+    return [(each["owner"], each["holder"]) for each in world.nodes[name].context.log_leases.describe()]
 
 
 def listed(world, **options):
@@ -146,9 +144,7 @@ def test_leases_end_with_the_permission(world, how):
     take_permission(world, how)
     world.until(lambda: all(held(world, name) == [("admin", "test")] for name in NAMES), 2)
     ends = [each for each in world.records("__audit") if each["action"] == "log_lease_ended"]
-    assert sorted((each["node"], each["details"]["owner"]) for each in ends) == [
-        (name, "tool") for name in NAMES
-    ]
+    assert sorted((each["node"], each["details"]["owner"]) for each in ends) == [(name, "tool") for name in NAMES]
     world.kill("n1")
     world.start("n1")
     assert held(world, "n1") == []

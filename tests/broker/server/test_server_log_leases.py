@@ -28,9 +28,7 @@ def test_listed_files_stay_as_they_were_while_compaction_goes_on(world):
         listing = control(do="log_files", group=group, **lease)
         lengths = dict.fromkeys(listing["names"], 100_000) | dict([listing["tail"]])
         return {
-            name: control(
-                do="log_read", group=group, file=name, position=0, length=length, **lease
-            )["data"]
+            name: control(do="log_read", group=group, file=name, position=0, length=length, **lease)["data"]
             for name, length in lengths.items()
         }
 
@@ -106,10 +104,7 @@ def test_compaction_follows_an_advancing_lease_on_every_replica():
         return [world.group(name, group).log.extent.gone_through for name in world.names]
 
     async def scenario(client):
-        async with (
-            source_of(client) as source,
-            source.lease("test", hold_others=True, seconds=3) as lease,
-        ):
+        async with source_of(client) as source, source.lease("test", hold_others=True, seconds=3) as lease:
             await churn(client)
             assert gone(0) == gone(1) == [0, 0, 0]
             lease.after = {group: world.group("n1", group).applied_index for group in (0, 1)}

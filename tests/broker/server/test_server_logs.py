@@ -26,9 +26,7 @@ KEYS = [b"%d" % number for number in range(20)]
 @pytest.fixture(params=["current", "older"])
 def nodes(request, monkeypatch):
     if request.param == "older":
-        monkeypatch.setattr(
-            GroupDescription, "_rows", lambda self, call, found: [self._row(call, e) for e in found]
-        )
+        monkeypatch.setattr(GroupDescription, "_rows", lambda self, call, found: [self._row(call, e) for e in found])
     return request.param
 
 
@@ -40,9 +38,7 @@ async def fill(client, lags, name="events", **options):
     assert min(ends) > 3
     for (cursor, partition), lag in (lags | {(each, 0): ends[0] for each in MARKERS}).items():
         at = ends[partition] - lag
-        await client._call(
-            ops.COMMIT_CURSOR(name=name, cursor=cursor, partition=partition, offset=at)
-        )
+        await client._call(ops.COMMIT_CURSOR(name=name, cursor=cursor, partition=partition, offset=at))
 
 
 async def consume(client):
@@ -133,9 +129,7 @@ def test_a_log_that_is_only_read_reports_its_size_and_lag():
         await scraper.scrape()
         assert set(scraper.values("queue_unused")) == {1}
         assert scraper.total("queue_retained_messages") == scraper.total("queue_ready") == 20
-        assert (
-            scraper.total("queue_cursor_lag") == scraper.total("queue_cursor_lag", cursor="a") == 3
-        )
+        assert scraper.total("queue_cursor_lag") == scraper.total("queue_cursor_lag", cursor="a") == 3
         assert 7 <= max(scraper.values("queue_cursor_lag_seconds", cursor="a")) < 12
         assert scraper.values("queue_cursor_lag_seconds", cursor="b") == [0]
 
@@ -162,9 +156,7 @@ def test_logs_without_labels_add_no_backlog_and_cursors_have_few_labels():
         await scraper.scrape()
         assert scraper.values("queue_cursor_lag", queue="events") == [1] * 16 + [4]
         figures = {"ready": 0, "retained_messages": 40, "cursor_lag": 2}
-        assert {
-            each: scraper.total(f"queue_{each}", queue="__other__") for each in figures
-        } == figures
+        assert {each: scraper.total(f"queue_{each}", queue="__other__") for each in figures} == figures
 
     with ServerCluster("n1", tuning=replace(SHORT_LOGS, metrics_max_queues=1)) as world:
         scraper = Scraper(world)

@@ -68,11 +68,7 @@ def test_priority_applies_within_one_receive_on_a_queue_ordered_by_key(world):
         found = await client.receive("urgent-keys", max_messages=10, wait=1.0)
         bodies = [message.body for message in found]
         assert bodies[0] == b"urgent"
-        assert [body for body in bodies if body in {b"0", b"3", b"behind 0"}] == [
-            b"0",
-            b"3",
-            b"behind 0",
-        ]
+        assert [body for body in bodies if body in {b"0", b"3", b"behind 0"}] == [b"0", b"3", b"behind 0"]
 
     world.carry_out(scenario)
 

@@ -133,9 +133,7 @@ def test_long_polls_survive_the_refusal_of_further_connections(world, connection
 @pytest.mark.parametrize(("waiters", "seconds"), [(3, 0.2), (12, 4)])
 @pytest.mark.parametrize("wait", [wait_in_receive, wait_in_consumer, wait_in_reader])
 @pytest.mark.usefixtures("connections")
-def test_long_polls_share_the_only_connection_that_is_allowed(
-    world, monkeypatch, wait, waiters, seconds
-):
+def test_long_polls_share_the_only_connection_that_is_allowed(world, monkeypatch, wait, waiters, seconds):
     async def refuse(*_):
         raise Busy("too many connections")
 

@@ -71,9 +71,7 @@ def test_names_and_counts_follow_a_users_grants():
     with SecuredWorld("n1") as world:
         world.add_user("bob", manage="a*", send="b*x", receive="_*")
         bob, admin = world.login("bob"), world.login("admin")
-        admin.control(
-            do="put_federation_cluster", name="c", id="1" * 32, url="raftq://c:1", draining=False
-        )
+        admin.control(do="put_federation_cluster", name="c", id="1" * 32, url="raftq://c:1", draining=False)
         for name in ("bx", "a", "b", "c", "ab", "b1x", "_a"):
             admin.create(name, partitions=len(name))
             layout = {"parts": {"c": 1}, "slots": ["c"]}
@@ -153,9 +151,7 @@ def test_the_metrics_of_unlabelled_queues_add_up_without_a_visit_to_the_unused(m
     async def other(*names):
         node, sampled[:] = world.nodes["n1"], []
         page = (await QueueMetrics(node.context, node.stats).render()).decode()
-        lines = (
-            re.findall(rf'raftq_queue_{name}{{queue="__other__".* (.*)', page) for name in names
-        )
+        lines = (re.findall(rf'raftq_queue_{name}{{queue="__other__".* (.*)', page) for name in names)
         return [sum(map(float, each)) for each in lines]
 
     async def scenario(client):
@@ -173,9 +169,7 @@ def test_the_metrics_of_unlabelled_queues_add_up_without_a_visit_to_the_unused(m
         assert len(sampled) == 4
 
     sample_queue, sampled = queue_metrics.sample_queue, []
-    monkeypatch.setattr(
-        queue_metrics, "sample_queue", lambda *each: sampled.append(each) or sample_queue(*each)
-    )
+    monkeypatch.setattr(queue_metrics, "sample_queue", lambda *each: sampled.append(each) or sample_queue(*each))
     with ServerCluster("n1", tuning=Tuning(metrics_max_queues=1)) as world:
         world.carry_out(scenario)
 
@@ -214,18 +208,12 @@ def test_many_partitions_expire_and_are_released_a_few_at_a_time(monkeypatch, is
 
     names, options = [f"q{n}" for n in range(20)], {"partitions": 1, "audit_retention": 0}
     summary, sizes = queue_retention.summary, []
-    monkeypatch.setattr(
-        queue_retention, "summary", lambda *each: sizes.append(len(each[3])) or summary(*each)
-    )
+    monkeypatch.setattr(queue_retention, "summary", lambda *each: sizes.append(len(each[3])) or summary(*each))
     monkeypatch.setattr(truncation_plan, "BOUNDS_PER_COMMAND", 2)
     monkeypatch.setattr(retention, "_PARTITIONS_PER_STEP", 3)
     monkeypatch.setattr(truncation, "_PARTITIONS_PER_STEP", 3)
     monkeypatch.setattr(expiry, "_PARTITIONS_PER_STEP", 3)
-    small = {
-        "retention_micros": 10**6,
-        "expire_micros": 10**6,
-        "sizes": Sizes(2**14, 2**16, 0, 0),
-    }
+    small = {"retention_micros": 10**6, "expire_micros": 10**6, "sizes": Sizes(2**14, 2**16, 0, 0)}
     with ServerCluster("n1", groups=1, tuning=Tuning(snapshot_entries=20, **small)) as world:
         world.carry_out(scenario)
         group = world.group("n1", 1)

@@ -262,9 +262,7 @@ def test_a_truncated_replica_is_repaired(world, lost):
 
 
 @pytest.mark.parametrize("snapshots", ["has none", "has one"])
-def test_an_idle_follower_gets_past_a_hole_that_its_peers_have_truncated(
-    world, snapshots, monkeypatch
-):
+def test_an_idle_follower_gets_past_a_hole_that_its_peers_have_truncated(world, snapshots, monkeypatch):
     victim = next(name for name in world.names if name != world.leader(0))
     replica, machine = world.group(victim, 0), world.machines[victim]
     log = replica.log

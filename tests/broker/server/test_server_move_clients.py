@@ -21,10 +21,7 @@ def connect(world):
 
 
 async def ready(client, name):
-    return [
-        each.subscriptions["default"].ready
-        for each in (await client.describe_queue(name)).partitions
-    ]
+    return [each.subscriptions["default"].ready for each in (await client.describe_queue(name)).partitions]
 
 
 def test_a_lagging_node_does_not_take_the_placement_back(world):
@@ -127,9 +124,7 @@ def test_a_transaction_commits_with_mixed_caches(world, when, refreshed):
                     await transaction.send(sink, b"keyless")
                     await message.ack()
                 groups = await groups_of(client, sink)
-                assert {(each.partition, each.group) for each in transaction.receipts} == {
-                    (0, groups[0])
-                }
+                assert {(each.partition, each.group) for each in transaction.receipts} == {(0, groups[0])}
         assert await ready(client, sink) == [6, 0]
         assert (await client.describe_queue(source)).settled == 3
 

@@ -206,9 +206,7 @@ def test_a_partition_is_found_after_the_loss_of_its_move_and_of_its_former_group
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(
-    "steps", list(product(("before", "copying", "fenced", "switched", None), repeat=3))
-)
+@pytest.mark.parametrize("steps", list(product(("before", "copying", "fenced", "switched", None), repeat=3)))
 def test_one_group_serves_whichever_steps_a_recovery_lost(steps):
     stale = dict(zip(("metadata", "source", "target"), steps, strict=True))
     is_copy_left = stale["source"] is not None or stale["target"] in {"switched", None}

@@ -145,9 +145,7 @@ def test_a_new_partition_gets_the_subscriptions_of_one_that_is_fenced(world):
             await asyncio.sleep(1)
         await task
         described = await client.describe_queue("growing")
-        assert [set(each.subscriptions) for each in described.partitions] == [
-            {"default", "audit"}
-        ] * 2
+        assert [set(each.subscriptions) for each in described.partitions] == [{"default", "audit"}] * 2
 
     world.carry_out(scenario)
 
@@ -341,9 +339,7 @@ def test_a_waiting_reader_continues_in_the_new_group(world):
 @pytest.mark.soak_cases("source-_publish", "target-_begin", "target-_resolve")
 @pytest.mark.parametrize("step", ["_begin", "_publish", "_resolve"])
 @pytest.mark.parametrize("moved", ["source", "target"])
-def test_dead_letters_arrive_once_when_a_queue_moves_during_a_shipment(
-    world, monkeypatch, moved, step
-):
+def test_dead_letters_arrive_once_when_a_queue_moves_during_a_shipment(world, monkeypatch, moved, step):
     names = {each: f"{each}-of-{moved}{step}" for each in ("source", "target")}
     original, paused = getattr(forwarder._SubscriptionForwarder, step), []
     resumed = []

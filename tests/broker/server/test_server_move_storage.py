@@ -25,10 +25,7 @@ from raftq.log.host.tuning import Tuning
 from raftq.log.storage.group_log import Condition, Sizes
 
 SMALL = Tuning(
-    snapshot_entries=50,
-    retention_micros=500_000,
-    expire_micros=500_000,
-    sizes=Sizes(16 * KIB, 64 * KIB, 0, 0),
+    snapshot_entries=50, retention_micros=500_000, expire_micros=500_000, sizes=Sizes(16 * KIB, 64 * KIB, 0, 0)
 )
 IDLE = replace(SMALL, snapshot_entries=5_000, retention_micros=300_000_000)
 """No snapshot or compaction happens unless a move causes it."""
@@ -127,8 +124,7 @@ class Site:
         disks = [self.world.machines[name].disk for name in self.world.names]
         prefixes = (f"group-{group}/segment-", f"group-{group}/patch-")
         return max(
-            sum(len(disk.contents(path)) for path in disk.paths() if path.startswith(prefixes))
-            for disk in disks
+            sum(len(disk.contents(path)) for path in disk.paths() if path.startswith(prefixes)) for disk in disks
         )
 
     def until_freed(self, group):
@@ -149,9 +145,7 @@ class Site:
         def is_complete():
             replicas = self.replicas(group)
             is_sound = all(each.log.condition is Condition.OK for each in replicas)
-            is_whole = all(
-                each.log.compaction.base.index <= each.machine.released[0] for each in replicas
-            )
+            is_whole = all(each.log.compaction.base.index <= each.machine.released[0] for each in replicas)
             return is_sound and is_whole and self.world.digests_agree(group)
 
         self.world.leader(group)
@@ -248,9 +242,7 @@ def test_the_source_keeps_its_history_for_the_audit_retention(site_with):
     site.move(site.other)
     site.grow_log(site.home)
     assert [each.log.extent.gone_through for each in site.replicas(site.home)] == [0, 0, 0]
-    site.world.until(
-        lambda: not any(each.log.offsets(*site.key) for each in site.replicas(site.home)), 60
-    )
+    site.world.until(lambda: not any(each.log.offsets(*site.key) for each in site.replicas(site.home)), 60)
 
 
 def test_an_idle_target_frees_the_space_of_a_cancelled_import_and_keeps_its_own(site_with):

@@ -11,14 +11,7 @@ from raftq.base.wire.errors import NotLeader, decode_error
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.metadata import ReplicaWork
 from raftq.broker.server import Address, Node, NodeConfig
-from raftq.errors import (
-    Busy,
-    ClusterMismatch,
-    ConnectionFailed,
-    InvalidArgument,
-    ProtocolError,
-    QueueNotFound,
-)
+from raftq.errors import Busy, ClusterMismatch, ConnectionFailed, InvalidArgument, ProtocolError, QueueNotFound
 from raftq.log.host import Member
 
 
@@ -249,9 +242,7 @@ def test_an_isolated_leader_stops_cleanly_and_loses_nothing(world):
 def test_an_answer_to_a_dead_process_never_reaches_its_successor(world):
     """n1 forwards a publish, dies and is back before it is decided: the numbers begin anew."""
     queue = begun(world, partitions=3)
-    partition = next(
-        row["partition"] for row in queue["partitions"] if world.leader(row["group"]) != "n1"
-    )
+    partition = next(row["partition"] for row in queue["partitions"] if world.leader(row["group"]) != "n1")
     group = queue["partitions"][partition]["group"]
     leader = world.leader(group)
     third = next(name for name in NAMES if name not in {"n1", leader})
@@ -274,9 +265,7 @@ def test_an_answer_to_a_dead_process_never_reaches_its_successor(world):
     process = world.machines["n1"].process
     link = node.host.links.link(leader)
     link._next_stream = number
-    watch = requests.Receive(
-        group, 0, 0, 0, 0, queue["id"], "default", 1, 1, 0, 1_500_000, notify_only=True
-    )
+    watch = requests.Receive(group, 0, 0, 0, 0, queue["id"], "default", 1, 1, 0, 1_500_000, notify_only=True)
     body = b"".join(requests.encode_receive(watch))
     process.call(link.request, FrameKind.RECEIVE, 1, body, lambda *each: answers.append(each))
     world.machines[third].disk.end_stalls()
@@ -304,9 +293,7 @@ def test_requests_waiting_on_an_isolated_leader_fail_within_a_second(world, way)
         if other != leader and way != "deaf":
             world.fabric.block(leader, other)
     passed_on, asked = client.ask_publish(queue, [b"x"]), direct.ask_publish(queue, [b"y"])
-    watch = requests.Receive(
-        group, 0, 0, 0, 0, queue["id"], "default", 1, 1, 0, 30_000_000, notify_only=True
-    )
+    watch = requests.Receive(group, 0, 0, 0, 0, queue["id"], "default", 1, 1, 0, 30_000_000, notify_only=True)
     waiting = client.ask(FrameKind.RECEIVE, *requests.encode_receive(watch))
     world.run(0.9)
     if way == "deaf" and passed_on:
@@ -341,9 +328,7 @@ def test_a_forwarded_frame_that_is_no_request_is_answered(world, kind):
     begun(world, partitions=1)
     answers = []
     link = world.nodes["n1"].host.links.link("n2")
-    world.machines["n1"].process.call(
-        link.request, kind, 1, b"x", lambda *answer: answers.append(answer)
-    )
+    world.machines["n1"].process.call(link.request, kind, 1, b"x", lambda *answer: answers.append(answer))
     world.until(lambda: answers)
     assert answers[0][0] == FrameKind.ERROR
     error = decode_error(answers[0][1])

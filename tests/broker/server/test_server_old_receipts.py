@@ -58,9 +58,7 @@ def test_a_receipt_is_not_taken_for_a_message_of_a_later_queue(world, moves):
             await client.cluster.move_partition(name, 0, 3 - new[0].group)
         old = pickle.loads(pickle.dumps(old))
         assert await client.cancel(name, old, ready=True) == 0
-        assert await states(client, name, old + new) == ["unknown"] * 5 + ["delayed"] * 4 + [
-            "ready"
-        ]
+        assert await states(client, name, old + new) == ["unknown"] * 5 + ["delayed"] * 4 + ["ready"]
         assert await states(client, name, [(0, 0)], queue_id=first.id) == ["unknown"]
         assert await client.cancel(name, [old[0], new[1], (0, new[2].offset)]) == 2
 

@@ -93,9 +93,7 @@ def test_a_replay_stops_at_an_unknown_level(monkeypatch, number):
         entries = log.held(1, log.last_index + 1, 1 << 20)
     assert replay_all().level == 3
     monkeypatch.setattr(machine, "FEATURE_LEVEL", 2)
-    with pytest.raises(
-        UnsupportedVersion, match=r"cannot replay entry .* level 3 .* upgrade raftq"
-    ):
+    with pytest.raises(UnsupportedVersion, match=r"cannot replay entry .* level 3 .* upgrade raftq"):
         replay_all()
 
 

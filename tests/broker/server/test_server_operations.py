@@ -16,14 +16,7 @@ from raftq.base.wire import operations as ops
 from raftq.broker.metadata import DeleteQueue
 from raftq.broker.queue import commands
 from raftq.broker.server.routing.eager import EagerSignal
-from raftq.errors import (
-    Busy,
-    InvalidArgument,
-    ProtocolError,
-    QueueNotFound,
-    RaftqError,
-    UnsupportedVersion,
-)
+from raftq.errors import Busy, InvalidArgument, ProtocolError, QueueNotFound, RaftqError, UnsupportedVersion
 from raftq.sim.environment.loop import SimulationError
 
 DECLARED = ops.OPERATIONS | ops.NODE_OPERATIONS
@@ -128,9 +121,7 @@ def test_a_handler_starts_at_once_and_resumes_where_a_callback_would(world, clie
 
 
 @pytest.mark.parametrize("waits", [False, True])
-def test_only_a_queue_that_is_missing_at_once_is_looked_for_on_the_leader(
-    world, monkeypatch, waits
-):
+def test_only_a_queue_that_is_missing_at_once_is_looked_for_on_the_leader(world, monkeypatch, waits):
     leader, asked = world.leader(METADATA_GROUP), []
     other = next(name for name in world.nodes if name != leader)
 
@@ -245,13 +236,7 @@ async def refused_elsewhere_and_handled(call, _payload):
 
 
 @pytest.mark.parametrize(
-    "step",
-    [
-        refused_by_the_group,
-        refused_by_the_metadata,
-        refused_in_a_part,
-        refused_elsewhere_and_handled,
-    ],
+    "step", [refused_by_the_group, refused_by_the_metadata, refused_in_a_part, refused_elsewhere_and_handled]
 )
 def test_a_failed_request_is_freed_without_the_garbage_collector(monkeypatch, step):
     """A server collects so rarely that thousands of large requests would pile up."""

@@ -132,9 +132,7 @@ def test_a_node_that_is_briefly_silent_under_overload_keeps_its_connections():
 
 
 def ask_for_room(wire, queue, *, sender, size=SIZE, seconds=10):
-    request = ops.WAIT_FOR_ROOM(
-        queue=queue["id"], partition=0, sender=sender, size=size, timeout=int(seconds * SECOND)
-    )
+    request = ops.WAIT_FOR_ROOM(queue=queue["id"], partition=0, sender=sender, size=size, timeout=int(seconds * SECOND))
     return wire.ask(FrameKind.CONTROL, cbor.encode(request))
 
 

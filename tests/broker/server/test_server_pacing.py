@@ -186,8 +186,7 @@ class Timer:
 
 
 @pytest.mark.parametrize(
-    ("neighbours", "window"),
-    [(NeighbourTraffic.NONE, 60), (NeighbourTraffic.BULK, 16), (NeighbourTraffic.QUIET, 1)],
+    ("neighbours", "window"), [(NeighbourTraffic.NONE, 60), (NeighbourTraffic.BULK, 16), (NeighbourTraffic.QUIET, 1)]
 )
 def test_the_window_depends_on_the_neighbours_and_other_queues_overtake(neighbours, window):
     paced = Paced(neighbours)
@@ -220,9 +219,7 @@ def test_everything_starts_before_its_timeout_even_if_nothing_finishes(timeout):
     assert len(paced.started) == 120
 
 
-@pytest.mark.parametrize(
-    ("neighbours", "count"), [(NeighbourTraffic.QUIET, 4), (NeighbourTraffic.NONE, 10)]
-)
+@pytest.mark.parametrize(("neighbours", "count"), [(NeighbourTraffic.QUIET, 4), (NeighbourTraffic.NONE, 10)])
 def test_a_quota_is_spent_evenly_beside_a_quiet_queue(neighbours, count):
     paced, finished = Paced(neighbours), 0
     paced.submit(10, spacing=25_000)
@@ -260,9 +257,7 @@ def test_the_memory_of_waiting_publishes_is_bounded():
 
 def test_neighbours_are_told_apart_by_their_recent_bytes():
     sizes, now = {1: 0, 2: 0, 3: 5}, 0
-    watch = NeighbourWatch(
-        lambda: [PartitionUse(queue, size, size) for queue, size in sizes.items()]
-    )
+    watch = NeighbourWatch(lambda: [PartitionUse(queue, size, size) for queue, size in sizes.items()])
 
     def after(seconds, rates):
         nonlocal now
@@ -285,9 +280,7 @@ def test_neighbours_are_told_apart_by_their_recent_bytes():
 
 def test_a_node_knows_its_share_of_a_queue():
     size = 0
-    watch = NeighbourWatch(
-        lambda: [PartitionUse(1, size, size, True), PartitionUse(1, 3 * size, size, False)]
-    )
+    watch = NeighbourWatch(lambda: [PartitionUse(1, size, size, True), PartitionUse(1, 3 * size, size, False)])
     assert watch.led_share(1) == 1
     for step in range(1, 5):
         size += MIB

@@ -199,9 +199,7 @@ async def fill_sparsely(world, client, **options):
 
 async def contents(client):
     reader = client.reader("log", follow=False)
-    return [
-        (each.offset, each.key, each.body, each.headers, each.timestamp) async for each in reader
-    ]
+    return [(each.offset, each.key, each.body, each.headers, each.timestamp) async for each in reader]
 
 
 async def sent(client, **options):

@@ -70,10 +70,7 @@ def test_every_data_frame_is_denied_without_a_grant(world, node):
         (FrameKind.READ, reading.encode_read(reading.ReadRequest(queue, 0, 0, 100, 0))),
         (FrameKind.COMMIT, commit(session, batches=(plain,))),
         (FrameKind.COMMIT, commit(session, conditions=(AppendCondition(queue, 0, 5, ()),))),
-        (
-            FrameKind.COMMIT,
-            commit(session, acks=(transactions.SubscriptionAcks(queue, "default", items),)),
-        ),
+        (FrameKind.COMMIT, commit(session, acks=(transactions.SubscriptionAcks(queue, "default", items),))),
     ]
     assert {kind for kind, _ in frames} == set(CHECKS) - {FrameKind.CONTROL}
     for kind, parts in frames:
@@ -88,13 +85,7 @@ def test_every_operation_is_denied_without_a_grant(world, name):
     def sample(key, field):
         if field.shape == "integer":
             return world.secret["id"] if key == "queue" else field.low
-        shapes = {
-            "boolean": False,
-            "map": {},
-            "pairs": [[0, 0]],
-            "start": "earliest",
-            "bytes": b"x" * (field.low or 1),
-        }
+        shapes = {"boolean": False, "map": {}, "pairs": [[0, 0]], "start": "earliest", "bytes": b"x" * (field.low or 1)}
         if field.low == field.high == 32:
             return "0" * 32  # A cluster's id.
         return verifier() if key == "verifier" else shapes.get(field.shape, "secret")

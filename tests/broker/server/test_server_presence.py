@@ -47,8 +47,7 @@ def presence_frames(world, count):
 def work(world, rounds):
     """Publish and settle; every message arrives once."""
     sessions = {
-        group: world.client.open_session(group)
-        for group in {each["group"] for each in world.queue["partitions"]}
+        group: world.client.open_session(group) for group in {each["group"] for each in world.queue["partitions"]}
     }
     for number in range(rounds):
         bodies = [b"%d-%d" % (number, partition) for partition in range(3)]

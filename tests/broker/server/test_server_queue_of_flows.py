@@ -23,9 +23,7 @@ def world():
 async def take(client, queue, seconds):
     messages = []
     while len(messages) < COUNT:
-        messages += await client.receive(
-            queue, max_messages=COUNT, wait=60, visibility_timeout=seconds
-        )
+        messages += await client.receive(queue, max_messages=COUNT, wait=60, visibility_timeout=seconds)
     return messages
 
 

@@ -66,10 +66,7 @@ def test_dead_letters_include_the_dead_letter_queue():
 
 
 def test_a_user_sees_only_its_queues(tmp_path):
-    with (
-        Cluster(1, data=tmp_path, admin_password="admin password") as cluster,
-        cluster.client() as admin,
-    ):
+    with Cluster(1, data=tmp_path, admin_password="admin password") as cluster, cluster.client() as admin:
         for name in ("orders", "salaries"):
             admin.create_queue(name)
         admin.update_queue("orders", dead_letter_queue="salaries")

@@ -23,12 +23,7 @@ def warnings(racks, *groups, factor=3, draining=""):
 
 @pytest.mark.parametrize(
     ("racks", "groups"),
-    [
-        ("---", ["012", "012"]),
-        ("abc", ["012", "012"]),
-        ("abca", ["012", "123"]),
-        ("aabbcc", ["01234", "024", "135"]),
-    ],
+    [("---", ["012", "012"]), ("abc", ["012", "012"]), ("abca", ["012", "123"]), ("aabbcc", ["01234", "024", "135"])],
 )
 def test_a_cluster_without_racks_or_with_a_safe_placement_gets_no_warning(racks, groups):
     assert warnings(racks, *groups) == []

@@ -12,13 +12,7 @@ from raftq.base.env import NotOpenedError
 from raftq.log.host.snapshots import transfers
 from raftq.sim.environment.disk import SimDisk, SimFile
 
-CALLS = {
-    "read": SimFile,
-    "size": SimFile,
-    "open": SimDisk,
-    "names": SimDisk,
-    "sync_directory": SimDisk,
-}
+CALLS = {"read": SimFile, "size": SimFile, "open": SimDisk, "names": SimDisk, "sync_directory": SimDisk}
 ERROR_MICROS = SECOND // 20
 CALLERS = 5
 
@@ -84,9 +78,7 @@ def test_on_a_single_server_that_writes_compacts_and_restarts(call, monkeypatch)
 @pytest.mark.parametrize("call", CALLS)
 def test_on_a_follower_that_catches_up_from_a_snapshot(call, monkeypatch):
     monkeypatch.setattr("raftq.log.raft.log.CACHED_LOG_BYTES", 20_000)
-    monkeypatch.setattr(
-        transfers, "_BACKOFF_MICROS", Backoff(first=ERROR_MICROS, limit=ERROR_MICROS)
-    )
+    monkeypatch.setattr(transfers, "_BACKOFF_MICROS", Backoff(first=ERROR_MICROS, limit=ERROR_MICROS))
     with ServerCluster(groups=1, tuning=TUNING) as world:
         world.leader(1)
         world.kill("n3")

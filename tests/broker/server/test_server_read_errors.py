@@ -107,9 +107,7 @@ def with_orders(*names):
     return world
 
 
-@pytest.mark.parametrize(
-    ("names", "fault"), [(NAMES, "read"), (("n1",), "read"), (("n1",), "open"), (("n1",), "full")]
-)
+@pytest.mark.parametrize(("names", "fault"), [(NAMES, "read"), (("n1",), "read"), (("n1",), "open"), (("n1",), "full")])
 def test_an_error_on_every_node_passes(names, fault, monkeypatch):
     def refuse(*_, **__):
         raise OSError(errno.EMFILE, "Too many open files")
@@ -467,9 +465,7 @@ def test_a_lasting_error_at_the_start_stops_a_single_node(bad_sectors):
         assert "group-1/segment-" in str(world.failures[0])
 
 
-@pytest.mark.parametrize(
-    ("order", "is_replaced"), [(ORDERS[-20], False), (ORDERS[-1], True)], ids=["middle", "end"]
-)
+@pytest.mark.parametrize(("order", "is_replaced"), [(ORDERS[-20], False), (ORDERS[-1], True)], ids=["middle", "end"])
 def test_a_lasting_error_at_the_start_is_repaired_from_the_peers(bad_sectors, order, is_replaced):
     with with_orders() as world:
         replica = world.group("n1", 1).replica

@@ -143,13 +143,9 @@ def test_a_restart_builds_the_index_again_only_for_other_messages(change, monkey
 
 
 DAMAGE = {
-    "bits": lambda disk, path: [
-        disk.flip_bit(path, at) for at in range(3, len(disk.contents(path)), PAGE_BYTES)
-    ],
+    "bits": lambda disk, path: [disk.flip_bit(path, at) for at in range(3, len(disk.contents(path)), PAGE_BYTES)],
     "truncated": lambda disk, path: disk.truncate(path, PAGE_BYTES),
-    "misplaced": lambda disk, path: disk.overwrite(
-        path, PAGE_BYTES, disk.contents(path)[:-PAGE_BYTES]
-    ),
+    "misplaced": lambda disk, path: disk.overwrite(path, PAGE_BYTES, disk.contents(path)[:-PAGE_BYTES]),
     "lost": lambda disk, path: disk.remove(path),
 }
 
@@ -327,9 +323,7 @@ def test_a_snapshot_of_the_versions_ignores_later_changes():
     stored = versions.encoded()
     versions.publish(range(200), 100, ())
     list(loaded.restore(stored))
-    assert [loaded.get(n) for n in range(1, 200)] == [
-        None if n % 2 else n // 2 for n in range(1, 200)
-    ]
+    assert [loaded.get(n) for n in range(1, 200)] == [None if n % 2 else n // 2 for n in range(1, 200)]
     loaded.publish(range(200), 100, ())
     assert b"".join(loaded.encoded().parts) == b"".join(versions.encoded().parts)
 

@@ -56,10 +56,7 @@ def test_shared_reads_agree_with_lone_ones(world, asked, monkeypatch, options):
     monkeypatch.setattr(read, "PAGE_MESSAGES", 7)
     choose = random.Random(1)
     keys = choose.choices(KEYS[:50], k=500)
-    reads = [
-        (key, choose.choice([None, 99]), choose.choice([None, 1, 9]), choose.random() < 0.5)
-        for key in KEYS * 2
-    ]
+    reads = [(key, choose.choice([None, 99]), choose.choice([None, 1, 9]), choose.random() < 0.5) for key in KEYS * 2]
 
     async def scenario(client):
         await client.create_queue("log", **LOG, **options)
@@ -84,9 +81,7 @@ def test_a_reply_is_bounded_at_any_node_and_the_other_keys_follow(world, size):
 
     world.carry_out(scenario)
     for name in world.names:
-        reply = world.connect(name).control(
-            do="read_keys", name="log", partition=0, reads=packed(KEYS)
-        )
+        reply = world.connect(name).control(do="read_keys", name="log", partition=0, reads=packed(KEYS))
         assert 1 < len(reply["pages"]) < len(KEYS)
         assert len(cbor.encode(reply)) <= MIB
 
@@ -155,9 +150,7 @@ def test_it_needs_the_permission_to_receive():
         world.add_user("writer", send="log", receive="other")
         world.call(check_all, "reader")
         with pytest.raises(AccessDenied):
-            world.login("writer").control(
-                do="read_keys", name="log", partition=0, reads=packed(KEYS)
-            )
+            world.login("writer").control(do="read_keys", name="log", partition=0, reads=packed(KEYS))
 
 
 def test_reads_of_two_logs_share_no_request(world):

@@ -273,9 +273,7 @@ def test_a_move_is_listed_measured_and_cancelled(moving):
     assert listed["copied_bytes"] == listed["total_bytes"] > 0
     assert moving.call(admin.partition_moves("other")) == []
     found, leader = metrics(source), moving.nodes[moving.leader(0)]
-    assert (
-        found["raftq_partitions_fenced",] == metrics(leader)["raftq_partition_moves_running",] == 1
-    )
+    assert found["raftq_partitions_fenced",] == metrics(leader)["raftq_partition_moves_running",] == 1
     assert found["raftq_partition_fenced_seconds",] > 1
     assert found["raftq_partition_move_copied_bytes_total",] > 0
 
@@ -301,19 +299,14 @@ def test_a_move_is_listed_measured_and_cancelled(moving):
 def test_moves_need_feature_level_3():
     with Disaster(1, max_feature_level=2, groups=2) as world:
         admin = world.client.cluster
-        for call in (
-            admin.move_partition("q", 0, 2),
-            admin.partition_moves(),
-            admin.rebalance(force=True),
-        ):
+        for call in (admin.move_partition("q", 0, 2), admin.partition_moves(), admin.rebalance(force=True)):
             with pytest.raises(UnsupportedVersion):
                 world.call(call)
         assert world.call(admin.rebalance()) == {"steps": []}
 
 
 @pytest.mark.parametrize(
-    "step",
-    ["fenced", *(pytest.param(each, marks=pytest.mark.soak) for each in ("copying", "switched"))],
+    "step", ["fenced", *(pytest.param(each, marks=pytest.mark.soak) for each in ("copying", "switched"))]
 )
 def test_replicas_move_and_are_replaced_during_a_partition_move(step):
     with Moving(4) as world:

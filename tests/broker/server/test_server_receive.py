@@ -88,9 +88,7 @@ def test_many_takers_share_what_there_is_once(world):
     world.run(0.1)
     world.client.publish(world.queue, [b"%d" % number for number in range(20)])
     world.run(0.5)
-    got = [
-        body for client, heard in waiting if heard for body in bodies_of(client.delivered(heard))
-    ]
+    got = [body for client, heard in waiting if heard for body in bodies_of(client.delivered(heard))]
     assert sorted(got, key=int) == [b"%d" % number for number in range(20)]
     assert watches(world) == sum(not heard for _, heard in waiting)
 
@@ -147,16 +145,10 @@ def test_a_cancel_is_not_lost_while_a_delivery_is_decided(world):
     """Two takers for one message: who goes empty must not wait on after the cancel."""
     takers = [consumer(world) for _ in range(2)]
     world.client.publish(world.queue, [b"x"])
-    asked = [
-        client.ask_receive(session, world.queue, wait_us=LONG, max_messages=1)
-        for client, session in takers
-    ]
+    asked = [client.ask_receive(session, world.queue, wait_us=LONG, max_messages=1) for client, session in takers]
     for (client, _), heard in zip(takers, asked, strict=True):
         client.transport.writelines(encode_frame(FrameKind.CANCEL, heard.stream))
-    got = [
-        bodies_of(client.delivered(heard, seconds=2))
-        for (client, _), heard in zip(takers, asked, strict=True)
-    ]
+    got = [bodies_of(client.delivered(heard, seconds=2)) for (client, _), heard in zip(takers, asked, strict=True)]
     assert sorted(got) == [[], [b"x"]]
     assert watches(world) == 0
 
@@ -199,11 +191,7 @@ def test_a_broken_connection_gives_back_after_a_second(world, where):
 def attach(client, session, *, last_seen=0):
     session.attachment += 1
     reply = client.control(
-        do="attach",
-        group=session.group,
-        session=session.id,
-        attachment=session.attachment,
-        last_seen=last_seen,
+        do="attach", group=session.group, session=session.id, attachment=session.attachment, last_seen=last_seen
     )
     assert reply["attachment"] == session.attachment
     return reply["held"]
@@ -376,9 +364,7 @@ def test_a_new_subscription_is_made_by_who_receives_from_it_first(world):
     client, session = consumer(world)
     first = client.receive(session, world.queue, subscription="billing", max_messages=10)
     assert bodies_of(first) == [b"before"]
-    watch = client.ask_receive(
-        session, world.queue, subscription="audit", notify_only=True, wait_us=LONG
-    )
+    watch = client.ask_receive(session, world.queue, subscription="audit", notify_only=True, wait_us=LONG)
     world.run(0.1)
     assert watch[0][0] == FrameKind.READY
     again = client.receive(session, world.queue, max_messages=10)

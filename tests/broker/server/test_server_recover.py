@@ -131,10 +131,7 @@ def test_the_log_itself_says_what_was_decided(world):
     offline.finish()
     for row in decision.rows:
         directory = identities.group_directory(row.group)
-        stored = read_replica(
-            offline.disk.names(directory),
-            lambda name, d=directory: offline.disk.open(f"{d}/{name}"),
-        )
+        stored = read_replica(offline.disk.names(directory), lambda name, d=directory: offline.disk.open(f"{d}/{name}"))
         assert not stored.problems
         live = stored.ranges[-1]
         *_, last = entries_in(offline.disk.open(f"{directory}/{live.name}"), live)
@@ -198,9 +195,7 @@ def test_a_crash_anywhere_leaves_old_or_new(is_power_lost, is_amnesiac, monkeypa
             disk._locked = False
             is_decided = recover.PATH in disk.names("")
             holdings = offline.holdings()
-            identity = offline.run(
-                lambda environment: identities.stored(environment.disk, boot=environment.boot)
-            )
+            identity = offline.run(lambda environment: identities.stored(environment.disk, boot=environment.boot))
             if not is_decided and not identity.former:
                 seen.add("old")
                 assert all(len(each.membership.voters) == 3 for each in holdings)
@@ -426,9 +421,7 @@ def test_a_replica_that_a_cancelled_move_has_demoted_is_recovered(monkeypatch):
 
 
 @pytest.mark.parametrize(("level", "newer_votes"), [(7, False), (8, False), (8, True)])
-def test_a_learner_that_never_voted_is_recovered_only_by_name(
-    monkeypatch, capsys, level, newer_votes
-):
+def test_a_learner_that_never_voted_is_recovered_only_by_name(monkeypatch, capsys, level, newer_votes):
     """A demoted replica looks the same once its log has been compacted."""
     pursue = moves.pursue
 
@@ -481,9 +474,7 @@ def find_first_truncation(disk):
     for live in stored.ranges:
         path = f"group-1/{live.name}"
         for found in entries_in(disk.open(path), live):
-            if any(
-                each.header[0] in (RELEASE_HISTORY, RELEASE_PAST) for each in commands(found.entry)
-            ):
+            if any(each.header[0] in (RELEASE_HISTORY, RELEASE_PAST) for each in commands(found.entry)):
                 return path, found.position
     pytest.fail("the log has no truncation")
 
@@ -519,9 +510,7 @@ def test_a_replica_with_a_snapshot_but_without_its_messages_needs_consent(uses_k
         world.run(1)
         world.start("n4")
         groups = world.nodes["n4"].host.groups
-        world.until(
-            lambda: 1 in groups and groups[1].log.last_index and groups[1].log.snapshots.good
-        )
+        world.until(lambda: 1 in groups and groups[1].log.last_index and groups[1].log.snapshots.good)
         for name in list(world.nodes):
             world.kill(name)
         assert not any(each.obstacle for each in Offline(world, "n1").holdings())

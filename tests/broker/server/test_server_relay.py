@@ -189,12 +189,7 @@ def test_a_session_outlives_its_idle_time_while_a_guest_may_hold_messages(monkey
 
 
 @pytest.mark.soak_cases(
-    "before-back",
-    "before-cancelled",
-    "between-away",
-    "between-onward",
-    "after-onward",
-    "after-back",
+    "before-back", "before-cancelled", "between-away", "between-onward", "after-onward", "after-back"
 )
 @routes
 @pytest.mark.parametrize("first_attempt", ["before", "between", "after"])
@@ -256,9 +251,7 @@ def test_a_transaction_that_was_applied_before_its_separation_is_not_aborted(cal
 def test_a_transaction_tells_deliveries_of_one_id_apart(caller):
     wire = caller.wire
     caller.move(caller.other)
-    machines = [
-        wire.world.group(wire.world.leader(g), g).machine for g in (caller.home, caller.other)
-    ]
+    machines = [wire.world.group(wire.world.leader(g), g).machine for g in (caller.home, caller.other)]
     # Use up ids in the group that is behind, until both groups are at the same one.
     while (ids := [each._state.shared.next_delivery for each in machines])[0] != ids[1]:
         caller.publish(b"filler", partition=caller.staying if ids[0] < ids[1] else caller.moving)
@@ -370,17 +363,13 @@ def test_an_outdated_placement_is_refused(caller):
 def test_a_move_ends_waiting_receives_and_an_old_watch_then_covers_the_new_group(caller, world):
     wire, session, queue = caller.wire, caller.session, caller.queue
     for group in caller.other, caller.third:
-        waiting = [
-            wire.ask_receive(session, queue, **each) for each in (WATCH, {"wait_us": 20 * SECOND})
-        ]
+        waiting = [wire.ask_receive(session, queue, **each) for each in (WATCH, {"wait_us": 20 * SECOND})]
         caller.move(group)
         for heard in waiting:
             with pytest.raises(Moved):
                 wire.reply(heard, seconds=1)
     watch = wire.ask_receive(session, queue, **WATCH)
-    foreign = next(
-        at for at, each in enumerate(queue["partitions"]) if each["group"] == caller.third
-    )
+    foreign = next(at for at, each in enumerate(queue["partitions"]) if each["group"] == caller.third)
     caller.publish(b"of another home", partition=foreign)
     world.run(0.5)
     assert not watch
@@ -453,13 +442,7 @@ def lease(caller, group, request_id, **fields):
 
 @pytest.mark.parametrize(
     ("route", "through"),
-    [
-        ("away", "home"),
-        ("away", "other"),
-        ("onward", "other"),
-        ("back", "other"),
-        ("cancelled", "home"),
-    ],
+    [("away", "home"), ("away", "other"), ("onward", "other"), ("back", "other"), ("cancelled", "home")],
 )
 def test_any_group_settles_a_moved_lease(caller, route, through):
     caller.publish(b"moving")

@@ -15,8 +15,7 @@ from raftq.client.transport import pool
 KEYS = 6
 MOVES = 5
 CASES = [(False, "crash", 1), (True, "transfer", 1)] + [
-    pytest.param(*case, marks=pytest.mark.soak)
-    for case in product([False, True], ["crash", "transfer"], range(2, 20))
+    pytest.param(*case, marks=pytest.mark.soak) for case in product([False, True], ["crash", "transfer"], range(2, 20))
 ]
 
 
@@ -87,9 +86,7 @@ async def disturb(world, client, choose, fault):
 
 
 @pytest.mark.parametrize(("follows_moves", "fault", "seed"), CASES)
-def test_every_message_arrives_once_in_the_order_of_its_key(
-    monkeypatch, follows_moves, fault, seed
-):
+def test_every_message_arrives_once_in_the_order_of_its_key(monkeypatch, follows_moves, fault, seed):
     async def scenario(admin):
         options = {"partitions": 4, "ordering": "key", "visibility_timeout": 600}
         await admin.create_queue("in", **options)
@@ -100,9 +97,7 @@ def test_every_message_arrives_once_in_the_order_of_its_key(
             moving = asyncio.create_task(disturb(world, admin, random.Random(seed), fault))
             sent, arrived = await pipeline(client, moving.done)
             await moving
-        assert sorted(arrived, key=lambda each: each % KEYS) == sorted(
-            sent, key=lambda each: each % KEYS
-        )
+        assert sorted(arrived, key=lambda each: each % KEYS) == sorted(sent, key=lambda each: each % KEYS)
 
     with RestartingWorld(seed=seed) as world:
         world.carry_out(scenario)

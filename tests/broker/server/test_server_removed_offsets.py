@@ -269,11 +269,7 @@ def test_the_dashboard_shows_no_removed_message(world):
         await client.ack(await client.receive("log", max_messages=8, wait=1))
         await world.remove(GONE)
         page = await MessageBrowser(client, "log", "default").search(
-            SearchPosition(0, 0),
-            last_partition=0,
-            states=(FINISHED, *WAITING),
-            matches=anything,
-            limit=100,
+            SearchPosition(0, 0), last_partition=0, states=(FINISHED, *WAITING), matches=anything, limit=100
         )
         assert [each.message.offset for each in page.found] == LEFT
 

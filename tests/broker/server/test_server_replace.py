@@ -5,14 +5,7 @@ import random
 
 import pytest
 from any_node import begun, publish_somewhere
-from support.replacing import (
-    GROUPS,
-    ask,
-    has_replaced,
-    restore,
-    wait_until_changed,
-    wiped,
-)
+from support.replacing import GROUPS, ask, has_replaced, restore, wait_until_changed, wiped
 from support.server_world import NAMES, ServerCluster, read_bodies
 
 from raftq.broker.metadata import CreateGroup, ReplicaWork, encode

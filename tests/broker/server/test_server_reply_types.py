@@ -1,17 +1,7 @@
 """Real requests and replies of every operation match their declared types, with no undeclared key."""
 
 from types import NoneType, UnionType
-from typing import (
-    Annotated,
-    Any,
-    Literal,
-    NotRequired,
-    Union,
-    get_args,
-    get_origin,
-    get_type_hints,
-    is_typeddict,
-)
+from typing import Annotated, Any, Literal, NotRequired, Union, get_args, get_origin, get_type_hints, is_typeddict
 
 import pytest
 from relay_world import move
@@ -69,9 +59,7 @@ def problems(value, hint, path):
         kind = getattr(hint, "__supertype__", hint)
         is_right = type(value) is kind or (kind is float and type(value) is int)
         return [] if is_right else [f"{path} is {value!r}, not {hint}"]
-    return found + [
-        text for key, each, kind in items for text in problems(each, kind, f"{path}.{key}")
-    ]
+    return found + [text for key, each, kind in items for text in problems(each, kind, f"{path}.{key}")]
 
 
 @pytest.mark.parametrize(
@@ -186,10 +174,7 @@ async def use_users(client):
     await client.grant("bob", ["send"])
     await client.list_users()
     await client.revoke("bob", ["send"])
-    token, key = (
-        await client.create_token("bob", expires_in=60),
-        await client.create_access_key("bob"),
-    )
+    token, key = (await client.create_token("bob", expires_in=60), await client.create_access_key("bob"))
     await client.list_tokens()
     await client.list_access_keys()
     await client.signing_key(key.id, date="20260101", region="r")
@@ -261,9 +246,7 @@ def use_groups(world, wire, queue):
     ):
         body = memoryview(cbor.encode(request))
         submit = world.nodes[follower].router.submit_internal
-        world.machines[follower].process.call(
-            submit, Request(FrameKind.CONTROL, body, lambda *_: None)
-        )
+        world.machines[follower].process.call(submit, Request(FrameKind.CONTROL, body, lambda *_: None))
         world.run(0.1)
 
 
@@ -362,12 +345,7 @@ def use_cluster(world, wire):
     control(do="configure_cluster", groups=5, dry_run=True)
     control(do="cluster_progress")
     control(do="abandon_groups", groups=[], dry_run=True)
-    node = {
-        "labels": {"rack": "r"},
-        "feature_level": FEATURE_LEVEL,
-        "port": PEER_PORT,
-        "cluster": "",
-    }
+    node = {"labels": {"rack": "r"}, "feature_level": FEATURE_LEVEL, "port": PEER_PORT, "cluster": ""}
     world.kill("n3")
     world.run(2)
     assert control(do="join_node", name="n3", host="n3", incarnation=7, **node)["waiting"]

@@ -36,13 +36,9 @@ def connect(world, where):
 @pytest.mark.parametrize("where", ["leader", "follower"])
 def test_a_publish_counts_once_on_every_path(world, where, monkeypatch):
     coalesced, join = [], CoalescedPublishes.join
-    monkeypatch.setattr(
-        CoalescedPublishes, "join", lambda *arguments: coalesced.append(join(*arguments))
-    )
+    monkeypatch.setattr(CoalescedPublishes, "join", lambda *arguments: coalesced.append(join(*arguments)))
     client = connect(world, where)
-    opened = client.control(
-        do="open_producer", queue=world.queue["id"], partition=0, producer=7, epoch=0, opener=1
-    )
+    opened = client.control(do="open_producer", queue=world.queue["id"], partition=0, producer=7, epoch=0, opener=1)
     first = opened["last_sequence"] + 1
     client.publish(world.queue, [b"x" * 10_000])
     # The repetition is coalesced, and then starts over as an ordinary request.

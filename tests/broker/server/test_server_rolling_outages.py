@@ -89,9 +89,7 @@ class Outages:
                 received += [bytes(each.body) for each in messages]
             assert received == self.sent
 
-        self.world.until(
-            lambda: any(self.world.group(name, 1).leading for name in self.world.nodes), 90
-        )
+        self.world.until(lambda: any(self.world.group(name, 1).leading for name in self.world.nodes), 90)
         self.world.carry_out(drain)
         assert not self.world.failures
 
@@ -132,9 +130,7 @@ def test_two_survivors_that_each_lack_a_stretch_serve_everything(monkeypatch, co
 
 
 @pytest.mark.parametrize(("compaction", "has_read_errors"), [("packing", False), ("passing", True)])
-def test_a_message_whose_commit_its_only_follower_never_learned_survives(
-    monkeypatch, compaction, has_read_errors
-):
+def test_a_message_whose_commit_its_only_follower_never_learned_survives(monkeypatch, compaction, has_read_errors):
     tuning, backlog = COMPACTIONS[compaction]
     with ServerCluster(groups=1, tuning=tuning) as world:
         outages = Outages(world, monkeypatch, backlog)

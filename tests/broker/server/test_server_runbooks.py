@@ -50,9 +50,7 @@ def lose_random_disks(seed, size):
         world.check_works(without=set(world.sent) - kept)
 
 
-@pytest.mark.parametrize(
-    ("seed", "size"), [(1, 2), (2, 3), (3, 4), pytest.param(4, 5, marks=pytest.mark.soak)]
-)
+@pytest.mark.parametrize(("seed", "size"), [(1, 2), (2, 3), (3, 4), pytest.param(4, 5, marks=pytest.mark.soak)])
 def test_the_runbook_keeps_every_message_that_a_survivor_had(seed, size):
     lose_random_disks(seed, size)
 

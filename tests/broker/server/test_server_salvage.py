@@ -20,9 +20,7 @@ from raftq.log.storage.segment import spare_name
 from raftq.log.storage.sizes import Sizes
 from raftq.sim.environment.disk import SimulatedCrash
 
-BACKLOG = Tuning(
-    snapshot_entries=40, sizes=Sizes(segment_bytes_first=16 * 1024, segment_bytes_max=16 * 1024)
-)
+BACKLOG = Tuning(snapshot_entries=40, sizes=Sizes(segment_bytes_first=16 * 1024, segment_bytes_max=16 * 1024))
 ORDERS = [b"order %02d" % number + bytes(500) for number in range(100)]
 
 
@@ -78,9 +76,7 @@ def test_gaps_before_the_snapshot_cost_their_own_messages_and_new_replicas_get_t
             force(world, "n1", [0, 1])
         _, report = force(world, "n1", [0, 1], accepts_loss=True)
         assert offsets(report.losses.ranges) == [(5, 6), (30, 32)]
-        listed = (
-            "lost messages of queue 'orders' (id 1), partition 0: offsets 5, 30 to 31 (3 in all)"
-        )
+        listed = "lost messages of queue 'orders' (id 1), partition 0: offsets 5, 30 to 31 (3 in all)"
         assert listed in report.problems
         assert [each.problems for each in Offline(world, "n1").holdings()] == [(), ()]
         world.start()
@@ -149,9 +145,7 @@ def test_flipped_bits_in_large_bodies_after_the_snapshot_cost_only_their_message
         expect_orders(world, ORDERS[1:3])
 
 
-BESIDE_THE_BODY = pytest.mark.parametrize(
-    "distance", [-8, len(LARGE[0]) + len(b"its key")], ids=["columns", "headers"]
-)
+BESIDE_THE_BODY = pytest.mark.parametrize("distance", [-8, len(LARGE[0]) + len(b"its key")], ids=["columns", "headers"])
 
 
 @BESIDE_THE_BODY
@@ -204,12 +198,7 @@ def test_a_flipped_bit_among_many_small_bodies_costs_no_later_entry(monkeypatch)
 
 @pytest.mark.parametrize(
     ("near", "distance"),
-    [
-        (SMALL[0], -len(SMALL) * 16 + 41),
-        (SMALL[0], -len(SMALL) * 12 + 40),
-        (SMALL[0], -1_000),
-        (b"SMALL 04000", 0),
-    ],
+    [(SMALL[0], -len(SMALL) * 16 + 41), (SMALL[0], -len(SMALL) * 12 + 40), (SMALL[0], -1_000), (b"SMALL 04000", 0)],
     ids=["body_length", "key_length", "key_hash", "key"],
 )
 def test_a_flipped_bit_beside_many_small_bodies_is_corrected(near, distance):

@@ -174,9 +174,7 @@ def test_a_new_node_that_dies_half_way_can_be_removed(three, stage):
     three.run(1)
     machine = three.nodes[three.leader(0)].metadata.machine
     three.call(three.admin.rebalance())
-    three.until(
-        lambda: any(g.target if stage == "moving" else g.state == stage for g in machine.groups())
-    )
+    three.until(lambda: any(g.target if stage == "moving" else g.state == stage for g in machine.groups()))
     three.kill("n4")
     three.run(1)
     three.remove("n4")

@@ -49,9 +49,7 @@ def play(scenario, hosts=THREE, *, seed=1, **options):
 
 async def ready(site, *hosts):
     hosts = hosts or site.nodes
-    await site.until(
-        f"{hosts}", lambda: all(h in site.servers and not not_ready(site.servers[h]) for h in hosts)
-    )
+    await site.until(f"{hosts}", lambda: all(h in site.servers and not not_ready(site.servers[h]) for h in hosts))
 
 
 def identity(site, host):
@@ -527,8 +525,7 @@ def test_all_nodes_return_at_new_addresses(lost):
 
 
 @pytest.mark.parametrize(
-    ("hosts", "lost"),
-    [(("n2", "n1", "n3"), None), (("n2", "n1", "n3"), "n1"), (("n2", "n3", "n1"), "n1")],
+    ("hosts", "lost"), [(("n2", "n1", "n3"), None), (("n2", "n1", "n3"), "n1"), (("n2", "n3", "n1"), "n1")]
 )
 def test_nodes_return_at_each_others_addresses(hosts, lost):
     seeds = tuple(Member(name, host, PEER_PORT) for name, host in zip(THREE, hosts, strict=True))

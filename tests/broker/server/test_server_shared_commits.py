@@ -97,10 +97,7 @@ def with_pipeline(partitions=1, **sink_options):
                 pipeline = Pipeline(world, client, scenario.__name__[-60:], monkeypatch)
                 await client.create_queue(pipeline.source, partitions=partitions)
                 await client.create_queue(
-                    pipeline.sink,
-                    partitions=partitions,
-                    colocate_with=pipeline.source,
-                    **sink_options,
+                    pipeline.sink, partitions=partitions, colocate_with=pipeline.source, **sink_options
                 )
                 await pipeline.look_up_sink()
                 await scenario(pipeline)
@@ -160,9 +157,7 @@ async def test_transactions_that_receive_share_too(pipeline):
     await asyncio.gather(*[work() for _ in range(4)])
     assert pipeline.commits == [1, 3]
     left = await pipeline.client.receive(pipeline.source, max_messages=8)
-    assert sorted((each.body, each.failures) for each in left) == [
-        (body, 0) for body in numbers(1, 3, 5, 7)
-    ]
+    assert sorted((each.body, each.failures) for each in left) == [(body, 0) for body in numbers(1, 3, 5, 7)]
 
 
 @with_pipeline(index_keys=True, retain="log")
@@ -180,12 +175,7 @@ async def test_each_member_has_its_own_receipts(pipeline):
     counts = (1, 3, 1, 2)
     receipts = await asyncio.gather(*map(work, jobs, counts))
     assert pipeline.commits == [1, 3]
-    assert [[each.offset for each in own] for own in receipts] == [
-        [0, 4],
-        [1, 5, 2, 6, 3, 7],
-        [4, 8],
-        [5, 9, 6, 10],
-    ]
+    assert [[each.offset for each in own] for own in receipts] == [[0, 4], [1, 5, 2, 6, 3, 7], [4, 8], [5, 9, 6, 10]]
     assert [own[0].version for own in receipts] == [0, 3, 4, 6]
     assert [own[0].sent_batch.base_offset for own in receipts] == [0, 1, 4, 4]
     assert all(own[0].queue_id != own[1].queue_id for own in receipts)
@@ -236,9 +226,7 @@ async def test_of_two_acks_of_one_message_the_first_commits(pipeline):
 async def test_conditions_are_judged_as_if_each_transaction_were_alone(pipeline):
     async def write(key, version):
         async with pipeline.client.transaction() as transaction:
-            await transaction.append(
-                pipeline.sink, [key], keys=key, expected_versions={key: version}
-            )
+            await transaction.append(pipeline.sink, [key], keys=key, expected_versions={key: version})
         return transaction.receipts
 
     results = await outcomes(write(key, None) for key in (b"a", b"b", b"c", b"b", b"d"))
@@ -378,9 +366,7 @@ async def test_a_transaction_that_was_left_empty_commits_its_sends_when_entered_
 @with_pipeline()
 async def test_headers_count_towards_the_size_of_a_shared_commit(pipeline):
     headers = {"large": bytes(60 * KIB)}
-    await asyncio.gather(
-        *[pipeline.forward(job, headers=headers) for job in await pipeline.jobs(7)]
-    )
+    await asyncio.gather(*[pipeline.forward(job, headers=headers) for job in await pipeline.jobs(7)])
     assert pipeline.commits == [1, 4, 2]
 
 
@@ -540,6 +526,4 @@ def test_a_denied_or_throttled_queue_holds_up_no_other_transaction():
     with SecuredWorld("n1", groups=1) as world:
         world.add_user("alice", send="open*", receive="secret")
         world.call(prepare)
-        assert (
-            world.call(send_to_all, "alice", timeout=2) == [Receipts, AccessDenied, Throttled] * 3
-        )
+        assert world.call(send_to_all, "alice", timeout=2) == [Receipts, AccessDenied, Throttled] * 3

@@ -31,9 +31,7 @@ def test_requests_wait_for_the_next_leader_and_go_on_in_order(world):
     queue, group, leader, (front, _) = begun(world)
     client = world.connect(front)
     world.kill(leader)
-    world.until(
-        lambda: world.group(front, group).raft.leader == 0 or not linked(world, front, leader)
-    )
+    world.until(lambda: world.group(front, group).raft.leader == 0 or not linked(world, front, leader))
     heard = [client.ask_publish(queue, [b"%d" % number]) for number in range(5)]
     world.run(0.001)
     assert world.nodes[front].router.awaiting_leader.has(group)
@@ -187,9 +185,7 @@ def test_what_a_session_holds_outlives_the_stop_of_its_node(world):
     world.run(3)
     found = heir.control(do="describe_queue", name="q")["partitions"][0]
     assert found["subscriptions"]["default"]["in_flight"] == 1
-    heir.control(
-        do="attach", group=group, session=session.id, attachment=session.attachment + 1, last_seen=0
-    )
+    heir.control(do="attach", group=group, session=session.id, attachment=session.attachment + 1, last_seen=0)
     session.attachment += 1
     assert heir.settle(session, queue, held) == ()
 

@@ -51,9 +51,7 @@ def test_large_removed_values_do_not_count_for_their_neighbours(world, compressi
     setting = bytes(10 if compression == "none" else 5_000)
 
     async def scenario(client):
-        await client.create_queue(
-            "q", **LOG, keep_last=1, retain_bytes=12_000, compression=compression
-        )
+        await client.create_queue("q", **LOG, keep_last=1, retain_bytes=12_000, compression=compression)
         for number in range(20):
             bodies = [setting, choose.randbytes(5_000)]
             await client.send_many("q", bodies, keys=[b"%d" % number, b"busy"])
@@ -95,9 +93,7 @@ def test_overwrites_expire_nothing_while_keep_last_is_behind(world):
         world.carry_out(scenario)
 
 
-@pytest.mark.parametrize(
-    ("sent_with", "changed_to"), [("none", "none"), ("lz4", "lz4"), ("zstd", "none")]
-)
+@pytest.mark.parametrize(("sent_with", "changed_to"), [("none", "none"), ("lz4", "lz4"), ("zstd", "none")])
 def test_erasure_expires_nothing_of_a_full_log_whichever_replica_leads(sent_with, changed_to):
     others = [offset for offset in range(BATCHES * EVENTS) if offset % EVENTS != 7]
 
@@ -254,10 +250,7 @@ def test_erasure_does_not_make_a_leader_read_a_log_without_removals():
             await asyncio.sleep(2)
         assert await offsets_after_expiry(client) == list(range(6, 12))
 
-    with (
-        ServerCluster("n1", tuning=ERASING) as world,
-        patch.object(RetainedSize, "_extend") as extend,
-    ):
+    with ServerCluster("n1", tuning=ERASING) as world, patch.object(RetainedSize, "_extend") as extend:
         world.carry_out(scenario)
     extend.assert_not_called()
 

@@ -127,9 +127,7 @@ def test_without_a_third_node_both_ends_name_the_fault(pairs):
         world.until(lambda: is_direct(world), 5)
 
 
-@pytest.mark.parametrize(
-    ("delay_micros", "bytes_per_second"), [(1_000, 32_000), (100_000, 125_000)]
-)
+@pytest.mark.parametrize(("delay_micros", "bytes_per_second"), [(1_000, 32_000), (100_000, 125_000)])
 def test_a_slow_link_is_not_cut_even_when_it_is_dialled_again(delay_micros, bytes_per_second):
     with ServerCluster(groups=1) as world:
         settled(world)
@@ -151,14 +149,10 @@ def older(request, monkeypatch):
     name = request.param
     sends_padding, encode = Peers.sends_padding.fget, handshake._peer
     monkeypatch.setattr(
-        Peers,
-        "sends_padding",
-        property(lambda peers: peers.identity.name != name and sends_padding(peers)),
+        Peers, "sends_padding", property(lambda peers: peers.identity.name != name and sends_padding(peers))
     )
     monkeypatch.setattr(
-        handshake,
-        "_peer",
-        lambda side: encode(side._replace(padding_bytes=None) if side.node == name else side),
+        handshake, "_peer", lambda side: encode(side._replace(padding_bytes=None) if side.node == name else side)
     )
     return name
 

@@ -103,9 +103,7 @@ async def check_dead_letters(client):
     check_messages(await client.receive("jobs", max_messages=100, wait=5))
 
 
-@pytest.mark.parametrize(
-    "options", [{}, {"compression": "zstd"}, {"encrypted": True}], ids=["plain", "zstd", "sealed"]
-)
+@pytest.mark.parametrize("options", [{}, {"compression": "zstd"}, {"encrypted": True}], ids=["plain", "zstd", "sealed"])
 def test_dead_letters_do_not_keep_their_batches(options):
     with ServerCluster("n1", groups=1, tuning=TUNING) as world:
         age(world, **options)
@@ -350,12 +348,7 @@ def test_split_messages_behave_like_those_of_whole_batches():
 
     async def send_and_settle(client):
         await client.create_queue(
-            "jobs",
-            partitions=1,
-            audit_retention=0,
-            priorities=3,
-            dedup_window=3_600,
-            on_expiry="dead_letter",
+            "jobs", partitions=1, audit_retention=0, priorities=3, dedup_window=3_600, on_expiry="dead_letter"
         )
         await client.create_queue("failed", partitions=1)
         for base in range(0, 4 * count, count):

@@ -8,11 +8,7 @@ from itertools import count
 import pytest
 from support.server_world import ServerCluster
 
-SEEDS = [
-    0,
-    1,
-    *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 30)),
-]
+SEEDS = [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 30))]
 
 
 class Jobs:
@@ -24,9 +20,7 @@ class Jobs:
 
     async def create(self, client):
         await self.create_target(client)
-        await client.create_queue(
-            "jobs", partitions=3, dead_letter_queue="dead", delivery_limit=2, **self.options
-        )
+        await client.create_queue("jobs", partitions=3, dead_letter_queue="dead", delivery_limit=2, **self.options)
 
     async def create_target(self, client):
         await client.create_queue("dead", **self.options)

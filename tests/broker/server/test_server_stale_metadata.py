@@ -121,16 +121,7 @@ async def letters_listed(client):
     assert len(await client.dead_letters("reused")) == 1
 
 
-SCENARIOS = [
-    listed,
-    named,
-    produced,
-    sent,
-    administered,
-    cursors_listed,
-    keys_listed,
-    letters_listed,
-]
+SCENARIOS = [listed, named, produced, sent, administered, cursors_listed, keys_listed, letters_listed]
 
 
 @pytest.mark.usefixtures("released_client")
@@ -289,9 +280,7 @@ def test_the_newer_of_two_overlapping_refreshes_counts(world, leader, delays):
     run_at(world, leader, scenario)
 
 
-def test_listings_share_confirmations_and_background_refreshes_need_none(
-    world, follower, monkeypatch
-):
+def test_listings_share_confirmations_and_background_refreshes_need_none(world, follower, monkeypatch):
     calls, operations = world.nodes[follower].calls, []
     send = calls.send
 
@@ -307,9 +296,7 @@ def test_listings_share_confirmations_and_background_refreshes_need_none(
     monkeypatch.setattr(calls, "send", recording)
     run_at(world, follower, refresh)
     assert "metadata_version" not in operations
-    run_at(
-        world, follower, lambda client: asyncio.gather(*(client.list_queues() for _ in range(200)))
-    )
+    run_at(world, follower, lambda client: asyncio.gather(*(client.list_queues() for _ in range(200))))
     assert 1 <= operations.count("metadata_version") <= 5
 
 
@@ -356,9 +343,7 @@ def test_a_retry_sends_the_labels_that_were_given(world, leader):
     async def scenario(client):
         labels = {"team": "given"}
         world.kill(leader)
-        calls = asyncio.gather(
-            client.update_labels("reused", labels), client.create_queue("new", labels=labels)
-        )
+        calls = asyncio.gather(client.update_labels("reused", labels), client.create_queue("new", labels=labels))
         await asyncio.sleep(0)
         labels["team"] = "overwritten"
         await calls

@@ -46,9 +46,7 @@ def test_a_copy_delivers_only_while_every_partition_has_one():
         running, in_flight = [], []
         for _ in range(400):
             if len(running) < 3 and choose.random() < 0.08:
-                goal = choose.choice(
-                    ["create", "create", "complete", "delete", "expire", "recover"]
-                )
+                goal = choose.choice(["create", "create", "complete", "delete", "expire", "recover"])
                 running.append(coordinator(copies, goal, tokens, in_flight, choose))
             elif in_flight and choose.random() < 0.3:
                 arrive(copies, *in_flight.pop(choose.randrange(len(in_flight))))

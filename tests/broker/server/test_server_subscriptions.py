@@ -53,9 +53,7 @@ def test_many_tasks_that_receive_do_not_make_it_again(world):
         await asyncio.sleep(1.0)
         await client.unsubscribe("shared", "billing")
         await asyncio.sleep(1.0)
-        assert [str(each.exception())[:26] for each in working] == [
-            "the subscription 'billing'"
-        ] * 8
+        assert [str(each.exception())[:26] for each in working] == ["the subscription 'billing'"] * 8
         assert list((await client.describe_queue("shared")).subscriptions) == ["default"]
 
     world.carry_out(scenario)
@@ -66,9 +64,7 @@ def test_a_consumer_keeps_its_subscription_through_a_long_wait(world):
         await client.create_queue("quiet", partitions=4)
         await client.subscribe("quiet", "nightly", expires_after=10.0)
         seen = []
-        consuming = asyncio.get_running_loop().create_task(
-            consume(client, "quiet", "nightly", seen)
-        )
+        consuming = asyncio.get_running_loop().create_task(consume(client, "quiet", "nightly", seen))
         await asyncio.sleep(100.0)
         await client.send("quiet", b"at last")
         await asyncio.sleep(1.0)
@@ -81,9 +77,7 @@ def test_a_consumer_keeps_its_subscription_through_a_long_wait(world):
 def test_a_queue_that_is_being_created_can_be_received_from(world):
     async def scenario(client):
         loop = asyncio.get_running_loop()
-        async with AsyncClient(
-            f"raftq://n2:{CLIENT_PORT}", outside=world.client_environment
-        ) as other:
+        async with AsyncClient(f"raftq://n2:{CLIENT_PORT}", outside=world.client_environment) as other:
             for number in range(8):
                 name = f"soon-{number}"
                 creating = loop.create_task(client.create_queue(name, partitions=6))

@@ -27,9 +27,7 @@ def world(monkeypatch):
         world.until(lambda: all(node.metadata.machine.level >= 3 for node in world.nodes.values()))
         # Some tests have short timeouts, which the start of the groups must not use up.
         metadata = world.nodes["n1"].metadata.machine
-        world.until(
-            lambda: any(each.group and each.state == "active" for each in metadata.groups())
-        )
+        world.until(lambda: any(each.group and each.state == "active" for each in metadata.groups()))
         yield world
 
 
@@ -112,9 +110,7 @@ def test_a_call_outlasts_the_timeout_while_it_runs(world, monkeypatch, is_redriv
         step, began = steps._SweepRunner.run, clock()
         # Replicas must agree, so the pause is in log time.
         monkeypatch.setattr(
-            steps._SweepRunner,
-            "run",
-            lambda self, most: step(self, most) if self._now % 1_000_000 < 200_000 else [],
+            steps._SweepRunner, "run", lambda self, most: step(self, most) if self._now % 1_000_000 < 200_000 else []
         )
         total = await (client.redrive("jobs") if is_redrive else client.purge_queue("jobs"))
         assert (total.count if is_redrive else total) == 80

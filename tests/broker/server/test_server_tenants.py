@@ -284,9 +284,7 @@ def test_a_burst_does_not_outrun_the_limit_on_stored_bytes(world):
     assert 5 <= accepted(lambda _: bob.publish(queue, [bytes(1_000)]), 40) <= 10
 
 
-@pytest.mark.parametrize(
-    "seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 11))]
-)
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 11))])
 def test_limits_hold_and_replicas_agree_while_nodes_crash(world, monkeypatch, seed):
     monkeypatch.setattr("raftq.broker.queue.administration.operations.MAX_PRODUCERS", 8)
     chance, created, opened = random.Random(seed), {"ann": 0, "bob": 0}, {"ann": 0, "bob": 0}

@@ -40,13 +40,7 @@ def acks_of(queue, delivered):
 
 def commit(client, session, acks=(), batches=(), **changes):
     wanted = transactions.Commit(
-        session.group,
-        session.id,
-        session.attachment,
-        session.number,
-        0,
-        tuple(acks),
-        tuple(batches),
+        session.group, session.id, session.attachment, session.number, 0, tuple(acks), tuple(batches)
     )._replace(**changes)
     session.number += 1
     _, body = client.answer(FrameKind.COMMIT, *transactions.encode_commit(wanted))
@@ -102,9 +96,7 @@ def test_across_groups_it_is_refused_and_told_what_to_do(client, queues):
 
 def test_what_a_publish_is_refused_for_refuses_all(client, queues):
     session, held = begun(client, queues)
-    small = client.create(
-        "small", partitions=3, colocate_with=queues[0]["name"], max_message_bytes=4
-    )
+    small = client.create("small", partitions=3, colocate_with=queues[0]["name"], max_message_bytes=4)
     acks = [acks_of(queues[0], held)]
     with pytest.raises(MessageTooLarge):
         commit(client, session, acks, [encoded(small, b"x"), encoded(small, b"xxxxx")])

@@ -51,10 +51,7 @@ def test_repeated_and_refused_requests_write_to_no_log():
             wire.control(**fields)
         for error, fields in [
             (QueueExists, {"do": "create_queue", "name": "jobs", "config": {"partitions": 2}}),
-            (
-                InvalidArgument,
-                {"do": "create_queue", "name": "x", "config": {"colocate_with": "y"}},
-            ),
+            (InvalidArgument, {"do": "create_queue", "name": "x", "config": {"colocate_with": "y"}}),
             (QueueNotFound, {"do": "delete_queue", "name": "x", "force": True}),
             (InvalidArgument, {"do": "put_federation_cluster", **MEMBER, "name": "twice"}),
         ]:

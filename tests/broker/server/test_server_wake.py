@@ -43,9 +43,7 @@ def test_only_a_change_raises_the_level_and_only_in_its_group(world):
         receipts = await fill(client)
         ready = await client.send("q", b"ready")
         parked = await client.send("q", b"parked", delay=DELAY_MICROS_MAX // SECOND)
-        dry, first, second = (
-            MessageWaker(client, "q", dry_run=each) for each in (True, False, False)
-        )
+        dry, first, second = (MessageWaker(client, "q", dry_run=each) for each in (True, False, False))
         left = await first.wake([ready, parked, (0, 2**64 - 1)])
         assert [each.state for each in left] == ["ready", "parked", "unknown"]
         assert all(each.is_woken for each in await dry.wake(receipts))

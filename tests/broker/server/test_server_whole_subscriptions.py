@@ -146,9 +146,7 @@ def test_an_existing_subscription_can_be_declared_while_a_group_is_down(world, d
 
 
 @pytest.mark.parametrize("state", ["partial", "pending"])
-def test_an_incomplete_subscription_is_refused_while_a_group_is_down(
-    world, down, monkeypatch, state
-):
+def test_an_incomplete_subscription_is_refused_while_a_group_is_down(world, down, monkeypatch, state):
     async def scenario(client):
         await client.create_queue("q", partitions=6)
         rows = (await client.describe_queue("q")).partitions
@@ -166,9 +164,7 @@ def test_an_incomplete_subscription_is_refused_while_a_group_is_down(
 
 
 @pytest.mark.parametrize("goal", ["subscribe", "unsubscribe"])
-def test_a_change_that_stops_at_any_write_delivers_nothing_partly_and_is_recovered(
-    world, monkeypatch, goal
-):
+def test_a_change_that_stops_at_any_write_delivers_nothing_partly_and_is_recovered(world, monkeypatch, goal):
     apply, left = copies._apply, [1_000]
 
     async def failing(call, headers):
@@ -230,9 +226,7 @@ def test_concurrent_deletions_leave_one_subscription_whole(world):
 
 
 @pytest.mark.parametrize("goal", ["subscribe", "unsubscribe"])
-def test_a_change_that_a_partition_has_no_room_to_mark_is_not_taken_for_done(
-    world, down, monkeypatch, goal
-):
+def test_a_change_that_a_partition_has_no_room_to_mark_is_not_taken_for_done(world, down, monkeypatch, goal):
     """The full partition is the one that lacks the subscription, and then its group goes down."""
     apply, propose = copies._apply, group_operations._apply
 
@@ -275,8 +269,7 @@ def test_a_queue_with_the_most_cursors_still_takes_subscriptions(world):
     async def scenario(client):
         await client.create_queue("q", partitions=2)
         requests = (
-            ops.COMMIT_CURSOR(name="q", partition=0, cursor=f"c{number}", offset=0)
-            for number in range(MAX_CURSORS)
+            ops.COMMIT_CURSOR(name="q", partition=0, cursor=f"c{number}", offset=0) for number in range(MAX_CURSORS)
         )
         await asyncio.gather(*map(client._call, requests))
         await client.subscribe("q", "billing", expires_after=5)

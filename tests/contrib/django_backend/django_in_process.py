@@ -18,8 +18,7 @@ settings.configure(
     INSTALLED_APPS=["raftq.contrib.django", "raftq.contrib.django.outbox"],
     TASKS={"default": {"BACKEND": BACKEND}},
     DATABASES={
-        name: {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
-        for name in ("default", "second", "orders")
+        name: {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"} for name in ("default", "second", "orders")
     },
     LOGGING_CONFIG=None,
     TIME_ZONE="Asia/Tokyo",

@@ -45,14 +45,7 @@ class Shop:
     def start(self, *arguments, env=None, **options):
         with (
             self.log.open("ab") as log,
-            running(
-                *arguments,
-                env=self.env | (env or {}),
-                cwd=PROJECT,
-                stdout=log,
-                stderr=log,
-                **options,
-            ) as process,
+            running(*arguments, env=self.env | (env or {}), cwd=PROJECT, stdout=log, stderr=log, **options) as process,
         ):
             try:
                 yield process

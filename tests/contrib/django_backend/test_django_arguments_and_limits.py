@@ -89,9 +89,7 @@ def queue(prefix):
 
 
 @pytest.mark.parametrize("task", [plain, contextual, decorated], ids=lambda task: task.name)
-def test_a_call_that_does_not_fit_waits_and_an_error_inside_does_not(
-    configured, client, queue, caplog, task
-):
+def test_a_call_that_does_not_fit_waits_and_an_error_inside_does_not(configured, client, queue, caplog, task):
     with configured(queue_options={"delivery_limit": 1}):
         task.enqueue("a", language="de")
         task.enqueue("a", "de", "eu")
@@ -108,9 +106,7 @@ def test_a_call_that_does_not_fit_waits_and_an_error_inside_does_not(
     assert "a task waits for another worker" in caplog.text
 
 
-def test_decorators_and_calls_inside_a_task_are_not_mistaken_for_a_newer_call(
-    configured, client, queue
-):
+def test_decorators_and_calls_inside_a_task_are_not_mistaken_for_a_newer_call(configured, client, queue):
     with configured(queue_options={"delivery_limit": 1}), working() as worker:
         decorated.enqueue("a", tenant="acme")
         plain.enqueue("recurse")
@@ -211,10 +207,7 @@ def test_a_soft_limit_is_a_duration_below_the_hard_one(value):
 
 
 def test_a_worker_warns_of_limits_that_it_cannot_enforce(configured, caplog):
-    tasks = {
-        hangs.module_path: {"max_handling_time": 5},
-        hangs_async.module_path: {"soft_time_limit": 9},
-    }
+    tasks = {hangs.module_path: {"max_handling_time": 5}, hangs_async.module_path: {"soft_time_limit": 9}}
     with configured(tasks=tasks):
         with working("--queue=mail"):
             assert "max_handling_time" not in caplog.text

@@ -245,9 +245,7 @@ def test_a_name_imports_only_a_module_that_declares_that_task(tmp_path, monkeypa
     (package / "__init__.py").touch()
     (package / "script.py").write_text("import functools\n@functools.cache\ndef run(): ...")
     (package / "jobs.py").write_text(
-        "from raftq.contrib.django.api import base\n"
-        "def helper(): ...\n"
-        "@base.task(priority=3)\nasync def job(): ..."
+        "from raftq.contrib.django.api import base\ndef helper(): ...\n@base.task(priority=3)\nasync def job(): ..."
     )
     monkeypatch.syspath_prepend(tmp_path)
     names = ["unlisted.script.run", "unlisted.jobs.helper", "unlisted.jobs", "unlisted.jobs.job.x"]
@@ -459,9 +457,7 @@ def test_a_queue_that_an_enqueue_makes_again_gets_its_keys(configured, client, p
     assert client.receive(queue, wait=60)[0].key == result.id.encode()
 
 
-@pytest.mark.parametrize(
-    "options", [{"fair": True}, {"max_in_flight_per_key": 1}, {"semantics": "sqs"}]
-)
+@pytest.mark.parametrize("options", [{"fair": True}, {"max_in_flight_per_key": 1}, {"semantics": "sqs"}])
 def test_options_that_rule_out_priorities_replace_that_default(configured, client, prefix, options):
     with configured(queues={"default": options}):
         echo.enqueue()

@@ -78,11 +78,7 @@ def test_the_jobs_of_another_subscription_are_unchecked(configured, client, pref
 def test_a_federation_is_checked_as_far_as_its_home_tells(configured, raftq_cluster):
     with raftq.FederatedClient(raftq_cluster.url) as federated:
         federated.add_cluster("east", raftq_cluster.url)
-    options = {
-        "url": raftq_cluster.url,
-        "federation": True,
-        "queue_options": {"clusters": ["east"]},
-    }
+    options = {"url": raftq_cluster.url, "federation": True, "queue_options": {"clusters": ["east"]}}
     with configured(**options):
         book.enqueue()
         report = check(fails=False)

@@ -59,9 +59,7 @@ def test_it_has_the_options_of_raftq_worker():
     assert {*theirs, "url", "timeout", "tls_ca", "token_file"} <= ours.keys()
 
 
-def test_processes_set_up_django_before_hooks_and_get_the_flags(
-    shop, raftq_cluster, raftq_client, nowhere
-):
+def test_processes_set_up_django_before_hooks_and_get_the_flags(shop, raftq_cluster, raftq_client, nowhere):
     shop.configure(url=nowhere)
     create_tables(shop)
     hooks = ["--middleware=shop.hooks:around", "--on-start=shop.hooks:start"]
@@ -154,9 +152,7 @@ def test_the_guide(tmp_path, raftq_cluster):
     output = tmp_path / "output"
     with (
         output.open("w") as file,
-        running(
-            "django", "raftq_worker", env=env, cwd=tmp_path, stdout=file, stderr=file
-        ) as worker,
+        running("django", "raftq_worker", env=env, cwd=tmp_path, stdout=file, stderr=file) as worker,
     ):
         until(lambda: "receipt for order 17" in output.read_text())
         until(lambda: "schedule 'digest': next run at" in output.read_text())

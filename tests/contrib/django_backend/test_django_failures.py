@@ -31,18 +31,10 @@ def test_every_failure_is_signalled_logged_and_mailed(tmp_path, raftq_cluster, r
         {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "db")},
         url=raftq_cluster.url,
         queue_options={"delivery_limit": 1},
-        tasks={
-            "shop.unruly.hangs": {"max_handling_time": 0.5},
-            "shop.unruly.lingers": {"soft_time_limit": 0.2},
-        },
+        tasks={"shop.unruly.hangs": {"max_handling_time": 0.5}, "shop.unruly.lingers": {"soft_time_limit": 0.2}},
     )
     (tmp_path / "mailing.py").write_text(SETTINGS)
-    failures = {
-        "raises": "ValueError",
-        "lingers": "TimeoutError",
-        "dies": "ProcessDied",
-        "hangs": "TimeoutError",
-    }
+    failures = {"raises": "ValueError", "lingers": "TimeoutError", "dies": "ProcessDied", "hangs": "TimeoutError"}
     if not flags:
         del failures["dies"]
     settings = "--settings=mailing", f"--pythonpath={tmp_path}"
@@ -61,11 +53,7 @@ def test_every_failure_is_signalled_logged_and_mailed(tmp_path, raftq_cluster, r
     log = shop.log.read_text()
     assert "cleaned up\n" in log
     assert ("cannot enforce the max_handling_time" in log) == (not flags)
-    assert re.findall(r"finished (\w+) \['?(\w*)", log) == [
-        ("uses_loop", ""),
-        ("uses_signals", ""),
-        *failures.items(),
-    ]
+    assert re.findall(r"finished (\w+) \['?(\w*)", log) == [("uses_loop", ""), ("uses_signals", ""), *failures.items()]
     assert re.findall(r"the handler failed on shop\.unruly\.(\w+)", log) == list(failures)
     mail = "".join(each.read_text() for each in tmp_path.glob("mail/*"))
     assert sorted(re.findall(r"Subject:.*?unruly\.(\w+)", mail, re.DOTALL)) == sorted(failures)

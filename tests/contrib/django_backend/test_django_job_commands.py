@@ -26,9 +26,7 @@ def divide_by_variable():
 
 
 @pytest.mark.parametrize("has_results", [True, False])
-def test_a_task_is_shown_retried_and_cancelled(
-    configured, cluster, client, prefix, monkeypatch, has_results
-):
+def test_a_task_is_shown_retried_and_cancelled(configured, cluster, client, prefix, monkeypatch, has_results):
     def job(*words):
         result = CliRunner().invoke(app, ["job", *words, "--json", "--url", cluster.url])
         assert result.exit_code == 0, result.output
@@ -66,9 +64,7 @@ def test_a_deferred_task_runs_now(configured, cluster, client, prefix, monkeypat
         assert result.return_value == 2
 
 
-def test_a_result_follows_a_retry_from_a_dead_letter_queue(
-    configured, cluster, client, prefix, monkeypatch
-):
+def test_a_result_follows_a_retry_from_a_dead_letter_queue(configured, cluster, client, prefix, monkeypatch):
     monkeypatch.setattr(declared, "_validated", dict(declared._validated))
     monkeypatch.setenv("DIVISOR", "0")
     client.create_queue(f"{prefix}dead")

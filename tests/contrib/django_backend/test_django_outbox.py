@@ -129,9 +129,7 @@ def fail():
     raise ZeroDivisionError
 
 
-@pytest.mark.parametrize(
-    "enqueue", [pack.enqueue, async_to_sync(pack.aenqueue)], ids=["sync", "async"]
-)
+@pytest.mark.parametrize("enqueue", [pack.enqueue, async_to_sync(pack.aenqueue)], ids=["sync", "async"])
 def test_a_task_is_a_row_until_the_commit_has_sent_it(with_outbox, stored, enqueue):
     announced = []
 
@@ -206,9 +204,7 @@ def test_another_callbacks_error_does_not_delay_a_task(with_outbox, stored, capl
     assert "cannot enqueue" not in caplog.text
 
 
-def test_an_outage_costs_a_request_one_short_wait_and_keeps_the_order(
-    with_outbox, stored, monkeypatch, caplog
-):
+def test_an_outage_costs_a_request_one_short_wait_and_keeps_the_order(with_outbox, stored, monkeypatch, caplog):
     monkeypatch.setattr("raftq.contrib.django.backend.SEND_SECONDS", sending.SEND_SECONDS)
     monkeypatch.setattr(relay, "_BATCH_ROWS", 20)
     with socket.create_server(("127.0.0.1", 0)) as silent:
@@ -283,9 +279,7 @@ def leave_as_after_a_crash(order):
 
 
 @pytest.mark.parametrize(
-    "enqueue",
-    [pack.enqueue, async_to_sync(pack.aenqueue), enqueue_in_transaction],
-    ids=["sync", "async", "atomic"],
+    "enqueue", [pack.enqueue, async_to_sync(pack.aenqueue), enqueue_in_transaction], ids=["sync", "async", "atomic"]
 )
 def test_no_task_overtakes_a_row_with_its_key(with_outbox, stored, enqueue):
     with with_outbox(**keyed_by_first_letter(ordering="key")):
@@ -503,9 +497,7 @@ def limit():
 
 @pytest.mark.parametrize("in_transaction", [False, True])
 @pytest.mark.parametrize("stuck", ["send", "receiver"])
-def test_an_enqueue_does_not_swallow_a_soft_time_limit(
-    with_outbox, limit, monkeypatch, stuck, in_transaction
-):
+def test_an_enqueue_does_not_swallow_a_soft_time_limit(with_outbox, limit, monkeypatch, stuck, in_transaction):
     def expire(**_):
         limit._expire(threading.get_ident())
 
@@ -518,11 +510,7 @@ def test_an_enqueue_does_not_swallow_a_soft_time_limit(
             pack.enqueue(1)
 
     monkeypatch.setattr(OutgoingTask, "send", send)
-    with (
-        with_outbox(),
-        receiving(signals.task_enqueued, expire),
-        pytest.raises(TimeoutError, match="soft_time_limit"),
-    ):
+    with with_outbox(), receiving(signals.task_enqueued, expire), pytest.raises(TimeoutError, match="soft_time_limit"):
         limit.call(task)
     assert rows.count() == (stuck == "send")
 
@@ -612,9 +600,7 @@ def test_without_an_outbox_a_task_behind_a_raising_callback_is_logged(configured
             pack.enqueue("rolled back")
             transaction.set_rollback(True)
     assert stored() == ["sent"]
-    assert re.findall(r"pack, id (\w+), after .*ZeroDivisionError", caplog.text) == [
-        result.id for result in lost
-    ]
+    assert re.findall(r"pack, id (\w+), after .*ZeroDivisionError", caplog.text) == [result.id for result in lost]
 
 
 def test_without_an_outbox_an_exit_during_the_send_is_logged(configured, caplog):
@@ -640,10 +626,7 @@ def test_the_guides_retries_outlast_an_hours_outage(configured, cluster, client,
         return queue if queue.ready == queue.in_flight == 0 else None
 
     mail_server["is_up"] = False
-    with (
-        configured(outbox=DATABASE, queue_options=options["queue_options"]),
-        working(default_backoff=True) as worker,
-    ):
+    with configured(outbox=DATABASE, queue_options=options["queue_options"]), working(default_backoff=True) as worker:
         send_mail.enqueue()
         back_at = cluster.now().timestamp() + 3_600
         while cluster.now().timestamp() < back_at:
@@ -693,15 +676,11 @@ def test_the_deploy_check_reads_the_rows_and_leaves_them(with_outbox, capsys):
         assert re.search("unchecked: .* no such table", capsys.readouterr().out)
 
 
-def test_a_row_keeps_the_parameters_of_the_code_that_has_enqueued_it(
-    with_outbox, client, prefix, monkeypatch
-):
+def test_a_row_keeps_the_parameters_of_the_code_that_has_enqueued_it(with_outbox, client, prefix, monkeypatch):
     with with_outbox():
         with outage():
             greet.enqueue("ada")
         monkeypatch.setattr("raftq.contrib.django.queues.imported_task", lambda _: pack)
         relay_once()
     [message] = client.receive(f"{prefix}default")
-    assert message.body.endswith(
-        b'null,"argument_names":["user"],"other_parameters":["session","template"]}'
-    )
+    assert message.body.endswith(b'null,"argument_names":["user"],"other_parameters":["session","template"]}')

@@ -48,9 +48,7 @@ def database(postgres):
 
 @pytest.fixture
 def shop(database, cluster, tmp_path):
-    shop = Shop(
-        tmp_path, database, url=cluster.url, timeout=10, queue_options={"delivery_limit": 1000}
-    )
+    shop = Shop(tmp_path, database, url=cluster.url, timeout=10, queue_options={"delivery_limit": 1000})
     shop.manage("migrate", "--run-syncdb")
     return shop
 
@@ -90,9 +88,7 @@ def attempts(postgres, *names):
         pytest.param([], ["--concurrency", 2], id="threads", marks=pytest.mark.soak),
     ],
 )
-def test_a_site_loses_no_task_to_lost_connections_a_deploy_or_an_outage(
-    shop, postgres, cluster, server, worker
-):
+def test_a_site_loses_no_task_to_lost_connections_a_deploy_or_an_outage(shop, postgres, cluster, server, worker):
     worker = [*worker, "--backoff", "50ms", "--max-backoff", "500ms"]
     with gunicorn(shop, *server) as get:
         with shop.worker(*worker, env={"SHOP_RELEASE": "old"}) as old:

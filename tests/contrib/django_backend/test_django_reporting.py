@@ -17,9 +17,7 @@ from support.sentry_file import start_sentry
 start_sentry({events!r})
 LOGGING = {{}}
 """
-ENQUEUE = (
-    "from shop.unruly import dies, raises; print('ids', dies.enqueue().id, raises.enqueue().id)"
-)
+ENQUEUE = "from shop.unruly import dies, raises; print('ids', dies.enqueue().id, raises.enqueue().id)"
 
 
 def test_each_failure_has_the_id_and_one_event(tmp_path, raftq_cluster):

@@ -110,9 +110,7 @@ def test_the_error_of_an_encrypted_task_s_template_quotes_no_value(configured, w
     assert refusal.value.__cause__.__context__ is None
 
 
-def test_a_site_without_the_key_creates_an_encrypted_log_beside_another(
-    configured, work, client, prefix
-):
+def test_a_site_without_the_key_creates_an_encrypted_log_beside_another(configured, work, client, prefix):
     client.create_queue(f"{prefix}raftq-failures", encrypted=True)
     results = f"{prefix}raftq-results"
     with configured(results=True):

@@ -190,9 +190,7 @@ def test_a_dead_letter_that_is_sent_again_is_seen_to_run(echo, client, queue, pr
 
 
 @pytest.mark.parametrize("has_run", [False, True])
-def test_a_result_from_before_a_restore_takes_no_other_task_s_status(
-    echo, client, queue, prefix, has_run
-):
+def test_a_result_from_before_a_restore_takes_no_other_task_s_status(echo, client, queue, prefix, has_run):
     result = echo.enqueue("x")
     client.receive(queue, wait=60)[0].nack(reject=True)
     key = f"raftq:result:{prefix}:{result.id}"
@@ -222,9 +220,7 @@ def test_a_restored_queue_tells_what_has_become_of_a_task(echo, cluster, client,
     assert seen(result) == ("FAILED", TaskEnded)
 
 
-def test_a_duplicate_does_not_take_a_result_from_a_deleted_queue(
-    echo, configured, client, queue, monkeypatch
-):
+def test_a_duplicate_does_not_take_a_result_from_a_deleted_queue(echo, configured, client, queue, monkeypatch):
     with configured(results="default", tasks={echo.module_path: {"dedup_id": "same"}}):
         old = echo.enqueue("old")
         with working():
@@ -348,9 +344,7 @@ def test_a_duplicate_keeps_its_result_when_a_restored_queue_forgets_the_task(
             until(lambda: seen(original) == ("SUCCESSFUL",))
         assert CliRunner().invoke(app, ["backup", "create", *where]).exit_code == 0
         client.delete_queue(queue, force=True)
-        assert (
-            CliRunner().invoke(app, ["backup", "restore", *where, "--queue", queue]).exit_code == 0
-        )
+        assert CliRunner().invoke(app, ["backup", "restore", *where, "--queue", queue]).exit_code == 0
         duplicate = echo.enqueue("duplicate")
         monkeypatch.setattr(BaseClient, "message_status", AsyncMock(return_value=[fates.UNKNOWN]))
         assert seen(duplicate) == ("SUCCESSFUL",)

@@ -57,15 +57,11 @@ ENV = {"DJANGO_SETTINGS_MODULE": "settings"}
 
 @pytest.fixture
 def site(tmp_path, raftq_cluster, monkeypatch):
-    cache = {
-        "BACKEND": "django.core.cache.backends.filebased.FileBasedCache",
-        "LOCATION": str(tmp_path / "cache"),
-    }
+    cache = {"BACKEND": "django.core.cache.backends.filebased.FileBasedCache", "LOCATION": str(tmp_path / "cache")}
     backend = {"BACKEND": BACKEND, "OPTIONS": {"url": raftq_cluster.url, "results": "default"}}
     (tmp_path / "jobs.py").write_text(JOBS)
     (tmp_path / "settings.py").write_text(
-        "INSTALLED_APPS = ['raftq.contrib.django']\n"
-        f"CACHES, TASKS = dict(default={cache}), dict(default={backend})"
+        f"INSTALLED_APPS = ['raftq.contrib.django']\nCACHES, TASKS = dict(default={cache}), dict(default={backend})"
     )
 
     monkeypatch.setattr(declared, "_validated", dict(declared._validated))
@@ -77,21 +73,14 @@ def site(tmp_path, raftq_cluster, monkeypatch):
 
 def test_a_killed_task_has_its_own_attempts_and_a_result(site, tmp_path, raftq_client):
     ids = [site.hung.enqueue().id, site.killed.enqueue().id]
-    raftq_client.send(
-        "default", b'{"task": "new.task"}', headers={"raftq-schedule": "s"}, timestamp=1.0
-    )
+    raftq_client.send("default", b'{"task": "new.task"}', headers={"raftq-schedule": "s"}, timestamp=1.0)
     flags = "--processes=1", "--backoff=1h", "--json"
-    with running(
-        "django", "raftq_worker", *flags, env=ENV, cwd=tmp_path, stdout=subprocess.PIPE
-    ) as worker:
+    with running("django", "raftq_worker", *flags, env=ENV, cwd=tmp_path, stdout=subprocess.PIPE) as worker:
         until(lambda: raftq_client.describe_queue("default").dead == 2)
         stop(worker)
         counts = json.loads(worker.communicate()[0])
     assert (counts["succeeded"], counts["failed"]) == (0, 3)
-    assert site.outcomes(*ids) == [
-        ["FAILED", "TimeoutError"],
-        ["FAILED", "ProcessDied", "ProcessDied"],
-    ]
+    assert site.outcomes(*ids) == [["FAILED", "TimeoutError"], ["FAILED", "ProcessDied", "ProcessDied"]]
 
 
 def test_a_handler_process_writes_what_is_pending_when_it_stops(site, tmp_path, raftq_client):

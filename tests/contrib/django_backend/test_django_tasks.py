@@ -83,9 +83,7 @@ def finished(result):
 
 
 @pytest.mark.parametrize("using", ["default", "second"])
-@pytest.mark.parametrize(
-    "enqueue", [ship.enqueue, async_to_sync(ship.aenqueue)], ids=["sync", "async"]
-)
+@pytest.mark.parametrize("enqueue", [ship.enqueue, async_to_sync(ship.aenqueue)], ids=["sync", "async"])
 @pytest.mark.end_to_end
 def test_a_task_is_sent_at_the_commit(configured, client, queue, using, enqueue):
     seen = []
@@ -217,8 +215,7 @@ def test_otherwise_it_is_sent_at_once(configured, client, queue, caplog, options
 
 
 @pytest.mark.parametrize(
-    ("key", "expected"),
-    [("{region}-{order}", b"eu-7"), ("{0}", b"7"), (b"{", b"{"), (lambda order: order + 1, b"8")],
+    ("key", "expected"), [("{region}-{order}", b"eu-7"), ("{0}", b"7"), (b"{", b"{"), (lambda order: order + 1, b"8")]
 )
 def test_a_key_comes_from_the_arguments(configured, client, queue, key, expected):
     with configured(tasks={ship.module_path: {"key": key}}):
@@ -229,13 +226,7 @@ def test_a_key_comes_from_the_arguments(configured, client, queue, key, expected
 
 @pytest.mark.skipif(django.VERSION[:2] == (6, 0), reason="Django 6.0 passes no options on")
 def test_the_decorator_takes_options_and_the_settings_replace_them(configured, client, queue):
-    for bad in (
-        {"key": "{"},
-        {"key": "{x}"},
-        {"dedup_id": 1},
-        {"delivery_limit": 0},
-        {"backoff": "x"},
-    ):
+    for bad in ({"key": "{"}, {"key": "{x}"}, {"dedup_id": 1}, {"delivery_limit": 0}, {"backoff": "x"}):
         with pytest.raises(InvalidTask, match=next(iter(bad))):
             base.task(**bad)(undeclared)
     with pytest.raises(TypeError, match=r"'retries'.*delivery_limit"):
@@ -256,9 +247,7 @@ def test_the_decorator_takes_options_and_the_settings_replace_them(configured, c
         ({"schedules": {"s": {"task": held.module_path, "every": 1, "key": "k"}}}, 3),
     ],
 )
-def test_tasks_without_a_key_share_one_unless_any_is_declared(
-    configured, client, queue, options, keys
-):
+def test_tasks_without_a_key_share_one_unless_any_is_declared(configured, client, queue, options, keys):
     with configured(queue_options={"ordering": "key"}, **options):
         for order in range(3):
             ship.enqueue(order)
@@ -314,11 +303,7 @@ def test_a_task_out_of_time_gets_its_backoff_and_ends_once(configured, client, q
             until(lambda: client.describe_queue(queue).delayed)
             gate.set()
         until(lambda: result.refresh() or result.errors)
-    assert (result.status, result.errors[0].exception_class, seen) == (
-        "READY",
-        TimeoutError,
-        ["FAILED"],
-    )
+    assert (result.status, result.errors[0].exception_class, seen) == ("READY", TimeoutError, ["FAILED"])
     assert client.describe_queue(queue).outlook.next_deadline > time.time() + 3_000
 
 
@@ -331,11 +316,7 @@ def test_a_result_follows_its_task(configured):
             called()
             until(lambda: held.get_result(waiting.id).status == "RUNNING")
             gate.set()
-            assert (finished(retried).return_value, retried.attempts, len(retried.errors)) == (
-                2,
-                2,
-                1,
-            )
+            assert (finished(retried).return_value, retried.attempts, len(retried.errors)) == (2, 2, 1)
             assert retried.started_at < retried.last_attempted_at <= retried.finished_at
             assert finished(opaque).return_value is None
             assert opaque.errors[0].exception_class is TypeError
@@ -353,9 +334,7 @@ def test_a_result_is_kept_for_its_ttl_after_it_is_due(configured, monkeypatch):
 
 
 @pytest.mark.parametrize("hangs", [False, True])
-def test_a_broken_cache_neither_fails_nor_repeats_a_task(
-    configured, client, queue, monkeypatch, caplog, hangs
-):
+def test_a_broken_cache_neither_fails_nor_repeats_a_task(configured, client, queue, monkeypatch, caplog, hangs):
     def broken(*_):
         gate.wait(None if hangs else 0)
         raise ConnectionError

@@ -19,8 +19,7 @@ def shown_as_split(live=LIVE, *, only=None):
             stored.single(offset, Batch(stored.data).single(offset - stored.base_offset))
             for stored in whole(self, queue, partition, start, stop, *arguments, **options)
             for offset in live
-            if max(start, stored.base_offset) <= offset < stored.base_offset + stored.count
-            and offset < stop
+            if max(start, stored.base_offset) <= offset < stored.base_offset + stored.count and offset < stop
         ]
 
     return patch.object(GroupLog, "batches", batches)

@@ -108,10 +108,7 @@ def test_a_queue_that_is_stuck_in_a_move_is_left_out():
             assert list(mirror.progress.problems) == ["stuck"]
             await call(east, ops.END_MOVE(move=move["move"], switch=False))
             await asyncio.sleep(7)
-            assert (mirror.progress.problems, mirror.progress.lag_seconds("stuck") < 2) == (
-                {},
-                True,
-            )
+            assert (mirror.progress.problems, mirror.progress.lag_seconds("stuck") < 2) == ({}, True)
 
     with Sites() as sites:
         sites.run(scenario)

@@ -37,9 +37,7 @@ async def remove(site, *offsets):
     """Remove messages whatever their keys are."""
     group, partition = partition_in(site)
     ranges = [(offset, offset + 1) for offset in offsets]
-    removal = encode_remove_messages(
-        partition.queue, 0, partition.arrival, KEY_DELETED, ranges=ranges
-    )
+    removal = encode_remove_messages(partition.queue, 0, partition.arrival, KEY_DELETED, ranges=ranges)
     for header in filter(None, (group.machine.activation_command(levels.REMOVAL), removal)):
         group.propose(header, b"", lambda *_: None)
         await asyncio.sleep(0.2)
@@ -135,9 +133,7 @@ def test_a_standby_frees_a_removed_message_only_once_the_removal_is_committed(si
     sites.run(scenario)
 
 
-@pytest.mark.parametrize(
-    ("before", "after"), [((), (0,)), ((0,), ()), ((), (2,)), ((2,), ()), ((0,), (0,))]
-)
+@pytest.mark.parametrize(("before", "after"), [((), (0,)), ((0,), ()), ((), (2,)), ((2,), ()), ((0,), (0,))])
 def test_a_standby_takes_a_batch_and_its_singles_as_equal(sites, before, after):
     """Each of the primary's two leaders has these singles, or without any the whole batch."""
 
@@ -204,16 +200,12 @@ def test_a_standby_below_level_6_leaves_out_only_the_queue_that_has_opted_in(sit
 def test_a_tool_that_names_no_level_is_refused_only_after_an_opt_in(sites):
     async def read(client):
         queue = (await client.get_queue("log")).id
-        return await call(
-            client, ops.BACKUP_BATCHES(group=1, cut=0, queue=queue, partition=0, start=0, stop=4)
-        )
+        return await call(client, ops.BACKUP_BATCHES(group=1, cut=0, queue=queue, partition=0, start=0, stop=4))
 
     async def capture(client):
         queue = (await client.get_queue("log")).id
         held = await call(client, ops.BACKUP_HOLD(group=1, hold_us=100_000))
-        request = ops.BACKUP_CAPTURE(
-            group=1, cut=held["cut"], partitions=[[queue, 0]], producers=[]
-        )
+        request = ops.BACKUP_CAPTURE(group=1, cut=held["cut"], partitions=[[queue, 0]], producers=[])
         return await call(client, request)
 
     async def scenario(east, _):

@@ -82,9 +82,7 @@ def test_a_read_that_starts_inside_a_batch_gets_singles(compression):
         queue = (await client.get_queue("q")).id
 
         async def read(start, stop):
-            request = ops.BACKUP_BATCHES(
-                group=group, cut=0, queue=queue, partition=0, start=start, stop=stop
-            )
+            request = ops.BACKUP_BATCHES(group=group, cut=0, queue=queue, partition=0, start=start, stop=stop)
             reply = await call(client, request)
             return [each for each, _ in pieces.decode(reply["data"], 0)], reply["stop"]
 
@@ -92,9 +90,7 @@ def test_a_read_that_starts_inside_a_batch_gets_singles(compression):
         assert stop == 100
         singles, stop = await read(41, 44)
         assert stop == 44
-        assert singles == [
-            (offset, whole.appended_at, Batch(whole.data).single(offset)) for offset in (41, 42, 43)
-        ]
+        assert singles == [(offset, whole.appended_at, Batch(whole.data).single(offset)) for offset in (41, 42, 43)]
 
     with ServerCluster("n1", groups=1) as world:
         world.carry_out(scenario)
@@ -122,9 +118,7 @@ def test_a_move_goes_on_inside_a_batch_with_more_singles_than_fit_in_a_piece(mon
 
 
 @pytest.mark.parametrize("is_delayed", [False, True])
-def test_a_standby_in_an_older_cluster_resumes_after_singles_that_it_got_unnoticed(
-    monkeypatch, is_delayed
-):
+def test_a_standby_in_an_older_cluster_resumes_after_singles_that_it_got_unnoticed(monkeypatch, is_delayed):
     """A delayed import of singles commits only after the mirror has asked how far the copy is."""
     first_piece_is_one_single(monkeypatch, then_whole=False)
     import_as_released(monkeypatch)
@@ -225,9 +219,7 @@ def test_a_full_piece_ends_between_the_singles_of_different_batches(monkeypatch)
         monkeypatch.setattr(partition_export, "PIECE_BATCHES", 4)
         found, start = [], 0
         while start < 90:
-            request = ops.BACKUP_BATCHES(
-                group=1, cut=0, queue=queue, partition=0, start=start, stop=90
-            )
+            request = ops.BACKUP_BATCHES(group=1, cut=0, queue=queue, partition=0, start=start, stop=90)
             reply = await call(client, request)
             start = reply["stop"]
             if reply["data"]:

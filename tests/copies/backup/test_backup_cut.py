@@ -25,10 +25,7 @@ from raftq.log.storage.group_log import Sizes
 
 BODIES = [b"%03d" % number for number in range(60)]
 EAGER = Tuning(
-    snapshot_entries=20,
-    retention_micros=200_000,
-    expire_micros=200_000,
-    sizes=Sizes(16 * KIB, 64 * KIB, 0, 0),
+    snapshot_entries=20, retention_micros=200_000, expire_micros=200_000, sizes=Sizes(16 * KIB, 64 * KIB, 0, 0)
 )
 
 
@@ -165,9 +162,7 @@ def test_a_dead_command_holds_acks_briefly_and_moves_for_its_lease(cluster):
         assert 29 < now() - start < 32
 
     run(cluster, scenario)
-    assert not any(
-        node.host.groups[2].maintenance.retention.paused_by for node in cluster.nodes.values()
-    )
+    assert not any(node.host.groups[2].maintenance.retention.paused_by for node in cluster.nodes.values())
 
 
 @pytest.mark.parametrize("stopped_before", ["_publish", "_resolve"])

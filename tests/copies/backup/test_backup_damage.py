@@ -201,9 +201,7 @@ def test_lost_users_need_consent_only_if_they_are_restored():
 
 
 @pytest.mark.parametrize(
-    "options",
-    [{}, {"retain": "log"}, {"retain": "log", "index_keys": True}, {"ordering": "key"}],
-    ids=str,
+    "options", [{}, {"retain": "log"}, {"retain": "log", "index_keys": True}, {"ordering": "key"}], ids=str
 )
 def test_intact_batches_come_back_and_the_queue_works(options):
     repository = backed_up(finished=3, **options)
@@ -324,9 +322,7 @@ def test_one_bit_in_a_state_or_a_manifest_is_corrected(position):
     assert [each.endswith("has corrected") for each in result.warnings] == [True, True]
 
 
-@pytest.mark.parametrize(
-    "options", [{}, {"retain": "log", "index_keys": True}, {"ordering": "key"}], ids=str
-)
+@pytest.mark.parametrize("options", [{}, {"retain": "log", "index_keys": True}, {"ordering": "key"}], ids=str)
 def test_a_partition_without_its_state_begins_empty_after_its_offsets(options):
     repository = backed_up(finished=5, **options)
     repository.store.delete(state_file(repository))
@@ -390,9 +386,7 @@ def test_an_interrupted_restore_never_hides_its_loss(repairs, monkeypatch):
                 await restore(client, repository, manifest, skip_existing=True)
             return
         for _ in range(2):  # The second run finds the queues finished.
-            result = await restore(
-                client, repository, manifest, skip_existing=True, accept_loss=True
-            )
+            result = await restore(client, repository, manifest, skip_existing=True, accept_loss=True)
             assert result.lost == [LostOffsets("q", 0, 14, 16)]
         assert await drain(client, "q") == bodies(range(14), range(16, 30))
 

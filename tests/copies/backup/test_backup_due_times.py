@@ -82,9 +82,7 @@ def test_a_restored_queue_is_due_when_its_untouched_twin_is(node, kind, seed):
         for old, new in "ab", "bc":
             manifest = await create(client, repository)
             await asyncio.sleep(8)
-            result = await restore(
-                client, repository, manifest, names={old: new}, keep_due_times=True
-            )
+            result = await restore(client, repository, manifest, names={old: new}, keep_due_times=True)
             assert result.scheduled_messages > result.postponed_messages == 0
         for pause in 0.2, 25:
             await asyncio.sleep(pause)
@@ -136,9 +134,7 @@ def test_a_promoted_replica_agrees_with_one_that_decodes_again(node, monkeypatch
             await west.cluster.promote("a")
 
     run(node, fill)
-    site = Site(
-        node, ["w1", "w2"], seed=seed, groups=1, tuning=SHORT_LOGS
-    )  # Its clocks are behind.
+    site = Site(node, ["w1", "w2"], seed=seed, groups=1, tuning=SHORT_LOGS)  # Its clocks are behind.
     run(node, promote)
     site.until(lambda: site.digests_agree(1))
     assert ways == []

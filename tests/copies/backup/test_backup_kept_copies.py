@@ -87,9 +87,7 @@ def test_a_partition_moves_away_and_back():
 
 @pytest.mark.parametrize("log_entries", [1, TUNING.log_entries], ids=["passed", "in the log"])
 @pytest.mark.parametrize("is_cancelled", [False, True])
-def test_compaction_that_outlasts_a_move_keeps_audit_retention(
-    is_cancelled, log_entries, monkeypatch
-):
+def test_compaction_that_outlasts_a_move_keeps_audit_retention(is_cancelled, log_entries, monkeypatch):
     propose, moving = Truncator.propose, []
 
     def slowly(*arguments, **options):
@@ -184,9 +182,7 @@ def test_a_continued_backup_keeps_settled_messages_within_their_audit_retention(
             await churn(east, 30)
             await asyncio.sleep(5)
             manifest = await create(east, repository)
-        [partition] = groups(sites.east)[0].machine.partitions_of(
-            (await east.get_queue("audited")).id
-        )
+        [partition] = groups(sites.east)[0].machine.partitions_of((await east.get_queue("audited")).id)
         assert partition.bounds.folded
         await restore(west, repository, manifest)
         assert len([each async for each in west.reader("audited", follow=False)]) == 7

@@ -16,14 +16,7 @@ from raftq.copies.backup import restore as restoring
 from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
-from raftq.errors import (
-    AccessDenied,
-    Busy,
-    InvalidArgument,
-    QueueExists,
-    QueueNotEmpty,
-    QueueNotFound,
-)
+from raftq.errors import AccessDenied, Busy, InvalidArgument, QueueExists, QueueNotEmpty, QueueNotFound
 
 
 @pytest.fixture
@@ -32,9 +25,7 @@ def node():
         yield world
 
 
-@pytest.mark.parametrize(
-    "seed", [1, *(pytest.param(each, marks=pytest.mark.soak) for each in range(2, 30))]
-)
+@pytest.mark.parametrize("seed", [1, *(pytest.param(each, marks=pytest.mark.soak) for each in range(2, 30))])
 @pytest.mark.end_to_end
 def test_a_restored_queue_behaves_like_its_twin(node, seed):
     """At the cut, the twin that stays requeues what it holds and reopens its producer."""
@@ -131,9 +122,7 @@ def test_links_follow_new_names_or_are_dropped_with_a_warning(node):
         await client.update_queue("q", dead_letter_queue="dead")
         await client.send("q", b"m")
         manifest = await create(client, repository)
-        await restore(
-            client, repository, manifest, names={n: f"{n}2" for n in ("q", "base", "dead")}
-        )
+        await restore(client, repository, manifest, names={n: f"{n}2" for n in ("q", "base", "dead")})
         assert await groups_of(client, "q2") == await groups_of(client, "base2")
         await client.nack(await client.receive("q2", wait=1), reject=True)
         assert (await drain(client, "dead2"), await drain(client, "dead")) == ([b"m"], [])
@@ -257,11 +246,7 @@ def test_a_queue_is_shown_as_restoring_until_its_restore_has_finished(monkeypatc
         states = {each["name"]: each["state"] for each in ask(do="list_queues")["queues"]}
         stats, described = ask(do="queue_stats")["queues"][1], ask(do="describe_queue", name="r")
         facts = ask(do="why", name="r", subscription="default")["reasons"][0]["facts"]
-        backups = {
-            stats.get("restoring_from"),
-            described.get("restoring_from"),
-            facts.get("backup"),
-        }
+        backups = {stats.get("restoring_from"), described.get("restoring_from"), facts.get("backup")}
         return states, described["state"], backups, stats["unavailable_partitions"]
 
     async def begin(client):

@@ -114,9 +114,7 @@ def test_a_prune_deletes_nothing_after_an_unclear_listing(node, s3, s3_proxy, mo
     monkeypatch.setattr("raftq.copies.stores.s3_store._RETRIES", 0)
     for folder in "backups", "objects", "damaged", "locks":
         fault = seaweed.error(200, "InternalError")
-        s3_proxy.fault = lambda _, path, folder=folder, fault=fault: (
-            fault if f"%2F{folder}%2F" in path else None
-        )
+        s3_proxy.fault = lambda _, path, folder=folder, fault=fault: fault if f"%2F{folder}%2F" in path else None
         with pytest.raises(ConnectionFailed):
             prune(repository, 1, node.client_environment)
         assert dict(repository.store.walk()) == before

@@ -20,14 +20,7 @@ from raftq.copies.backup.restore import restore
 from raftq.copies.backup.unfinished import interrupted_backup
 from raftq.copies.stores.directory_store import DirectoryStore
 from raftq.embedded.metrics import NodeCollector
-from raftq.errors import (
-    Busy,
-    ClusterMismatch,
-    ConnectionFailed,
-    Corrupted,
-    QueueExists,
-    QueueNotFound,
-)
+from raftq.errors import Busy, ClusterMismatch, ConnectionFailed, Corrupted, QueueExists, QueueNotFound
 
 YEAR = 365 * 24 * HOUR
 

@@ -61,9 +61,7 @@ class Backups:
 
     def replace_last(self, bodies, offset=20, **options):
         """With a piece whose checksums are right."""
-        data = batch.encode(
-            bodies, queue=self.repository.manifest().queues[0].id, partition=0, **options
-        )
+        data = batch.encode(bodies, queue=self.repository.manifest().queues[0].id, partition=0, **options)
         piece = pieces.encode([pieces.CopiedBatch(offset, 1, data)])
         last = SavedPiece(ranges_of(piece, 0), len(piece), sha256(piece).hexdigest())
         self.file(last.digest).write_bytes(piece)
@@ -129,16 +127,12 @@ def figures(report):
 def test_messages_have_the_columns_that_logs_give_them(backups):
     rows = read(backups.path).to_pylist()
     assert len(rows) == SAVED
-    assert [(r["offset"], r["body"]) for r in rows if r["queue_name"] == "orders"] == [
-        *enumerate(ORDERS)
-    ]
+    assert [(r["offset"], r["body"]) for r in rows if r["queue_name"] == "orders"] == [*enumerate(ORDERS)]
     events = sorted((r for r in rows if r["queue_name"] == "events"), key=lambda r: r["log_time"])
     assert [(r["body"], r["key"], r["headers"]) for r in events] == [
         (body, b"k%d" % number, [("n", str(number))]) for number, body in enumerate(EVENTS)
     ]
-    assert {(r["node"], r["index"], r["marked"], r["error"]) for r in rows} == {
-        (None, None, True, None)
-    }
+    assert {(r["node"], r["index"], r["marked"], r["error"]) for r in rows} == {(None, None, True, None)}
     assert len(read(backups.path, ["node"])) == SAVED
 
 
@@ -155,9 +149,7 @@ def test_batches_match_the_ledger(backups):
     names = ["queue", "partition", "base_offset", "count", "digest"]
     told = map(json.loads, backups.ledger.read_text().splitlines()[1:])
     found = read(backups.path, table="batches").to_pylist()
-    assert sorted([r[n] for n in names] for r in found) == sorted(
-        [r[n] for n in names] for r in told
-    )
+    assert sorted([r[n] for n in names] for r in found) == sorted([r[n] for n in names] for r in told)
 
 
 def test_an_earlier_backup_is_chosen_by_its_id_or_its_path(backups):
@@ -226,9 +218,7 @@ def flip(path):
 
 
 def repeat_sequence(backups):
-    first = json.loads(
-        next(r for r in backups.ledger.read_text().splitlines() if '"count": 5' in r)
-    )
+    first = json.loads(next(r for r in backups.ledger.read_text().splitlines() if '"count": 5' in r))
     backups.replace_last(ORDERS[20:], producer=first["producer"], epoch=first["epoch"], sequence=7)
 
 
@@ -318,9 +308,7 @@ def test_splits_and_buckets_of_a_ledger_change_no_result(backups, monkeypatch):
 
 
 def test_a_ledger_of_another_cluster_fails(backups):
-    backups.ledger.write_text(
-        backups.ledger.read_text().replace(backups.repository.manifest().cluster, "1")
-    )
+    backups.ledger.write_text(backups.ledger.read_text().replace(backups.repository.manifest().cluster, "1"))
     assert "the backup from cluster" in backups.audit().coverage.conflicts[0]
 
 

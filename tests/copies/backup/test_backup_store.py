@@ -107,9 +107,7 @@ def test_any_needed_file_that_is_damaged_or_missing_is_refused_before_a_queue_ex
                 files[name] = damaged
                 if damaged is None:
                     del files[name]
-                with pytest.raises(
-                    (Corrupted, InvalidArgument), match=r"checksum|missing|no compl"
-                ):
+                with pytest.raises((Corrupted, InvalidArgument), match=r"checksum|missing|no compl"):
                     await restore(client, repository, repository.manifest(), names={"q": "copy"})
             files[name] = data
         return [each.name for each in await client.list_queues()]
@@ -123,9 +121,7 @@ def object_of(manifest, piece):
 
 
 def flip(repository, name):
-    repository.store.files[name] = (
-        bytes([~repository.store.files[name][0] & 255]) + repository.store.files[name][1:]
-    )
+    repository.store.files[name] = bytes([~repository.store.files[name][0] & 255]) + repository.store.files[name][1:]
 
 
 def fail(*_):

@@ -83,9 +83,7 @@ def test_quotas_bind_again_also_after_an_interruption(new, saved, monkeypatch, s
 
     if step:
         with monkeypatch.context() as patch:
-            patch.setattr(
-                restoring._RestoreRun if step[0] == "_" else AsyncClient, step, interrupted
-            )
+            patch.setattr(restoring._RestoreRun if step[0] == "_" else AsyncClient, step, interrupted)
             with pytest.raises(InterruptedError):
                 restored(new, saved)
     result = restored(new, saved, skip_existing=True)

@@ -12,9 +12,7 @@ from raftq.copies.backup.manifest import SavedPiece
 from raftq.copies.backup.transfers import BYTES_MAX, REQUESTS_MAX, THREADS, ReadAhead, Transfers
 
 
-@pytest.mark.parametrize(
-    ("size", "at_once"), [(1, REQUESTS_MAX), (BYTES_MAX // 3, 3), (2 * BYTES_MAX, 1)]
-)
+@pytest.mark.parametrize(("size", "at_once"), [(1, REQUESTS_MAX), (BYTES_MAX // 3, 3), (2 * BYTES_MAX, 1)])
 def test_transfers_are_limited_in_number_and_bytes(size, at_once):
     all_running, ended = threading.Barrier(at_once + 1), []
 

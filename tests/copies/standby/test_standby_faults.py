@@ -89,9 +89,7 @@ def disturb(sites, random):
         site.start(name)
 
 
-@pytest.mark.parametrize(
-    "seed", [3, *(pytest.param(each, marks=pytest.mark.soak) for each in range(4, 40))]
-)
+@pytest.mark.parametrize("seed", [3, *(pytest.param(each, marks=pytest.mark.soak) for each in range(4, 40))])
 def test_a_pipeline_survives_faults_and_a_failover(seed):
     random = Random(seed)
     with Sites(nodes=3, seed=seed, groups=(2, 2), tuning=QUICK_RETENTION) as sites:
@@ -139,11 +137,7 @@ def test_a_pipeline_survives_faults_and_a_failover(seed):
         (cut_at,) = {each["cut_at"] for each in rows}
         done = [each.split(b"/") for each in third]
         found = {*first, *(each.body for each in second), *(body for *_, body in done)}
-        expected = {
-            body
-            for body, time in pipeline.sent.items()
-            if time < cut_at - 2 * WALL_ERROR_MICROS_MAX
-        }
+        expected = {body for body, time in pipeline.sent.items() if time < cut_at - 2 * WALL_ERROR_MICROS_MAX}
         assert len(expected) > 10
         assert expected <= found
         # Each message of `b` is either waiting, or was acknowledged together with one output.

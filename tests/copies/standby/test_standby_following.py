@@ -121,9 +121,7 @@ def test_a_standby_refuses_clients_at_once(sites, is_followed):
     sites.run(scenario)
 
 
-@pytest.mark.parametrize(
-    "seed", [1, *(pytest.param(each, marks=pytest.mark.soak) for each in range(2, 30))]
-)
+@pytest.mark.parametrize("seed", [1, *(pytest.param(each, marks=pytest.mark.soak) for each in range(2, 30))])
 def test_a_promoted_queue_behaves_like_its_twin(sites, seed):
     """At the cut, the twin that stays requeues what it holds and reopens its producer."""
     random = Random(seed)
@@ -192,11 +190,7 @@ def test_messages_beyond_the_last_generation_keep_their_offsets(sites, monkeypat
 
 @pytest.mark.parametrize(
     ("options", "changes"),
-    [
-        ({"ordering": "key"}, {"semantics": "sqs"}),
-        ({}, {"fair": True}),
-        ({}, {"partitions": 3}),
-    ],
+    [({"ordering": "key"}, {"semantics": "sqs"}), ({}, {"fair": True}), ({}, {"partitions": 3})],
     ids=["sqs", "fair", "grown"],
 )
 def test_an_update_beyond_the_last_generation_is_applied(sites, monkeypatch, options, changes):
@@ -463,11 +457,7 @@ def test_every_call_describes_a_standby_alike(sites):
         await east.create_queue("q")
         await sync(east, west)
         await asyncio.sleep(5)
-        for each in (
-            await west.create_queue("q"),
-            await west.get_queue("q"),
-            *await west.list_queues(),
-        ):
+        for each in (await west.create_queue("q"), await west.get_queue("q"), *await west.list_queues()):
             assert (each.state, each.standby_lag) == ("standby", pytest.approx(5, abs=1))
         await west.cluster.promote("q")
         for each in await west.create_queue("q"), await west.get_queue("q"):

@@ -20,10 +20,7 @@ from raftq.log.storage.sizes import Sizes
 
 TUNING = Tuning(
     sizes=Sizes(
-        segment_bytes_first=64 * KIB,
-        segment_bytes_max=512 * KIB,
-        reserve_bytes=2 * MIB,
-        pressed_bytes=8 * MIB,
+        segment_bytes_first=64 * KIB, segment_bytes_max=512 * KIB, reserve_bytes=2 * MIB, pressed_bytes=8 * MIB
     ),
     snapshot_bytes=MIB,
 )
@@ -245,10 +242,7 @@ def test_a_standby_measures_its_batches_in_the_log_and_in_kept_files():
 
         async def measure(*ranges):
             request = ops.MEASURE_STANDBY(
-                group=row["queue"]["partitions"][0]["group"],
-                queue=row["queue"]["id"],
-                partition=0,
-                ranges=list(ranges),
+                group=row["queue"]["partitions"][0]["group"], queue=row["queue"]["id"], partition=0, ranges=list(ranges)
             )
             return (await ClusterRequests(west).call(request))["stored_bytes"] // BODY_BYTES
 
@@ -258,9 +252,7 @@ def test_a_standby_measures_its_batches_in_the_log_and_in_kept_files():
             with pytest.raises(InvalidArgument):
                 await measure(malformed)
 
-    with small_standby(
-        replace(TUNING, live_batches=8, log_entries=20, snapshot_entries=10)
-    ) as sites:
+    with small_standby(replace(TUNING, live_batches=8, log_entries=20, snapshot_entries=10)) as sites:
         sites.run(scenario)
 
 

@@ -40,9 +40,7 @@ def test_deleting_a_queue_that_lost_messages_keeps_its_standby(sites, is_created
             with pytest.raises(QueueExists, match="has lost messages"):
                 await sync(east, west)
         else:
-            with pytest.raises(
-                QueueExists, match=r"'q' is not followed: .* may have the only copy"
-            ):
+            with pytest.raises(QueueExists, match=r"'q' is not followed: .* may have the only copy"):
                 await sync(east, west)
         await west.cluster.promote("*")
         assert await drain(west, "q") == numbered(3)

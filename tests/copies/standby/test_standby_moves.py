@@ -14,8 +14,7 @@ def test_moves_are_paused_after_two_lost_cuts_and_for_half_of_the_time():
         leases.append((clock.now, request["is_running"]))
 
     outside = SimpleNamespace(
-        clock=SimpleNamespace(monotonic=lambda: clock.now * SECOND),
-        entropy=SimpleNamespace(bits=lambda _: 7),
+        clock=SimpleNamespace(monotonic=lambda: clock.now * SECOND), entropy=SimpleNamespace(bits=lambda _: 7)
     )
     pause = MovePause(SimpleNamespace(call=call, outside=outside))
 

@@ -10,14 +10,7 @@ from unittest.mock import AsyncMock, patch
 import pytest
 from support.backup_world import drain, new_repository
 from support.kept_files import TUNING, find
-from support.promotion_world import (
-    CUT,
-    INDEXED,
-    promote_beyond_cut,
-    replace_subscriptions,
-    send,
-    sync_without_commit,
-)
+from support.promotion_world import CUT, INDEXED, promote_beyond_cut, replace_subscriptions, send, sync_without_commit
 from support.server_moves import call, move
 from support.server_world import CLIENT_PORT, read_bodies
 from support.standby_world import Sites, sync
@@ -34,14 +27,7 @@ from raftq.client.transport.routing import Router
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
 from raftq.copies.standby.mirror import StandbyMirror
-from raftq.errors import (
-    Conflict,
-    InvalidArgument,
-    OffsetOutOfRange,
-    ProtocolError,
-    QueueInStandby,
-    UnsupportedVersion,
-)
+from raftq.errors import Conflict, InvalidArgument, OffsetOutOfRange, ProtocolError, QueueInStandby, UnsupportedVersion
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.mirror import Mirror
 from raftq.gateway.ui.browse import FINISHED, MessageBrowser, SearchPosition
@@ -93,9 +79,7 @@ async def checked(client, committed, queue="orders", ends=None):
 
 
 @pytest.mark.parametrize(
-    "options",
-    [INDEXED, {"retain": "log"}, {"index_keys": True}, {}, INDEXED | {"compression": "zstd"}],
-    ids="-".join,
+    "options", [INDEXED, {"retain": "log"}, {"index_keys": True}, {}, INDEXED | {"compression": "zstd"}], ids="-".join
 )
 def test_readers_keys_versions_and_subscriptions_agree(sites, options):
     async def scenario(east, west):
@@ -142,9 +126,7 @@ def test_a_receipt_has_the_version_of_its_key(sites):
         version = (await west.read_key("orders", b"a")).version
         for _ in range(2):
             expected = {b"a": version}
-            receipts = await west.append(
-                "orders", [b"1", b"2"], keys=b"a", expected_versions=expected
-            )
+            receipts = await west.append("orders", [b"1", b"2"], keys=b"a", expected_versions=expected)
             version = receipts[0].version
             assert version == (await west.read_key("orders", b"a")).version
 
@@ -159,9 +141,7 @@ def test_the_check_notices_messages_beyond_the_cut(sites):
         for source in "a reader", "read_key":
             with (
                 patch("raftq.broker.server.standby.skipped.skipped", lambda _: ()),
-                patch.object(QueueReads, "skipped", answer)
-                if source == "read_key"
-                else nullcontext(),
+                patch.object(QueueReads, "skipped", answer) if source == "read_key" else nullcontext(),
                 pytest.raises(ViolationError, match=f"{source}.* offset=3.* not in the prefix"),
             ):
                 await CopyCheck(west, "orders", history).check()
@@ -316,8 +296,7 @@ def test_a_skipped_message_can_be_sent_again_with_its_dedup_id(sites):
         await west.cluster.promote("orders")
         assert await bodies(west) == [b"early"]
         receipts = [
-            await west.send("orders", name.encode(), key=b"a", dedup_id=name)
-            for name in ("early", "late", "late")
+            await west.send("orders", name.encode(), key=b"a", dedup_id=name) for name in ("early", "late", "late")
         ]
         assert [each.duplicate for each in receipts] == [True, False, True]
         marked = [(m.offset, m.duplicate) async for m in west.reader("orders", follow=False)]
@@ -559,9 +538,7 @@ def is_beyond_cut(site):
     return any(each.copied > each.standby.saved[-1].partition.next_offset for each in saved)
 
 
-@pytest.mark.parametrize(
-    "seed", [1, *(pytest.param(each, marks=pytest.mark.soak) for each in range(2, 60))]
-)
+@pytest.mark.parametrize("seed", [1, *(pytest.param(each, marks=pytest.mark.soak) for each in range(2, 60))])
 def test_a_promotion_under_steady_conditional_writers(seed):
     random, committed, numbers = Random(seed), [], count()
     keys = (b"order-%d" % random.randrange(2 + len(committed) // 8) for _ in count())
@@ -571,9 +548,7 @@ def test_a_promotion_under_steady_conditional_writers(seed):
             key, events = next(keys), [b"%d" % next(numbers) for _ in range(random.randint(1, 3))]
             expected = {key: (await client.read_key("orders", key, limit=0)).version}
             with suppress(Conflict):
-                receipts = await client.append(
-                    "orders", events, keys=key, expected_versions=expected
-                )
+                receipts = await client.append("orders", events, keys=key, expected_versions=expected)
                 for receipt, event in zip(receipts, events, strict=True):
                     committed.append(Record(receipt.partition, receipt.offset, key, event))
             await asyncio.sleep(random.uniform(0, 0.1))

@@ -35,9 +35,7 @@ def store(request, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("put", [DirectoryStore.write, DirectoryStore.create])
-def test_a_file_is_synced_before_it_gets_its_name_and_its_directory_after(
-    tmp_path, monkeypatch, put
-):
+def test_a_file_is_synced_before_it_gets_its_name_and_its_directory_after(tmp_path, monkeypatch, put):
     path = tmp_path / "record"
     syncs = []
     monkeypatch.setattr(os, "fsync", lambda fd: syncs.append((os.fstat(fd).st_ino, path.exists())))
@@ -88,9 +86,7 @@ def test_a_failing_link_is_not_taken_for_a_file_system_without_links(tmp_path, m
     assert DirectoryStore(tmp_path).names("f") == []
 
 
-@pytest.mark.parametrize(
-    ("second", "failure"), [(b"intact", None), (b"bad", Corrupted), (b"worse", ConnectionFailed)]
-)
+@pytest.mark.parametrize(("second", "failure"), [(b"intact", None), (b"bad", Corrupted), (b"worse", ConnectionFailed)])
 def test_an_object_of_a_backup_is_damaged_only_if_two_reads_agree(second, failure):
     store, replies = MemoryStore(), iter([b"bad", second])
     store.read = lambda _: next(replies)

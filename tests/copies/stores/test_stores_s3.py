@@ -54,8 +54,7 @@ def mock(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("url", "prefix"),
-    [("s3://b", ""), ("s3://b/", ""), ("S3://b/x/y/", "x/y/"), ("s3://b/a%20b?c#d", "a%20b?c#d/")],
+    ("url", "prefix"), [("s3://b", ""), ("s3://b/", ""), ("S3://b/x/y/", "x/y/"), ("s3://b/a%20b?c#d", "a%20b?c#d/")]
 )
 def test_a_prefix_is_taken_literally(url, prefix):
     settings = read_settings(url, VARIABLES)
@@ -63,9 +62,7 @@ def test_a_prefix_is_taken_literally(url, prefix):
     assert SECRET not in repr(settings)
 
 
-@pytest.mark.parametrize(
-    "rest", ["", "/b", "key:hunter2@b/x", "host:9000/b", "b//x", "b/x/../y", "b/x\n", "b/x\\y"]
-)
+@pytest.mark.parametrize("rest", ["", "/b", "key:hunter2@b/x", "host:9000/b", "b//x", "b/x/../y", "b/x\n", "b/x\\y"])
 def test_bad_urls(rest):
     with pytest.raises(InvalidArgument) as caught:
         read_settings(f"s3://{rest}", VARIABLES)
@@ -285,8 +282,7 @@ def test_requests_take_the_proxy_of_the_environment(mock, monkeypatch, exception
 
 
 @pytest.mark.parametrize(
-    ("endpoint", "host"),
-    [("http://S3.invalid:80", "s3.invalid"), ("https://s3.invalid.", "s3.invalid.")],
+    ("endpoint", "host"), [("http://S3.invalid:80", "s3.invalid"), ("https://s3.invalid.", "s3.invalid.")]
 )
 def test_the_host_that_is_sent_is_the_one_that_is_signed(mock, monkeypatch, endpoint, host):
     """By itself, urllib3 drops a final dot, and sends a default port to a proxy."""
@@ -401,9 +397,7 @@ def test_a_storage_cap_is_a_full_store(mock):
         (403, "RequestTimeTooSkewed", AuthenticationFailed, False),
     ],
 )
-def test_a_refusal_keeps_its_message_and_is_retried_if_transient(
-    mock, monkeypatch, status, code, error, is_retried
-):
+def test_a_refusal_keeps_its_message_and_is_retried_if_transient(mock, monkeypatch, status, code, error, is_retried):
     refusal = seaweed.error(status, code, "It&apos;s\n  refused")
     store = open_store("s3://b/x")
     for method, *arguments in CALLS:
@@ -427,9 +421,7 @@ def test_a_write_to_a_wrong_address_is_no_missing_file(mock, monkeypatch):
         open_store("s3://b/x").write("f/a", b"1")
 
 
-@pytest.mark.parametrize(
-    "call", [("read", "f/a"), ("write", "f/a", bytes(40_000))], ids=itemgetter(0)
-)
+@pytest.mark.parametrize("call", [("read", "f/a"), ("write", "f/a", bytes(40_000))], ids=itemgetter(0))
 def test_transfers_that_share_a_slow_link_outlast_the_timeout(mock, monkeypatch, call):
     monkeypatch.setenv("RAFTQ_S3_TIMEOUT", "1")
     body = bytes(40_000) if call[0] == "read" else None
@@ -440,9 +432,7 @@ def test_transfers_that_share_a_slow_link_outlast_the_timeout(mock, monkeypatch,
         assert list(pool.map(lambda _: transfer(*call[1:]), range(6))) == [body] * 6
 
 
-@pytest.mark.parametrize(
-    "call", [("read", "f/a"), ("write", "f/a", bytes(2_000))], ids=itemgetter(0)
-)
+@pytest.mark.parametrize("call", [("read", "f/a"), ("write", "f/a", bytes(2_000))], ids=itemgetter(0))
 def test_a_transfer_that_trickles_ends(mock, monkeypatch, call):
     monkeypatch.setenv("RAFTQ_S3_TIMEOUT", "0.2")
     mock.fault = lambda _, path: NO_OBJECTS if "?" in path else (200, bytes(2_000))
@@ -518,12 +508,8 @@ def tls_mock(mock, tmp_path):
         yield server
 
 
-@pytest.mark.parametrize(
-    ("variable", "authority"), [("AWS_ENDPOINT_URL", "issuer.pem"), ("HTTP_PROXY", "root.pem")]
-)
-def test_a_bundle_may_hold_an_intermediate_and_applies_to_a_proxy(
-    tls_mock, monkeypatch, tmp_path, variable, authority
-):
+@pytest.mark.parametrize(("variable", "authority"), [("AWS_ENDPOINT_URL", "issuer.pem"), ("HTTP_PROXY", "root.pem")])
+def test_a_bundle_may_hold_an_intermediate_and_applies_to_a_proxy(tls_mock, monkeypatch, tmp_path, variable, authority):
     monkeypatch.setattr("raftq.copies.stores.s3_store._RETRIES", 0)
     monkeypatch.setenv(variable, tls_mock.url)
     monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / authority))
@@ -531,9 +517,7 @@ def test_a_bundle_may_hold_an_intermediate_and_applies_to_a_proxy(
     assert len(tls_mock.requests) == 1
 
 
-def test_a_bundle_adds_to_the_authorities_of_the_system_for_sts_too(
-    web_identity, tls_mock, monkeypatch, tmp_path
-):
+def test_a_bundle_adds_to_the_authorities_of_the_system_for_sts_too(web_identity, tls_mock, monkeypatch, tmp_path):
     from raftq.base.env.tls import certificates
 
     certificates.create(tmp_path / "other", ["127.0.0.1"], 30)

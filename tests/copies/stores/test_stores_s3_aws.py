@@ -73,16 +73,8 @@ def on_aws(region, **variables):
     [
         ("us-east-1", "s3.us-east-1.amazonaws.com/bucket", "sts.us-east-1.amazonaws.com"),
         ("cn-north-1", "s3.cn-north-1.amazonaws.com.cn/bucket", "sts.cn-north-1.amazonaws.com.cn"),
-        (
-            "eusc-de-east-1",
-            "s3.eusc-de-east-1.amazonaws.eu/bucket",
-            "sts.eusc-de-east-1.amazonaws.eu",
-        ),
-        (
-            "fips-us-east-2",
-            "bucket.s3-fips.us-east-2.amazonaws.com",
-            "sts-fips.us-east-2.amazonaws.com",
-        ),
+        ("eusc-de-east-1", "s3.eusc-de-east-1.amazonaws.eu/bucket", "sts.eusc-de-east-1.amazonaws.eu"),
+        ("fips-us-east-2", "bucket.s3-fips.us-east-2.amazonaws.com", "sts-fips.us-east-2.amazonaws.com"),
     ],
 )
 def test_each_partition_has_its_own_hosts(region, url, sts):
@@ -196,11 +188,7 @@ def test_variables_override_the_settings_of_a_profile(mock, profile, monkeypatch
         (CHAINED, AuthenticationFailed, "base"),
         (f"mfa_serial=123456789\n{CHAINED}{KEYS}", AuthenticationFailed, "MFA"),
         ("credential_process=echo hunter2", AuthenticationFailed, "JSON"),
-        (
-            "sso_start_url=x\nsso_region=us-east-1\nsso_role_name=r\nsso_account_id=1",
-            AuthenticationFailed,
-            "SSO",
-        ),
+        ("sso_start_url=x\nsso_region=us-east-1\nsso_role_name=r\nsso_account_id=1", AuthenticationFailed, "SSO"),
         ("hunter2", InvalidArgument, "parse"),
         (f"{KEYS}services=missing", InvalidArgument, "services"),
         (f"{KEYS}endpoint_url=", InvalidArgument, "empty"),
@@ -219,9 +207,7 @@ def test_a_profile_assumes_its_role(mock, profile):
     assert signer(open_store("s3://b"), mock) == "assumed"
 
 
-@pytest.mark.parametrize(
-    ("code", "error"), [("AccessDenied", AuthenticationFailed), ("Throttling", ConnectionFailed)]
-)
+@pytest.mark.parametrize(("code", "error"), [("AccessDenied", AuthenticationFailed), ("Throttling", ConnectionFailed)])
 def test_only_a_refusal_of_sts_is_final(mock, profile, code, error):
     profile(CHAINED + KEYS)
     body = f"<ErrorResponse><Error><Code>{code}</Code></Error></ErrorResponse>"

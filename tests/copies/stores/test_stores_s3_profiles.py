@@ -105,9 +105,7 @@ def test_the_server_the_region_and_the_key_are_those_of_botocore(config, monkeyp
             assert keys.access_key == session.get_credentials().access_key
 
 
-@pytest.mark.parametrize(
-    "text", ["mfa_serial=1", "ca_bundle=missing.pem", f"ca_bundle={__file__}", "region=a # b"]
-)
+@pytest.mark.parametrize("text", ["mfa_serial=1", "ca_bundle=missing.pem", f"ca_bundle={__file__}", "region=a # b"])
 def test_keys_need_only_the_usable_settings_of_a_profile(config, text):
     config.write_text(f"[profile own]\nendpoint_url={SERVER}\n{text}")
     settings = read_settings("s3://bucket", os.environ | {"AWS_PROFILE": "own"})
@@ -143,9 +141,7 @@ def test_a_malformed_endpoint_is_refused_unless_a_variable_names_the_server(conf
     ],
     ids=["missing", "unnamed", "named", "on-aws", "malformed", "named-malformed", "no-section"],
 )
-def test_choosing_aws_where_botocore_would_not_gets_a_warning(
-    config, monkeypatch, caplog, name, text, warning
-):
+def test_choosing_aws_where_botocore_would_not_gets_a_warning(config, monkeypatch, caplog, name, text, warning):
     config.write_text(text)
     monkeypatch.setenv("AWS_PROFILE", name)
     open_store("s3://bucket")

@@ -40,9 +40,7 @@ def raw(status, body, **headers):
 def mock(monkeypatch):
     pytest.importorskip("botocore", reason="needs the extra s3")
     monkeypatch.setattr("raftq.copies.stores.s3_store._RETRIES", 1)
-    monkeypatch.setattr(
-        "raftq.copies.stores.s3_store.time", type("Clock", (), {"sleep": lambda _: None})
-    )
+    monkeypatch.setattr("raftq.copies.stores.s3_store.time", type("Clock", (), {"sleep": lambda _: None}))
     with seaweed.proxy() as server:
         seaweed.configure(monkeypatch, server.url)
         yield server

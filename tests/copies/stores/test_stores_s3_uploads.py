@@ -23,9 +23,7 @@ both_sizes = pytest.mark.parametrize("data", [SMALL, LARGE], ids=["single", "mul
 def cheap_uploads(monkeypatch):
     """`LARGE` is a multipart upload of one part, and retries do not pause."""
     monkeypatch.setattr("raftq.copies.stores.s3_store._SINGLE_PUT_BYTES_MAX", 1_000)
-    monkeypatch.setattr(
-        "raftq.copies.stores.s3_store.time", type("Clock", (), {"sleep": lambda _: None})
-    )
+    monkeypatch.setattr("raftq.copies.stores.s3_store.time", type("Clock", (), {"sleep": lambda _: None}))
 
 
 def trusting(url):
@@ -67,9 +65,7 @@ def test_a_writer_that_comes_second_by_a_moment_loses(s3, s3_proxy, opened, data
 
 
 @both_sizes
-@pytest.mark.parametrize(
-    "answer", ["ignore", error(501, "NotImplemented"), error(400, "NotImplemented"), (501, b"")]
-)
+@pytest.mark.parametrize("answer", ["ignore", error(501, "NotImplemented"), error(400, "NotImplemented"), (501, b"")])
 def test_create_never_replaces_on_a_server_without_conditions(s3, s3_proxy, answer, data):
     s3_proxy.on_condition = answer
     store = open_store(s3)
@@ -234,8 +230,7 @@ def test_the_manual_names_exactly_the_permissions_that_are_used(s3, s3_proxy, mo
     assert unused == set(), "this test must make every kind of request"
 
     used = {
-        PERMISSIONS[method, " ".join(sorted(re.findall(r"[?&]([\w-]+)", path)))]
-        for method, path in s3_proxy.requests
+        PERMISSIONS[method, " ".join(sorted(re.findall(r"[?&]([\w-]+)", path)))] for method, path in s3_proxy.requests
     }
     manual = (Path(__file__).parents[3] / "docs/reference/backup.md").read_text()
     section = manual.partition("### Permissions")[2].partition("\n#")[0]

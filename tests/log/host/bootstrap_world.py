@@ -14,9 +14,7 @@ from raftq.log.host.bootstrap import Bootstrap
 from raftq.log.host.identity import Identity, Member
 from raftq.log.host.transport.links import Links
 
-ENVIRONMENT = SimpleNamespace(
-    network=None, peer_network=None, clock=SimpleNamespace(monotonic=lambda: 0)
-)
+ENVIRONMENT = SimpleNamespace(network=None, peer_network=None, clock=SimpleNamespace(monotonic=lambda: 0))
 
 
 class Crash(Exception):
@@ -33,14 +31,7 @@ class Node:
     def __init__(self, world, name, members):
         self.world = world
         self.name = name
-        self.disk = Identity(
-            name,
-            world.mint(),
-            1,
-            0,
-            "empty",
-            tuple(sorted(members, key=lambda member: member.name)),
-        )
+        self.disk = Identity(name, world.mint(), 1, 0, "empty", tuple(sorted(members, key=lambda member: member.name)))
         self.bootstrap = None
         self.links = None
         self.has_directory = False
@@ -98,10 +89,7 @@ class BootstrapCluster:
         self.crashed = []
         self.refusals = []
         self.queues = {}
-        self.nodes = {
-            name: Node(self, name, (members or {}).get(name, members_named(*names)))
-            for name in names
-        }
+        self.nodes = {name: Node(self, name, (members or {}).get(name, members_named(*names))) for name in names}
 
     def mint(self):
         self.minted += 1

@@ -131,9 +131,7 @@ class HostNode:
                 membership = Membership(tuple(replicas))
                 GroupLog.create(disk, clock, directory, membership=membership, **facts).close()
             log = GroupLog.open(disk, clock, directory, **facts)
-            self.host.add_group(
-                group, replica=own, nodes=replicas, log=log, machine=Toy(), observer=self
-            )
+            self.host.add_group(group, replica=own, nodes=replicas, log=log, machine=Toy(), observer=self)
 
     async def start(self):
         await self.host.verify(self.name, PORT)
@@ -173,9 +171,7 @@ class HostCluster:
         self.tuning = tuning
         self.loop = SimLoop(seed=seed)
         self.fabric = Fabric(self.loop, seed=seed, latency=QUIET)
-        self.machines = {
-            name: Hardware(self.loop, self.fabric, name, seed=seed) for name in self.names
-        }
+        self.machines = {name: Hardware(self.loop, self.fabric, name, seed=seed) for name in self.names}
         self.nodes = {}
 
     def __enter__(self):
@@ -206,9 +202,7 @@ class HostCluster:
 
     def leaders(self, group=1):
         return [
-            name
-            for name, node in self.nodes.items()
-            if group in node.host.groups and node.host.groups[group].leading
+            name for name, node in self.nodes.items() if group in node.host.groups and node.host.groups[group].leading
         ]
 
     def led(self, seconds=10):

@@ -100,10 +100,7 @@ def test_many_crashes_and_cut_links_still_end_in_one_cluster(seed):
         elif event == 2:
             world.unlink(world.nodes[one], world.nodes[other])
         else:
-            world.crash_at = (
-                world.saves + 1 + choose.randrange(2),
-                choose.choice(["before", "after"]),
-            )
+            world.crash_at = (world.saves + 1 + choose.randrange(2), choose.choice(["before", "after"]))
     world.crash_at = None
     heal(world)
     world.assert_begun()
@@ -211,9 +208,7 @@ def test_another_list_of_members_is_named_and_nothing_begins():
 
 
 def test_a_node_outside_the_list_is_refused_by_name():
-    world = BootstrapCluster(
-        *NAMES, members={"n1": members_named("n1", "n3"), "n3": members_named("n1", "n3")}
-    )
+    world = BootstrapCluster(*NAMES, members={"n1": members_named("n1", "n3"), "n3": members_named("n1", "n3")})
     world.start_all()
     world.settle()
     world.assert_begun("n1", "n3")
@@ -260,9 +255,7 @@ def replaced(world, victim, *, replica=9):
     for node in world.nodes.values():
         if node.name != victim and node.bootstrap:
             old = node.disk
-            members = tuple(
-                replace(m, incarnation=incarnation) if m.name == victim else m for m in old.members
-            )
+            members = tuple(replace(m, incarnation=incarnation) if m.name == victim else m for m in old.members)
             replicas = tuple({**old.metadata_replicas(), replica: victim}.items())
             node.bootstrap.members_changed(old.with_members(members, replicas))
 

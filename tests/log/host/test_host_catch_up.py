@@ -10,12 +10,7 @@ from raftq.base.limits import (
     CATCH_UP_PERCENT,
     SECOND,
 )
-from raftq.log.host.catch_up import (
-    WAITER_TIMEOUT_MICROS,
-    WINDOW_MICROS,
-    CatchUpBudget,
-    CatchUpShare,
-)
+from raftq.log.host.catch_up import WAITER_TIMEOUT_MICROS, WINDOW_MICROS, CatchUpBudget, CatchUpShare
 
 PIECE = 256 * 1_024
 

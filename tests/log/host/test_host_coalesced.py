@@ -73,9 +73,7 @@ def test_a_company_enters_first_and_each_member_hears_its_reply(proposals, answe
     assert answers == {b"x": ("to x", place), b"y": ("to y", place), b"a": ("to a", place)}
 
 
-def test_a_publish_that_cannot_coalesce_is_admitted_separately_into_the_same_entry(
-    proposals, answers, add_coalesced
-):
+def test_a_publish_that_cannot_coalesce_is_admitted_separately_into_the_same_entry(proposals, answers, add_coalesced):
     add_coalesced(b"x", b"alone", b"y")
     assert headers(take(proposals, 7)) == [b"x", b"y", b"alone stamped"]
     proposed(proposals, 7)

@@ -137,9 +137,7 @@ def test_a_leader_stays_if_all_disks_are_slow_and_says_so():
             world.machines[name].disk.stall(SECOND // 2, times=10_000)
         assert write_for(world, 10) >= 18
         assert world.group(leader).raft.term == term
-        assert [str(each) for each in host.slowness()] == [
-            f"node {leader} has a slow disk (a sync takes 0.5 s)"
-        ]
+        assert [str(each) for each in host.slowness()] == [f"node {leader} has a slow disk (a sync takes 0.5 s)"]
 
 
 def test_a_leader_whose_disk_alone_is_slow_transfers_once():

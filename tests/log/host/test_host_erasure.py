@@ -69,12 +69,8 @@ def needs(due=FIRST_SEGMENT, **changes):
 def test_a_due_segment_needs_two_newer_segments_and_two_snapshots_before_its_truncation():
     growing = LogNeeds(roll=True, snapshot=True, entry=True)
     assert needs(segments=SEGMENTS[:1], active_segment=1, snapshots=[]) == growing
-    assert needs(segments=SEGMENTS[:1], active_segment=2, snapshots=[]) == growing._replace(
-        roll=False
-    )
-    assert needs(segments=SEGMENTS[:2], active_segment=2, snapshots=[11]) == growing._replace(
-        through=10
-    )
+    assert needs(segments=SEGMENTS[:1], active_segment=2, snapshots=[]) == growing._replace(roll=False)
+    assert needs(segments=SEGMENTS[:2], active_segment=2, snapshots=[11]) == growing._replace(through=10)
     assert needs() == LogNeeds(through=10, truncation=True)
     assert needs(truncation_point=10) == LogNeeds(through=10)
 

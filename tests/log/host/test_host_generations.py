@@ -5,13 +5,7 @@ import random
 import pytest
 
 from raftq.base.wire import cbor, handshake
-from raftq.base.wire.handshake import (
-    RUNS_MAX,
-    DirectoryGeneration,
-    DirectoryLineage,
-    ExpectedMember,
-    PeerHello,
-)
+from raftq.base.wire.handshake import RUNS_MAX, DirectoryGeneration, DirectoryLineage, ExpectedMember, PeerHello
 from raftq.broker.server.replicas.relocation import relocated
 from raftq.errors import InvalidArgument, ProtocolError
 from raftq.log.host import identity as identities
@@ -89,9 +83,7 @@ def test_records_of_former_members_are_reused_and_a_recovery_voids_all():
 
 def test_a_lineage_survives_the_wire_and_a_malformed_one_is_refused():
     history = after((), *range(2**64 - 50, 2**64 - 1))
-    lineage = DirectoryLineage(
-        3, history, ExpectedMember("n2", "h" * 255, 7500, 8), DirectoryGeneration(4, 5), 6, True
-    )
+    lineage = DirectoryLineage(3, history, ExpectedMember("n2", "h" * 255, 7500, 8), DirectoryGeneration(4, 5), 6, True)
     body = handshake.encode_peer_hello(hello := PeerHello((1,), (), 1, "n1", 2, 3, lineage))
     assert handshake.decode_peer_hello(body) == hello
     for wrong in ({"history": b"x"}, {"history": []}, {"seen": [1]}, {"expects": [1, 2, 3, 4]}):

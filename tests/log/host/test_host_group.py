@@ -71,9 +71,7 @@ def test_a_follower_redirects_to_the_leader(world):
 
 def test_duplicates_refusals_and_what_must_wait_are_each_answered_once(world):
     leader = world.led()
-    heard = [
-        world.propose(leader, header) for header in (b"a", b"a", REFUSE, LATER, b"b", LATER + b"2")
-    ]
+    heard = [world.propose(leader, header) for header in (b"a", b"a", REFUSE, LATER, b"b", LATER + b"2")]
     world.until(lambda: all(heard))
     replies = [answers[0][0] for answers in heard]
     assert replies[:2] == [1, "duplicate"]

@@ -40,9 +40,7 @@ def test_one_that_lacks_what_is_committed_is_chosen_only_if_there_is_no_other(wo
         world.until(lambda acked=acked: acked)
     world.run(1)
     group = world.group(leader)
-    assert {choose_transferee(group.raft, rotation=rotation) for rotation in range(4)} == {
-        replica_on(group, good)
-    }
+    assert {choose_transferee(group.raft, rotation=rotation) for rotation in range(4)} == {replica_on(group, good)}
     heirs = [node for node in NAMES if group.leadership.transfer.has_transferee_on(node)]
     assert heirs == [good]
     only_late = {replica_on(group, late)}
@@ -75,9 +73,7 @@ def test_a_follower_hands_nothing_over(world):
     leader = world.led()
     follower = others(leader)[0]
     assert not world.group(follower).leadership.transfer.begin(reachable=NAMES)
-    assert not any(
-        world.group(follower).leadership.transfer.has_transferee_on(node) for node in NAMES
-    )
+    assert not any(world.group(follower).leadership.transfer.has_transferee_on(node) for node in NAMES)
 
 
 def test_a_full_disk_is_said_now_and_then_and_by_the_leader_alone(world):
@@ -88,9 +84,7 @@ def test_a_full_disk_is_said_now_and_then_and_by_the_leader_alone(world):
     world.until(lambda: world.group(leader).log.is_full)
 
     def said():
-        return [
-            world.nodes[name].events.count(("disk_full", 1)) for name in (leader, *others(leader))
-        ]
+        return [world.nodes[name].events.count(("disk_full", 1)) for name in (leader, *others(leader))]
 
     world.run(0.1)
     assert said() == [1, 0, 0]

@@ -141,9 +141,7 @@ def test_a_newer_connection_replaces_the_older_and_its_askers_hear(world):
     link = node.host.links.link("n1")
     heard = []
     process = world.machines["n2"].process
-    process.call(
-        link.request, FrameKind.CONTROL, 1, b"x", lambda kind, body: heard.append((kind, body))
-    )
+    process.call(link.request, FrameKind.CONTROL, 1, b"x", lambda kind, body: heard.append((kind, body)))
     stranger = visit(world, "n2")
     world.until(lambda: stranger.frames)
     world.run(0.01)
@@ -161,9 +159,7 @@ def test_a_request_over_no_link_was_not_applied(world):
     heard = []
     link = world.nodes["n1"].host.links.link("n3")
     assert not link.is_up
-    world.machines["n1"].process.call(
-        link.request, FrameKind.CONTROL, 1, b"x", lambda *answer: heard.append(answer)
-    )
+    world.machines["n1"].process.call(link.request, FrameKind.CONTROL, 1, b"x", lambda *answer: heard.append(answer))
     assert heard[0][1].outcome == "not_applied"
     assert world.nodes["n1"].lost_links == ["n3"]
 
@@ -252,12 +248,8 @@ def test_a_frame_read_together_with_the_peer_hello_may_have_full_size(world):
     stranger = visit(world, "n2", silent=True)
     identity = world.nodes["n2"].host.identity
     member, lineage = identity.member("n1"), world.nodes["n1"].host.lineage("n2")
-    hello = PeerHello(
-        (1,), level_features(FEATURE_LEVEL), identity.cluster, "n1", member.incarnation, 1, lineage
-    )
-    request = forwarding.encode_forward(
-        FrameKind.PUBLISH, bytes(MAX_FRAME_BYTES_BEFORE_AUTH), hops=1
-    )
+    hello = PeerHello((1,), level_features(FEATURE_LEVEL), identity.cluster, "n1", member.incarnation, 1, lineage)
+    request = forwarding.encode_forward(FrameKind.PUBLISH, bytes(MAX_FRAME_BYTES_BEFORE_AUTH), hops=1)
     stranger.transport.write(
         b"".join(
             [
@@ -303,9 +295,7 @@ def test_a_silent_link_is_broken_at_both_ends_and_made_anew(world, way):
 
 def test_a_distant_peer_that_begins_to_starve_keeps_its_link(world):
     for pair in (("n1", "n2"), ("n2", "n1")):
-        world.fabric.lines[pair] = SimSlowLink(
-            delay_micros=340_000, bytes_per_second=10**9, buffer_bytes=10**6
-        )
+        world.fabric.lines[pair] = SimSlowLink(delay_micros=340_000, bytes_per_second=10**9, buffer_bytes=10**6)
     starved = "n2" if world.group("n1").leading else "n1"
     observer = world.nodes["n2" if starved == "n1" else "n1"]
     world.run(3)

@@ -3,13 +3,7 @@
 import pytest
 from proposals_world import NOW, add, apply, fail, proposed, take
 
-from raftq.base.limits import (
-    HOLD_BYTES,
-    HOLD_MICROS,
-    IN_LOG_BYTES_MAX,
-    MAX_COMMANDS,
-    TARGET_ENTRY_BYTES,
-)
+from raftq.base.limits import HOLD_BYTES, HOLD_MICROS, IN_LOG_BYTES_MAX, MAX_COMMANDS, TARGET_ENTRY_BYTES
 from raftq.errors import InvalidArgument, Timeout
 from raftq.log.host.proposals.acks import SYNCED, TAKEN, LogPosition
 from raftq.log.host.proposals.pending import Proposal, Redirect
@@ -197,10 +191,7 @@ def test_late_proposals_are_refused_unless_already_in_the_log(proposals, answers
     proposals.refuse_late(NOW + 20)
     assert list(answers) == [b"late", b"later"]
     assert proposals.pending_bytes == len(b"patientbody" + b"without a limit")
-    assert [command.header for command in take(proposals, 8)] == [
-        b"patient stamped",
-        b"without a limit stamped",
-    ]
+    assert [command.header for command in take(proposals, 8)] == [b"patient stamped", b"without a limit stamped"]
     proposed(proposals, 8)
     proposals.refuse_late(NOW + 100)
     assert list(answers) == [b"late", b"later"]

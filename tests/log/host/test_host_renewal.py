@@ -69,11 +69,7 @@ def test_entries_that_are_not_written_yet_are_not_forgotten(world):
     world.run(0.1)
     assert group.raft is not former
     assert group.quarantined is None
-    assert [header for header, _ in group.machine.commands] == [
-        b"first",
-        b"committed 1",
-        b"committed 2",
-    ]
+    assert [header for header, _ in group.machine.commands] == [b"first", b"committed 1", b"committed 2"]
 
 
 def test_a_snapshot_that_was_just_received_is_installed_in_the_log(world):

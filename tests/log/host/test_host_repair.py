@@ -88,11 +88,7 @@ def check(world, expected):
     """All replicas hold one log, readable from the first entry to the last, and one machine."""
     world.until(lambda: is_healed(world), 60)
     world.until(
-        lambda: (
-            len({world.group(name).applied_index for name in world.nodes}) == 1
-            and len(world.leaders()) == 1
-        ),
-        30,
+        lambda: len({world.group(name).applied_index for name in world.nodes}) == 1 and len(world.leaders()) == 1, 30
     )
     chains = set()
     for name in world.nodes:
@@ -126,21 +122,11 @@ DAMAGE = {
     "a zeroed range": lambda world, name: zero(world, name, 1, 100_000, 900_000),
     "a stale sector": lambda world, name: zero(world, name, 1, 409_600, 413_696),
     "a zeroed tail": lambda world, name: zero(world, name, 0, 700_000, 1 << 20),
-    "a truncation": lambda world, name: world.machines[name].disk.truncate(
-        logs(world, name)[0], 600_000
-    ),
-    "a missing beginning": lambda world, name: world.machines[name].disk.lose_file(
-        files(world, name, ".log")[0]
-    ),
-    "a missing first segment": lambda world, name: world.machines[name].disk.lose_file(
-        logs(world, name)[0]
-    ),
-    "a missing second segment": lambda world, name: world.machines[name].disk.lose_file(
-        logs(world, name)[1]
-    ),
-    "an empty segment": lambda world, name: world.machines[name].disk.truncate(
-        logs(world, name)[1], 0
-    ),
+    "a truncation": lambda world, name: world.machines[name].disk.truncate(logs(world, name)[0], 600_000),
+    "a missing beginning": lambda world, name: world.machines[name].disk.lose_file(files(world, name, ".log")[0]),
+    "a missing first segment": lambda world, name: world.machines[name].disk.lose_file(logs(world, name)[0]),
+    "a missing second segment": lambda world, name: world.machines[name].disk.lose_file(logs(world, name)[1]),
+    "an empty segment": lambda world, name: world.machines[name].disk.truncate(logs(world, name)[1], 0),
 }
 
 
@@ -467,9 +453,7 @@ def test_what_the_others_have_released_is_passed_by_with_a_snapshot(monkeypatch,
         for name in (*others, others[1]):
             take_snapshot(world, name)
         world.until(lambda: all(world.group(name).log.compaction.base.index for name in others))
-        world.group(leader).maintenance.retention.paused_by["the test"] = (
-            None  # A release is an entry too.
-        )
+        world.group(leader).maintenance.retention.paused_by["the test"] = None  # A release is an entry too.
         world.run(0.3)
         for name in others:
             world.group(name).snapshotter.take_soon()

@@ -14,8 +14,7 @@ def test_each_partition_is_named_once_and_before_its_batches_go(monkeypatch, thr
     monkeypatch.setattr(truncation_plan, "BOUNDS_PER_COMMAND", 4)
     draw = random.Random(count)
     firsts = {
-        RetentionBound(queue=n, partition=0, offset=1): draw.choice([None, draw.randint(11, 220)])
-        for n in range(count)
+        RetentionBound(queue=n, partition=0, offset=1): draw.choice([None, draw.randint(11, 220)]) for n in range(count)
     }
     plan = truncation_plan.TruncationPlan(after=10, through=through)
     for bound, first_entry in firsts.items():

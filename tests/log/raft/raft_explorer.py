@@ -23,21 +23,13 @@ class Explorer(Cluster):
         self.answered = 0
         self.top = 0
         self.steps = steps
-        super().__init__(
-            size,
-            seed=seed,
-            auto_sync=False,
-            promises=promises,
-            rest=seed % 2 * DEFERRAL_MICROS,
-        )
+        super().__init__(size, seed=seed, auto_sync=False, promises=promises, rest=seed % 2 * DEFERRAL_MICROS)
         random = self.random
         for node in self.nodes.values():
             node.wall_offset = random.choice((0, 0, 1_000, -1_000, 3_600_000_000))
         # Some worlds are mostly calm, some mostly hostile: each finds other mistakes.
         self.loss = random.choice((0, 2, 10))
-        self.paces = random.choice(
-            ((100, 1_000, 10_000), (1_000, 20_000, 60_000), (9_000, 300_000))
-        )
+        self.paces = random.choice(((100, 1_000, 10_000), (1_000, 20_000, 60_000), (9_000, 300_000)))
         self.actions = [
             (self.deliver_some, 30 * size),
             (self.pass_time, random.choice((10, 20))),
@@ -58,9 +50,7 @@ class Explorer(Cluster):
             (self.change_some, 0),
         ]
         # A world may be made to favour what it takes to show a certain mistake.
-        self.actions = [
-            (action, weights.get(action.__name__, weight)) for action, weight in self.actions
-        ]
+        self.actions = [(action, weights.get(action.__name__, weight)) for action, weight in self.actions]
 
     def run(self):
         if self.random.randrange(4):

@@ -122,9 +122,7 @@ class FakeLog:
 
     def hard_state(self):
         disk = self.platter
-        return HardState(
-            Term(disk.term), ReplicaId(disk.vote), Index(disk.commit_index), WriteSeq(disk.seq)
-        )
+        return HardState(Term(disk.term), ReplicaId(disk.vote), Index(disk.commit_index), WriteSeq(disk.seq))
 
     @property
     def snapshot(self):

@@ -16,14 +16,7 @@ from raft_fake_log import FakeLog
 
 from raftq.base.ids import Micros, ReplicaId
 from raftq.base.limits import CACHED_LOG_BYTES
-from raftq.log.raft import (
-    Command,
-    Membership,
-    NotLeader,
-    Raft,
-    Role,
-    election,
-)
+from raftq.log.raft import Command, Membership, NotLeader, Raft, Role, election
 from raftq.log.raft.entry import commands
 from raftq.log.raft.messages import AppendReply, VoteReply, VoteRequest
 from raftq.log.raft.ready import UNLIMITED
@@ -352,9 +345,7 @@ class Cluster:
     def leader(self):
         """The leader of the highest term that may take proposals, or None."""
         leading = [
-            (node.core.term, replica)
-            for replica, node in self.nodes.items()
-            if node.alive and node.core.can_propose()
+            (node.core.term, replica) for replica, node in self.nodes.items() if node.alive and node.core.can_propose()
         ]
         return max(leading)[1] if leading else None
 

@@ -115,9 +115,7 @@ class ChangingExplorer(Explorer):
 
     def wish_replace(self, present, leader):
         into = self.one_of(present.learners)
-        return into and self.swap(
-            present, out=self.one_of(self.removable(present, leader)), into=into
-        )
+        return into and self.swap(present, out=self.one_of(self.removable(present, leader)), into=into)
 
     def wish_demote(self, present, _leader):
         out = self.one_of(present.voters)
@@ -138,9 +136,7 @@ class ChangingExplorer(Explorer):
 
     def wish_reuse(self, present, _leader):
         former = [i for i in self.nodes if i not in present.members() and i <= present.retired]
-        return former and present._replace(
-            learners=tuple(sorted((*present.learners, self.random.choice(former))))
-        )
+        return former and present._replace(learners=tuple(sorted((*present.learners, self.random.choice(former)))))
 
     def swap(self, present, *, out=None, into=None):
         """One voter less, one learner more that votes, or both at once."""
@@ -191,8 +187,7 @@ class ChangingExplorer(Explorer):
         holders = {
             replica
             for replica, other in self.nodes.items()
-            if other.log.platter.last_index >= index
-            and other.log.platter.chain(index) in {link, None}
+            if other.log.platter.last_index >= index and other.log.platter.chain(index) in {link, None}
         }
         if not is_held(voters, holders) or (outgoing and not is_held(outgoing, holders)):
             raise Violated(f"{index} is committed on {sorted(holders)} alone")

@@ -40,12 +40,7 @@ from typing import NamedTuple
 from raft_harness import Violated
 from raft_model_replica import Arrival, Bench
 
-from raftq.log.raft.messages import (
-    AppendReply,
-    HeartbeatReply,
-    SnapshotReply,
-    VoteReply,
-)
+from raftq.log.raft.messages import AppendReply, HeartbeatReply, SnapshotReply, VoteReply
 
 TO_LEADER = (AppendReply, HeartbeatReply, SnapshotReply)
 
@@ -103,9 +98,7 @@ def is_void(standing, message):
         return False
     if isinstance(message, VoteReply):
         return not message.pre and (role != "candidate" or message.term < term)
-    return isinstance(message, TO_LEADER) and (
-        role not in {"candidate", "leader"} or message.term < term
-    )
+    return isinstance(message, TO_LEADER) and (role not in {"candidate", "leader"} or message.term < term)
 
 
 def quorums(membership):
@@ -184,9 +177,7 @@ class ModelChecker:
             step = None
             if found is not None:
                 crashes = int(event == "crash")
-                step = Step(
-                    event, found.state, self.post(found.sent), crashes, found.electorate, ""
-                )
+                step = Step(event, found.state, self.post(found.sent), crashes, found.electorate, "")
             self.outcomes[place] = step
         return self.outcomes[place]
 
@@ -350,9 +341,7 @@ class ModelChecker:
             what = (
                 "in force",
                 ghost,
-                *sorted(
-                    {self.views[one].membership for one in states if self.holds_all(ghost, one)}
-                ),
+                *sorted({self.views[one].membership for one in states if self.holds_all(ghost, one)}),
             )
             if what not in known:
                 known[what] = self.majorities_meet(what[2:])
@@ -368,9 +357,7 @@ class ModelChecker:
 
     def is_complete(self, ghost, seen):
         for index, (link, term) in enumerate(ghost.committed):
-            if seen.leads > term and (
-                index >= len(seen.chains) or seen.chains[index] not in {link, None}
-            ):
+            if seen.leads > term and (index >= len(seen.chains) or seen.chains[index] not in {link, None}):
                 raise Violated(f"{seen.replica}, leader of term {seen.leads}, lacks {index + 1}")
         return True
 
@@ -380,8 +367,7 @@ class ModelChecker:
             seen, committed = self.views[state], self.ghosts[ghost].committed
             top = len(committed)
             self.known[place] = bool(seen.membership.voters) and (
-                not top
-                or (len(seen.chains) >= top and seen.chains[top - 1] in {committed[-1][0], None})
+                not top or (len(seen.chains) >= top and seen.chains[top - 1] in {committed[-1][0], None})
             )
         return self.known[place]
 

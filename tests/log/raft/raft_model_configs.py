@@ -67,17 +67,10 @@ class Config:
 
 
 ELECTION = Config(
-    "election",
-    "three replicas stand for two terms; slow disks; one crash",
-    lost=ALL_BUT_VOTES,
-    crashes=1,
+    "election", "three replicas stand for two terms; slow disks; one crash", lost=ALL_BUT_VOTES, crashes=1
 )
 TERMS = Config(
-    "three-terms",
-    "three replicas stand for three terms; disks are fast",
-    lost=ALL_BUT_VOTES,
-    terms=3,
-    slow_disks=(),
+    "three-terms", "three replicas stand for three terms; disks are fast", lost=ALL_BUT_VOTES, terms=3, slow_disks=()
 )
 PRE_VOTE = Config(
     "pre-vote",

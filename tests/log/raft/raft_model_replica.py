@@ -113,9 +113,7 @@ def key(thing):
     if kind is dict:
         return tuple(sorted((name, key(value)) for name, value in thing.items()))
     if hasattr(thing, "__dict__"):
-        return tuple(
-            key(value) for name, value in sorted(vars(thing).items()) if name not in UNSEEN
-        )
+        return tuple(key(value) for name, value in sorted(vars(thing).items()) if name not in UNSEEN)
     if kind not in _names:
         _names[kind] = names(kind)
     return tuple(key(getattr(thing, name)) for name in _names[kind])
@@ -135,11 +133,7 @@ class Bench(Cluster):
     """Where one replica at a time is put together, made to move, and taken apart."""
 
     def __init__(self, config):
-        super().__init__(
-            config.voters,
-            learners=config.learners,
-            promises=config.promises,
-        )
+        super().__init__(config.voters, learners=config.learners, promises=config.promises)
         self.config = config
         self.random = Still()
         for replica in config.newcomers:
@@ -163,9 +157,7 @@ class Bench(Cluster):
         self.restart_logs()
         for node in self.nodes.values():
             node.auto_sync = node.replica not in self.config.slow_disks
-        self.rounds_max = {
-            replica: node.core.round + self.config.rounds for replica, node in self.nodes.items()
-        }
+        self.rounds_max = {replica: node.core.round + self.config.rounds for replica, node in self.nodes.items()}
         self.term_before, self.index_before = self.core(1).term, self.core(1).last_index
         states = [self.take_apart(node) for node in self.nodes.values()]
         if self.config.first == "asked":
@@ -250,9 +242,7 @@ class Bench(Cluster):
         log.platter.seq = 0
         log.cache.seq -= gone
         persistence.seq -= gone
-        persistence._outstanding = deque(
-            (WriteSeq(seq - gone), *rest) for seq, *rest in persistence._outstanding
-        )
+        persistence._outstanding = deque((WriteSeq(seq - gone), *rest) for seq, *rest in persistence._outstanding)
         log.pending = deque(write._replace(seq=write.seq - gone) for write in log.pending)
         node.held = [(seq - gone, *rest) for seq, *rest in node.held]
 
@@ -416,12 +406,7 @@ def view(node):
         replica=node.replica,
         leads=core.term if core.role is Role.LEADER else 0,
         term=core.term,
-        standing=(
-            node.replica,
-            "candidate" if core.earlier_votes else core.role.value,
-            core.term,
-            platter.term,
-        ),
+        standing=(node.replica, "candidate" if core.earlier_votes else core.role.value, core.term, platter.term),
         commit_index=core.commit_index,
         chains=tuple(core.log.chain(index) for index in indexes),
         terms=tuple(core.log.term(index) for index in indexes),

@@ -32,9 +32,7 @@ def arguments():
     parser.add_argument("--bounds", nargs="+", default=[], type=bound, metavar="NAME=VALUE")
     parser.add_argument("--small", action="store_true", help="the bounds of the test suite")
     parser.add_argument("--list", action="store_true", help="what there is, and its bounds")
-    parser.add_argument(
-        "--seconds", type=float, default=480, help="of CPU, for each; then it stops"
-    )
+    parser.add_argument("--seconds", type=float, default=480, help="of CPU, for each; then it stops")
     return parser.parse_args()
 
 

@@ -20,11 +20,7 @@ from raftq.log.raft.membership import after, decode, encode
         # Any more through a joint configuration, in which the old voters are not gone yet.
         (Membership((1, 2, 3), (4,)), Membership((1, 2, 4)), Membership((1, 2, 4), (), (1, 2, 3))),
         (Membership((1,), (2, 3)), Membership((2,)), Membership((2,), (), (1,), 3)),
-        (
-            Membership((1, 2, 3), (4,)),
-            Membership((1, 2, 3, 4), (), (1, 2, 3)),
-            Membership((1, 2, 3, 4), (), (1, 2, 3)),
-        ),
+        (Membership((1, 2, 3), (4,)), Membership((1, 2, 3, 4), (), (1, 2, 3)), Membership((1, 2, 3, 4), (), (1, 2, 3))),
     ],
 )
 def test_first_step_to_what_is_wanted(present, wanted, step):

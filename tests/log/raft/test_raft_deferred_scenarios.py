@@ -4,12 +4,7 @@ import pytest
 from raft_scenarios import led
 
 from raftq.base.ids import ReplicaId
-from raftq.base.limits import (
-    DEFERRAL_MICROS,
-    ELECTION_MICROS_MIN,
-    FAST_ELECTION_BASE_MICROS,
-    HEARTBEAT_MICROS,
-)
+from raftq.base.limits import DEFERRAL_MICROS, ELECTION_MICROS_MIN, FAST_ELECTION_BASE_MICROS, HEARTBEAT_MICROS
 from raftq.log.raft import Role
 from raftq.log.raft.messages import Append, Heartbeat, VoteReply, VoteRequest
 

@@ -6,12 +6,7 @@ from raft_scenarios import deposed_with_tail, led
 from raftq.base.ids import Index, Micros, ReplicaId, Term, WriteSeq
 from raftq.base.limits import HEARTBEAT_MICROS
 from raftq.log.raft import HardState, Raft, Role, election
-from raftq.log.raft.messages import (
-    Amnesiac,
-    HeartbeatReply,
-    VoteReply,
-    VoteRequest,
-)
+from raftq.log.raft.messages import Amnesiac, HeartbeatReply, VoteReply, VoteRequest
 
 
 def test_leader_counts_itself_only_after_its_own_sync():
@@ -47,9 +42,7 @@ def stand_without_sync():
 
 def test_candidates_own_vote_counts_only_when_durable():
     cluster, core = stand_without_sync()
-    cluster.step(
-        VoteReply(ReplicaId(3), ReplicaId(2), core.term, granted=True, pre=False, wall=WALL)
-    )
+    cluster.step(VoteReply(ReplicaId(3), ReplicaId(2), core.term, granted=True, pre=False, wall=WALL))
     assert core.role is Role.CANDIDATE
     cluster.sync(2)
     assert core.role is Role.LEADER

@@ -7,13 +7,7 @@ from raft_scenarios import deposed_with_tail, led
 from raftq.base.ids import Index, Micros, ReplicaId, Term
 from raftq.base.limits import ELECTION_MICROS_MAX, ELECTION_MICROS_MIN, HEARTBEAT_MICROS
 from raftq.log.raft import Membership, Role, election
-from raftq.log.raft.messages import (
-    Append,
-    Heartbeat,
-    HeartbeatReply,
-    VoteReply,
-    VoteRequest,
-)
+from raftq.log.raft.messages import Append, Heartbeat, HeartbeatReply, VoteReply, VoteRequest
 from raftq.log.raft.timing import MeasuredDelays
 
 
@@ -34,9 +28,7 @@ def test_votes_of_strangers_do_not_count():
     core.election_deadline = Micros(cluster.now)
     cluster.tick()
     for stranger in (7, 8, 9):
-        core.step(
-            VoteReply(ReplicaId(stranger), ReplicaId(1), Term(1), granted=True, pre=True, wall=WALL)
-        )
+        core.step(VoteReply(ReplicaId(stranger), ReplicaId(1), Term(1), granted=True, pre=True, wall=WALL))
     assert core.role is Role.PRE_CANDIDATE
 
 
@@ -226,11 +218,7 @@ def test_deposed_leader_is_told():
     cluster = led()
     deposed_with_tail(cluster)
     cluster.heal()
-    cluster.step(
-        Heartbeat(
-            ReplicaId(1), ReplicaId(3), Term(1), 1_000, Index(1), bytes(16), Index(0), bytes(16)
-        )
-    )
+    cluster.step(Heartbeat(ReplicaId(1), ReplicaId(3), Term(1), 1_000, Index(1), bytes(16), Index(0), bytes(16)))
     cluster.deliver(only=lambda m: isinstance(m, HeartbeatReply) and m.to == 1)
     assert cluster.core(1).term == cluster.core(2).term
     assert cluster.core(1).role is Role.FOLLOWER
@@ -242,9 +230,7 @@ def test_restarted_voter_waits_before_it_grants():
     cluster.crash(3)
     cluster.restart(3)
     core = cluster.core(3)
-    ask = VoteRequest(
-        ReplicaId(2), ReplicaId(3), Term(9), Index(99), Term(8), pre=True, link_lost=True
-    )
+    ask = VoteRequest(ReplicaId(2), ReplicaId(3), Term(9), Index(99), Term(8), pre=True, link_lost=True)
     cluster.wire.clear()
     cluster.step(ask)
     assert cluster.wire.pop().granted is False
@@ -260,11 +246,7 @@ def test_real_vote_is_judged_without_stickiness():
     cluster = led()
     core = cluster.core(3)
     cluster.wire.clear()
-    cluster.step(
-        VoteRequest(
-            ReplicaId(2), ReplicaId(3), Term(9), core.last_index, core.log.last_term, pre=False
-        )
-    )
+    cluster.step(VoteRequest(ReplicaId(2), ReplicaId(3), Term(9), core.last_index, core.log.last_term, pre=False))
     (reply,) = [m for m in cluster.wire if isinstance(m, VoteReply)]
     assert reply.granted
     # Lost on its way, it is repeated to the same candidate and refused to another.

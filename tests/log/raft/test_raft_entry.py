@@ -43,12 +43,7 @@ def naive(previous, index, term, kind, log_time, items):
 
 def make(items, previous=GENESIS):
     return build(
-        previous_chain=previous,
-        index=Index(7),
-        term=Term(3),
-        kind=COMMANDS,
-        log_time=Micros(-5),
-        commands=items,
+        previous_chain=previous, index=Index(7), term=Term(3), kind=COMMANDS, log_time=Micros(-5), commands=items
     )
 
 

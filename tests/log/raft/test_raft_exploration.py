@@ -74,8 +74,7 @@ CUTS = {"cut_leader": 2, "heal_some": 8, "propose_some": 10}
 
 
 @pytest.mark.parametrize(
-    ("switch", "weights"),
-    [("vote_unsynced", {}), ("ack_before_fsync", {}), ("completion_by_index", SLOW_DISKS)],
+    ("switch", "weights"), [("vote_unsynced", {}), ("ack_before_fsync", {}), ("completion_by_index", SLOW_DISKS)]
 )
 def test_broken_promises_are_seen_as_they_are_made(switch, weights):
     assert_is_found(switch, "promises what is not durable", promises=True, **weights)

@@ -35,10 +35,7 @@ def entry_after(log, *, term, kind=COMMANDS, commands=SMALL):
 
 STEPS = st.lists(
     st.tuples(
-        st.sampled_from(
-            ["append", "append", "append", "cut", "write", "evict", "compact", "reset"]
-        ),
-        st.integers(0, 5),
+        st.sampled_from(["append", "append", "append", "cut", "write", "evict", "compact", "reset"]), st.integers(0, 5)
     ),
     max_size=40,
 )
@@ -50,9 +47,7 @@ def test_log_is_like_a_list(steps):
     """Whatever is appended, truncated, written, evicted, compacted: lookups agree with a list."""
     fake = FakeLog(ONE)
     log = RaftLog(fake)
-    persistence = DurabilityTracker(
-        HardState(Term(0), ReplicaId(0), Index(0), WriteSeq(0)), Index(0)
-    )
+    persistence = DurabilityTracker(HardState(Term(0), ReplicaId(0), Index(0), WriteSeq(0)), Index(0))
     model = Disk(ONE)
     term = 1
     for step, number in steps:
@@ -67,9 +62,7 @@ def test_log_is_like_a_list(steps):
             persistence.void_from(index)
             del model.entries_held[index - model.snapshot.index - 1 :]
         elif step == "reset":
-            meta = SnapshotMeta(
-                Index(model.last_index + 1 + number), Term(term), b"%016d" % number, Micros(9), TWO
-            )
+            meta = SnapshotMeta(Index(model.last_index + 1 + number), Term(term), b"%016d" % number, Micros(9), TWO)
             log.install(meta)
             persistence.void_from(Index(1))
             model.snapshot, model.entries_held = meta, []
@@ -105,9 +98,7 @@ def compare(log, model):
         assert log.before(index) == (model.term_at(index - 1), model.chain(index - 1))
     for term in range(1, 5):
         known = [
-            index
-            for index in range(model.snapshot.index + 1, model.last_index + 1)
-            if model.term_at(index) <= term
+            index for index in range(model.snapshot.index + 1, model.last_index + 1) if model.term_at(index) <= term
         ]
         expected = max(known, default=model.snapshot.index)
         assert log.last_at_most(log.last_index, Term(term)) == expected
@@ -219,9 +210,7 @@ def test_a_follower_survives_a_commit_index_that_names_its_lost_entry():
 
 def test_completions_name_writes_not_indexes():
     log = RaftLog(FakeLog(ONE))
-    persistence = DurabilityTracker(
-        HardState(Term(0), ReplicaId(0), Index(0), WriteSeq(40)), Index(0)
-    )
+    persistence = DurabilityTracker(HardState(Term(0), ReplicaId(0), Index(0), WriteSeq(40)), Index(0))
 
     def write(term):
         made = persistence.take(log, Term(term), ReplicaId(0), Index(0), GENESIS)

@@ -66,9 +66,7 @@ def assert_is_found(switch, complaint, *, promises):
     pytest.fail(f"no seed complains that {complaint!r}; the others were {others}")
 
 
-@pytest.mark.parametrize(
-    "switch", ["new_half_counted", "learners_counted", "membership_when_committed"]
-)
+@pytest.mark.parametrize("switch", ["new_half_counted", "learners_counted", "membership_when_committed"])
 def test_wrong_majorities_are_seen_as_they_are_counted(switch):
     assert_is_found(switch, "is committed on", promises=True)
 

@@ -205,9 +205,7 @@ def test_id_of_a_former_member_stays_refused():
 
 def asking_for_votes(cluster, replica):
     asked = []
-    cluster.drop = lambda m: (
-        isinstance(m, VoteRequest) and m.sender == replica and bool(asked.append(m))
-    )
+    cluster.drop = lambda m: isinstance(m, VoteRequest) and m.sender == replica and bool(asked.append(m))
     return asked
 
 

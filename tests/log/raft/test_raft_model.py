@@ -66,15 +66,10 @@ def test_forgetting_answers_leaves_out_nothing(monkeypatch):
     """The reduction that counts most, against exploration without it: the same is reached."""
 
     def reached():
-        world = ModelChecker(
-            replace(ELECTION, slow_disks=(2,), may_campaign=(1, 2), may_crash=(2,))
-        )
+        world = ModelChecker(replace(ELECTION, slow_disks=(2,), may_campaign=(1, 2), may_crash=(2,)))
         assert world.explore().complete
         views, ghosts = world.views, world.ghosts
-        return {
-            (*(views[state] for state in states), ghosts[ghost])
-            for *states, _, ghost, _ in world.order
-        }
+        return {(*(views[state] for state in states), ghosts[ghost]) for *states, _, ghost, _ in world.order}
 
     reduced = reached()
     monkeypatch.setattr("raft_model.is_void", lambda _standing, _message: False)

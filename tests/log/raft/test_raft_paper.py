@@ -29,9 +29,7 @@ def sent_by(cluster, action, kind):
 
 def ask(core, *, sender=2, term=9, last=(0, 0), pre=False):
     last_term, last_index = last
-    return VoteRequest(
-        ReplicaId(sender), core.replica, Term(term), Index(last_index), Term(last_term), pre=pre
-    )
+    return VoteRequest(ReplicaId(sender), core.replica, Term(term), Index(last_index), Term(last_term), pre=pre)
 
 
 @pytest.mark.parametrize("role", ["follower", "candidate", "leader"])
@@ -45,9 +43,7 @@ def test_newer_term_is_adopted_and_deposes(role):
     if role == "candidate":
         election.campaign(core)
     assert core.role.value == role
-    core.step(
-        Heartbeat(ReplicaId(3), core.replica, Term(20), 1, Index(0), bytes(16), Index(0), bytes(16))
-    )
+    core.step(Heartbeat(ReplicaId(3), core.replica, Term(20), 1, Index(0), bytes(16), Index(0), bytes(16)))
     assert core.role is Role.FOLLOWER
     assert core.term == 20
     assert core.leader == 3
@@ -57,9 +53,7 @@ def test_stale_term_is_rejected():
     """5.1: If a server receives a request with a stale term number, it rejects the request."""
     cluster = led()
     core = cluster.core(2)
-    stale = Append(
-        ReplicaId(3), ReplicaId(2), Term(core.term - 1), Index(0), Term(0), bytes(16), Index(0), ()
-    )
+    stale = Append(ReplicaId(3), ReplicaId(2), Term(core.term - 1), Index(0), Term(0), bytes(16), Index(0), ())
     (reply,) = sent_by(cluster, lambda: cluster.step(stale), AppendReply)
     assert not reply.success
     assert reply.term == core.term
@@ -104,11 +98,7 @@ def test_majority_of_votes_wins():
         election.campaign(core)
         cluster.pump(cluster[1])
         for voter in range(2, 2 + granted):
-            core.step(
-                VoteReply(
-                    ReplicaId(voter), ReplicaId(1), core.term, granted=True, pre=False, wall=WALL
-                )
-            )
+            core.step(VoteReply(ReplicaId(voter), ReplicaId(1), core.term, granted=True, pre=False, wall=WALL))
         assert core.role is role
 
 
@@ -120,9 +110,7 @@ def test_one_vote_per_term():
     core = cluster.core(1)
     answers = []
     for candidate in (2, 3, 2):
-        replies = sent_by(
-            cluster, lambda c=candidate: cluster.step(ask(core, sender=c, term=1)), VoteReply
-        )
+        replies = sent_by(cluster, lambda c=candidate: cluster.step(ask(core, sender=c, term=1)), VoteReply)
         answers += [reply.granted for reply in replies]
     assert answers == [True, False, True]
 
@@ -134,9 +122,7 @@ def test_candidate_recognises_a_leader_of_its_term():
     cluster = Cluster(3)
     core = cluster.core(1)
     election.campaign(core)
-    core.step(
-        Append(ReplicaId(2), ReplicaId(1), core.term, Index(0), Term(0), bytes(16), Index(0), ())
-    )
+    core.step(Append(ReplicaId(2), ReplicaId(1), core.term, Index(0), Term(0), bytes(16), Index(0), ()))
     assert core.role is Role.FOLLOWER
     assert core.leader == 2
 
@@ -187,9 +173,7 @@ def test_followers_learn_what_is_committed_and_apply_in_order():
     for number in range(10):
         cluster.propose(1, b"%d" % number)
     cluster.advance(100_000)
-    assert all(
-        node.bodies == [b"%d" % number for number in range(10)] for node in cluster.nodes.values()
-    )
+    assert all(node.bodies == [b"%d" % number for number in range(10)] for node in cluster.nodes.values())
 
 
 def test_append_is_refused_where_the_log_does_not_match():
@@ -199,9 +183,7 @@ def test_append_is_refused_where_the_log_does_not_match():
     cluster = led()
     core = cluster.core(2)
     index = Index(core.last_index + 5)
-    message = Append(
-        ReplicaId(1), ReplicaId(2), core.term, index, core.term, bytes(16), Index(0), ()
-    )
+    message = Append(ReplicaId(1), ReplicaId(2), core.term, index, core.term, bytes(16), Index(0), ())
     (reply,) = sent_by(cluster, lambda: cluster.step(message), AppendReply)
     assert not reply.success
     assert reply.refused_index == index
@@ -239,8 +221,7 @@ def test_leader_never_overwrites_its_own_log():
 
 
 @pytest.mark.parametrize(
-    ("last", "granted"),
-    [((2, 1), True), ((1, 2), True), ((1, 3), True), ((1, 1), False), ((0, 9), False)],
+    ("last", "granted"), [((2, 1), True), ((1, 2), True), ((1, 3), True), ((1, 1), False), ((0, 9), False)]
 )
 def test_vote_goes_to_an_up_to_date_log_only(last, granted):
     """5.4.1: The voter denies its vote if its own log is more up-to-date than that of the candidate:
@@ -303,9 +284,7 @@ def test_term_and_vote_survive_a_crash():
     cluster.restart(1)
     core = cluster.core(1)
     assert (core.term, core.vote) == (7, 2)
-    (reply,) = sent_by(
-        cluster, lambda: cluster.step(ask(core, sender=3, term=7, last=(6, 9))), VoteReply
-    )
+    (reply,) = sent_by(cluster, lambda: cluster.step(ask(core, sender=3, term=7, last=(6, 9))), VoteReply)
     assert not reply.granted
 
 

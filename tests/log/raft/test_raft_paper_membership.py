@@ -156,9 +156,7 @@ def test_removed_servers_disrupt_nobody():
         cluster.advance(wait)
         cluster.wire.clear()
         cluster.drop = lambda m: False
-        cluster.step(
-            VoteRequest(ReplicaId(9), ReplicaId(2), Term(term + 1), Index(99), Term(9), pre=True)
-        )
+        cluster.step(VoteRequest(ReplicaId(9), ReplicaId(2), Term(term + 1), Index(99), Term(9), pre=True))
         (reply,) = [m for m in cluster.wire if isinstance(m, VoteReply)]
         assert reply.granted is granted
         assert cluster.core(2).term == term
@@ -225,11 +223,7 @@ def test_votes_and_appends_of_strangers_are_accepted():
     cluster = led()
     core = cluster.core(2)
     cluster.wire.clear()
-    cluster.step(
-        VoteRequest(
-            ReplicaId(9), ReplicaId(2), Term(7), core.last_index, core.log.last_term, pre=False
-        )
-    )
+    cluster.step(VoteRequest(ReplicaId(9), ReplicaId(2), Term(7), core.last_index, core.log.last_term, pre=False))
     (reply,) = [m for m in cluster.wire if isinstance(m, VoteReply)]
     assert reply.granted
     cluster.step(

@@ -83,8 +83,6 @@ def test_two_quorums_always_meet():
     for size in range(1, 8):
         voters = tuple(range(1, size + 1))
         subsets = (set(each) for count in range(size + 1) for each in combinations(voters, count))
-        quorums = [
-            each for each in subsets if Membership(voters).has_quorum(dict.fromkeys(each, True))
-        ]
+        quorums = [each for each in subsets if Membership(voters).has_quorum(dict.fromkeys(each, True))]
         assert set(voters) in quorums
         assert all(one & other for one in quorums for other in quorums)

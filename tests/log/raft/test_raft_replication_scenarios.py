@@ -6,12 +6,7 @@ from raft_scenarios import deposed_with_tail, led
 
 from raftq.base.ids import Index, ReplicaId, Term
 from raftq.base.limits import HEARTBEAT_MICROS, MAX_INFLIGHT_APPENDS
-from raftq.log.raft.messages import (
-    Append,
-    AppendReply,
-    Heartbeat,
-    VoteRequest,
-)
+from raftq.log.raft.messages import Append, AppendReply, Heartbeat, VoteRequest
 from raftq.sim.faults.mutations import planted
 
 
@@ -146,9 +141,7 @@ def test_repair_of_a_long_divergent_tail_takes_few_round_trips():
     cluster = led()
     deposed_with_tail(cluster, tail=[b"%d" % i for i in range(200)])
     refusals = []
-    cluster.drop = lambda m: (
-        isinstance(m, AppendReply) and not m.success and bool(refusals.append(m))
-    )
+    cluster.drop = lambda m: isinstance(m, AppendReply) and not m.success and bool(refusals.append(m))
     cluster.heal()
     cluster.advance(200_000)
     assert cluster.converged()

@@ -5,10 +5,7 @@ from raft_scenarios import deposed_with_tail, led
 
 from raftq.base.ids import Index, Micros, ReplicaId, Term
 from raftq.log.raft.membership import encode
-from raftq.log.raft.messages import (
-    SnapshotChunk,
-    SnapshotReply,
-)
+from raftq.log.raft.messages import SnapshotChunk, SnapshotReply
 
 
 def far_behind():
@@ -143,12 +140,7 @@ def test_the_next_leader_goes_on_where_another_one_stopped():
 
 @pytest.mark.parametrize(
     "changed",
-    [
-        {"chain": bytes(16)},
-        {"index": Index(5)},
-        {"snapshot_term": Term(9)},
-        {"log_time": Micros(1)},
-    ],
+    [{"chain": bytes(16)}, {"index": Index(5)}, {"snapshot_term": Term(9)}, {"log_time": Micros(1)}],
     ids=lambda changed: next(iter(changed)),
 )
 def test_pieces_of_another_snapshot_never_join(changed):

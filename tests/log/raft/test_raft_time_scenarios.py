@@ -7,12 +7,7 @@ from raft_scenarios import deposed_with_tail, led
 from raftq.base.ids import Index, ReplicaId, Term
 from raftq.base.limits import ELECTION_MICROS_MAX, HEARTBEAT_MICROS
 from raftq.log.raft import Membership, Role, election
-from raftq.log.raft.messages import (
-    Append,
-    AppendReply,
-    Heartbeat,
-    HeartbeatReply,
-)
+from raftq.log.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply
 
 
 def test_read_waits_for_a_round_begun_after_it():
@@ -263,9 +258,7 @@ def test_group_of_one_commits_after_its_own_sync():
 def test_membership_after_restart_is_that_of_the_log():
     """A configuration in the log is in force before it is applied again."""
     cluster = led(3, learners=(4,))
-    index = cluster.core(1).propose_membership(
-        Membership(tuple(ReplicaId(i) for i in (1, 2, 3, 4)))
-    )
+    index = cluster.core(1).propose_membership(Membership(tuple(ReplicaId(i) for i in (1, 2, 3, 4))))
     cluster.pump(cluster[1])
     cluster.advance(200_000)
     assert cluster.core(2).commit_index >= index

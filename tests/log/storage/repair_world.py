@@ -72,9 +72,7 @@ def served(world: ReplicaStorage) -> int:
         except Corrupted:
             assert log.holes
     lost = {index for hole in log.holes for index in range(hole.first, hole.last + 1)}
-    assert lost <= set(refused) <= lost | {index + 1 for index in lost}, (
-        "nothing proves the next one"
-    )
+    assert lost <= set(refused) <= lost | {index + 1 for index in lost}, "nothing proves the next one"
     return len(lost)
 
 
@@ -122,16 +120,7 @@ def lose(world, path, unit):
     world.disk.lose_file(path)
 
 
-CLASSES = (
-    flip_header,
-    flip_body,
-    zero_tail,
-    stale_sector,
-    truncate,
-    empty,
-    flip_segment_header,
-    lose,
-)
+CLASSES = (flip_header, flip_body, zero_tail, stale_sector, truncate, empty, flip_segment_header, lose)
 
 
 def open_with_hole(**options) -> ReplicaStorage:

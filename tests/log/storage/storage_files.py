@@ -20,9 +20,7 @@ def read_all(replica, open_file) -> list:
     for live in replica.ranges:
         file = open_file(live.name)
         entries = list(entries_in(file, live))
-        assert [entry.entry.index for entry in entries] == list(
-            range(live.first_index, live.last_index + 1)
-        )
+        assert [entry.entry.index for entry in entries] == list(range(live.first_index, live.last_index + 1))
         found += entries
         file.close()
     return found
@@ -32,9 +30,7 @@ def units_of(world: ReplicaStorage, path: str) -> list[UnitHeader]:
     sequence = int(path.rpartition("-")[2].removesuffix(".log"))
     file = world.disk.open(path)
     seed = seed_of(INCARNATION, sequence)
-    return [
-        found.header for found in UnitScanner(file, seed, start=SEGMENT_HEADER_BYTES, stop=None)
-    ]
+    return [found.header for found in UnitScanner(file, seed, start=SEGMENT_HEADER_BYTES, stop=None)]
 
 
 def find_unit(world: ReplicaStorage, write_seq: int) -> tuple[str, UnitHeader]:

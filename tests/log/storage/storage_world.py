@@ -98,12 +98,7 @@ class Writer:
 
     def entry(self, commands: list[Command], index: int, previous: bytes) -> Entry:
         return build(
-            previous_chain=previous,
-            index=index,
-            term=self.term,
-            kind=1,
-            log_time=1_000 + index,
-            commands=commands,
+            previous_chain=previous, index=index, term=self.term, kind=1, log_time=1_000 + index, commands=commands
         )
 
     def bodies(self, count: int, size: int) -> list[list[Command]]:
@@ -115,11 +110,7 @@ class Writer:
         return made
 
     def write(
-        self,
-        commands: list[list[Command]] = (),
-        *,
-        truncate_from: int = 0,
-        reset: SnapshotMeta | None = None,
+        self, commands: list[list[Command]] = (), *, truncate_from: int = 0, reset: SnapshotMeta | None = None
     ) -> Write:
         if reset is not None:
             self.base, self.entries = reset, []
@@ -172,9 +163,7 @@ class ReplicaStorage:
     def __init__(self, seed: int = 1, **options) -> None:
         self.time = VirtualTime()
         self.entropy = SeededEntropy(seed)
-        self.log_options = {
-            name: options.pop(name) for name in ("sizes", "keeps_history") if name in options
-        }
+        self.log_options = {name: options.pop(name) for name in ("sizes", "keeps_history") if name in options}
         self.disk = SimDisk(self.time.call_later, self.entropy, **options)
         self.boot = 7
         self.writer = Writer()
@@ -202,14 +191,7 @@ class ReplicaStorage:
 
     def open(self) -> GroupLog:
         return self.attach(
-            GroupLog.open(
-                self.disk,
-                self.time,
-                "group-1",
-                incarnation=INCARNATION,
-                boot=self.boot,
-                **self.log_options,
-            )
+            GroupLog.open(self.disk, self.time, "group-1", incarnation=INCARNATION, boot=self.boot, **self.log_options)
         )
 
     def kill(self, *, crash_at: int = 0) -> None:
@@ -262,11 +244,7 @@ class ReplicaStorage:
         return seq
 
     def segments(self) -> list[str]:
-        return [
-            path
-            for path in self.disk.paths()
-            if path.startswith("group-1/segment-") and path.endswith(".log")
-        ]
+        return [path for path in self.disk.paths() if path.startswith("group-1/segment-") and path.endswith(".log")]
 
 
 def publish(queue: int, partition: int, base: int, data: bytes, count: int) -> Command:

@@ -39,9 +39,7 @@ def append(world, *entries):
 
 
 def stored(world):
-    return [
-        (each.base_offset, bytes(each.data)) for each in world.log.batches(*KEY, 0, 99, 1 << 20)
-    ]
+    return [(each.base_offset, bytes(each.data)) for each in world.log.batches(*KEY, 0, 99, 1 << 20)]
 
 
 def bodies(offsets, arrival):
@@ -58,9 +56,7 @@ def returned():
     world.create()
     append(world, *[[local(offset, 0)] for offset in range(12)])
     append(world, *[[MOVE, imported(offset, 1)] for offset in range(4)])
-    append(
-        world, *[[MOVE, *[imported(each, 2) for each in COPIED[at : at + 3]]] for at in (0, 3, 6)]
-    )
+    append(world, *[[MOVE, *[imported(each, 2) for each in COPIED[at : at + 3]]] for at in (0, 3, 6)])
     append(world, *[[local(offset, 2)] for offset in LOCAL])
     world.idle()
     return world
@@ -171,9 +167,7 @@ def test_earlier_arrivals_are_compacted_although_their_offsets_are_needed():
 def test_a_packed_entry_keeps_the_times_of_its_remaining_batches():
     world = returned()
     append(world, *[[local(offset, 2)] for offset in range(24, 44)])
-    compact(
-        world, lambda _q, _p, low, high, _: [(at, at + 1) for at in range(low, high) if at != 9]
-    )
+    compact(world, lambda _q, _p, low, high, _: [(at, at + 1) for at in range(low, high) if at != 9])
     assert not is_whole(world.log.held(18, 19, 1)[0])
     for _ in range(2):
         (found,) = world.log.batches(*KEY, 0, 14, 1 << 20)

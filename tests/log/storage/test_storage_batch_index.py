@@ -135,11 +135,7 @@ class Model:
         )
 
     def check_lookups(self, key, rows):
-        batches, entries, below = (
-            self.contents.batches,
-            self.contents.entries,
-            self.chance.randrange,
-        )
+        batches, entries, below = (self.contents.batches, self.contents.entries, self.chance.randrange)
         start, size = below(self.offsets[key[1]] + 2), below(3_000)
         stop, index = start + below(40), below(entries.last_index + 1)
 
@@ -159,17 +155,13 @@ class Model:
             for file, *columns in batches.find(*key, start, stop, size)
             for base, count, position, length in zip(*columns, strict=True)
         ] == [
-            row[1:4]
-            for at, row in enumerate(after)
-            if row.base < stop and (not at or total(after[: at + 1]) <= size)
+            row[1:4] for at, row in enumerate(after) if row.base < stop and (not at or total(after[: at + 1]) <= size)
         ]
         first = min((row.base for row in rows if row.index > index), default=None)
         assert batches.first_after(*key, index, lambda at: entries.index_at(*at[:2])) == first
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(5, 20))]
-)
+@pytest.mark.parametrize("seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(5, 20))])
 def test_lookups_agree_with_a_list_after_random_changes(seed):
     model, unused = Model(seed), []
     model.contents.entries.on_patch_unused = unused.append

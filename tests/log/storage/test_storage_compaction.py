@@ -59,9 +59,7 @@ def read_offline(world: ReplicaStorage, tmp_path) -> list[int]:
 
 def log_bytes(world: ReplicaStorage) -> int:
     return sum(
-        len(world.disk.contents(path))
-        for path in world.disk.paths()
-        if path.endswith(".log") and "spare" not in path
+        len(world.disk.contents(path)) for path in world.disk.paths() if path.endswith(".log") and "spare" not in path
     )
 
 
@@ -173,10 +171,7 @@ def test_a_packed_log_is_read_offline(tmp_path):
 
 STEPS = {
     "pack": lambda world: run_pass(world, {0, 31}),
-    "release": lambda world: (
-        world.log.compaction.release(33, world.writer.chain_at(33)),
-        world.time.run(),
-    ),
+    "release": lambda world: (world.log.compaction.release(33, world.writer.chain_at(33)), world.time.run()),
     "release what is packed": lambda world: (
         run_pass(world, {0, 31}),
         world.log.compaction.release(33, world.writer.chain_at(33)),
@@ -186,9 +181,7 @@ STEPS = {
 
 
 @pytest.mark.parametrize("kind", ["kill", "power"])
-@pytest.mark.parametrize(
-    "step", [pytest.param("pack", marks=pytest.mark.soak), "release", "release what is packed"]
-)
+@pytest.mark.parametrize("step", [pytest.param("pack", marks=pytest.mark.soak), "release", "release what is packed"])
 def test_a_crash_at_any_operation_costs_nothing(step, kind):
     """The last step begins with a pack, so it also crashes at every operation of the first."""
     crash_at = 0

@@ -65,11 +65,7 @@ def truncate(world: ReplicaStorage, path, unit) -> None:
 
 KINDS = (flip_header, flip_body, flip_length, zero, stale_sector, misdirect, truncate)
 TARGETS = [
-    (path, unit)
-    for world in [make()]
-    for path in world.segments()
-    for unit in units_of(world, path)
-    if unit.body_bytes
+    (path, unit) for world in [make()] for path in world.segments() for unit in units_of(world, path) if unit.body_bytes
 ]
 
 
@@ -77,9 +73,7 @@ def marked(world: ReplicaStorage) -> int:
     """The highest unit that what is still valid says was synced."""
     known = [unit.synced_through for path in world.segments() for unit in units_of(world, path)]
     for path in world.segments():
-        header = read_segment_header(
-            world.disk.open(path), sequence=sequence_of(path[8:]), incarnation=INCARNATION
-        )
+        header = read_segment_header(world.disk.open(path), sequence=sequence_of(path[8:]), incarnation=INCARNATION)
         known.append(header.number if header else 0)
     return max(known)
 
@@ -107,11 +101,7 @@ def judge(world: ReplicaStorage) -> None:
     for path, content in paths.items():
         # In a sound log a segment whose units were all rewritten may go.
         is_seal = path.endswith(".index") and not content  # Recovery fills it with the index.
-        if (
-            "spare" not in path
-            and not is_seal
-            and (log.condition is not Condition.OK or path in world.disk.paths())
-        ):
+        if "spare" not in path and not is_seal and (log.condition is not Condition.OK or path in world.disk.paths()):
             assert world.disk.contents(path) == content, "damage never deletes anything"
     assert_only_truth_is_served(world)
     condition, state = log.condition, log.state
@@ -254,9 +244,7 @@ def test_no_segment_at_all_is_amnesia():
 def test_another_replicas_files_are_not_believed():
     world = make()
     world.log_options["sizes"] = SMALL
-    log = type(world.log).open(
-        world.disk, world.time, "group-1", incarnation=99, boot=world.boot, sizes=SMALL
-    )
+    log = type(world.log).open(world.disk, world.time, "group-1", incarnation=99, boot=world.boot, sizes=SMALL)
     assert log.condition is Condition.AMNESIAC
     assert (log.last_index, log.state.term) == (0, 0)
 

@@ -122,9 +122,7 @@ def random_directory(rng):
     world.power_loss()
     for _ in range(rng.randrange(3)):
         if (paths := world.segments()) and (units := units_of(world, path := rng.choice(paths))):
-            rng.choice(CLASSES)(
-                world, path, rng.choice([u for u in units if u.body_bytes] or units)
-            )
+            rng.choice(CLASSES)(world, path, rng.choice([u for u in units if u.body_bytes] or units))
     for path in world.segments()[-2:] if rng.random() < 0.2 else ():
         world.disk.truncate(path, rng.choice([128, 300, 900]))
     directory, writer = Directory.of(world), world.writer
@@ -132,9 +130,7 @@ def random_directory(rng):
         entries = writer.entries[rng.randrange(len(writer.entries)) :][: rng.randrange(1, 40)]
         repair = patch.Patch(writer.chain_at(entries[0].index - 1), tuple(entries))
         data = b"".join(patch.encode(repair, INCARNATION))
-        directory[patch.patch_name(repair.first, repair.last)] = data[
-            : rng.choice([-1, None, None])
-        ]
+        directory[patch.patch_name(repair.first, repair.last)] = data[: rng.choice([-1, None, None])]
     return directory
 
 
@@ -151,9 +147,7 @@ def walked(directory):
     plan = plan_scan(directory.names(), directory.open)
     files = {sequence: directory.open(name) for sequence, name in plan.segments.items()}
     replay = UnitReplay(plan.horizon)
-    walk = SegmentWalk(
-        lay_out(files, None, plan.horizon.packed if plan.horizon else ()), replay, boot=None
-    )
+    walk = SegmentWalk(lay_out(files, None, plan.horizon.packed if plan.horizon else ()), replay, boot=None)
     walk.run()
     for segment, header, body in walk.tail:
         replay.accept(segment.sequence, header, body)
@@ -250,9 +244,7 @@ def with_kept(batches, *, per_piece):
 
 @pytest.mark.parametrize("entries", [60, 600])
 @pytest.mark.parametrize("has_log", [False, True])
-def test_kept_batches_are_compared_once_each_in_tasks_of_bounded_size(
-    entries, has_log, monkeypatch
-):
+def test_kept_batches_are_compared_once_each_in_tasks_of_bounded_size(entries, has_log, monkeypatch):
     rng, log = random.Random(entries), steady(entries + 1)
     parts = log_parts(log, scan(log.node(), 0).replica, entries)
     batches = [each for part in parts for _, each in part.batches()]
@@ -264,10 +256,7 @@ def test_kept_batches_are_compared_once_each_in_tasks_of_bounded_size(
         "sparse": with_kept(batches[:: entries // 5], per_piece=5),
     }
     found = {name: scan(each.node(), 1) for name, each in nodes.items()}
-    group = {
-        name: ComparedReplica(each.directory, each.replica, each.kept)
-        for name, each in found.items()
-    }
+    group = {name: ComparedReplica(each.directory, each.replica, each.kept) for name, each in found.items()}
     [[whole]] = differences([group])
     assert (whole.queue, whole.partition, whole.offset) == (5, 3, min(wrong))
     assert whole.detail.startswith(f"{len(wrong)} kept batches differ")

@@ -55,19 +55,12 @@ def golden(name: str, data: bytes) -> None:
 
 
 def segment_header() -> SegmentHeader:
-    return SegmentHeader(
-        SEGMENT_MAGIC, 1, 0, 0, INCARNATION, 9, 77, 8, 4_321, 55, 0xABCDEF, 40, 6, b"c" * 16, 54, 0
-    )
+    return SegmentHeader(SEGMENT_MAGIC, 1, 0, 0, INCARNATION, 9, 77, 8, 4_321, 55, 0xABCDEF, 40, 6, b"c" * 16, 54, 0)
 
 
 def unit(position: int = SEGMENT_HEADER_BYTES) -> tuple[UnitHeader, bytes, bytes]:
     entry = build(
-        previous_chain=GENESIS,
-        index=41,
-        term=7,
-        kind=1,
-        log_time=1_000,
-        commands=[Command(b"header", b"body")],
+        previous_chain=GENESIS, index=41, term=7, kind=1, log_time=1_000, commands=[Command(b"header", b"body")]
     )
     vectors = (encode_truncate(41), *entry.vectors)
     body = b"".join(map(bytes, vectors))
@@ -129,10 +122,7 @@ def test_the_bytes_of_a_unit():
     golden("unit.hex", sealed + body)
     seed = seed_of(INCARNATION, 9)
     assert read_unit_header(sealed, 0, SEGMENT_HEADER_BYTES, seed) == header
-    assert [(record.kind, len(record.data)) for record in records(memoryview(body))] == [
-        (0x80, 16),
-        (1, 74),
-    ]
+    assert [(record.kind, len(record.data)) for record in records(memoryview(body))] == [(0x80, 16), (1, 74)]
 
 
 def test_the_bytes_of_truncate_and_reset():
@@ -340,11 +330,7 @@ def test_the_bytes_of_a_patch_without_bodies():
 def test_neighbours_that_are_packed_become_one():
     base = SnapshotMeta(9, 2, b"9" * 16, 77, MEMBERS)
     made = horizon.Horizon(base, 40, ())
-    for item in (
-        Packed(3, 0, 0, 10, 20),
-        Packed(5, 4, 900, 30, 44),
-        Packed(4, 3, 800, 21, 29),
-    ):
+    for item in (Packed(3, 0, 0, 10, 20), Packed(5, 4, 900, 30, 44), Packed(4, 3, 800, 21, 29)):
         made = made.with_packed(item)
         assert horizon.decode(horizon.encode(made)) == made
     assert made.packed == (Packed(5, 0, 0, 10, 44),)

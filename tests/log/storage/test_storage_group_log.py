@@ -358,9 +358,7 @@ def test_old_snapshots_stay_spread_over_what_can_be_replayed():
     assert indexes[0] == 1, "it says how far back the past reaches"
     assert max(b - a for a, b in pairwise(indexes)) < 3 * 400 / OLD_SNAPSHOTS
     old.useful_from = 300
-    assert [meta.index for meta in old.superfluous(held[:-2], held[-2:])] == [
-        index for index in indexes if index < 300
-    ]
+    assert [meta.index for meta in old.superfluous(held[:-2], held[-2:])] == [index for index in indexes if index < 300]
 
 
 def test_old_snapshots_cover_both_a_burst_and_the_quiet_time_around_it():

@@ -40,9 +40,7 @@ def directory_of(pieces):
         piece, data = encode_piece(KEY, batches, file=number, position=0)
         checksums[number], rows = formats.encode_rows([piece])
         directory[formats.file_name(number)] = data + rows
-    manifest = formats.encode_manifest(
-        formats.KeptManifest(complete_through=50, checksums=checksums)
-    )
+    manifest = formats.encode_manifest(formats.KeptManifest(complete_through=50, checksums=checksums))
     return directory | {formats.MANIFEST: small_file.encode(manifest)}
 
 
@@ -55,9 +53,7 @@ def read(files, start=0, stop=1_000):
 
 
 def test_the_bytes_of_a_file_and_its_manifest():
-    stored = [
-        bytes.fromhex((GOLDEN / f"kept_{name}.hex").read_text()) for name in ("file", "manifest")
-    ]
+    stored = [bytes.fromhex((GOLDEN / f"kept_{name}.hex").read_text()) for name in ("file", "manifest")]
     assert list(directory_of([TWO]).values()) == stored
 
 
@@ -67,16 +63,12 @@ def test_overlapping_pieces_read_as_one_list(seed):
     every = [StoredBatch(3 * at, 3, at, at // 2, b"x" * draw.randint(1, 9)) for at in range(40)]
     spans = [every[at : at + draw.randint(1, 15)] for at in draw.sample(range(40), 6)]
     by_offset = attrgetter("base_offset")
-    pieces = [
-        sorted(draw.sample(span, draw.randint(1, len(span))), key=by_offset) for span in spans
-    ]
+    pieces = [sorted(draw.sample(span, draw.randint(1, len(span))), key=by_offset) for span in spans]
     files, stored = opened(directory_of(pieces)), sorted(set().union(*pieces), key=by_offset)
     present = {each.base_offset + at for each in stored for at in range(3)}
     for _ in range(30):
         start, stop = sorted(draw.sample(range(125), 2))
-        assert read(files, start, stop) == [
-            each for each in stored if start - 3 < each.base_offset < stop
-        ]
+        assert read(files, start, stop) == [each for each in stored if start - 3 < each.base_offset < stop]
         missing, at = [], start
         while at < stop:
             gaps, at = files.gaps(KEY, at, stop)

@@ -31,9 +31,7 @@ def test_the_last_sync_begins_after_the_last_write(world, waits, monkeypatch):
     writer = begin(world, done)
     kind = type(writer._file)
     sync = kind.sync
-    monkeypatch.setattr(
-        kind, "sync", lambda file, then: (synced.append(file.size()), sync(file, then))
-    )
+    monkeypatch.setattr(kind, "sync", lambda file, then: (synced.append(file.size()), sync(file, then)))
     for piece in SLICES:
         writer.write(piece)
         if waits:

@@ -57,15 +57,8 @@ def cluster(tmp_path_factory):
 
 
 def test_the_reader_says_what_is_gone(cluster):
-    whole, packed, short = (
-        read_replica(*open_directory(cluster / node / "group-1")) for node in ("n1", "n2", "n3")
-    )
-    assert (whole.released, whole.base.index, whole.not_whole_through, whole.packed) == (
-        0,
-        0,
-        0,
-        (),
-    )
+    whole, packed, short = (read_replica(*open_directory(cluster / node / "group-1")) for node in ("n1", "n2", "n3"))
+    assert (whole.released, whole.base.index, whole.not_whole_through, whole.packed) == (0, 0, 0, ())
     assert (packed.released, packed.base.index) == (0, 0)
     assert packed.not_whole_through > 30
     assert packed.packed
@@ -122,12 +115,7 @@ def test_inspect_shows_what_is_gone(cluster):
     code, shown = run("inspect", cluster, "--json")
     assert code == 0
     whole, packed, short = map(json.loads, shown.splitlines())
-    assert (whole["base_index"], whole["not_whole"], whole["patches"], whole["packed"]) == (
-        0,
-        0,
-        [],
-        [],
-    )
+    assert (whole["base_index"], whole["not_whole"], whole["patches"], whole["packed"]) == (0, 0, [], [])
     assert packed["packed"][0]["first"] > 1, "the first segment is small, and its message lives"
     assert sum(patch["not_whole"] for patch in packed["patches"]) == packed["not_whole"] > 20
     assert (short["base_index"], short["released"], short["first_index"]) == (20, 20, 21)

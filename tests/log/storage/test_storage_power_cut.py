@@ -7,14 +7,7 @@ persisted; the replica is never called damaged; recovering again finds the same;
 import itertools
 
 import pytest
-from power_cuts import (
-    SMALL,
-    crash,
-    play,
-    recovering_a_tail,
-    rolling,
-    run_to_the_end,
-)
+from power_cuts import SMALL, crash, play, recovering_a_tail, rolling, run_to_the_end
 from storage_world import MEMBERS, ReplicaStorage
 
 from raftq.log.raft.ready import SnapshotMeta

@@ -20,9 +20,7 @@ class Explorer:
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
         self.world = ReplicaStorage(
-            seed,
-            sizes=Sizes(2_048, 8_192, 0),
-            prepare_delay=self.random.choice([50, 2_000, 30_000]),
+            seed, sizes=Sizes(2_048, 8_192, 0), prepare_delay=self.random.choice([50, 2_000, 30_000])
         )
         self.world.create()
         self.batches: dict[int, list[tuple[int, int, int, bytes]]] = {0: []}
@@ -95,9 +93,7 @@ class Explorer:
             start = self.random.randint(1, writer.last_index)
             stop = self.random.randint(start + 1, writer.last_index + 1)
             found = log.entries(start, stop, 1 << 30)
-            assert [e.chain for e in found] == [
-                e.chain for e in writer.entries[start - 1 : stop - 1]
-            ]
+            assert [e.chain for e in found] == [e.chain for e in writer.entries[start - 1 : stop - 1]]
             assert log.term(start) == writer.entries[start - 1].term
             assert log.chain(start) == writer.entries[start - 1].chain
             assert log.log_time(start) == writer.entries[start - 1].log_time
@@ -142,9 +138,7 @@ class Explorer:
         assert all(item.proved for item in found)
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(20), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(20, 60))]
-)
+@pytest.mark.parametrize("seed", [*range(20), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(20, 60))])
 def test_a_random_life_agrees_with_the_model(seed):
     explorer = Explorer(seed)
     for _ in range(150):

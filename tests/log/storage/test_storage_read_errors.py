@@ -86,9 +86,7 @@ def test_a_location_is_forgotten_when_its_entry_is_replaced():
     world.write_and_sync(2, truncate_from=3)
     list(log.unreadable.read_again())
     assert not log.holes
-    assert [entry.chain for entry in log.entries(1, 5, 1 << 20)] == [
-        entry.chain for entry in world.writer.entries
-    ]
+    assert [entry.chain for entry in log.entries(1, 5, 1 << 20)] == [entry.chain for entry in world.writer.entries]
 
 
 def test_a_key_run_is_rebuilt_only_after_lasting_errors():

@@ -109,9 +109,7 @@ def test_snapshots_are_listed_with_what_is_wrong_with_them(world, tmp_path):
     writer.finish()
     world.time.run()
     replica = read_replica(*directory_of(world, tmp_path))
-    assert [(found.index, found.meta, found.problem) for found in replica.snapshots] == [
-        (5, meta, "")
-    ]
+    assert [(found.index, found.meta, found.problem) for found in replica.snapshots] == [(5, meta, "")]
     path = next(tmp_path.glob("snapshot-*"))
     path.write_bytes(path.read_bytes()[:-1])
     (found,) = read_replica(*open_directory(tmp_path)).snapshots

@@ -47,9 +47,7 @@ def test_sequential_reads_read_each_entry_once(world, monkeypatch):
     log, read = world.log, []
     plain = LogFiles.read
     monkeypatch.setattr(
-        LogFiles,
-        "read",
-        lambda files, *where: read.append(where[2] - where[1]) or plain(files, *where),
+        LogFiles, "read", lambda files, *where: read.append(where[2] - where[1]) or plain(files, *where)
     )
     for index in range(1, 21):
         (entry,) = log.entries(index, index + 1, 1)
@@ -91,10 +89,7 @@ def test_batches_that_were_truncated_are_not_found_and_their_offsets_are_used_ag
         world.log.write(world.writer.write([[make_batch(base)]]))
     world.log.write(world.writer.write([[make_batch(3, 2)]], truncate_from=2))
     world.time.run()
-    assert [(b.base_offset, b.count) for b in world.log.batches(5, 2, 0, 99, 1 << 20)] == [
-        (0, 3),
-        (3, 2),
-    ]
+    assert [(b.base_offset, b.count) for b in world.log.batches(5, 2, 0, 99, 1 << 20)] == [(0, 3), (3, 2)]
 
 
 def test_batches_of_queued_writes_are_found_too(world):

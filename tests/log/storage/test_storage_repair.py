@@ -389,9 +389,7 @@ def test_a_corrupt_batch_stays_hidden_after_its_patch_is_compacted():
     heal(world)
     check_healed(world)
     whole = piece(world, hole.first, hole.last)
-    packed = whole._replace(
-        entries=[without_bodies(each, lambda _: True) for each in whole.entries]
-    )
+    packed = whole._replace(entries=[without_bodies(each, lambda _: True) for each in whole.entries])
     heard = []
     world.log.patches.write(packed, heard.append)
     world.time.run()

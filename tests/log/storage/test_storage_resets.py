@@ -64,9 +64,7 @@ def check_offsets(world: ReplicaStorage, start: int, stop: int) -> None:
 
 
 def offline(world: ReplicaStorage):
-    return read_replica(
-        world.disk.names("group-1"), lambda name: world.disk.open(f"group-1/{name}")
-    )
+    return read_replica(world.disk.names("group-1"), lambda name: world.disk.open(f"group-1/{name}"))
 
 
 @pytest.mark.parametrize("restarts", [0, 1, 2])
@@ -170,9 +168,7 @@ def test_an_idle_log_packs_its_reset_so_that_older_releases_read_it_whole(peer, 
         world.idle(300_000)
     finish(world, world.log.compaction.pack_reset())
     assert not world.log.compaction.can_pack_reset
-    assert not any(
-        b"\x01\x81\x00\x00\x46" in world.disk.contents(each) for each in world.segments()
-    )
+    assert not any(b"\x01\x81\x00\x00\x46" in world.disk.contents(each) for each in world.segments())
     world.log_options["keeps_history"] = False
     restart(world)
     assert (world.log.condition, world.log.damage) == (Condition.OK, ())
@@ -261,9 +257,7 @@ def test_a_new_replica_is_not_rewound_and_starts_without_reading_its_patches(pee
         world.log.patches.write(piece(peer, first, first + 19), lambda _: None)
         world.time.run()
     with monkeypatch.context() as patched:
-        patched.setattr(
-            "raftq.log.storage.patches.read", lambda *_, **__: pytest.fail("it is read")
-        )
+        patched.setattr("raftq.log.storage.patches.read", lambda *_, **__: pytest.fail("it is read"))
         world.kill()
         world.open()
     assert (world.log.holes, world.log.compaction.base.index) == ([], 20)
@@ -338,17 +332,13 @@ def extend_back(world: ReplicaStorage, peer: ReplicaStorage, index: int) -> None
 
 def append_conflicting(world: ReplicaStorage, count: int) -> None:
     for _ in range(count):
-        world.log.write(
-            world.writer.write([[publish(5, 3, world.writer.last_index, batch(999), 1)]])
-        )
+        world.log.write(world.writer.write([[publish(5, 3, world.writer.last_index, batch(999), 1)]]))
         world.time.run()
 
 
 @pytest.mark.parametrize("truncated_through", [27, 28, 29])
 @pytest.mark.parametrize("restarts", [False, True])
-def test_an_index_that_omits_truncated_entries_is_not_used_for_them(
-    peer, truncated_through, restarts
-):
+def test_an_index_that_omits_truncated_entries_is_not_used_for_them(peer, truncated_through, restarts):
     world = follower(31, keeps_history=False)
     snapshot(world, 29)
     snapshot(world, 30)

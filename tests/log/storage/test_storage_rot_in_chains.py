@@ -126,11 +126,7 @@ def test_a_snapshot_that_is_installed_while_a_segment_is_packed_begins_a_log_of_
         next(steps)
         if count < 3:
             world.time.run()
-    world.log.write(
-        world.writer.write(
-            reset=SnapshotMeta(100, 1, b"c" * 16, 2_000, world.log.snapshot.membership)
-        )
-    )
+    world.log.write(world.writer.write(reset=SnapshotMeta(100, 1, b"c" * 16, 2_000, world.log.snapshot.membership)))
     for _ in steps:
         world.time.run()
     put(world, 40, 100)

@@ -18,9 +18,7 @@ KEY = (5, 3)
 END = 1 << 40
 
 
-def fill(
-    chance: random.Random, *, imported_entries: int
-) -> tuple[ReplicaStorage, list[StoredBatch]]:
+def fill(chance: random.Random, *, imported_entries: int) -> tuple[ReplicaStorage, list[StoredBatch]]:
     world = ReplicaStorage(1, sizes=Sizes(65_536, 131_072, 0))
     world.create()
     written, offset, other = [], 0, 0

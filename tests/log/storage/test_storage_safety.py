@@ -258,6 +258,4 @@ def test_the_simulated_disk_finds_a_completion_taken_for_another_file():
 def test_the_simulated_disk_finds_a_recovered_tail_that_was_not_synced():
     assert broken_promises(recovering_a_tail) == []
     with planted("recovered_tail_unsynced"):
-        assert any(
-            "reported as persisted is gone" in each for each in broken_promises(recovering_a_tail)
-        )
+        assert any("reported as persisted is gone" in each for each in broken_promises(recovering_a_tail))

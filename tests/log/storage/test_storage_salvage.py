@@ -29,12 +29,7 @@ def following(previous, *terms, body=None):
         index = previous.index + 1
         command = Command(b"command", body or b"<entry %d, term %d>" % (index, term))
         previous = build(
-            previous_chain=previous.chain,
-            index=index,
-            term=term,
-            kind=COMMANDS,
-            log_time=0,
-            commands=[command],
+            previous_chain=previous.chain, index=index, term=term, kind=COMMANDS, log_time=0, commands=[command]
         )
         entries.append(previous)
     return entries
@@ -118,9 +113,7 @@ def test_a_replaced_entry_is_not_used_when_its_replacement_is_lost(directory, ha
 
 
 @pytest.mark.parametrize(("snapshot_term", "kept"), [(1, 4), (2, 2)])
-def test_unmarked_entries_before_a_reset_are_used_if_the_leader_is_the_same(
-    directory, snapshot_term, kept
-):
+def test_unmarked_entries_before_a_reset_are_used_if_the_leader_is_the_same(directory, snapshot_term, kept):
     entries = following(START, 1, 1, 1, 1, 1, snapshot_term)
     directory.write(entries[:4], commit=entries[1])
     directory.snapshot(entries[-1], resets=True)
@@ -196,9 +189,7 @@ def publish(body):
 
 
 def entry_of(commands):
-    return build(
-        previous_chain=GENESIS, index=1, term=1, kind=COMMANDS, log_time=0, commands=commands
-    )
+    return build(previous_chain=GENESIS, index=1, term=1, kind=COMMANDS, log_time=0, commands=commands)
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])

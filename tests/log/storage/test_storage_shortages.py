@@ -72,12 +72,8 @@ def test_recovery_and_offline_reads_do_not_open_every_segment_at_once(monkeypatc
     world, limit = small_log(writes=160), 140
     world.kill()
     assert len(world.segments()) > limit
-    limit_open_files(
-        monkeypatch, world.disk, lambda _, files: sum(not f._closed for f in files) >= limit
-    )
-    replica = read_replica(
-        world.disk.names("group-1"), lambda name: world.disk.open(f"group-1/{name}")
-    )
+    limit_open_files(monkeypatch, world.disk, lambda _, files: sum(not f._closed for f in files) >= limit)
+    replica = read_replica(world.disk.names("group-1"), lambda name: world.disk.open(f"group-1/{name}"))
     assert replica.last_index == 160
     limit = 12
     assert world.open().condition is Condition.OK

@@ -166,9 +166,7 @@ def test_a_mostly_dead_batch_is_split(compression, when):
     assert not replica.merge()
 
 
-@pytest.mark.parametrize(
-    ("live", "may_split"), [([0, 5], True), (range(5, 15), True), ([5], False)], ids=str
-)
+@pytest.mark.parametrize(("live", "may_split"), [([0, 5], True), (range(5, 15), True), ([5], False)], ids=str)
 def test_a_batch_stays_whole_and_is_not_rewritten(live, may_split):
     replica = Replica(live)
     replica.store.may_split = lambda: may_split

@@ -54,9 +54,7 @@ def test_a_partition_that_returns_to_a_group_counts_each_message_once():
 
 def test_history_that_a_restore_has_undone_is_unchecked():
     history = History([stretch(0, None, 9, 1, "interrupted"), stretch(0, 4, 2, 1)])
-    assert history.balances({}) == (
-        Balance(1, "default", stored=7, acknowledged=2, waiting=1, unchecked=4),
-    )
+    assert history.balances({}) == (Balance(1, "default", stored=7, acknowledged=2, waiting=1, unchecked=4),)
 
 
 def test_dead_letters_still_count_after_their_subscription_was_created_anew():

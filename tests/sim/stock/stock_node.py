@@ -237,9 +237,7 @@ class Server:
         me = Node(number)
         others = [Node(other) for other in self._numbers.values() if other != number]
         transport = SimulatedTransport(self, me, others)
-        conf = SyncObjConf(
-            autoTick=False, useFork=False, journalFile="log", fullDumpFile="dump", **options
-        )
+        conf = SyncObjConf(autoTick=False, useFork=False, journalFile="log", fullDumpFile="dump", **options)
         self.step(Machine, self, me, others, conf, transport)
         if self.machine is None:
             return  # What its disk holds does not let it start.

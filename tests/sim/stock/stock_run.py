@@ -81,9 +81,7 @@ MODES = {
     "power": Mode(kinds=("power_loss", "power_loss_of_all"), is_cured_by_durable_disks=True),
     # As above, and soon after elections, so that votes and terms vanish.
     "votes": Mode(
-        plan=tuple(
-            Fault(at * SECOND // 2, SECOND // 2, "power_loss_of_all") for at in (2, 5, 8, 11)
-        ),
+        plan=tuple(Fault(at * SECOND // 2, SECOND // 2, "power_loss_of_all") for at in (2, 5, 8, 11)),
         is_cured_by_durable_disks=True,
     ),
 }
@@ -234,12 +232,7 @@ def simulate(seed, mode, *, is_faulty=True, is_cured=False, table=False):
 def main(name, seeds, *options):
     counts = collections.Counter()
     for seed in range(1, int(seeds) + 1):
-        result = simulate(
-            seed,
-            MODES[name],
-            is_faulty="faultless" not in options,
-            is_cured="cured" in options,
-        )
+        result = simulate(seed, MODES[name], is_faulty="faultless" not in options, is_cured="cured" in options)
         counts.update(result.seen.keys() or ["clean"])
         print(seed, result.digest, *result[1:5])
         for checker, text in result.seen.items():

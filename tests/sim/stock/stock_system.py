@@ -166,8 +166,7 @@ def simulated_system(create_journal):
         "open": lambda path, mode: SYSTEM.get().open(path, mode),
         "os": types.SimpleNamespace(
             path=types.SimpleNamespace(
-                exists=lambda path: SYSTEM.get().exists(path),
-                isfile=lambda path: SYSTEM.get().exists(path),
+                exists=lambda path: SYSTEM.get().exists(path), isfile=lambda path: SYSTEM.get().exists(path)
             )
         ),
     }
@@ -192,9 +191,7 @@ def simulated_system(create_journal):
             **files,
             "atomicReplace": rename,
             # The header of a gzip file holds the time, which would come from outside.
-            "gzip": types.SimpleNamespace(
-                GzipFile=lambda **options: gzip.GzipFile(mtime=0, **options)
-            ),
+            "gzip": types.SimpleNamespace(GzipFile=lambda **options: gzip.GzipFile(mtime=0, **options)),
         },
     }
     log = logging.getLogger("pysyncobj")

@@ -20,13 +20,7 @@ import xxhash
 from pysyncobj.journal import FileJournal
 
 from raftq.sim.checks.ledger import Ledger, Position
-from raftq.sim.checks.replication import (
-    Durability,
-    ElectionSafety,
-    LeaderCompleteness,
-    LogAgreement,
-    ViolationError,
-)
+from raftq.sim.checks.replication import Durability, ElectionSafety, LeaderCompleteness, LogAgreement, ViolationError
 
 GROUP = 1
 QUEUE = "stock"

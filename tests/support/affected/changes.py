@@ -26,13 +26,7 @@ def _paths(root, command, *arguments):
 
 def _git(root, *arguments):
     try:
-        done = subprocess.run(
-            ["git", *arguments],
-            cwd=root,
-            capture_output=True,
-            errors="surrogateescape",
-            check=False,
-        )
+        done = subprocess.run(["git", *arguments], cwd=root, capture_output=True, errors="surrogateescape", check=False)
     except OSError as error:
         raise GitError(f"git does not start: {error}") from error
     if done.returncode:

@@ -14,9 +14,7 @@ from typing import NamedTuple
 
 from support.affected import mentions
 
-SETTINGS = frozenset(
-    ("pyproject.toml", "tools/constraints.txt", "tools/install.py", "tools/setup", "tools/test")
-)
+SETTINGS = frozenset(("pyproject.toml", "tools/constraints.txt", "tools/install.py", "tools/setup", "tools/test"))
 """These decide what is installed and how pytest runs, so they affect every test."""
 
 TABLES = frozenset(("raftq/compat.py", "tests/support/affected/graph.py"))
@@ -227,9 +225,7 @@ class _Checkout:
         text = source.decode(errors="replace")
         yield from self.of_imports(mentions.imports_in(text))
         if path.suffix != ".md" and re.search(r" \.[;\s]", text):
-            yield from (
-                Use(How.READ, each) for each in self.paths if each.suffix in CHECKED_SUFFIXES
-            )
+            yield from (Use(How.READ, each) for each in self.paths if each.suffix in CHECKED_SUFFIXES)
         for word in mentions.words_in(text):
             is_prose = path.suffix == ".md" and word.isalpha()  # Such as "tests" in a sentence.
             for used in self.at(TOP, word):

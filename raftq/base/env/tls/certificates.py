@@ -137,9 +137,7 @@ def _summary(certificate: x509.Certificate) -> CertificateSummary:
     for extension in certificate.extensions:
         value = extension.value
         if isinstance(value, x509.SubjectAlternativeName):
-            hosts = [
-                str(each.value) for each in value if isinstance(each, x509.DNSName | x509.IPAddress)
-            ]
+            hosts = [str(each.value) for each in value if isinstance(each, x509.DNSName | x509.IPAddress)]
         elif isinstance(value, x509.ExtendedKeyUsage):
             is_for_nodes = all(usage in list(value) for usage in NODE_USAGES)
             is_for_servers = ExtendedKeyUsageOID.SERVER_AUTH in list(value)
@@ -149,20 +147,14 @@ def _summary(certificate: x509.Certificate) -> CertificateSummary:
 def require_node(connection: ssl.SSLObject) -> None:
     """Raise TlsError unless the other side presented a node's certificate."""
     try:
-        peer = _summary(
-            x509.load_der_x509_certificate(connection.getpeercert(binary_form=True) or b"")
-        )
+        peer = _summary(x509.load_der_x509_certificate(connection.getpeercert(binary_form=True) or b""))
     except ValueError as error:
         raise TlsError("the peer's certificate cannot be parsed") from error
     if not peer.is_for_nodes or not peer.hosts:
-        raise TlsError(
-            "not a node certificate: it needs the usages serverAuth and clientAuth, and a host name"
-        )
+        raise TlsError("not a node certificate: it needs the usages serverAuth and clientAuth, and a host name")
 
 
-def create(
-    directory: Path, hosts: Sequence[str], days: int, gateway_hosts: Sequence[str] | None = None
-) -> None:
+def create(directory: Path, hosts: Sequence[str], days: int, gateway_hosts: Sequence[str] | None = None) -> None:
     """Write a new authority (ca.pem, ca.key) and the certificates that `renew` writes.
 
     Raises: InvalidArgument for a bad host or if one of the files exists; OSError.
@@ -181,17 +173,13 @@ def create(
     key = ec.generate_private_key(ec.SECP256R1())
     # Authorities need different names to share a CA file during a rotation.
     subject = _name(f"raftq CA {x509.random_serial_number() % 2**32:08x}")
-    authority = (
-        _builder(subject, key, _CA_DAYS, is_ca=True).issuer_name(subject).sign(key, hashes.SHA256())
-    )
+    authority = _builder(subject, key, _CA_DAYS, is_ca=True).issuer_name(subject).sign(key, hashes.SHA256())
     make_directories(directory)
     _save(directory / "ca", authority, key)
     renew(directory, hosts, days, gateway_hosts)
 
 
-def renew(
-    directory: Path, hosts: Sequence[str], days: int, gateway_hosts: Sequence[str] | None
-) -> None:
+def renew(directory: Path, hosts: Sequence[str], days: int, gateway_hosts: Sequence[str] | None) -> None:
     """Write node.pem and node.key and, for `gateway_hosts`, gateway.pem and gateway.key.
 
     The gateways' certificate lacks the usage clientAuth, so nodes refuse it as a peer's.
@@ -223,30 +211,21 @@ def issue(
         .issuer_name(authority.subject)
         .add_extension(_alternative_names(hosts), critical=False)
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
-        .add_extension(
-            x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False
-        )
+        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False)
         .sign(signer, hashes.SHA256())
     )
     _save(directory / role, certificate, key)
 
 
 def _load_authority(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
-    public, private = (
-        read_pem(directory / "ca.pem", "CA file"),
-        read_pem(directory / "ca.key", "CA key"),
-    )
+    public, private = (read_pem(directory / "ca.pem", "CA file"), read_pem(directory / "ca.key", "CA key"))
     with suppress(ValueError, TypeError):
         key = serialization.load_pem_private_key(private, None)
         for authority in x509.load_pem_x509_certificates(public):
-            is_usable = (
-                authority.public_key() == key.public_key() and _summary(authority).days_left > 0
-            )
+            is_usable = authority.public_key() == key.public_key() and _summary(authority).days_left > 0
             if is_usable and isinstance(key, ec.EllipticCurvePrivateKey):
                 return authority, key
-    raise InvalidArgument(
-        f"ca.pem and ca.key in {directory} have expired, or are not a pair made by `raftq tls init`"
-    )
+    raise InvalidArgument(f"ca.pem and ca.key in {directory} have expired, or are not a pair made by `raftq tls init`")
 
 
 def _alternative_names(hosts: Sequence[str]) -> x509.SubjectAlternativeName:
@@ -297,13 +276,8 @@ def _builder(
 
 def _save(stem: Path, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
     pem = serialization.Encoding.PEM
-    private = key.private_bytes(
-        pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
-    for suffix, data, mode in (
-        (".key", private, 0o600),
-        (".pem", certificate.public_bytes(pem), 0o644),
-    ):
+    private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    for suffix, data, mode in ((".key", private, 0o600), (".pem", certificate.public_bytes(pem), 0o644)):
         _replace(stem.with_suffix(suffix), data, mode)
 
 

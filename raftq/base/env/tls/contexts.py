@@ -22,9 +22,7 @@ class ReloadingValue(Generic[Value]):
     If changed files cannot be loaded, the last value stays.
     """
 
-    def __init__(
-        self, paths: Sequence[Path], load: Callable[[], Value], on_error: Callable[[str], None]
-    ) -> None:
+    def __init__(self, paths: Sequence[Path], load: Callable[[], Value], on_error: Callable[[str], None]) -> None:
         """Load the first value. Raises: InvalidArgument if that fails."""
         self._paths = paths
         self._load = load

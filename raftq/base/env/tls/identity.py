@@ -15,14 +15,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from raftq.base.env.clock import utc_now
 from raftq.base.env.tls import certificates, reloads
-from raftq.base.env.tls.contexts import (
-    client_context,
-    covers,
-    file_versions,
-    server_context,
-    trust,
-    with_certificate,
-)
+from raftq.base.env.tls.contexts import client_context, covers, file_versions, server_context, trust, with_certificate
 from raftq.errors import InvalidArgument
 
 EXPIRY_WARNING_DAYS: Final = 14
@@ -55,9 +48,7 @@ class LoadedFiles(NamedTuple):
 class TlsIdentity:
     """The certificate, key and CA file of the client or peer port. Each new connection checks for changes."""
 
-    def __init__(
-        self, cert: Path, key: Path, ca: Path | None, *, for_peers: bool, log: StructuredLogger
-    ) -> None:
+    def __init__(self, cert: Path, key: Path, ca: Path | None, *, for_peers: bool, log: StructuredLogger) -> None:
         """Load the files. Raises: InvalidArgument if that fails."""
         self._cert, self._key, self._ca = cert, key, ca
         self._paths = [path for path in (cert, key, ca) if path is not None]
@@ -73,9 +64,7 @@ class TlsIdentity:
 
     def _load(self) -> LoadedFiles:
         cert, key, ca = self._cert, self._key, self._ca
-        dial, probe = (
-            client_context(ca) if ca else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) for _ in range(2)
-        )
+        dial, probe = (client_context(ca) if ca else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) for _ in range(2))
         probe.check_hostname = False
         chain = certificates.inspect_chain(cert, dial.get_ca_certs(binary_form=True))
         if self._for_peers:
@@ -127,9 +116,7 @@ class TlsIdentity:
             self._check_replacement(loaded)
         except InvalidArgument as error:
             if str(error) != self._refusal:
-                self._log.warning(
-                    "keeping the previous TLS certificate", port=self._port, reason=str(error)
-                )
+                self._log.warning("keeping the previous TLS certificate", port=self._port, reason=str(error))
             self._refusal = str(error)
             if self._for_peers and self._ca is not None:
                 # Other nodes may have renewed under a new CA already.
@@ -153,9 +140,7 @@ class TlsIdentity:
         had, has = old.chain.leaf.hosts, new.chain.leaf.hosts
         if had and not any(covers(has, host) for host in (*had, *self._hosts)):
             raise InvalidArgument(f"{self._cert} names none of the hosts {', '.join(had)}")
-        lost_issuer = (
-            new.chain.issuer == old.chain.issuer and new.chain.length == 1 < old.chain.length
-        )
+        lost_issuer = new.chain.issuer == old.chain.issuer and new.chain.length == 1 < old.chain.length
         if lost_issuer and "trust" in after:
             raise InvalidArgument(f"{self._cert} lacks its intermediate certificates")
 
@@ -163,9 +148,7 @@ class TlsIdentity:
         """Why a caller would refuse the certificate now, by kind of problem."""
         chain, now = loaded.chain, utc_now()
         problems = {
-            f"host {host}": f"is not valid for {host}"
-            for host in self._hosts
-            if not covers(chain.leaf.hosts, host)
+            f"host {host}": f"is not valid for {host}" for host in self._hosts if not covers(chain.leaf.hosts, host)
         }
         if now > chain.expires:
             problems[_DATES] = f"has expired ({chain.first_to_expire})"

@@ -96,9 +96,7 @@ class TlsNetwork:
         if self._acceptor.policy.dial is None:
             await self._network.connect(host, port, factory)
         else:
-            await self._network.connect(
-                host, port, lambda: _TlsStream(factory(), self._acceptor, host)
-            )
+            await self._network.connect(host, port, lambda: _TlsStream(factory(), self._acceptor, host))
 
     def remember(self, host: str, port: int) -> None:
         if isinstance(self._network, NameCache):
@@ -111,9 +109,7 @@ class TlsNetwork:
 class _TlsStream(asyncio.BufferedProtocol):
     """The protocol of a TCP transport, and the transport of the inner protocol."""
 
-    def __init__(
-        self, inner: asyncio.BufferedProtocol, shared: TlsAcceptor, dialled: str | None
-    ) -> None:
+    def __init__(self, inner: asyncio.BufferedProtocol, shared: TlsAcceptor, dialled: str | None) -> None:
         self._inner = inner
         self._policy = shared.policy
         self._buffer = shared.buffer

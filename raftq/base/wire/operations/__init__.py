@@ -54,14 +54,7 @@ OPERATIONS: Final = {each.name: each for each in _DECLARED if each.permission !=
 """The operations that clients may call, by name."""
 NODE_OPERATIONS: Final = {each.name: each for each in _DECLARED if each.permission == "node"}
 CONFIRMED_READS: Final = frozenset(
-    {
-        "metadata",
-        "list_queues",
-        "queue_names",
-        "queue_stats",
-        "standby_queues",
-        "dead_letter_sources",
-    }
+    {"metadata", "list_queues", "queue_names", "queue_stats", "standby_queues", "dead_letter_sources"}
 )
 """The operations that may wait for current metadata, and whose replies have a `Freshness`."""
 

@@ -35,13 +35,7 @@ class LeaseBackup(TypedDict):
 
 
 BACKUP_LEASE = Operation(
-    "backup_lease",
-    LeaseBackup,
-    Empty,
-    "admin",
-    "metadata leader",
-    linearizable=True,
-    audit="first read",
+    "backup_lease", LeaseBackup, Empty, "admin", "metadata leader", linearizable=True, audit="first read"
 )
 """Keeps moves and other backups from starting for 30 seconds, or ends that. `run` is a random number.
 `cut_at` is the time of a backup that is now complete, or 0. `damaged_files` is how many marked files the run
@@ -116,16 +110,12 @@ same version if the node still has that. Start again if the `digest` changes.
 rises with every recovery or abandonment, has not changed. `runs` has the last generation of each recent process on its
 data directory, and `members` the latest one of this process and of each linked peer."""
 
-BACKUP_USERS = Operation(
-    "backup_users", GetCatalog, CatalogPage, "admin", "metadata leader", linearizable=True
-)
+BACKUP_USERS = Operation("backup_users", GetCatalog, CatalogPage, "admin", "metadata leader", linearizable=True)
 """The users, paged like `backup_catalog`, with their password verifiers, credentials and master keys, and the
 queues' quotas."""
 
 RestoreUser = TypedDict("RestoreUser", {"user": str, "data": bytes})
-RESTORE_USER = Operation(
-    "restore_user", RestoreUser, Empty, "admin", "metadata leader", linearizable=True
-)
+RESTORE_USER = Operation("restore_user", RestoreUser, Empty, "admin", "metadata leader", linearizable=True)
 """Creates a user from its JSON in `backup_users`. If the user exists, nothing changes."""
 
 
@@ -137,9 +127,7 @@ class HoldGroup(TypedDict):
 _SHIPMENT = "queue, partition, subscription, to_queue, to_partition, producer, sequence"
 ShipmentRow = Annotated[tuple[int, int, str, int, int, int, int], _SHIPMENT]
 HeldGroup = TypedDict("HeldGroup", {"cut": int, "shipments": list[ShipmentRow]})
-BACKUP_HOLD = Operation(
-    "backup_hold", HoldGroup, HeldGroup, "admin", "group leader", audit="first read"
-)
+BACKUP_HOLD = Operation("backup_hold", HoldGroup, HeldGroup, "admin", "group leader", audit="first read")
 """Freezes the group for a cut, which has no ack without the sends before it: pauses retention, and defers acks
 and most other commands for at most `hold_us`. `shipments` are the batches of dead letters in flight."""
 
@@ -163,12 +151,7 @@ class CapturedPartitions(TypedDict):
 
 
 BACKUP_CAPTURE = Operation(
-    "backup_capture",
-    CapturePartitions,
-    CapturedPartitions,
-    "admin",
-    "group leader",
-    audit="first read",
+    "backup_capture", CapturePartitions, CapturedPartitions, "admin", "group leader", audit="first read"
 )
 """Captures partitions, given as pairs of queue id and number. Each of the `producers` is a position in that
 list and a producer id, whose next sequence number is returned. With `known`, pairs of position and revision,
@@ -177,9 +160,7 @@ it returns `revisions` as `partition_revisions` does, and does not capture the p
 unfolded to version 1 of the state's format, where that is possible. Without the field, a partition that has
 opted in to removal or erasure is refused."""
 
-BACKUP_RELEASE = Operation(
-    "backup_release", InCut, Empty, "admin", "group leader", audit="first read"
-)
+BACKUP_RELEASE = Operation("backup_release", InCut, Empty, "admin", "group leader", audit="first read")
 """Ends the freeze, and keeps the cut for another 30 seconds. Fails if the freeze had ended by itself."""
 
 BACKUP_END = Operation("backup_end", InCut, Empty, "admin", "group leader", audit="first read")
@@ -210,13 +191,7 @@ class BackedUpBatches(TypedDict):
 
 
 BACKUP_BATCHES = Operation(
-    "backup_batches",
-    BackupBatches,
-    BackedUpBatches,
-    "admin",
-    "group leader",
-    audit="first read",
-    page_bytes=MIB,
+    "backup_batches", BackupBatches, BackedUpBatches, "admin", "group leader", audit="first read", page_bytes=MIB
 )
 """As `export_batches`, up to the offset `stop`. With a `cut` of 0 it reads the current partition.
 Settled messages below `audit_from` are beyond their audit retention. `released` is the truncation point.
@@ -232,13 +207,7 @@ class BackupState(OfCutPartition):
 
 BackedUpState = TypedDict("BackedUpState", {"data": bytes, "done": bool})
 BACKUP_STATE = Operation(
-    "backup_state",
-    BackupState,
-    BackedUpState,
-    "admin",
-    "group leader",
-    audit="first read",
-    page_bytes=256 * KIB,
+    "backup_state", BackupState, BackedUpState, "admin", "group leader", audit="first read", page_bytes=256 * KIB
 )
 """The next bytes of a captured state, perhaps none. Only the last request can be repeated."""
 

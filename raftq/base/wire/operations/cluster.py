@@ -264,9 +264,7 @@ DIGEST = Operation("digest", GroupRequest, Digest, "audit", audit="denials")
 
 NodeRequest = TypedDict("NodeRequest", {"name": NodeName})
 Replaced = TypedDict("Replaced", {"node": str, "groups": list[int]})
-REPLACE_NODE = Operation(
-    "replace_node", NodeRequest, Replaced, "admin", "metadata leader", repeatable=False
-)
+REPLACE_NODE = Operation("replace_node", NodeRequest, Replaced, "admin", "metadata leader", repeatable=False)
 """Replaces a node with an empty one that was started under its name. Refused if the old node is up
 or no empty one is waiting. `groups` lists the pending membership changes, also on a repeated call."""
 
@@ -338,9 +336,7 @@ class RebalancePlan(Plan, total=False):
     problems: list[str]
 
 
-REBALANCE = Operation(
-    "rebalance", Rebalance, RebalancePlan, "admin", "metadata leader", needs=levels.SCALING
-)
+REBALANCE = Operation("rebalance", Rebalance, RebalancePlan, "admin", "metadata leader", needs=levels.SCALING)
 """Evens out replicas and leaders and, from feature level 3, partitions. `notes` say what transactions keep
 together, which `force` ignores. `problems` say why the groups will stay uneven. After `cancel`, no further
 partition move starts."""
@@ -353,13 +349,9 @@ class DrainNode(ChangeNode, total=False):
 
 
 NodePlan = TypedDict("NodePlan", {"node": str, "steps": list[PlannedStep]})
-DRAIN_NODE = Operation(
-    "drain_node", DrainNode, NodePlan, "admin", "metadata leader", needs=levels.SCALING
-)
+DRAIN_NODE = Operation("drain_node", DrainNode, NodePlan, "admin", "metadata leader", needs=levels.SCALING)
 """Moves all replicas off a node, or with `cancel` lets it host replicas again."""
-REMOVE_NODE = Operation(
-    "remove_node", ChangeNode, NodePlan, "admin", "metadata leader", needs=levels.SCALING
-)
+REMOVE_NODE = Operation("remove_node", ChangeNode, NodePlan, "admin", "metadata leader", needs=levels.SCALING)
 """Drains a node, then removes it permanently."""
 
 
@@ -434,13 +426,7 @@ WHAT_IF = Operation("what_if", WhatIf, Impact, "admin", "metadata leader", needs
 AnnounceStop = TypedDict("AnnounceStop", {"name": NodeName, "is_leaving": bool})
 Stops = TypedDict("Stops", {"announced": list[str], "leaving": list[str]})
 ANNOUNCE_STOP = Operation(
-    "announce_stop",
-    AnnounceStop,
-    Stops,
-    "admin",
-    "metadata leader",
-    needs=levels.STOP_NOTICES,
-    audit="denials",
+    "announce_stop", AnnounceStop, Stops, "admin", "metadata leader", needs=levels.STOP_NOTICES, audit="denials"
 )
 """Says that a node waits to be stopped, or with `is_leaving` that it may stop at any moment. The notice lasts
 for 60 s or until it restarts. Returns the nodes with either notice, and those that may stop at any moment."""
@@ -483,7 +469,5 @@ class Transfer(GroupRequest, ChangeNode):
 
 
 Leader = TypedDict("Leader", {"group": GroupId, "leader": str})
-TRANSFER_LEADER = Operation(
-    "transfer_leader", Transfer, Leader, "admin", "any node", needs=levels.SCALING
-)
+TRANSFER_LEADER = Operation("transfer_leader", Transfer, Leader, "admin", "any node", needs=levels.SCALING)
 """Starts a leadership transfer to the node `name`. `leader` is the leader when the request arrived."""

@@ -30,9 +30,7 @@ from raftq.errors import InvalidArgument
 
 U32_MAX: Final = (1 << 32) - 1
 
-Permission = Literal[
-    "authenticated", "send", "receive", "manage", "audit", "admin", "registry", "node"
-]
+Permission = Literal["authenticated", "send", "receive", "manage", "audit", "admin", "registry", "node"]
 """What the caller needs. "send", "receive" and "manage" apply to the queue that the request names.
 "authenticated" admits any user who may see that queue. "registry" admits administrators and the other
 clusters of a sharded registry. "node" operations are hidden from clients."""
@@ -41,15 +39,9 @@ Audit = Literal["denials", "first read", "rate-limited", "always"]
 """Which calls enter the audit trail. Every rule records denials; "first read" also records failures,
 and one success per connection and group."""
 
-_AUDIT: Final[dict[Permission, Audit]] = {
-    "manage": "always",
-    "admin": "always",
-    "audit": "first read",
-}
+_AUDIT: Final[dict[Permission, Audit]] = {"manage": "always", "admin": "always", "audit": "first read"}
 
-Executor = Literal[
-    "any node", "metadata leader", "group leader", "partition leader", "all group leaders"
-]
+Executor = Literal["any node", "metadata leader", "group leader", "partition leader", "all group leaders"]
 """Where an operation runs. Any node accepts the request, and forwards it to the leader of the metadata, of the
 request's `group`, or of its `partition`. For "all group leaders" the accepting node queries those of a queue
 and joins their replies."""
@@ -160,14 +152,7 @@ class Operation(Generic[_Arguments, _Request, Reply]):
                 raise InvalidArgument(f"{self.name} needs {name}")
 
 
-SHAPES: Final = {
-    str: "text",
-    int: "integer",
-    bool: "boolean",
-    dict: "map",
-    bytes: "bytes",
-    list: "pairs",
-}
+SHAPES: Final = {str: "text", int: "integer", bool: "boolean", dict: "map", bytes: "bytes", list: "pairs"}
 _NAMES: Final = {
     "queue name": control.check_queue_name,
     "subscription": control.check_subscription,
@@ -192,9 +177,7 @@ def _check_field(where: str, field: Field, value: Any) -> None:
         if given is dict and value.keys() == {"time"}:
             _check_field(f"the time of {where}", field_of(Timestamp), value["time"])
         elif value not in ("earliest", "latest") and (given is not int or value < 0):
-            raise InvalidArgument(
-                f"{where} is 'earliest', 'latest', an offset, or {{time: microseconds}}"
-            )
+            raise InvalidArgument(f"{where} is 'earliest', 'latest', an offset, or {{time: microseconds}}")
     elif SHAPES.get(given) != ("text" if shape in _NAMES else shape):
         raise InvalidArgument(f"{where} must be of shape {shape!r}, not {given.__name__}")
     elif shape in _NAMES:

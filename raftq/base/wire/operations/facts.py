@@ -84,9 +84,7 @@ class ClusterFacts(TypedDict):
     early_acks: NotRequired[EarlyAcks]
 
 
-CLUSTER_FACTS = Operation(
-    "cluster_facts", Empty, ClusterFacts, "admin", "metadata leader", audit="denials"
-)
+CLUSTER_FACTS = Operation("cluster_facts", Empty, ClusterFacts, "admin", "metadata leader", audit="denials")
 """What `raftq cluster check` needs beyond `status`. `nodes` has those that responded, with null for an older
 release. `tokens` has those that expire. While a link is cut, `neighbours` has the nodes that each reaches directly.
 `failed` has the nodes that are past the down timeout and not draining, each with the groups that wait for it because a

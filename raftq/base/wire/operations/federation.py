@@ -90,9 +90,7 @@ assembles a page; the page after 0 is empty. `since` covers only the records of 
 request. It has `revision`, `scope` and its own id in `shard` only if it served the response itself, outside a
 handover."""
 
-FEDERATION_NAMES = Operation(
-    "federation_names", GetNames, QueueNames, "authenticated", needs=levels.REGISTRY_NAMES
-)
+FEDERATION_NAMES = Operation("federation_names", GetNames, QueueNames, "authenticated", needs=levels.REGISTRY_NAMES)
 """`queue_names` for the federated queues. UnsupportedVersion also means that a shard is too old."""
 
 
@@ -140,28 +138,17 @@ class PutQueue(QueueRequest):
 
 
 Revision = TypedDict("Revision", {"revision": int | None})
-PUT_FEDERATION_CLUSTER = Operation(
-    "put_federation_cluster", PutCluster, Revision, "admin", "metadata leader"
-)
+PUT_FEDERATION_CLUSTER = Operation("put_federation_cluster", PutCluster, Revision, "admin", "metadata leader")
 """Registers or changes a cluster. A `url` with credentials is refused. `revision` is null."""
-REMOVE_FEDERATION_CLUSTER = Operation(
-    "remove_federation_cluster", ClusterRequest, Revision, "admin", "metadata leader"
-)
+REMOVE_FEDERATION_CLUSTER = Operation("remove_federation_cluster", ClusterRequest, Revision, "admin", "metadata leader")
 """Unregisters a cluster that stores no federated queue. `revision` is null."""
-PUT_FEDERATION_QUEUE = Operation(
-    "put_federation_queue", PutQueue, Revision, "manage", "metadata leader"
-)
+PUT_FEDERATION_QUEUE = Operation("put_federation_queue", PutQueue, Revision, "manage", "metadata leader")
 """Compare and swap. Revision 0 and no layout mean absent. After a conflict `revision` is null. With shards,
 it is forwarded to the name's owner."""
 
 ShardCommand = TypedDict("ShardCommand", {"command": bytes})
 SHARD_COMMAND = Operation(
-    "shard_command",
-    ShardCommand,
-    Revision,
-    "registry",
-    "metadata leader",
-    needs=levels.REGISTRY_SHARDS,
+    "shard_command", ShardCommand, Revision, "registry", "metadata leader", needs=levels.REGISTRY_SHARDS
 )
 """Applies a metadata command that clusters send each other: a map, a step of a handover, or a forwarded
 `put_federation_queue`."""
@@ -173,35 +160,20 @@ class InviteShard(ClusterRequest):
 
 Invitation = TypedDict("Invitation", {"token": bytes, "command": bytes, "is_secured": bool})
 INVITE_SHARD = Operation(
-    "invite_shard",
-    InviteShard,
-    Invitation,
-    "admin",
-    "metadata leader",
-    needs=levels.REGISTRY_SHARDS,
-    linearizable=True,
+    "invite_shard", InviteShard, Invitation, "admin", "metadata leader", needs=levels.REGISTRY_SHARDS, linearizable=True
 )
 """At the home cluster: creates the map and its token if necessary, and returns the request for the
 member's `prepare_shard`."""
-PREPARE_SHARD = Operation(
-    "prepare_shard", Invitation, Empty, "admin", "metadata leader", needs=levels.REGISTRY_SHARDS
-)
+PREPARE_SHARD = Operation("prepare_shard", Invitation, Empty, "admin", "metadata leader", needs=levels.REGISTRY_SHARDS)
 """At a member: checks that it reaches the home cluster and the shards, and stores the token and the map."""
-ADD_SHARD = Operation(
-    "add_shard", ClusterRequest, Empty, "admin", "metadata leader", needs=levels.REGISTRY_SHARDS
-)
+ADD_SHARD = Operation("add_shard", ClusterRequest, Empty, "admin", "metadata leader", needs=levels.REGISTRY_SHARDS)
 """At the home cluster: puts a prepared member on the ring. The handover then runs by itself."""
 REMOVE_SHARD = Operation(
     "remove_shard", ClusterRequest, Empty, "admin", "metadata leader", needs=levels.REGISTRY_SHARDS
 )
 """The reverse of `add_shard`."""
 MARK_CLUSTER_LOST = Operation(
-    "mark_cluster_lost",
-    ClusterRequest,
-    Empty,
-    "admin",
-    "metadata leader",
-    needs=levels.REGISTRY_SHARDS,
+    "mark_cluster_lost", ClusterRequest, Empty, "admin", "metadata leader", needs=levels.REGISTRY_SHARDS
 )
 """At the home cluster: nothing waits for this member any more, and its records may be rebuilt."""
 
@@ -278,12 +250,7 @@ class QueueDeparture(TypedDict):
 
 
 QUEUE_DEPARTURE = Operation(
-    "queue_departure",
-    GetDeparture,
-    QueueDeparture,
-    "authenticated",
-    "metadata leader",
-    linearizable=True,
+    "queue_departure", GetDeparture, QueueDeparture, "authenticated", "metadata leader", linearizable=True
 )
 """Where the queue with this name and id is going, or has gone. The last 1,000 deleted queues that
 left are remembered. Until their names are reused, requests for them get a `QueueNotFound` that names
@@ -294,9 +261,7 @@ class CloseQueue(OfQueue):
     destination: NotRequired[Annotated[Destination, Field("map")] | None]
 
 
-CLOSE_QUEUE = Operation(
-    "close_queue", CloseQueue, Empty, "manage", "metadata leader", linearizable=True
-)
+CLOSE_QUEUE = Operation("close_queue", CloseQueue, Empty, "manage", "metadata leader", linearizable=True)
 """Closes a queue to publishes: each node refuses them once it has learned of this. Without a `destination` it
 accepts them again. Needs feature level 3."""
 
@@ -322,9 +287,7 @@ class Unsettled(TypedDict):
     repeated: NotRequired[list[OffsetRange]]
     recorded_from: NotRequired[int | None]
     options: NotRequired[PublishOptions]
-    earlier_options: NotRequired[
-        list[Annotated[tuple[int, PublishOptions | None], "stop, options"]]
-    ]
+    earlier_options: NotRequired[list[Annotated[tuple[int, PublishOptions | None], "stop, options"]]]
     lead: NotRequired[Annotated[list[int], "log_time, wall_time"]]
     holds: NotRequired[list[Annotated[tuple[str, int, str], "name, offset, target"]] | None]
     withdrawn: NotRequired[list[OffsetRange]]
@@ -332,9 +295,7 @@ class Unsettled(TypedDict):
     folded_below: NotRequired[int]
 
 
-UNSETTLED = Operation(
-    "unsettled", FromOffset, Unsettled, "receive", "partition leader", linearizable=True
-)
+UNSETTLED = Operation("unsettled", FromOffset, Unsettled, "receive", "partition leader", linearizable=True)
 """Describes a partition's stored messages, for a move or a mirror. `ranges` are the offsets that some
 subscription needs, dead letters included. `repeated` lists the discarded duplicates, and is complete from
 `recorded_from` on. `options` are in microseconds and bytes; `earlier_options` gives them for older offsets, or
@@ -352,9 +313,7 @@ class Undelivered(TypedDict):
     forgotten_below: NotRequired[int]
 
 
-UNDELIVERED = Operation(
-    "undelivered", FromOffset, Undelivered, "receive", "partition leader", linearizable=True
-)
+UNDELIVERED = Operation("undelivered", FromOffset, Undelivered, "receive", "partition leader", linearizable=True)
 """One page of the messages that no subscription gets, and how many overflow has ever discarded.
 With filters, `unreceived` lists all that no subscription is known to get, including the unwanted ones.
 Below `forgotten_below`, a subscription has forgotten which messages it filtered. There `possible` lists the
@@ -381,7 +340,5 @@ class SubscribePartition(OfPartition):
     start: NotRequired[int | None]
 
 
-SUBSCRIBE_PARTITION = Operation(
-    "subscribe_partition", SubscribePartition, Empty, "receive", "any node"
-)
+SUBSCRIBE_PARTITION = Operation("subscribe_partition", SubscribePartition, Empty, "receive", "any node")
 """Subscribes on one partition, by default at its end. An `expires_after` of 0 means never."""

@@ -73,7 +73,5 @@ class ReleaseGuests(OfGuests):
     partitions: list[Annotated[tuple[QueueId, Partition], "queue, partition"]]
 
 
-RELEASE_GUESTS = Operation(
-    "release_guests", ReleaseGuests, Empty, "node", "group leader", linearizable=True
-)
+RELEASE_GUESTS = Operation("release_guests", ReleaseGuests, Empty, "node", "group leader", linearizable=True)
 """`release` for the session's guests. Afterwards it fails with Busy if one of `partitions` is moving."""

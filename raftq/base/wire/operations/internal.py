@@ -43,22 +43,16 @@ GROUP_PROPOSE = Operation("group_propose", ProposeCommand, Count, "node", "parti
 if the queue has grown beyond that many partitions. `reads_all` is that of `commit_cursor`."""
 
 Swept = TypedDict("Swept", {"done": bool, "counts": dict[str, int] | None})
-GROUP_SWEEP = Operation(
-    "group_sweep", Propose, Swept, "node", "partition leader", needs=levels.SWEEPS
-)
+GROUP_SWEEP = Operation("group_sweep", Propose, Swept, "node", "partition leader", needs=levels.SWEEPS)
 """Like `group_propose`, for the command that starts, polls or closes a purge or redrive. Returns the
 messages taken so far, by dead-letter reason. Needs feature level 3."""
 
 InGroup = TypedDict("InGroup", {"group": GroupId, "queue": QueueId, "partitions": list[int]})
 
-GROUP_BACKLOG = Operation(
-    "group_backlog", InGroup, Count, "node", "group leader", linearizable=True
-)
+GROUP_BACKLOG = Operation("group_backlog", InGroup, Count, "node", "group leader", linearizable=True)
 """The messages that a change of `semantics`, or of a FIFO queue's `delay`, would visit. Counting may stop
 above the limit. Needs feature level 3."""
-GROUP_ADOPTED = Operation(
-    "group_adopted", InGroup, Count, "node", "group leader", linearizable=True
-)
+GROUP_ADOPTED = Operation("group_adopted", InGroup, Count, "node", "group leader", linearizable=True)
 """Like `group_backlog`, for switching a queue that is ordered by key to `fair` or a limit per key."""
 
 
@@ -68,9 +62,7 @@ class KeysInGroup(InGroup):
 
 
 GroupKeys = TypedDict("GroupKeys", {"keys": list[KeyCounts], "is_subscribed": bool})
-GROUP_KEYS = Operation(
-    "group_keys", KeysInGroup, GroupKeys, "node", "group leader", linearizable=True
-)
+GROUP_KEYS = Operation("group_keys", KeysInGroup, GroupKeys, "node", "group leader", linearizable=True)
 """One group's part of `largest_keys`. Needs feature level 3."""
 
 
@@ -119,9 +111,7 @@ class GroupPart(TypedDict):
     near_miss: NotRequired[dict[str, str]]
 
 
-GROUP_DESCRIBE = Operation(
-    "group_describe", DescribeInGroup, GroupPart, "node", "group leader", linearizable=True
-)
+GROUP_DESCRIBE = Operation("group_describe", DescribeInGroup, GroupPart, "node", "group leader", linearizable=True)
 """One group's part of `describe_queue`. `only` leaves out the counts of other subscriptions, and lists
 the names of all in `subscriptions`. Without partitions, it returns the group's `erasure`, if any."""
 
@@ -138,13 +128,7 @@ class GetLetters(TypedDict):
 
 LetterPage = TypedDict("LetterPage", {"letters": list[Letter], "next": int | None})
 GROUP_LETTERS = Operation(
-    "group_letters",
-    GetLetters,
-    LetterPage,
-    "node",
-    "partition leader",
-    linearizable=True,
-    page_bytes=512 * KIB,
+    "group_letters", GetLetters, LetterPage, "node", "partition leader", linearizable=True, page_bytes=512 * KIB
 )
 """One partition's part of `dead_letters`. An empty `reason` means any."""
 
@@ -155,9 +139,7 @@ class AtTime(InGroup):
 
 GroupOffset = Annotated[tuple[int, int, bool, bool], "partition, offset, complete, is_earliest"]
 GroupOffsets = TypedDict("GroupOffsets", {"offsets": list[GroupOffset]})
-GROUP_OFFSETS_AT = Operation(
-    "group_offsets_at", AtTime, GroupOffsets, "node", "group leader", linearizable=True
-)
+GROUP_OFFSETS_AT = Operation("group_offsets_at", AtTime, GroupOffsets, "node", "group leader", linearizable=True)
 """One group's part of `offsets_at`."""
 
 CursorRow = Annotated[tuple[int, str, int], "partition, cursor, offset"]
@@ -171,9 +153,7 @@ class GroupCursors(TypedDict):
     cannot_withhold: NotRequired[bool]
 
 
-GROUP_CURSORS = Operation(
-    "group_cursors", InGroup, GroupCursors, "node", "group leader", linearizable=True
-)
+GROUP_CURSORS = Operation("group_cursors", InGroup, GroupCursors, "node", "group leader", linearizable=True)
 """One group's part of `cursors`."""
 
 
@@ -201,9 +181,7 @@ _Copy = Annotated[tuple[int, CopyState, int], "partition, state, token"]
 _Spec = (
     Annotated[tuple[str, int], "name, expires_after"]
     | Annotated[tuple[str, int, str], "name, expires_after, filter"]
-    | Annotated[
-        tuple[str, int, str, int, list[int]], "name, expires_after, filter, revision, former"
-    ]
+    | Annotated[tuple[str, int, str, int, list[int]], "name, expires_after, filter, revision, former"]
 )
 _RULE = levels.QUEUE_WIDE_SUBSCRIPTIONS
 
@@ -275,9 +253,7 @@ class SubscriptionStep(OfCopies):
     starts: list[str | int]
 
 
-STEP_SUBSCRIPTION = Operation(
-    "step_subscription", SubscriptionStep, Empty, "node", "group leader", needs=_RULE
-)
+STEP_SUBSCRIPTION = Operation("step_subscription", SubscriptionStep, Empty, "node", "group leader", needs=_RULE)
 """Applies one step of a subscription's change. It fails with Busy unless the partitions still have these
 `copies`. Needs feature level 5."""
 
@@ -290,9 +266,7 @@ class Subscribed(TypedDict):
     holds: NotRequired[list[Annotated[tuple[str, str], "name, target"]]]
 
 
-GROUP_SUBSCRIPTIONS = Operation(
-    "group_subscriptions", InGroup, Subscribed, "node", "group leader", linearizable=True
-)
+GROUP_SUBSCRIPTIONS = Operation("group_subscriptions", InGroup, Subscribed, "node", "group leader", linearizable=True)
 """What the new partitions of a growing queue must start with."""
 OfQueueId = TypedDict("OfQueueId", {"queue": QueueId})
 OLD_CONSUMERS = Operation("old_consumers", OfQueueId, Count, "node")
@@ -303,9 +277,7 @@ class OpenForwarder(OpenProducer, total=False):
     user: int
 
 
-OPEN_NODE_PRODUCER = Operation(
-    "open_node_producer", OpenForwarder, ProducerState, "node", "partition leader"
-)
+OPEN_NODE_PRODUCER = Operation("open_node_producer", OpenForwarder, ProducerState, "node", "partition leader")
 """`open_producer` for forwarding dead letters on behalf of the user with this id."""
 
 
@@ -320,9 +292,7 @@ Proposal = TypedDict("Proposal", {"command": bytes})
 PROPOSE_METADATA = Operation("propose_metadata", Proposal, Empty, "node", "metadata leader")
 """Applies a command in group 0."""
 Version = TypedDict("Version", {"version": int})
-METADATA_VERSION = Operation(
-    "metadata_version", Empty, Version, "node", "metadata leader", linearizable=True
-)
+METADATA_VERSION = Operation("metadata_version", Empty, Version, "node", "metadata leader", linearizable=True)
 """A linearizable read of the metadata's version."""
 
 
@@ -398,9 +368,7 @@ CopyRow = Annotated[
     tuple[GroupId, str, int, int, ReplicaId, bool, bool, bool, _Replicas, _Replicas],
     "group, state, last_term, last_index, replica, is_intact, can_vote, leads, voters, outgoing",
 ]
-GetCopies = TypedDict(
-    "GetCopies", {"groups": list[GroupId], "queues": list[QueueId], "closed": bool}
-)
+GetCopies = TypedDict("GetCopies", {"groups": list[GroupId], "queues": list[QueueId], "closed": bool})
 
 
 class Surveyed(TypedDict):
@@ -409,8 +377,7 @@ class Surveyed(TypedDict):
         Annotated[tuple[QueueId, str, int], "queue, name, expires_after"]
         | Annotated[tuple[QueueId, str, int, str], "queue, name, expires_after, filter"]
         | Annotated[
-            tuple[QueueId, str, int, str, int, list[int]],
-            "queue, name, expires_after, filter, revision, former",
+            tuple[QueueId, str, int, str, int, list[int]], "queue, name, expires_after, filter, revision, former"
         ]
     ]
 
@@ -434,8 +401,7 @@ CHECK_ENTRIES = Operation("check_entries", CheckEntries, EntriesChecked, "node")
 """Whether this node's replica has a good copy of the entries `first` to `last`. It starts no repair."""
 
 CheckMessage = TypedDict(
-    "CheckMessage",
-    {"group": GroupId, "queue": int, "partition": int, "arrival": int, "offset": int},
+    "CheckMessage", {"group": GroupId, "queue": int, "partition": int, "arrival": int, "offset": int}
 )
 CHECK_MESSAGE = Operation("check_message", CheckMessage, EntriesChecked, "node")
 """Like `check_entries`, for a message that the leader has in a kept file."""

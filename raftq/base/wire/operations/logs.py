@@ -41,17 +41,13 @@ reply has that `level`."""
 
 GetEntries = TypedDict("GetEntries", {"group": GroupNumber, "first": Positive})
 Entries = TypedDict("Entries", {"entries": bytes})
-LOG_ENTRIES = Operation(
-    "log_entries", GetEntries, Entries, "audit", "group leader", page_bytes=256 * KIB
-)
+LOG_ENTRIES = Operation("log_entries", GetEntries, Entries, "audit", "group leader", page_bytes=256 * KIB)
 """Complete committed entries from `first` on, in log format: at least one, and about 256 KiB. Fails
 with MomentOutOfRange outside the retained log."""
 
 GetSnapshot = TypedDict("GetSnapshot", {"group": GroupNumber, "index": Positive, "position": int})
 SnapshotChunk = TypedDict("SnapshotChunk", {"data": bytes, "done": bool})
-LOG_SNAPSHOT = Operation(
-    "log_snapshot", GetSnapshot, SnapshotChunk, "audit", "group leader", page_bytes=256 * KIB
-)
+LOG_SNAPSHOT = Operation("log_snapshot", GetSnapshot, SnapshotChunk, "audit", "group leader", page_bytes=256 * KIB)
 """A chunk of the snapshot's body, starting at `position`."""
 
 
@@ -72,15 +68,12 @@ GetMoves = TypedDict("GetMoves", {"queue": QueueNumber})
 class PastMoves(TypedDict):
     moves: list[
         Annotated[
-            tuple[int, Partition, GroupId, GroupId, Micros, str],
-            "move, partition, source, target, decided_at, note",
+            tuple[int, Partition, GroupId, GroupId, Micros, str], "move, partition, source, target, decided_at, note"
         ]
     ]
 
 
-LOG_MOVES = Operation(
-    "log_moves", GetMoves, PastMoves, "audit", "metadata leader", linearizable=True
-)
+LOG_MOVES = Operation("log_moves", GetMoves, PastMoves, "audit", "metadata leader", linearizable=True)
 """The last 16 switched moves of each partition of the queue, oldest first, which tell whose logs hold
 its history. Group 0 is another cluster, which `note` names."""
 

@@ -71,9 +71,7 @@ class MovePartition(TypedDict):
     force: NotRequired[bool | None]
 
 
-MOVE_PARTITION = Operation(
-    "move_partition", MovePartition, StartedMove, "admin", "metadata leader", linearizable=True
-)
+MOVE_PARTITION = Operation("move_partition", MovePartition, StartedMove, "admin", "metadata leader", linearizable=True)
 """Starts to move a partition, and those colocated with it, to `group`. `move` is null if it is there already.
 Without `force` it is refused if transactions use the partition together with others."""
 
@@ -96,15 +94,11 @@ class BeginExport(BeginTransfer):
     destination: NotRequired[Annotated[Destination, Field("map")] | None]
 
 
-BEGIN_EXPORT = Operation(
-    "begin_export", BeginExport, OneMove, "admin", "metadata leader", linearizable=True
-)
+BEGIN_EXPORT = Operation("begin_export", BeginExport, OneMove, "admin", "metadata leader", linearizable=True)
 """Starts a queue's move to the cluster that `note` describes, or returns the one in progress. The caller
 copies the partitions and ends the move. A `destination` is reported by `queue_departure`, and cannot be
 used again after a cancellation."""
-BEGIN_IMPORT = Operation(
-    "begin_import", BeginTransfer, OneMove, "admin", "metadata leader", linearizable=True
-)
+BEGIN_IMPORT = Operation("begin_import", BeginTransfer, OneMove, "admin", "metadata leader", linearizable=True)
 """The other side of `begin_export`, for a queue that has never had a message."""
 
 
@@ -113,9 +107,7 @@ class ConfigureImport(TypedDict):
     config: Annotated[StoredConfig, Field("map")]
 
 
-CONFIGURE_IMPORT = Operation(
-    "configure_import", ConfigureImport, Empty, "admin", "metadata leader", linearizable=True
-)
+CONFIGURE_IMPORT = Operation("configure_import", ConfigureImport, Empty, "admin", "metadata leader", linearizable=True)
 """Replaces the stored configuration of a queue that is being imported. Otherwise it does nothing."""
 
 
@@ -129,9 +121,7 @@ class ReleaseImported(TypedDict):
 
 
 ImportedReleased = TypedDict("ImportedReleased", {"partitions": int})
-RELEASE_IMPORTED = Operation(
-    "release_imported", ReleaseImported, ImportedReleased, "receive", "group leader"
-)
+RELEASE_IMPORTED = Operation("release_imported", ReleaseImported, ImportedReleased, "receive", "group leader")
 """Requeues the messages that `sessions` received in the `cluster` from which the queue has come, as a
 disconnect does. `partitions` counts those of the queue that are in service in this group."""
 
@@ -152,13 +142,7 @@ class EndMove(TypedDict):
 
 
 END_MOVE = Operation(
-    "end_move",
-    EndMove,
-    OneMove,
-    "admin",
-    "metadata leader",
-    needs=levels.PARTITION_MOVES,
-    linearizable=True,
+    "end_move", EndMove, OneMove, "admin", "metadata leader", needs=levels.PARTITION_MOVES, linearizable=True
 )
 """Cancels a move, or switches an export that is fenced or an import that is verified. If the move was
 decided before, the reply has that decision."""
@@ -184,21 +168,13 @@ class ExportedBatches(TypedDict):
 
 
 EXPORT_BATCHES = Operation(
-    "export_batches",
-    ExportBatches,
-    ExportedBatches,
-    "admin",
-    "group leader",
-    audit="first read",
-    page_bytes=MIB,
+    "export_batches", ExportBatches, ExportedBatches, "admin", "group leader", audit="first read", page_bytes=MIB
 )
 """Returns the retained batches in [`start`, `stop`), encoded as one piece, or no `data` if there are none.
 `end` is the partition's next offset. `level` is the feature level that another cluster needs to load its state.
 Request the next piece from `stop`, which may be inside the last batch."""
 
-FENCE_PARTITION = Operation(
-    "fence_partition", InMove, Empty, "admin", "group leader", audit="first read"
-)
+FENCE_PARTITION = Operation("fence_partition", InMove, Empty, "admin", "group leader", audit="first read")
 """Takes the partition out of service until the move ends."""
 
 
@@ -216,13 +192,7 @@ class ExportedState(TypedDict):
 
 
 EXPORT_STATE = Operation(
-    "export_state",
-    ExportState,
-    ExportedState,
-    "admin",
-    "group leader",
-    audit="first read",
-    page_bytes=256 * KIB,
+    "export_state", ExportState, ExportedState, "admin", "group leader", audit="first read", page_bytes=256 * KIB
 )
 """The next bytes of a fenced partition's state, perhaps none. If the leader cannot continue `stream` at
 `position`, it starts another at position 0."""
@@ -248,9 +218,7 @@ class ImportBatches(InMove):
     shift: TimeShift
 
 
-IMPORT_BATCHES = Operation(
-    "import_batches", ImportBatches, ImportProgress, "admin", "group leader", audit="first read"
-)
+IMPORT_BATCHES = Operation("import_batches", ImportBatches, ImportProgress, "admin", "group leader", audit="first read")
 """Takes `data` as the bytes at `position` of a piece of `size` bytes, and appends the piece once it is
 complete. A `size` of 0 begins the import. `shift` is this group's log time less the source's."""
 
@@ -261,9 +229,7 @@ class ImportState(InMove):
     data: bytes
 
 
-IMPORT_STATE = Operation(
-    "import_state", ImportState, ImportProgress, "admin", "group leader", audit="first read"
-)
+IMPORT_STATE = Operation("import_state", ImportState, ImportProgress, "admin", "group leader", audit="first read")
 """Appends to the state's `stream`. Another stream replaces it, starting at position 0."""
 
 
@@ -272,9 +238,7 @@ class VerifyImport(InMove):
     shift: TimeShift
 
 
-VERIFY_IMPORT = Operation(
-    "verify_import", VerifyImport, ImportProgress, "admin", "group leader", audit="first read"
-)
+VERIFY_IMPORT = Operation("verify_import", VerifyImport, ImportProgress, "admin", "group leader", audit="first read")
 """Decodes a part of the complete state. Repeat it until `verified`. Fails with Corrupted if the state is
 damaged or a needed message is missing."""
 
@@ -298,14 +262,10 @@ MOVE_COPIES = Operation("move_copies", Empty, Copies, "node")
 GetHoldings = TypedDict("GetHoldings", {"group": GroupId, "version": int})
 HoldingRow = Annotated[tuple[int, int, str, int], "queue, partition, phase, move"]
 Holdings = TypedDict("Holdings", {"partitions": list[HoldingRow]})
-GROUP_HOLDINGS = Operation(
-    "group_holdings", GetHoldings, Holdings, "node", "group leader", linearizable=True
-)
+GROUP_HOLDINGS = Operation("group_holdings", GetHoldings, Holdings, "node", "group leader", linearizable=True)
 """The partitions in which the group differs from the metadata, whose version must be at least `version`."""
 
 OfMove = TypedDict("OfMove", {"group": GroupId, "move": int})
 ReadyParts = TypedDict("ReadyParts", {"ready": int})
-GROUP_MOVE_READY = Operation(
-    "group_move_ready", OfMove, ReadyParts, "node", "group leader", linearizable=True
-)
+GROUP_MOVE_READY = Operation("group_move_ready", OfMove, ReadyParts, "node", "group leader", linearizable=True)
 """How many of a move's partitions this group has fenced or verified."""

@@ -95,9 +95,7 @@ class StoredConfig(TypedDict, total=False):
     forget_keys: bool
 
 
-PartitionRoute = TypedDict(
-    "PartitionRoute", {"partition": int, "group": GroupId, "home": NotRequired[GroupId]}
-)
+PartitionRoute = TypedDict("PartitionRoute", {"partition": int, "group": GroupId, "home": NotRequired[GroupId]})
 
 
 class StandbyLag(TypedDict):
@@ -149,9 +147,7 @@ CREATE_QUEUE = Operation("create_queue", NewQueue, Configured, "manage", "metada
 """Creates a queue. `config` has the [options of a queue](reference/queue-options.md), with durations in
 seconds. Naming a `dead_letter_queue` also needs the send permission on that queue. From feature level 3 an
 administrator may name another user as the `creator`, and give the `ties` of a queue that is being restored."""
-UPDATE_QUEUE = Operation(
-    "update_queue", ConfigureQueue, Configured, "manage", "metadata leader", linearizable=True
-)
+UPDATE_QUEUE = Operation("update_queue", ConfigureQueue, Configured, "manage", "metadata leader", linearizable=True)
 """Changes the options in `config` and keeps the others."""
 
 
@@ -161,9 +157,7 @@ class UpdateLabels(QueueRequest):
 
 
 Labelled = TypedDict("Labelled", {"queue": QueueDefinition | None})
-UPDATE_LABELS = Operation(
-    "update_labels", UpdateLabels, Labelled, "manage", "metadata leader", linearizable=True
-)
+UPDATE_LABELS = Operation("update_labels", UpdateLabels, Labelled, "manage", "metadata leader", linearizable=True)
 """Changes a queue's labels by compare and swap. If a label differs from `expected`, nothing changes and `queue`
 is null. In both maps null means that there is no such label."""
 
@@ -173,9 +167,7 @@ class DeleteQueue(QueueRequest):
     id: NotRequired[Annotated[QueueId, Field(low=1, high=U32_MAX)] | None]
 
 
-DELETE_QUEUE = Operation(
-    "delete_queue", DeleteQueue, Empty, "manage", "metadata leader", linearizable=True
-)
+DELETE_QUEUE = Operation("delete_queue", DeleteQueue, Empty, "manage", "metadata leader", linearizable=True)
 """Deletes a queue. With `id`, a queue that was created again under the same name is not deleted. Without
 `force`, only the messages of subscriptions prevent the deletion; a client checks a log's cursors first, with
 `describe_queue`."""
@@ -420,18 +412,14 @@ class Described(StandbyLag):
     restoring_from: NotRequired[str]
 
 
-DESCRIBE_QUEUE = Operation(
-    "describe_queue", Describe, Described, "authenticated", "all group leaders"
-)
+DESCRIBE_QUEUE = Operation("describe_queue", Describe, Described, "authenticated", "all group leaders")
 """Describes a queue and its partitions. Paged by partition. Only the first page has `outlooks`, the statuses of
 the subscriptions, and `subscription` selects one of them. That page also has the `filters` of all subscriptions
 that have one, as in `subscribe`."""
 
 Finding = TypedDict("Finding", {"code": str, "text": str, "facts": dict[str, Any]})
 NamedConsumer = TypedDict("NamedConsumer", {"consumer": str, "messages": int})
-Findings = TypedDict(
-    "Findings", {"reasons": list[Finding], "consumers": NotRequired[list[NamedConsumer]]}
-)
+Findings = TypedDict("Findings", {"reasons": list[Finding], "consumers": NotRequired[list[NamedConsumer]]})
 WHY = Operation("why", OfSubscription, Findings, "receive", "all group leaders")
 """Why messages are not delivered, most important reason first. The `facts` depend on the `code`.
 `consumers` names up to 100, each with the number of its messages in flight."""
@@ -441,9 +429,7 @@ class GetKeys(OfSubscription):
     limit: Annotated[int, Field(low=1, high=MAX_LISTED_KEYS)]
 
 
-KeyCounts = TypedDict(
-    "KeyCounts", {"key": bytes | None, "hash": int, "ready": int, "in_flight": int}
-)
+KeyCounts = TypedDict("KeyCounts", {"key": bytes | None, "hash": int, "ready": int, "in_flight": int})
 Keys = TypedDict("Keys", {"keys": list[KeyCounts]})
 LARGEST_KEYS = Operation("largest_keys", GetKeys, Keys, "receive", "all group leaders")
 """The keys with the most waiting messages, in a queue that is fair or has a limit per key. `hash` is 0
@@ -458,16 +444,10 @@ class GetMessageStates(OfSubscription):
 
 StateRange = Annotated[tuple[int, int, str, int, int], "start, stop, state, delivery_count, until"]
 MessageStates = TypedDict(
-    "MessageStates",
-    {"ranges": list[StateRange], "stop": int, "more": bool, "may_skip": NotRequired[bool]},
+    "MessageStates", {"ranges": list[StateRange], "stop": int, "more": bool, "may_skip": NotRequired[bool]}
 )
 MESSAGE_STATES = Operation(
-    "message_states",
-    GetMessageStates,
-    MessageStates,
-    "receive",
-    "partition leader",
-    linearizable=True,
+    "message_states", GetMessageStates, MessageStates, "receive", "partition leader", linearizable=True
 )
 """The messages in [`start`, `stop`) that are "ready", "delayed", "in_flight" or "dead". `until` is
 when a delay or a delivery ends, or 0. With `more`, pass `stop` as `start` for the next page.
@@ -483,12 +463,10 @@ class GetMessageDetails(OfSubscription):
 
 
 DetailRange = Annotated[
-    tuple[int, int, str, int, int, int, str, str],
-    "start, stop, state, delivery_count, failures, until, reason, error",
+    tuple[int, int, str, int, int, int, str, str], "start, stop, state, delivery_count, failures, until, reason, error"
 ]
 AttemptRow = Annotated[
-    tuple[int, int, int, int, str, str],
-    "delivery, session, handed_out_at, ended_at, outcome, error",
+    tuple[int, int, int, int, str, str], "delivery, session, handed_out_at, ended_at, outcome, error"
 ]
 
 
@@ -502,12 +480,7 @@ class MessageDetails(TypedDict):
 
 
 MESSAGE_DETAILS = Operation(
-    "message_details",
-    GetMessageDetails,
-    MessageDetails,
-    "receive",
-    "partition leader",
-    linearizable=True,
+    "message_details", GetMessageDetails, MessageDetails, "receive", "partition leader", linearizable=True
 )
 """Like `message_states`, with failures and last errors. With a state in `tried`, it lists only the messages in
 that state that are dead or have been delivered. With `single`, it has the one message at `start` in any state
@@ -522,13 +495,7 @@ class FindOriginal(QueueRequest):
 
 Original = TypedDict("Original", {"offset": int | None})
 FIND_ORIGINAL = Operation(
-    "find_original",
-    FindOriginal,
-    Original,
-    "send",
-    "partition leader",
-    needs=levels.DEDUP_LOOKUPS,
-    linearizable=True,
+    "find_original", FindOriginal, Original, "send", "partition leader", needs=levels.DEDUP_LOOKUPS, linearizable=True
 )
 """The offset of the first message with this `dedup_hash` in the queue's `dedup_window`, or null. With
 `key`, it is also null if that message has another key, or if the leader can no longer read it."""
@@ -552,9 +519,7 @@ PURGE_QUEUE = Operation("purge_queue", PurgeQueue, Purged, "manage", "all group 
 """Discards the ready and delayed messages of a subscription, by default of "default". `call` is a
 random number that stays the same in retries. With it, a call that has not ended after `wait_us` returns
 `running` and the count so far; repeat it to wait for the end."""
-PURGE_DEAD = Operation(
-    "purge_dead", PurgeDead, Purged, "manage", "all group leaders", cleans_system_queues=True
-)
+PURGE_DEAD = Operation("purge_dead", PurgeDead, Purged, "manage", "all group leaders", cleans_system_queues=True)
 """Discards the dead letters of a subscription. `call` is as in `purge_queue`."""
 
 
@@ -600,9 +565,7 @@ class Letter(LetterFacts):
 
 
 Letters = TypedDict("Letters", {"letters": list[Letter], "more": list[Position]})
-DEAD_LETTERS = Operation(
-    "dead_letters", ListLetters, Letters, "receive", "all group leaders", page_bytes=512 * KIB
-)
+DEAD_LETTERS = Operation("dead_letters", ListLetters, Letters, "receive", "all group leaders", page_bytes=512 * KIB)
 """A page of a subscription's dead letters. `more` lists the `partition` and `after_offset` of the pages that
 follow."""
 
@@ -625,9 +588,7 @@ class Redrive(SelectLetters, LongCall):
     dry_run: bool
 
 
-Redriven = TypedDict(
-    "Redriven", {"redriven": int, "by_reason": dict[str, int], "running": NotRequired[bool]}
-)
+Redriven = TypedDict("Redriven", {"redriven": int, "by_reason": dict[str, int], "running": NotRequired[bool]})
 REDRIVE = Operation("redrive", Redrive, Redriven, "manage", "all group leaders")
 """Makes dead letters ready again. `call` is as in `purge_queue`."""
 
@@ -687,9 +648,7 @@ class GetMessageStatus(OfSubscription):
 
 StatusRow = Annotated[tuple[str, str, str, int, int], "state, reason, error, delivery_count, until"]
 MessageStatuses = TypedDict("MessageStatuses", {"statuses": list[StatusRow]})
-MESSAGE_STATUS = Operation(
-    "message_status", GetMessageStatus, MessageStatuses, "send", "partition leader"
-)
+MESSAGE_STATUS = Operation("message_status", GetMessageStatus, MessageStatuses, "send", "partition leader")
 """A linearizable read of the status of messages, which must all be in `partition`. They are "unknown" if the
 queue has another `id`. `until` is as in `message_states`."""
 
@@ -705,9 +664,7 @@ class AwaitMessages(OfSubscription):
     wait_us: Annotated[int, Field(high=60_000_000)]
 
 
-FinishedMessages = TypedDict(
-    "FinishedMessages", {"offsets": list[int], "statuses": list[StatusRow]}
-)
+FinishedMessages = TypedDict("FinishedMessages", {"offsets": list[int], "statuses": list[StatusRow]})
 AWAIT_MESSAGES = Operation(
     "await_messages", AwaitMessages, FinishedMessages, "send", "partition leader", long_poll=True
 )
@@ -769,13 +726,7 @@ class KeyPage(TypedDict):
 
 
 READ_KEY = Operation(
-    "read_key",
-    ReadKey,
-    KeyPage,
-    "receive",
-    "partition leader",
-    needs=levels.KEY_INDEX,
-    page_bytes=MIB,
+    "read_key", ReadKey, KeyPage, "receive", "partition leader", needs=levels.KEY_INDEX, page_bytes=MIB
 )
 """A linearizable read of up to `limit` retained messages with this `key_hash` in [`start`, `stop`), without
 duplicates. Take the `offsets` of each batch, and compare their keys, because hashes can collide.
@@ -796,13 +747,7 @@ class ReadKeys(KnownQueue):
 
 KeyPages = TypedDict("KeyPages", {"pages": list[KeyPage]})
 READ_KEYS = Operation(
-    "read_keys",
-    ReadKeys,
-    KeyPages,
-    "receive",
-    "partition leader",
-    needs=levels.KEY_INDEX,
-    page_bytes=MIB,
+    "read_keys", ReadKeys, KeyPages, "receive", "partition leader", needs=levels.KEY_INDEX, page_bytes=MIB
 )
 """Several reads of `read_key` in one request. Each of `reads` is a `key_hash`, `start`, `stop` and `limit` as
 little-endian u64 values, and a byte for `reverse`. The `pages` belong to the first reads, in their order. They
@@ -812,8 +757,7 @@ error."""
 
 def pack_key_reads(reads: list[ReadKey]) -> bytes:
     return b"".join(
-        KEY_READ.pack(each["key_hash"], each["start"], each["stop"], each["limit"], each["reverse"])
-        for each in reads
+        KEY_READ.pack(each["key_hash"], each["start"], each["stop"], each["limit"], each["reverse"]) for each in reads
     )
 
 
@@ -852,9 +796,7 @@ class KeyDeleted(TypedDict):
     unsettled: NotRequired[int]
 
 
-DELETE_KEY = Operation(
-    "delete_key", DeleteKey, KeyDeleted, "manage", "partition leader", needs=levels.REMOVAL
-)
+DELETE_KEY = Operation("delete_key", DeleteKey, KeyDeleted, "manage", "partition leader", needs=levels.REMOVAL)
 """Removes the first of the messages in [`start`, `before`) that have this `key` and `key_hash`, and returns how
 many it has `removed`. Without `start` it removes nothing, and only lowers `before` to the log's end. Begin with
 that, and then repeat with the returned `before`, and with `next` as `start`, until `next` has reached `before`.
@@ -886,12 +828,7 @@ class RemovedPage(TypedDict):
 
 
 REMOVED_OFFSETS = Operation(
-    "removed_offsets",
-    GetRemoved,
-    RemovedPage,
-    "receive",
-    "partition leader",
-    page_bytes=64 * KIB,
+    "removed_offsets", GetRemoved, RemovedPage, "receive", "partition leader", page_bytes=64 * KIB
 )
 """The ranges of offsets that `keep_last` or `delete_key` has removed, if they overlap [`start`, `stop`). They
 are packed as in BATCHES, but not cut to those bounds. Unless `next` is null, continue from there. `end` is the
@@ -919,9 +856,7 @@ class Subscribe(OfSubscription):
 def check_filtered(request: Subscribe) -> None:
     """Refuse what cannot be combined with a filter. Raises: InvalidArgument."""
     if request["subscription"] == "default":
-        raise InvalidArgument(
-            "the subscription 'default' cannot have a filter; name another subscription"
-        )
+        raise InvalidArgument("the subscription 'default' cannot have a filter; name another subscription")
     if request["start"] != "latest":
         raise InvalidArgument(
             "a subscription with a filter must start at 'latest', because messages are matched "
@@ -941,9 +876,7 @@ without use. `filter` needs feature level 7, the `start` "latest" and no expiry.
 that maps header names to lists of values: topic patterns, integers, booleans, `{"exact": text}` or `{"bytes":
 hex}`. The request fails with InvalidArgument if the subscription exists and has never had that filter. A former
 filter changes nothing, and the reply then has the `newer_filter`, unless a group is down."""
-UNSUBSCRIBE = Operation(
-    "unsubscribe", OfSubscription, Empty, "manage", "all group leaders", cleans_system_queues=True
-)
+UNSUBSCRIBE = Operation("unsubscribe", OfSubscription, Empty, "manage", "all group leaders", cleans_system_queues=True)
 """Deletes a subscription with its unsettled messages."""
 
 

@@ -8,12 +8,7 @@ that belongs to no session, and is settled by its handle.
 from typing import Annotated, NotRequired, TypedDict
 
 from raftq.base.ids import Offset, Partition, ProducerId, QueueId, SessionId
-from raftq.base.limits import (
-    MAX_FRAME_BYTES,
-    MAX_LEASES,
-    ROOM_WAIT_MICROS_MAX,
-    VISIBILITY_MICROS_MAX,
-)
+from raftq.base.limits import MAX_FRAME_BYTES, MAX_LEASES, ROOM_WAIT_MICROS_MAX, VISIBILITY_MICROS_MAX
 from raftq.base.wire import leases, planned
 from raftq.base.wire.operations.declaration import (
     U32,

@@ -23,13 +23,7 @@ from raftq.base.wire.operations.declaration import (
     Timestamp,
     Word,
 )
-from raftq.base.wire.operations.moves import (
-    ImportBatches,
-    ImportProgress,
-    InMove,
-    MoveNumber,
-    TimeShift,
-)
+from raftq.base.wire.operations.moves import ImportBatches, ImportProgress, InMove, MoveNumber, TimeShift
 from raftq.base.wire.operations.queues import QueueDefinition, QueueTies, StoredConfig
 
 
@@ -98,13 +92,7 @@ class CreateStandby(TypedDict):
 
 OneStandby = TypedDict("OneStandby", {"standby": StandbyStatus})
 CREATE_STANDBY = Operation(
-    "create_standby",
-    CreateStandby,
-    OneStandby,
-    "admin",
-    "metadata leader",
-    needs=levels.STANDBYS,
-    linearizable=True,
+    "create_standby", CreateStandby, OneStandby, "admin", "metadata leader", needs=levels.STANDBYS, linearizable=True
 )
 """Creates a standby queue, or returns the one that this run has created. Fails if the name is taken.
 The `creator` is recorded if this cluster has a user of that name."""
@@ -121,13 +109,7 @@ class UpdateStandby(OfRun):
 
 
 UPDATE_STANDBY = Operation(
-    "update_standby",
-    UpdateStandby,
-    OneStandby,
-    "admin",
-    "metadata leader",
-    needs=levels.STANDBYS,
-    linearizable=True,
+    "update_standby", UpdateStandby, OneStandby, "admin", "metadata leader", needs=levels.STANDBYS, linearizable=True
 )
 """Replaces the stored configuration, and adds partitions if it has more. With `ties`, they all go to the last of
 its `groups` unless that is 0, and its use in transactions is recorded."""
@@ -143,9 +125,7 @@ class CommitStandbys(TypedDict):
     ends: dict[str, Any]
 
 
-COMMIT_STANDBYS = Operation(
-    "commit_standbys", CommitStandbys, Empty, "admin", "metadata leader", audit="first read"
-)
+COMMIT_STANDBYS = Operation("commit_standbys", CommitStandbys, Empty, "admin", "metadata leader", audit="first read")
 """Declares the checkpoint `generation` complete for all the queues in `ends`, or for none. `ends` has the
 partitions' next offsets by queue id, in decimal. `cut_at` is a time of this cluster."""
 
@@ -180,13 +160,7 @@ class Promoted(TypedDict):
 
 
 PROMOTE_QUEUES = Operation(
-    "promote_queues",
-    PromoteQueues,
-    Promoted,
-    "admin",
-    "metadata leader",
-    needs=levels.STANDBYS,
-    linearizable=True,
+    "promote_queues", PromoteQueues, Promoted, "admin", "metadata leader", needs=levels.STANDBYS, linearizable=True
 )
 """Promotes the standby queues that match the comma-separated patterns, and their dead-letter queues, in one
 step. It returns them all, but without `force` it leaves those that are still "copying" as they are.
@@ -210,12 +184,7 @@ class FollowedPartition(TypedDict):
 
 
 FOLLOW_PARTITION = Operation(
-    "follow_partition",
-    FollowPartition,
-    FollowedPartition,
-    "admin",
-    "group leader",
-    audit="first read",
+    "follow_partition", FollowPartition, FollowedPartition, "admin", "group leader", audit="first read"
 )
 """Begins the run `move` in one partition, and drops its states above the `committed` checkpoint. The reply has
 the highest checkpoint that the group knows to be committed. If the standby stores the offset `single_at`, then
@@ -232,12 +201,7 @@ class StandbyImportProgress(ImportProgress):
 
 
 STANDBY_BATCHES = Operation(
-    "standby_batches",
-    StandbyBatches,
-    StandbyImportProgress,
-    "admin",
-    "group leader",
-    audit="first read",
+    "standby_batches", StandbyBatches, StandbyImportProgress, "admin", "group leader", audit="first read"
 )
 """As `import_batches`, for the run `move`. `room_bytes` is the free space above the reserve on the group's fullest
 node, and may be negative. A larger piece fails with StorageFull, unless a quarter of the reserve makes room for
@@ -273,9 +237,7 @@ class StageState(InMove):
 
 
 StagedState = TypedDict("StagedState", {"log_time": int})
-STAGE_STATE = Operation(
-    "stage_state", StageState, StagedState, "admin", "group leader", audit="first read"
-)
+STAGE_STATE = Operation("stage_state", StageState, StagedState, "admin", "group leader", audit="first read")
 """Appends to a checkpoint's state. `data` is a delta against the saved checkpoint `base`."""
 
 
@@ -288,9 +250,7 @@ class SaveState(InMove):
 
 
 SavedState = TypedDict("SavedState", {"saved": bool})
-SAVE_STATE = Operation(
-    "save_state", SaveState, SavedState, "admin", "group leader", audit="first read"
-)
+SAVE_STATE = Operation("save_state", SaveState, SavedState, "admin", "group leader", audit="first read")
 """Decodes a part of the staged state. Repeat it until `saved`. Fails with Corrupted if a needed message is
 missing; with `compares`, also if the committed state had finished it. `arrived` names the subscriptions whose
 dead letters in flight have reached their target, separated by spaces."""
@@ -308,13 +268,7 @@ class Revisions(TypedDict):
 
 
 PARTITION_REVISIONS = Operation(
-    "partition_revisions",
-    GetRevisions,
-    Revisions,
-    "admin",
-    "group leader",
-    linearizable=True,
-    audit="first read",
+    "partition_revisions", GetRevisions, Revisions, "admin", "group leader", linearizable=True, audit="first read"
 )
 """For pairs of queue id and partition, a number that changes whenever the partition does; 0 if it is not here.
 `level` is the standby's feature level. Without level 5, these partitions are not folded for a week."""

@@ -7,9 +7,7 @@ from raftq.base.wire.operations.declaration import Empty, Field, Operation, Queu
 TOKEN_MICROS_MAX: Final = 100 * 366 * 86_400 * 1_000_000
 Limit = Annotated[int, Field(low=1, high=1 << 50)]
 
-ListRequest = TypedDict(
-    "ListRequest", {"after": Annotated[str, Field(high=256)] | None}, total=False
-)
+ListRequest = TypedDict("ListRequest", {"after": Annotated[str, Field(high=256)] | None}, total=False)
 
 
 _Row = TypeVar("_Row")
@@ -61,9 +59,7 @@ LIST_USERS = Operation("list_users", ListRequest, Users, "audit", audit="denials
 """One page of the users. Unless `after` is null, pass it back for the next page."""
 
 SetPassword = TypedDict("SetPassword", {"user": Word, "verifier": Word})
-SET_PASSWORD = Operation(
-    "set_password", SetPassword, Empty, "authenticated", audit="rate-limited", needs_password=True
-)
+SET_PASSWORD = Operation("set_password", SetPassword, Empty, "authenticated", audit="rate-limited", needs_password=True)
 """Sets a user's password. Only an administrator may name another user."""
 
 ChangeGrants = TypedDict("ChangeGrants", {"user": Word, "permissions": Word, "queues": Word})
@@ -90,9 +86,7 @@ class NewToken(TypedDict):
 
 
 TokenRow = TypedDict("TokenRow", {"id": str, "user": str, "expires_at": int})
-CREATE_TOKEN = Operation(
-    "create_token", NewToken, TokenRow, "authenticated", audit="rate-limited", needs_password=True
-)
+CREATE_TOKEN = Operation("create_token", NewToken, TokenRow, "authenticated", audit="rate-limited", needs_password=True)
 """Creates a token. Only an administrator may name another user. An `expires_at` of 0 means never."""
 
 Tokens = TypedDict("Tokens", {"items": list[TokenRow], "after": str | None})

@@ -49,9 +49,7 @@ _SETTINGS: Final = {
 def spark_executors(master: str) -> Iterator["Executors"]:
     """Start Spark for the block. Raises: what `session` does."""
     on_interrupt = signal.getsignal(signal.SIGINT)
-    with session(
-        app_name="raftq bench load", master=master, short_job=True, settings=_SETTINGS
-    ) as spark:
+    with session(app_name="raftq bench load", master=master, short_job=True, settings=_SETTINGS) as spark:
         # With pyspark's handler, Ctrl-C would not let the run delete its queues.
         signal.signal(signal.SIGINT, on_interrupt)
         yield Executors(spark)

@@ -69,9 +69,7 @@ class SignedStream:
     def write(self, message: object) -> None:
         """Send without waiting. A closed connection shows in `read`."""
         pickled = pickle.dumps(message)
-        header = _HEADER.pack(
-            len(pickled), self._sign(next(self._sent_labels), b"%d" % len(pickled))
-        )
+        header = _HEADER.pack(len(pickled), self._sign(next(self._sent_labels), b"%d" % len(pickled)))
         if not self._writer.is_closing():
             self._writer.write(header + self._sign(next(self._sent_labels), pickled) + pickled)
 

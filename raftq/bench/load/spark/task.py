@@ -66,9 +66,7 @@ def _ask_time(stream: SignedStream, clock: DriverClock) -> None:
 
 
 def _use_time(response: TimeResponse, clock: DriverClock) -> None:
-    clock.add_exchange(
-        asked=response.asked, driver_time=response.driver_time, answered=clock.own_clock()
-    )
+    clock.add_exchange(asked=response.asked, driver_time=response.driver_time, answered=clock.own_clock())
 
 
 async def _keep_asking_time(stream: SignedStream, clock: DriverClock) -> None:

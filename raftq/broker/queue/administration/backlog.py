@@ -39,9 +39,7 @@ def oldest_offset(partition: Partition, subscription: Subscription) -> int | Non
 
     After `_RANGES_SEARCHED` scheduled ranges, only ready messages are considered.
     """
-    if not (
-        subscription.ready_queue.messages or subscription.in_flight_messages or subscription.delayed
-    ):
+    if not (subscription.ready_queue.messages or subscription.in_flight_messages or subscription.delayed):
         return None
     unfinished = subscription.finished.missing(subscription.start, partition.next_offset)
     for start, stop in islice(unfinished, _RANGES_SEARCHED):

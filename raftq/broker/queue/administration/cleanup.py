@@ -50,9 +50,7 @@ def next_command(state: QueueGroupState, are_deleted: AreDeleted) -> bytes | Non
     return encode_clean_up(CleanUp(tuple(runs)))
 
 
-def _deleted_runs(
-    state: QueueGroupState, are_deleted: AreDeleted
-) -> tuple[list[tuple[QueueId, QueueId]], int]:
+def _deleted_runs(state: QueueGroupState, are_deleted: AreDeleted) -> tuple[list[tuple[QueueId, QueueId]], int]:
     """Find runs of deleted queue ids that close gaps in `SharedState.dropped`; also return the number of those gaps."""
     runs, joined = list[tuple[QueueId, QueueId]](), 0
     for (_, start), (stop, _) in pairwise(state.shared.dropped):

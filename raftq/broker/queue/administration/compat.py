@@ -46,18 +46,14 @@ def tick(state: QueueGroupState, meta: Meta) -> Result[Ticked]:
     return Applied(Ticked(()), tuple(dict.fromkeys(effects)))
 
 
-def _expire_delivery(
-    state: QueueGroupState, meta: Meta, due: Deadline, _: int
-) -> tuple[int, list[Effect]]:
+def _expire_delivery(state: QueueGroupState, meta: Meta, due: Deadline, _: int) -> tuple[int, list[Effect]]:
     """End a timed-out delivery at once, however large it is, unless its deadline is postponed."""
     work, effects = expire_delivery(state, meta, due, _ALL)
     has_ended = subscription_of(state, due)[1].in_flight.peek(due.number) is None
     return 1 if has_ended else work, effects
 
 
-def _wake_failed(
-    state: QueueGroupState, meta: Meta, first: Deadline, most: int
-) -> tuple[int, list[Effect]]:
+def _wake_failed(state: QueueGroupState, meta: Meta, first: Deadline, most: int) -> tuple[int, list[Effect]]:
     """Wake the retries that would fire one by one before any other timer, a subscription's together."""
     now = meta.log_time
     heads, end = {first: None}, Deadline(now + 1, DELIVERY, 0)
@@ -87,9 +83,7 @@ def _wake_failed(
     return counts.total(), effects
 
 
-def _wake_scheduled(
-    state: QueueGroupState, meta: Meta, due: Deadline, most: int
-) -> tuple[int, list[Effect]]:
+def _wake_scheduled(state: QueueGroupState, meta: Meta, due: Deadline, most: int) -> tuple[int, list[Effect]]:
     """Wake the partition's ranges that are due before any other deadline."""
     partition = state.partitions[due.queue, due.partition]
     state.touch(partition)
@@ -100,9 +94,7 @@ def _wake_scheduled(
     return len(ranges), make_ready(state, partition, ranges)
 
 
-def _end_lifetimes(
-    state: QueueGroupState, meta: Meta, due: Deadline, most: int
-) -> tuple[int, list[Effect]]:
+def _end_lifetimes(state: QueueGroupState, meta: Meta, due: Deadline, most: int) -> tuple[int, list[Effect]]:
     """Expire the messages whose time to live has ended, without splitting an entry of the schedules."""
     partition = state.partitions[due.queue, due.partition]
     state.touch(partition)

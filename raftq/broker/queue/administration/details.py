@@ -38,9 +38,7 @@ class MessageDetail(NamedTuple):
 def detail_at(partition: Partition, subscription: Subscription, offset: int) -> MessageDetail:
     """Describe one message in any state. The state is named as in a `StatusFields`."""
     [status] = statuses(partition, subscription, [offset])
-    plain = MessageDetail(
-        offset, offset + 1, status.state, until=status.until, reason=status.reason
-    )
+    plain = MessageDetail(offset, offset + 1, status.state, until=status.until, reason=status.reason)
     tried = _tried(subscription, status.state, offset, offset + 1)
     return next(tried, plain)._replace(start=offset, stop=offset + 1)
 
@@ -65,16 +63,11 @@ def page(
     found = sorted(each for each in found if max(each.start, start) < min(each.stop, stop))
     if len(found) > PAGE_ROWS:
         stop = found[PAGE_ROWS].start
-    rows = [
-        each._replace(start=max(each.start, start), stop=min(each.stop, stop))
-        for each in found[:PAGE_ROWS]
-    ]
+    rows = [each._replace(start=max(each.start, start), stop=min(each.stop, stop)) for each in found[:PAGE_ROWS]]
     return rows, stop
 
 
-def _page_stop(
-    partition: Partition, subscription: Subscription, start: int, tried: str | None
-) -> int:
+def _page_stop(partition: Partition, subscription: Subscription, start: int, tried: str | None) -> int:
     """Return an end that bounds the work of one page, during which the node does nothing else."""
     stop = partition.next_offset
     if tried in {None, READY}:
@@ -87,9 +80,7 @@ def _page_stop(
     return stop
 
 
-def _tried(
-    subscription: Subscription, state: str, start: int, stop: int
-) -> Iterator[MessageDetail]:
+def _tried(subscription: Subscription, state: str, start: int, stop: int) -> Iterator[MessageDetail]:
     if state == READY:
         for span in subscription.ready_queue.tried(start, stop):
             yield _detail(span, READY, 0)

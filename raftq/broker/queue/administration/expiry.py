@@ -9,11 +9,7 @@ from typing import Final
 from raftq.base import levels
 from raftq.broker.queue.consuming.bulk_expiry import OFFSETS_PER_WORK, block_around, expire_ranges
 from raftq.broker.queue.consuming.delivery_lookup import FoundDelivery
-from raftq.broker.queue.consuming.requeueing import (
-    DELIVERY_WORK,
-    expire,
-    requeue_rest,
-)
+from raftq.broker.queue.consuming.requeueing import DELIVERY_WORK, expire, requeue_rest
 from raftq.broker.queue.effects import Effect
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
@@ -24,9 +20,7 @@ _EXPIRY_WORK: Final = 3
 """The work of expiring one range in one subscription; `tick.STEP_WORK` defines the unit."""
 
 
-def end_lifetimes(
-    state: QueueGroupState, meta: Meta, partition: Partition, most: int
-) -> tuple[int, list[Effect]]:
+def end_lifetimes(state: QueueGroupState, meta: Meta, partition: Partition, most: int) -> tuple[int, list[Effect]]:
     """Expire due messages for about `most` units of work; return the work done and the effects.
 
     Adjacent batches are merged first, so that each range is withdrawn once.
@@ -44,9 +38,7 @@ def end_lifetimes(
     return work + pieces, [*effects, *partition.freed]
 
 
-def _overdue_block(
-    state: QueueGroupState, partition: Partition, most: int
-) -> tuple[int, int] | None:
+def _overdue_block(state: QueueGroupState, partition: Partition, most: int) -> tuple[int, int] | None:
     """Return the aligned block of offsets to expire in bulk (`bulk_expiry`), or None.
 
     That applies if an earlier tick has left the next expiry overdue, and its range is short.
@@ -87,9 +79,7 @@ def _end_block(
     return work, effects
 
 
-def end_messages(
-    state: QueueGroupState, meta: Meta, partition: Partition, ended: RangeSet
-) -> tuple[int, list[Effect]]:
+def end_messages(state: QueueGroupState, meta: Meta, partition: Partition, ended: RangeSet) -> tuple[int, list[Effect]]:
     """Expire these messages in every subscription; return the work done and the effects."""
     effects: list[Effect] = []
     pieces = 0
@@ -137,19 +127,13 @@ def _reach(partition: Partition, start: int, stop: int, most: int) -> int:
 
 
 def _end_leases(
-    state: QueueGroupState,
-    meta: Meta,
-    partition: Partition,
-    part: tuple[int, int],
-    effects: list[Effect],
+    state: QueueGroupState, meta: Meta, partition: Partition, part: tuple[int, int], effects: list[Effect]
 ) -> int:
     """End the leases of expired messages, as SQS does, and return how many. Sessions keep their deliveries."""
     ended = 0
     for subscription in partition.subscriptions.values():
         for _, delivery in list(subscription.in_flight.leases_in(*part)):
-            held = FoundDelivery(
-                partition, subscription, delivery, subscription.in_flight[delivery]
-            )
+            held = FoundDelivery(partition, subscription, delivery, subscription.in_flight[delivery])
             effects += requeue_rest(state, meta, held)
             ended += 1
     return ended

@@ -28,16 +28,13 @@ def refusal(partition: Partition, command: Subscribe) -> InvalidArgument | None:
     )
 
 
-def over_limits(
-    partition: Partition, filter_text: str, *, replacing: str = ""
-) -> InvalidArgument | None:
+def over_limits(partition: Partition, filter_text: str, *, replacing: str = "") -> InvalidArgument | None:
     """The error if the partition's filters would be too large with this one, and without that of `replacing`."""
     others = (each for name, each in partition.subscriptions.items() if name != replacing)
     texts = [*(each.filter for each in others), filter_text]
     if sum(map(len, texts)) > MAX_QUEUE_FILTER_BYTES:
         return InvalidArgument(
-            f"the filters of a queue take at most {MAX_QUEUE_FILTER_BYTES} bytes as JSON; "
-            "use fewer or shorter values"
+            f"the filters of a queue take at most {MAX_QUEUE_FILTER_BYTES} bytes as JSON; use fewer or shorter values"
         )
     if pattern_states(texts) > MAX_PATTERN_STATES:
         return InvalidArgument(

@@ -86,19 +86,14 @@ def fold_removed(partition: Partition, ranges: list[tuple[int, int]], now: int) 
     first = partition.bounds.needed_from
     limit = min(_limit(partition, now), partition.folding.fold_from)
     gone = [
-        part
-        for start, stop in ranges
-        if start < limit
-        for part in partition.gone(max(start, first), min(stop, limit))
+        part for start, stop in ranges if start < limit for part in partition.gone(max(start, first), min(stop, limit))
     ]
     if gone:
         _fold_gone(partition, gone)
 
 
 def _progress(partition: Partition) -> list[int]:
-    return [
-        each.count() for each in (partition.bounds.folded, *partition.origins.annulled.values())
-    ]
+    return [each.count() for each in (partition.bounds.folded, *partition.origins.annulled.values())]
 
 
 def _limit(partition: Partition, now: int) -> int:
@@ -133,11 +128,7 @@ def _fold_gone(partition: Partition, gone: Iterable[tuple[int, int]]) -> int:
     for low, high in gone:
         work += partition.bounds.drop_records(low, high)
         work += partition.origins.fold(
-            low,
-            high,
-            partition.subscriptions.values(),
-            partition.bounds.audit_from,
-            partition.bounds.removed,
+            low, high, partition.subscriptions.values(), partition.bounds.audit_from, partition.bounds.removed
         )
         work += sum([1 + each.fold(low, high) for each in partition.subscriptions.values()])
         whole.append(partition.bounds.note_folded(low, high))

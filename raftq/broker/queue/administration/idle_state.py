@@ -46,9 +46,7 @@ class IdleScan:
             # A resting partition is idle, and left out of other periodic work.
             self._round = [*state.activity.active, *state.activity.resting_with_ids]
             self._next_round = now + _ROUND_MICROS
-            self._offsets = {
-                key: at for key, at in self._offsets.items() if key in state.partitions
-            }
+            self._offsets = {key: at for key, at in self._offsets.items() if key in state.partitions}
             self._expired_ids = 0
         found, work = [], 0
         while self._round and work < _STEP_WORK:

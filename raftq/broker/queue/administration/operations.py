@@ -101,19 +101,13 @@ def configure(state: QueueGroupState, meta: Meta, command: Configure) -> Result[
     """Create a partition, or give it a newer version of its queue's configuration."""
     queue, number, version, config, sealed, subscriptions = command
     if config.is_sqs and not state.has(levels.SQS_SEMANTICS):
-        return Applied(
-            UnsupportedVersion("semantics='sqs' needs feature level 3; upgrade every node")
-        )
+        return Applied(UnsupportedVersion("semantics='sqs' needs feature level 3; upgrade every node"))
     if config.index_keys and not state.has(levels.KEY_INDEX):
         return Applied(UnsupportedVersion(f"{levels.KEY_INDEX.requirement}; upgrade every node"))
     if config.removes_keys and not state.has(levels.REMOVAL):
         return Applied(UnsupportedVersion(f"{levels.REMOVAL.requirement}; upgrade every node"))
-    if not state.has(levels.FAIR_QUEUES) and any(
-        name in DELIVERY_OPTIONS for name in config.to_map()
-    ):
-        return Applied(
-            UnsupportedVersion("delivery limits need feature level 3; upgrade every node")
-        )
+    if not state.has(levels.FAIR_QUEUES) and any(name in DELIVERY_OPTIONS for name in config.to_map()):
+        return Applied(UnsupportedVersion("delivery limits need feature level 3; upgrade every node"))
     if refusal := _filters_unsupported(state, command):
         return Applied(refusal)
     effects: tuple[Effect, ...] = ()
@@ -129,9 +123,7 @@ def configure(state: QueueGroupState, meta: Meta, command: Configure) -> Result[
             _begin(state, meta, partition, Subscription.of(queue, spec, 0, shares=True))
     elif version > partition.version:
         if partition.config.differs_in_order(config):
-            return Applied(
-                InvalidArgument(f"queue {queue} cannot change its ordering or priorities")
-            )
+            return Applied(InvalidArgument(f"queue {queue} cannot change its ordering or priorities"))
         left = _messages_left(partition)
         if sealed and left:
             return Applied(_not_empty(partition, left))
@@ -157,9 +149,7 @@ def _filters_unsupported(state: QueueGroupState, command: Configure) -> Unsuppor
     return UnsupportedVersion(f"{rule.requirement}; upgrade every node")
 
 
-def restart_partition(
-    state: QueueGroupState, meta: Meta, command: RestartPartition
-) -> Result[Configured]:
+def restart_partition(state: QueueGroupState, meta: Meta, command: RestartPartition) -> Result[Configured]:
     """Open an empty partition whose offsets and epochs are above those that it had before."""
     queue, number, version, config, _, subscriptions = command.partition
     if refusal := _filters_unsupported(state, command.partition):
@@ -186,8 +176,7 @@ def restart_partition(
 
 def _messages_left(partition: Partition) -> int:
     return sum(
-        subscription.unfinished + subscription.dead.messages
-        for subscription in partition.subscriptions.values()
+        subscription.unfinished + subscription.dead.messages for subscription in partition.subscriptions.values()
     )
 
 
@@ -234,8 +223,7 @@ def _dead_letter_in_steps(state: QueueGroupState, partition: Partition, now: int
     large = [
         each
         for each in partition.subscriptions.values()
-        if each.unfinished - each.in_flight_messages > most
-        and each.reach(0, end, scheduled, most) < end
+        if each.unfinished - each.in_flight_messages > most and each.reach(0, end, scheduled, most) < end
     ]
     for subscription in large:
         subscription.start_sweep(sweeps.SweepProgress(sweeps.DEAD_LETTER, now, end))
@@ -259,14 +247,10 @@ def _dead_letter_all(state: QueueGroupState, meta: Meta, partition: Partition) -
     effects: list[Effect] = []
     for subscription in partition.subscriptions.values():
         for delivery in _deliveries_to_end(state, subscription):
-            held = FoundDelivery(
-                partition, subscription, delivery, subscription.in_flight[delivery]
-            )
+            held = FoundDelivery(partition, subscription, delivery, subscription.in_flight[delivery])
             effects += requeue_rest(state, meta, held)
         for span in state.withdraw(partition, subscription, 0, partition.next_offset):
-            effects.append(
-                dead_letter(partition, subscription, span, QUEUE_DELETED, "", meta.log_time)
-            )
+            effects.append(dead_letter(partition, subscription, span, QUEUE_DELETED, "", meta.log_time))
     partition.trim()
     return effects
 
@@ -288,9 +272,7 @@ def subscribe(state: QueueGroupState, meta: Meta, command: Subscribe) -> Result[
     name, start = command.subscription, command.start
     known = partition.subscriptions.get(name)
     if known is not None:
-        return Applied(
-            still_joining(command.queue, name) if known.is_joining else Subscribed(known.start)
-        )
+        return Applied(still_joining(command.queue, name) if known.is_joining else Subscribed(known.start))
     if refusal := no_room_to_subscribe(partition, command.filter):
         return Applied(refusal)
     first, next_offset = partition.bounds.earliest, partition.next_offset
@@ -361,9 +343,7 @@ def _can_join_in_steps(state: QueueGroupState, partition: Partition) -> bool:
     return not (partition.config.is_bounded or traits.keys or traits.times)
 
 
-def _join_in_steps(
-    state: QueueGroupState, meta: Meta, partition: Partition, command: Subscribe, start: int
-) -> None:
+def _join_in_steps(state: QueueGroupState, meta: Meta, partition: Partition, command: Subscribe, start: int) -> None:
     """Begin at the end of the partition, and let a sweep add the messages from `start` on."""
     state.touch(partition)
     end = partition.next_offset
@@ -382,18 +362,14 @@ def _join_in_steps(
 
 def still_joining(queue: int, name: str) -> Busy:
     text = f"subscription {name!r} of queue {queue} is reading the backlog"
-    return Busy(
-        f"{text}; retry to wait for that", outcome="unknown", retry_after=RETRY_SOON_SECONDS
-    )
+    return Busy(f"{text}; retry to wait for that", outcome="unknown", retry_after=RETRY_SOON_SECONDS)
 
 
 def _is_too_scattered(state: QueueGroupState, partition: Partition, start: int) -> bool:
     finished = (each.finished for each in partition.subscriptions.values())
     sets = (partition.timers.scheduled.waiting, *partition.bounds.undeliverable, *finished)
     ranges = chain.from_iterable(each.covered(start, partition.next_offset) for each in sets)
-    dead = (
-        each.dead.ranges(start, partition.next_offset) for each in partition.subscriptions.values()
-    )
+    dead = (each.dead.ranges(start, partition.next_offset) for each in partition.subscriptions.values())
     ranges = chain(ranges, *dead)
     most = MAX_SUBSCRIBE_RANGES
     # A bounded queue prefers one command, which knows exactly whether the backlog fits.
@@ -402,9 +378,7 @@ def _is_too_scattered(state: QueueGroupState, partition: Partition, start: int) 
     return next(islice(ranges, most, None), None) is not None
 
 
-def _begin(
-    state: QueueGroupState, meta: Meta, partition: Partition, subscription: Subscription
-) -> None:
+def _begin(state: QueueGroupState, meta: Meta, partition: Partition, subscription: Subscription) -> None:
     if subscription.expires_us:
         subscription.used = meta.log_time
         if not state.has(levels.QUEUE_WIDE_SUBSCRIPTIONS):
@@ -415,9 +389,7 @@ def _begin(
     state.watch_subscription(partition, subscription)
 
 
-def renew_subscription(
-    state: QueueGroupState, meta: Meta, command: RenewSubscription
-) -> Result[None]:
+def renew_subscription(state: QueueGroupState, meta: Meta, command: RenewSubscription) -> Result[None]:
     """Record that a subscription is in use. This also stops an idle timer set at a lower feature level."""
     for partition in state.queues.get(command.queue, ()):
         if (subscription := partition.subscriptions.get(command.subscription)) is not None:
@@ -445,11 +417,7 @@ def unsubscribe(state: QueueGroupState, meta: Meta, command: Unsubscribe) -> Res
     reason = SUBSCRIPTION_EXPIRED if command.has_expired else UNSUBSCRIBED
     if not remove_subscription(state, partition, subscription, meta.log_time, reason):
         text = f"subscription {subscription.name!r} of queue {command.queue} is being deleted"
-        return Applied(
-            Busy(
-                f"{text}; retry to wait for that", outcome="unknown", retry_after=RETRY_SOON_SECONDS
-            )
-        )
+        return Applied(Busy(f"{text}; retry to wait for that", outcome="unknown", retry_after=RETRY_SOON_SECONDS))
     return Applied(Unsubscribed(), (Ended(command.queue, command.subscription),))
 
 
@@ -473,16 +441,12 @@ def remove_subscription(
         end_subscription(state, partition, subscription, reason)
         return True
     state.touch(partition)
-    subscription.start_sweep(
-        sweeps.SweepProgress(sweeps.REMOVE, now, partition.next_offset, reason)
-    )
+    subscription.start_sweep(sweeps.SweepProgress(sweeps.REMOVE, now, partition.next_offset, reason))
     state.watch_sweeps(partition)
     return False
 
 
-def end_subscription(
-    state: QueueGroupState, partition: Partition, subscription: Subscription, reason: str
-) -> None:
+def end_subscription(state: QueueGroupState, partition: Partition, subscription: Subscription, reason: str) -> None:
     """Delete a subscription with its deliveries and dead letters."""
     left = subscription.unfinished + subscription.dead.messages
     state.count_deleted(partition.queue, reason, left)
@@ -494,9 +458,7 @@ def end_subscription(
     partition.remove(subscription)
 
 
-def open_producer(
-    state: QueueGroupState, meta: Meta, command: OpenProducer
-) -> Result[ProducerOpened]:
+def open_producer(state: QueueGroupState, meta: Meta, command: OpenProducer) -> Result[ProducerOpened]:
     """Give a producer a new epoch, or report its current one, by the rules in `state.producers`."""
     partition = state.partitions.get((command.queue, command.partition))
     if partition is None:
@@ -504,11 +466,7 @@ def open_producer(
     producer = partition.producers.get(command.producer)
     # `opener` is a random id that tells a retry from another client's open. `tenant` is the requesting user.
     unnamed = state.has(levels.EVICTION) and command.opener == command.producer
-    is_taken = (
-        producer is not None
-        and producer.epoch == command.epoch
-        and displaces(command.tenant, producer.owner)
-    )
+    is_taken = producer is not None and producer.epoch == command.epoch and displaces(command.tenant, producer.owner)
     is_new_name = (producer is None or is_taken) and not unnamed
     if is_new_name and (refusal := make_room_for_producer(state, command.tenant, MAX_PRODUCERS)):
         return Applied(refusal)
@@ -521,9 +479,7 @@ def open_producer(
     opened = producer is None or producer.epoch == command.epoch
     if producer is None:
         _advance_epoch(state, partition, 0)
-        producer = state.open_producer(
-            partition, command.producer, partition.epoch, meta.log_time, unnamed=unnamed
-        )
+        producer = state.open_producer(partition, command.producer, partition.epoch, meta.log_time, unnamed=unnamed)
         producer.opener = command.opener
     elif opened:
         _advance_epoch(state, partition, producer.epoch)
@@ -563,9 +519,7 @@ def find_subscription(
         return no_partition(command.queue, command.partition)
     subscription = partition.subscriptions.get(command.subscription)
     if subscription is None:
-        return InvalidArgument(
-            f"queue {command.queue} has no subscription {command.subscription!r}"
-        )
+        return InvalidArgument(f"queue {command.queue} has no subscription {command.subscription!r}")
     return partition, subscription
 
 
@@ -615,9 +569,7 @@ def purge_dead(state: QueueGroupState, _: Meta, command: PurgeDead) -> Result[Pu
     return Applied(Purged(sum(span.stop - span.start for span in dead)))
 
 
-def discard_dead(
-    partition: Partition, subscription: Subscription, dead: list[DeadSpan], reason: str
-) -> None:
+def discard_dead(partition: Partition, subscription: Subscription, dead: list[DeadSpan], reason: str) -> None:
     subscription.dead.remove(dead)
     for span in dead:
         subscription.note_discarded(span.start, span.stop, reason)
@@ -672,9 +624,7 @@ def redrive(state: QueueGroupState, _: Meta, command: Redrive) -> Result[Redrive
     return Applied(reply, subscription.available)
 
 
-def room_needed(
-    partition: Partition, subscription: Subscription, dead: list[DeadSpan]
-) -> tuple[int, int]:
+def room_needed(partition: Partition, subscription: Subscription, dead: list[DeadSpan]) -> tuple[int, int]:
     """The messages and bytes that would count against the limits again after a redrive."""
     counts = [partition.backlog.not_counted(subscription, span.start, span.stop) for span in dead]
     return sum(count for count, _ in counts), sum(size for _, size in counts)

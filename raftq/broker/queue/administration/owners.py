@@ -68,9 +68,7 @@ class OwnerLookup:
         found = self._state.partitions.get((queue, partition))
         return found.producers[producer].owner if found and producer in found.producers else 0
 
-    def delivery(
-        self, queue: QueueId, partition: Partition, subscription: str, delivery: int
-    ) -> int | None:
+    def delivery(self, queue: QueueId, partition: Partition, subscription: str, delivery: int) -> int | None:
         """Return a delivery's owner; None if it has not been made yet, or its partition may be about to open.
 
         The owner of a delivery in a partition that has left is checked in its present group.

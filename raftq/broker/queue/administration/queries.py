@@ -188,10 +188,7 @@ def _status(partition: Partition, subscription: Subscription) -> SubscriptionSta
         None if first is None else Offset(first),
         Micros(min(dues)) if dues else None,
         None if expiry is None else Micros(expiry.deadline),
-        tuple(
-            SessionInFlight(SessionId(each), held[each], Micros(deadlines[each]))
-            for each in largest
-        ),
+        tuple(SessionInFlight(SessionId(each), held[each], Micros(deadlines[each])) for each in largest),
         _blocked(partition, subscription),
         subscription.limit_reached(),
     )
@@ -199,11 +196,7 @@ def _status(partition: Partition, subscription: Subscription) -> SubscriptionSta
 
 def _blocked(partition: Partition, subscription: Subscription) -> BlockedMessages | None:
     ready_queue = subscription.ready_queue
-    if (
-        not isinstance(ready_queue, PerKeyQueue | FairQueue)
-        or not ready_queue.messages
-        or ready_queue.deliverable
-    ):
+    if not isinstance(ready_queue, PerKeyQueue | FairQueue) or not ready_queue.messages or ready_queue.deliverable:
         return None
 
     def outstanding(key: int, offset: int) -> Iterator[tuple[int, int]]:
@@ -250,9 +243,7 @@ def outgoing(partition: Partition, subscription: str, *, limit: int) -> Outgoing
     return OutgoingDeadLetters(to, shipment, letters) if letters or shipment else None
 
 
-def standings(
-    partition: Partition, start: int = 0, stop: int = OFFSET_MAX
-) -> dict[str, list[Standing]]:
+def standings(partition: Partition, start: int = 0, stop: int = OFFSET_MAX) -> dict[str, list[Standing]]:
     """The state of the messages [start, stop) by subscription, ascending and without gaps."""
     stop = min(stop, partition.next_offset)
     return {
@@ -261,9 +252,7 @@ def standings(
     }
 
 
-def standings_at(
-    partition: Partition, subscription: Subscription, offsets: Iterable[int]
-) -> dict[int, Standing]:
+def standings_at(partition: Partition, subscription: Subscription, offsets: Iterable[int]) -> dict[int, Standing]:
     """The state of those of the messages that the subscription covers, by offset.
 
     Deliveries have no index by offset, so the unfinished messages share one scan of them.
@@ -273,9 +262,7 @@ def standings_at(
     unfinished = [each for each in wanted if not subscription.finished.overlaps(each, each + 1)]
     holders = subscription.in_flight.holding(unfinished) if unfinished else {}
     return {
-        offset: next(
-            _standings(partition, subscription, offset, offset + 1, holders.get(offset, ()))
-        )
+        offset: next(_standings(partition, subscription, offset, offset + 1, holders.get(offset, ())))
         for offset in wanted
     }
 
@@ -329,9 +316,7 @@ def _recorded_standings(
         first = max(begin, subscription.start)
         for low, high in subscription.finished.missing(first, max(first, end)):
             yield Standing(low, high, DELAYED, until=due)
-    for low, high, reason, error, count, died_at, history in subscription.dead.overlapping(
-        start, stop
-    ):
+    for low, high, reason, error, count, died_at, history in subscription.dead.overlapping(start, stop):
         dead = Standing(low, high, DEAD, died_at, delivery_count=count, attempts=history)
         yield dead._replace(reason=reason, error=error)
     for reason, gone in subscription.discarded_ranges.items():
@@ -341,9 +326,7 @@ def _recorded_standings(
         yield Standing(low, high, RELEASED)
 
 
-def _implied_standings(
-    partition: Partition, subscription: Subscription, start: int, stop: int
-) -> Iterator[Standing]:
+def _implied_standings(partition: Partition, subscription: Subscription, start: int, stop: int) -> Iterator[Standing]:
     """Yield the states of messages without a record: truncated, acknowledged, or ready and never delivered."""
     truncated_to = min(partition.bounds.skip_truncated(start), stop)
     if start < truncated_to:

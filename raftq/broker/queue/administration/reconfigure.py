@@ -61,9 +61,7 @@ def _needed(partition: Partition, schedule: OffsetSchedule) -> Iterator[Entry]:
     return schedule.overlapping(partition.bounds.needed_from, partition.next_offset)
 
 
-def apply_to_backlog(
-    state: QueueGroupState, partition: Partition, old: QueueConfig, now: int
-) -> tuple[Effect, ...]:
+def apply_to_backlog(state: QueueGroupState, partition: Partition, old: QueueConfig, now: int) -> tuple[Effect, ...]:
     """Adapt the stored messages to the partition's new configuration, if that or `old` has SQS semantics."""
     config, is_fifo = partition.config, partition.config.ordering == BY_KEY
     if is_fifo and config.is_sqs != old.is_sqs and not partition.is_fair:
@@ -160,9 +158,7 @@ def _change_delay(partition: Partition, old_delay: int, now: int) -> None:
 def _record_scheduled(partition: Partition) -> None:
     """Tell the journal that the delayed messages may have new due times."""
     for subscription in partition.subscriptions.values():
-        for part in partition.timers.scheduled.waiting.covered(
-            subscription.start, partition.next_offset
-        ):
+        for part in partition.timers.scheduled.waiting.covered(subscription.start, partition.next_offset):
             for start, stop in subscription.finished.missing(*part):
                 partition.record(WAITING, subscription, start, stop)
 

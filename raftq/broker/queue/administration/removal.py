@@ -96,9 +96,7 @@ def remove_messages(state: QueueGroupState, meta: Meta, command: RemoveMessages)
     return Applied(Removed(messages), partition.freed)  # `freed` wakes unblocked receives.
 
 
-def _not_yet_removed(
-    partition: Partition, ranges: Iterable[tuple[int, int]]
-) -> list[tuple[int, int]]:
+def _not_yet_removed(partition: Partition, ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
     """The parts of a command's ranges that rule 3 leaves, disjoint and ascending."""
     first = partition.bounds.readable_from
     parts: list[tuple[int, int]] = []
@@ -113,19 +111,11 @@ def _not_yet_removed(
 
 
 def _discard_waiting(
-    state: QueueGroupState,
-    partition: Partition,
-    subscription: Subscription,
-    ranges: list[tuple[int, int]],
-    reason: str,
+    state: QueueGroupState, partition: Partition, subscription: Subscription, ranges: list[tuple[int, int]], reason: str
 ) -> None:
     # Most consumers have finished an old message, and this test costs far less than a withdrawal.
     first_unfinished = subscription.finished.first_missing
-    ranges = [
-        (start, stop)
-        for start, stop in ranges
-        if first_unfinished(max(start, subscription.start)) < stop
-    ]
+    ranges = [(start, stop) for start, stop in ranges if first_unfinished(max(start, subscription.start)) < stop]
     ready_queue = subscription.ready_queue
     # The unused "default" of a log has every message ready. `keep_last` withdraws a range from it for
     # almost each write, so that case is handled in bulk.
@@ -137,9 +127,7 @@ def _discard_waiting(
         partition.discard_all(subscription, waiting, reason)
 
 
-def _planned_partition(
-    state: QueueGroupState, command: RemoveMessages | ForgetKeys
-) -> Partition | RaftqError:
+def _planned_partition(state: QueueGroupState, command: RemoveMessages | ForgetKeys) -> Partition | RaftqError:
     """The partition for which the leader has planned the command, or else the refusal."""
     partition = state.partitions.get((command.queue, command.partition))
     if partition is None:
@@ -162,16 +150,14 @@ def _check_plan(partition: Partition, command: RemoveMessages) -> RaftqError | N
         return _stale_plan(partition)
     if not command.examined_from <= command.examined_to <= end:
         return InvalidArgument(
-            f"the progress of keep_last must be {command.examined_from} to {end}, "
-            f"not {command.examined_to}"
+            f"the progress of keep_last must be {command.examined_from} to {end}, not {command.examined_to}"
         )
     return None
 
 
 def _stale_plan(partition: Partition) -> Busy:
     return Busy(
-        f"queue {partition.queue}, partition {partition.number} has changed since its keys were "
-        "examined; retry",
+        f"queue {partition.queue}, partition {partition.number} has changed since its keys were examined; retry",
         retry_after=RETRY_SOON_SECONDS,
     )
 

@@ -11,9 +11,7 @@ from raftq.broker.queue.state.partition import Partition
 class RetainedMessages:
     """A live view of one partition. Implements `raftq.log.storage.retained_size.RetainedView`."""
 
-    def __init__(
-        self, partition: Partition, find_in_service: Callable[[], Partition | None]
-    ) -> None:
+    def __init__(self, partition: Partition, find_in_service: Callable[[], Partition | None]) -> None:
         self._find_in_service = find_in_service
         self._version = partition.version
         self._partition = partition

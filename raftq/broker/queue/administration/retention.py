@@ -34,12 +34,7 @@ from raftq.broker.queue.administration import folding
 from raftq.broker.queue.administration.skipped import skipped, unexplained
 from raftq.broker.queue.commands.holds import SetHold
 from raftq.broker.queue.commands.packing import OFFSET_MAX
-from raftq.broker.queue.commands.retention import (
-    Expire,
-    OutcomeCount,
-    ReleasedRange,
-    ReleaseHistory,
-)
+from raftq.broker.queue.commands.retention import Expire, OutcomeCount, ReleasedRange, ReleaseHistory
 from raftq.broker.queue.effects import Effect, Result
 from raftq.broker.queue.replies import HistoryReleased, HoldSet, LogsExpired, no_partition
 from raftq.broker.queue.state import sweeps
@@ -83,17 +78,13 @@ def kept(state: QueueGroupState) -> Iterator[PartitionRetention]:
     # retention.
     moving = [each for each in state.transits.values() if each.phase != GONE or each.audit_us]
     partitions = [*state.activity.active.values(), *state.activity.resting_samples()]
-    return itertools.chain(
-        map(_kept, partitions), [_kept_in_transit(state, each) for each in moving]
-    )
+    return itertools.chain(map(_kept, partitions), [_kept_in_transit(state, each) for each in moving])
 
 
 def expiring(state: QueueGroupState) -> Iterator[PartitionRetention]:
     """Describe the active partitions whose retention has a limit of time or size."""
     logs = [each for each in state.activity.active.values() if each.bounds.is_log]
-    return (
-        _kept(each) for each in logs if each.config.retain_seconds_us or each.config.retain_bytes
-    )
+    return (_kept(each) for each in logs if each.config.retain_seconds_us or each.config.retain_bytes)
 
 
 def _oldest_saved(state: QueueGroupState, key: tuple[int, int]) -> Partition | None:
@@ -103,9 +94,7 @@ def _oldest_saved(state: QueueGroupState, key: tuple[int, int]) -> Partition | N
     return saved[0].partition if saved else None
 
 
-def kept_of(
-    state: QueueGroupState, queue: QueueId, number: PartitionNumber
-) -> PartitionRetention | None:
+def kept_of(state: QueueGroupState, queue: QueueId, number: PartitionNumber) -> PartitionRetention | None:
     if (partition := state.partitions.get((queue, number))) is not None:
         return _kept(partition)
     transit = state.transits.get((queue, number))
@@ -145,9 +134,7 @@ def _kept_in_transit(state: QueueGroupState, transit: TransitRecord) -> Partitio
     )
 
 
-def first_needed(
-    state: QueueGroupState, key: tuple[int, int], start: int, stop: int
-) -> Offset | None:
+def first_needed(state: QueueGroupState, key: tuple[int, int], start: int, stop: int) -> Offset | None:
     """Return the first offset in [start, stop) whose batch this group must store; None if there is none."""
     transit = state.transits.get(key)
     export = transit.export if transit else None
@@ -185,9 +172,7 @@ def moved(state: QueueGroupState) -> tuple[PartitionArrival, ...]:
     """List the partitions that have moved into this group or are moving, each with its number of moves (`arrival`)."""
     arrived = [each for each in state.activity.active.values() if each.arrival]
     return (
-        *sorted(
-            [PartitionArrival(each.queue, each.number, each.arrival, False) for each in arrived]
-        ),
+        *sorted([PartitionArrival(each.queue, each.number, each.arrival, False) for each in arrived]),
         *[
             PartitionArrival(each.queue, each.number, each.arrival, each.phase == GONE)
             for each in state.transits.values()
@@ -234,9 +219,7 @@ def settled(
     return list(gone)
 
 
-def is_settled(
-    state: QueueGroupState, queue: QueueId, number: PartitionNumber, start: int, stop: int
-) -> bool:
+def is_settled(state: QueueGroupState, queue: QueueId, number: PartitionNumber, start: int, stop: int) -> bool:
     partition = state.partitions.get((queue, number))
     partition = partition or _oldest_saved(state, (queue, number))
     if partition is None:
@@ -244,9 +227,7 @@ def is_settled(
     return partition.is_gone(start, stop)
 
 
-def summary(
-    state: QueueGroupState, through: Index, chain: bytes, bounds: tuple[RetentionBound, ...]
-) -> ReleaseHistory:
+def summary(state: QueueGroupState, through: Index, chain: bytes, bounds: tuple[RetentionBound, ...]) -> ReleaseHistory:
     """Build the command that truncates the log up to `through`, from the current state."""
     assert len(chain) == CHAIN_BYTES, "a chain value has 16 bytes"
     here = [bound for bound in sorted(bounds) if bound[:2] not in state.transits]
@@ -289,9 +270,7 @@ def _outcomes(partition: Partition, bound: int) -> tuple[OutcomeCount, ...]:
     )
 
 
-def truncate_history(
-    state: QueueGroupState, meta: Meta, command: ReleaseHistory
-) -> Result[HistoryReleased]:
+def truncate_history(state: QueueGroupState, meta: Meta, command: ReleaseHistory) -> Result[HistoryReleased]:
     """Truncate history, unless a message in it is still needed."""
     if refused := _out_of_order(state, meta, command):
         return Applied(refused)
@@ -330,19 +309,14 @@ def _allow_gaps_in_standbys(state: QueueGroupState) -> None:
             transit.optional_below = transit.copied
 
 
-def _out_of_order(
-    state: QueueGroupState, meta: Meta, command: ReleaseHistory
-) -> InvalidArgument | None:
+def _out_of_order(state: QueueGroupState, meta: Meta, command: ReleaseHistory) -> InvalidArgument | None:
     previous = state.shared.released
     if previous != (command.after, command.chain_after):
-        return InvalidArgument(
-            f"the previous truncation ended at index {previous[0]}, not at {command.after}"
-        )
+        return InvalidArgument(f"the previous truncation ended at index {previous[0]}, not at {command.after}")
     stays = command.passes and previous == (command.through, command.chain)
     if not stays and not command.after < command.through < meta.index:
         return InvalidArgument(
-            f"index {meta.index} cannot truncate the entries after {command.after} through "
-            f"{command.through}"
+            f"index {meta.index} cannot truncate the entries after {command.after} through {command.through}"
         )
     if command.passes:
         return None
@@ -375,9 +349,7 @@ def _pass(state: QueueGroupState, found: ReleasedRange, now: int) -> None:
     folding.begin(state, partition, now, partition.folding.refold_from)
 
 
-def _refused(
-    state: QueueGroupState, found: ReleasedRange, *, passes: bool
-) -> InvalidArgument | None:
+def _refused(state: QueueGroupState, found: ReleasedRange, *, passes: bool) -> InvalidArgument | None:
     """Return the error if a truncation's range or outcomes disagree with the partition's state (rule 2)."""
     queue, number, before, offset, outcomes = found[:5]
     if passes and (transit := state.transits.get((queue, number))):
@@ -395,8 +367,7 @@ def _refused(
         )
     if outcomes != _outcomes(partition, offset):
         return InvalidArgument(
-            f"queue {queue}, partition {number}: the messages {before} to {offset} did not end as "
-            "this truncation says"
+            f"queue {queue}, partition {number}: the messages {before} to {offset} did not end as this truncation says"
         )
     return None
 
@@ -427,13 +398,9 @@ def _expire(state: QueueGroupState, partition: Partition, bound: int, now: int) 
         stop = floor
         if state.has(levels.BACKLOGS_IN_STEPS):
             # This is as far as one step gets. A sweep, which ticks continue, does the rest.
-            stop = subscription.reach(
-                0, floor, partition.timers.scheduled.waiting, sweeps.STEP_SPANS
-            )
+            stop = subscription.reach(0, floor, partition.timers.scheduled.waiting, sweeps.STEP_SPANS)
         if stop < floor:
-            subscription.start_sweep(
-                sweeps.SweepProgress(sweeps.RAISE_FLOOR, now, floor, cursor=stop)
-            )
+            subscription.start_sweep(sweeps.SweepProgress(sweeps.RAISE_FLOOR, now, floor, cursor=stop))
             state.watch_sweeps(partition)
         gone = state.withdraw(partition, subscription, 0, stop)
         messages += partition.discard_all(subscription, gone, RETENTION)

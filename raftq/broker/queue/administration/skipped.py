@@ -117,9 +117,7 @@ def revealed_by_batches(
     ]
     # A published message counts with its size. So if one has bytes that were not counted, it was skipped.
     never_counted = [
-        (start, stop)
-        for start, stop in islice(without_size(partition), _EXAMINED_RANGES)
-        if has_bytes(start, stop)
+        (start, stop) for start, stop in islice(without_size(partition), _EXAMINED_RANGES) if has_bytes(start, stop)
     ]
     return list(union((*never_expiring, *never_counted)))
 

@@ -8,11 +8,7 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from raftq.base.endings import (
-    COUNTED_AS_ACKED,
-    FORMER_DEAD_LETTERS,
-    SETTLED_BEFORE,
-)
+from raftq.base.endings import COUNTED_AS_ACKED, FORMER_DEAD_LETTERS, SETTLED_BEFORE
 from raftq.broker.queue.administration import queries
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import SETTLED, Subscription
@@ -32,17 +28,13 @@ ACKED: Final = StatusFields("acked")
 UNKNOWN: Final = StatusFields("unknown")
 
 
-def statuses(
-    partition: Partition, subscription: Subscription, offsets: list[int]
-) -> list[StatusFields]:
+def statuses(partition: Partition, subscription: Subscription, offsets: list[int]) -> list[StatusFields]:
     """One status for each offset, in the same order."""
     standings = queries.standings_at(partition, subscription, offsets)
     return [_status(standings.get(offset), partition, subscription) for offset in offsets]
 
 
-def finished_among(
-    partition: Partition, subscription: Subscription, offsets: list[int]
-) -> Iterator[list[int]]:
+def finished_among(partition: Partition, subscription: Subscription, offsets: list[int]) -> Iterator[list[int]]:
     """Yield those of the ascending `offsets` that are acknowledged, discarded, dead or unknown, in runs.
 
     A run may be empty. Each takes one step, which skips all offsets up to the next finished range.
@@ -60,9 +52,7 @@ def finished_among(
         yield offsets[first:at]
 
 
-def _status(
-    standing: queries.Standing | None, partition: Partition, subscription: Subscription
-) -> StatusFields:
+def _status(standing: queries.Standing | None, partition: Partition, subscription: Subscription) -> StatusFields:
     if standing is None or standing.state == queries.RELEASED:
         return UNKNOWN
     if standing.state == SETTLED:

@@ -116,9 +116,7 @@ class _SweepRunner:
         partition, subscription, progress = self._partition, self._subscription, self._progress
         start = progress.cursor
         # A `reach` is the offset up to which one step of this size gets.
-        progress.cursor = subscription.reach(
-            start, progress.stop, partition.timers.scheduled.waiting, self._most
-        )
+        progress.cursor = subscription.reach(start, progress.stop, partition.timers.scheduled.waiting, self._most)
         self._effects += partition.freed
         return self._state.withdraw(partition, subscription, start, progress.cursor)
 
@@ -213,8 +211,7 @@ class _SweepRunner:
             self._progress.stage = DONE
             return
         effects = [
-            dead_letter(partition, subscription, span, QUEUE_DELETED, "", self._now)
-            for span in self._next_waiting()
+            dead_letter(partition, subscription, span, QUEUE_DELETED, "", self._now) for span in self._next_waiting()
         ]
         self._effects += effects[:1]
 
@@ -302,16 +299,12 @@ def _runs_by_ticks(partition: Partition, progress: SweepProgress) -> bool:
 def _current(partition: Partition, subscription: Subscription, now: int) -> SweepProgress | None:
     """Return the sweep that may run now (rule 5)."""
     for each in subscription.sweeps:
-        if _runs_by_ticks(partition, each) or (
-            each.stage != DONE and now < each.polled + TURN_MICROS
-        ):
+        if _runs_by_ticks(partition, each) or (each.stage != DONE and now < each.polled + TURN_MICROS):
             return each
     return None
 
 
-def _tidy(
-    state: QueueGroupState, partition: Partition, subscription: Subscription, now: int
-) -> None:
+def _tidy(state: QueueGroupState, partition: Partition, subscription: Subscription, now: int) -> None:
     """Forget the sweeps that nobody will poll again, and schedule the next step."""
     subscription.sweeps = [
         each
@@ -329,9 +322,7 @@ def _tidy(
         state.watch_sweeps(partition)
 
 
-def continue_sweep(
-    state: QueueGroupState, meta: Meta, due: Deadline, redriven: list[SweepStep]
-) -> list[Effect]:
+def continue_sweep(state: QueueGroupState, meta: Meta, due: Deadline, redriven: list[SweepStep]) -> list[Effect]:
     """Run the step that a tick has found due, and add what it redrives to `redriven`."""
     partition = state.partitions[due.queue, due.partition]
     subscription = partition.subscriptions[due.subscription]
@@ -394,15 +385,11 @@ def _make_space(subscription: Subscription) -> bool:
         return True
     finished = [each for each in subscription.sweeps if each.stage == DONE]
     if finished:
-        subscription.sweeps.remove(
-            min(finished, key=lambda each: (not each.is_closed, each.polled))
-        )
+        subscription.sweeps.remove(min(finished, key=lambda each: (not each.is_closed, each.polled)))
     return bool(finished)
 
 
-def _start(
-    partition: Partition, subscription: Subscription, command: Sweep, now: int
-) -> SweepProgress:
+def _start(partition: Partition, subscription: Subscription, command: Sweep, now: int) -> SweepProgress:
     ranges = array("Q", chain.from_iterable(union(command.ranges))).tobytes()
     progress = SweepProgress(command.action, now, partition.next_offset, command.reason, ranges)
     progress.request, progress.is_closed, progress.stage = command.request, False, UNDECIDED
@@ -419,9 +406,7 @@ def _rewind(partition: Partition, progress: SweepProgress) -> None:
     progress.cursor, progress.room = 0, (0, 0)
 
 
-def _decide(
-    partition: Partition, subscription: Subscription, new: SweepProgress, now: int
-) -> SweepProgress:
+def _decide(partition: Partition, subscription: Subscription, new: SweepProgress, now: int) -> SweepProgress:
     """Start `new`, unless it is too early to tell whether it takes over another sweep (rule 3)."""
     earlier = subscription.sweeps[: subscription.sweeps.index(new)] if new.is_anonymous else ()
     candidates = [

@@ -173,9 +173,7 @@ def set_lead(state: QueueGroupState, _: Meta, command: SetLead) -> Result[None]:
     return Applied(None)
 
 
-def expire_delivery(
-    state: QueueGroupState, meta: Meta, due: Deadline, most: int
-) -> tuple[int, list[Effect]]:
+def expire_delivery(state: QueueGroupState, meta: Meta, due: Deadline, most: int) -> tuple[int, list[Effect]]:
     """Requeue the messages of a delivery that has timed out, for about `most` units of work.
 
     A delivery that is too large gets the deadline 0, and the next step continues with it.
@@ -184,9 +182,7 @@ def expire_delivery(
     state.touch(partition)
     in_flight = subscription.in_flight
     if in_flight.stored:  # Some deliveries are compressed.
-        in_flight.prepare_expiry(
-            due.number, meta.log_time, min(most // DELIVERY_WORK + 1, _UNSTORED_TOGETHER)
-        )
+        in_flight.prepare_expiry(due.number, meta.log_time, min(most // DELIVERY_WORK + 1, _UNSTORED_TOGETHER))
         state.crowded[subscription] = None  # So that they are compressed again afterwards.
     flight = in_flight.get(due.number, 0, 0)
     assert flight is not None, "a live deadline has a delivery"
@@ -205,9 +201,7 @@ def expire_delivery(
         is_keyed = partition.traits.keys is not None
         with in_flight.first_spans(due.number, most, by_message=is_keyed):
             work += partition.traits.requeue_work(flight.held)
-            effects += time_out(
-                state, meta, FoundDelivery(partition, subscription, due.number, flight)
-            )
+            effects += time_out(state, meta, FoundDelivery(partition, subscription, due.number, flight))
         if not (flight.held or flight.stored):
             return work, effects
         in_flight.extend(due.number, deadline=0, visibility=flight.visibility)
@@ -216,9 +210,7 @@ def expire_delivery(
     return work, effects
 
 
-def _requeue_session(
-    state: QueueGroupState, meta: Meta, due: Deadline, most: int
-) -> tuple[int, list[Effect]]:
+def _requeue_session(state: QueueGroupState, meta: Meta, due: Deadline, most: int) -> tuple[int, list[Effect]]:
     effects: list[Effect] = []
     _, work = continue_requeue(state, meta, state.sessions[due.number], most, effects)
     return work, effects
@@ -228,27 +220,17 @@ def _fold(state: QueueGroupState, meta: Meta, due: Deadline, most: int) -> tuple
     return folding.step(state, state.partitions[due.queue, due.partition], meta.log_time, most), []
 
 
-def _sort_backlog(
-    state: QueueGroupState, _: Meta, due: Deadline, most: int
-) -> tuple[int, list[Effect]]:
+def _sort_backlog(state: QueueGroupState, _: Meta, due: Deadline, most: int) -> tuple[int, list[Effect]]:
     partition, subscription = subscription_of(state, due)
     state.touch(partition)
     ready_queue = subscription.ready_queue
-    assert isinstance(ready_queue, TimestampQueue | FairQueue), (
-        "only timestamps and keys are sorted"
-    )
-    work = (
-        ready_queue.sort_some(most)
-        if isinstance(ready_queue, TimestampQueue)
-        else ready_queue.index_some(most)
-    )
+    assert isinstance(ready_queue, TimestampQueue | FairQueue), "only timestamps and keys are sorted"
+    work = ready_queue.sort_some(most) if isinstance(ready_queue, TimestampQueue) else ready_queue.index_some(most)
     state.watch_unsorted(partition, subscription)
     return work, list(subscription.available)
 
 
-def _wake_failed(
-    state: QueueGroupState, meta: Meta, due: Deadline, most: int
-) -> tuple[int, list[Effect]]:
+def _wake_failed(state: QueueGroupState, meta: Meta, due: Deadline, most: int) -> tuple[int, list[Effect]]:
     partition, subscription = subscription_of(state, due)
     state.touch(partition)
     is_behind = subscription.delayed.is_behind(meta.log_time)
@@ -268,28 +250,21 @@ def subscription_of(state: QueueGroupState, due: Deadline) -> tuple[Partition, S
 
 
 def requeue_retries(
-    state: QueueGroupState,
-    partition: Partition,
-    subscription: Subscription,
-    spans: list[MessageSpan],
+    state: QueueGroupState, partition: Partition, subscription: Subscription, spans: list[MessageSpan]
 ) -> None:
     subscription.wake(spans)
     partition.backlog.may_be_evictable(map(BOUNDS, spans))
     state.watch_delayed(partition, subscription)
 
 
-def _wake_scheduled(
-    state: QueueGroupState, meta: Meta, due: Deadline, most: int
-) -> tuple[int, list[Effect]]:
+def _wake_scheduled(state: QueueGroupState, meta: Meta, due: Deadline, most: int) -> tuple[int, list[Effect]]:
     """Wake the partition's ranges that are due; returns work and effects."""
     partition = state.partitions[due.queue, due.partition]
     state.touch(partition)
     each = len(partition.subscriptions)
     # Only a queue that is ordered by key has a scan budget.
     if partition.traits.scan_budget is not None and not partition.config.is_sqs:
-        ranges = _pop_due(
-            partition, meta.log_time, messages=most * _SCATTERED_PER_WORK // each or 1
-        )
+        ranges = _pop_due(partition, meta.log_time, messages=most * _SCATTERED_PER_WORK // each or 1)
         work = len(ranges) + _messages(ranges) * each // _SCATTERED_PER_WORK
         return work, make_ready(state, partition, ranges)
     ranges = [partition.timers.scheduled.pop()]
@@ -331,9 +306,7 @@ def _due_within(partition: Partition, now: int, *, entries: int, messages: int) 
     return count
 
 
-def make_ready(
-    state: QueueGroupState, partition: Partition, ranges: list[tuple[int, int]]
-) -> list[Effect]:
+def make_ready(state: QueueGroupState, partition: Partition, ranges: list[tuple[int, int]]) -> list[Effect]:
     """Wake ranges that were taken from the partition's schedule."""
     scheduled = partition.timers.scheduled.waiting.count() + _messages(ranges)
     for subscription in partition.subscriptions.values():
@@ -361,9 +334,7 @@ def _messages(ranges: list[tuple[int, int]]) -> int:
     return sum([stop - start for start, stop in ranges])
 
 
-def _end_lifetimes(
-    state: QueueGroupState, meta: Meta, due: Deadline, most: int
-) -> tuple[int, list[Effect]]:
+def _end_lifetimes(state: QueueGroupState, meta: Meta, due: Deadline, most: int) -> tuple[int, list[Effect]]:
     return end_lifetimes(state, meta, state.partitions[due.queue, due.partition], most)
 
 
@@ -428,9 +399,7 @@ def _expire_producer(state: QueueGroupState, meta: Meta, due: Deadline) -> tuple
     return ()
 
 
-IN_STEPS: Final[
-    dict[int, Callable[[QueueGroupState, Meta, Deadline, int], tuple[int, list[Effect]]]]
-] = {
+IN_STEPS: Final[dict[int, Callable[[QueueGroupState, Meta, Deadline, int], tuple[int, list[Effect]]]]] = {
     DELIVERY: expire_delivery,
     LIFETIME: _end_lifetimes,  # A time to live has ended.
     SCHEDULED: _wake_scheduled,

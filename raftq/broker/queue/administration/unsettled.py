@@ -10,15 +10,7 @@ from itertools import islice
 from typing import Any, Final
 
 from raftq.base import levels
-from raftq.base.endings import (
-    CANCELLED,
-    FAILURES,
-    FILTERED,
-    FORMER_DEAD_LETTERS,
-    OVERFLOW,
-    REPEATED,
-    SETTLED_BEFORE,
-)
+from raftq.base.endings import CANCELLED, FAILURES, FILTERED, FORMER_DEAD_LETTERS, OVERFLOW, REPEATED, SETTLED_BEFORE
 from raftq.base.reserved_names import READY_CANCELS_CURSOR
 from raftq.broker.queue.config import BY_KEY, BY_TIME, DEAD_LETTER
 from raftq.broker.queue.state.group import SharedState
@@ -89,10 +81,7 @@ def unsettled(partition: Partition, start: int, shared: SharedState) -> dict[str
     end, subscriptions = partition.next_offset, partition.subscriptions.values()
     needed = merge(
         *(each.finished.missing(min(max(start, each.start), end), end) for each in subscriptions),
-        *(
-            ((max(low, start), high) for low, high in each.dead.ranges(start, end))
-            for each in subscriptions
-        ),
+        *(((max(low, start), high) for low, high in each.dead.ranges(start, end)) for each in subscriptions),
     )
     ranges: list[list[int]] = []
     for low, high in islice(needed, _PAGE_RANGES):
@@ -102,9 +91,7 @@ def unsettled(partition: Partition, start: int, shared: SharedState) -> dict[str
             ranges.append([low, high])
     rows = _subscription_rows(partition, start)
     start, level = min(start, end), shared.level
-    cancelled = merge(
-        _recorded(partition, CANCELLED, start), _annulled_in_log(partition, start, end)
-    )
+    cancelled = merge(_recorded(partition, CANCELLED, start), _annulled_in_log(partition, start, end))
     periods = _periods(partition)
     if not levels.ORIGINS.at(level) and partition.version > 1:
         periods = [(end, None)]
@@ -187,9 +174,7 @@ def undelivered(partition: Partition, start: int) -> dict[str, Any]:
     return page
 
 
-def _page_of(
-    parts: list[tuple[int, int]], partition: Partition, stop: int
-) -> list[tuple[int, int]]:
+def _page_of(parts: list[tuple[int, int]], partition: Partition, stop: int) -> list[tuple[int, int]]:
     """Cut the ranges that were found below `stop` to one page."""
     if not parts and stop < partition.next_offset:
         return [(stop, stop)]  # The caller continues after the last range.

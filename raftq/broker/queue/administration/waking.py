@@ -25,13 +25,9 @@ _END_OF_TIME: Final = 1 << 64
 def refusal_for(partition: Partition, subscription: str) -> InvalidArgument | None:
     """The error if no message of this subscription can be woken."""
     if partition.config.is_sqs:
-        return InvalidArgument(
-            "a queue with SQS semantics cannot run a job early; wait for it, or enqueue it again"
-        )
+        return InvalidArgument("a queue with SQS semantics cannot run a job early; wait for it, or enqueue it again")
     if partition.config.ordering == BY_TIME:
-        return InvalidArgument(
-            "a queue with timestamp order cannot run a job early; wait for it, or enqueue it again"
-        )
+        return InvalidArgument("a queue with timestamp order cannot run a job early; wait for it, or enqueue it again")
     if subscription not in partition.subscriptions:
         return InvalidArgument(f"the queue has no subscription {subscription!r}")
     return None
@@ -77,9 +73,7 @@ def _wake_retries(
     return ranges
 
 
-def _take_scheduled(
-    partition: Partition, subscription: Subscription, command: Wake
-) -> list[tuple[int, int]]:
+def _take_scheduled(partition: Partition, subscription: Subscription, command: Wake) -> list[tuple[int, int]]:
     """Remove from the schedule those of the command's messages that the subscription waits for."""
     schedule = partition.timers.scheduled
     taken = []

@@ -24,11 +24,7 @@ def withholding_command(partition: Partition, below: int) -> bytes | None:
     if below <= partition.bounds.skip_truncated(withheld_below(partition)):
         return None
     return encode_set_cursor(
-        SESSIONLESS,
-        queue=partition.queue,
-        partition=partition.number,
-        cursor=WITHHELD_CURSOR,
-        offset=below,
+        SESSIONLESS, queue=partition.queue, partition=partition.number, cursor=WITHHELD_CURSOR, offset=below
     )
 
 

@@ -18,9 +18,7 @@ class Claim(NamedTuple):
 
 
 def encode_claim(owner: int, number: int, queue: int = 0, partition: int = 0) -> bytes:
-    return packed(
-        layout.CLAIM_STRUCT, layout.CLAIM, FORMAT_VERSION, owner, queue, partition, number
-    )
+    return packed(layout.CLAIM_STRUCT, layout.CLAIM, FORMAT_VERSION, owner, queue, partition, number)
 
 
 def read_claim(header: bytes) -> Claim:

@@ -15,13 +15,7 @@ from raftq.base.limits import FORMAT_VERSION, MAX_REASON_BYTES, MAX_RECEIVE_BYTE
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.origin import CommandSender, encode_named, session_prefix
-from raftq.broker.queue.commands.packing import (
-    NameTable,
-    packed,
-    packed_items,
-    packed_names,
-    packed_ranges,
-)
+from raftq.broker.queue.commands.packing import NameTable, packed, packed_items, packed_names, packed_ranges
 from raftq.broker.queue.commands.tenant import Tenant
 from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.errors import InvalidArgument
@@ -244,38 +238,21 @@ def encode_tick() -> bytes:
 
 
 def encode_configure(
-    queue: QueueId,
-    partition: Partition,
-    version: int,
-    config: QueueConfig,
-    *,
-    sealed: bool = False,
+    queue: QueueId, partition: Partition, version: int, config: QueueConfig, *, sealed: bool = False
 ) -> bytes:
-    head = packed(
-        layout.CONFIGURE_STRUCT, layout.CONFIGURE, FORMAT_VERSION, sealed, queue, partition, version
-    )
+    head = packed(layout.CONFIGURE_STRUCT, layout.CONFIGURE, FORMAT_VERSION, sealed, queue, partition, version)
     return head + msgspec.json.encode(config.to_map())
 
 
 def encode_add_partition(
-    queue: QueueId,
-    partition: Partition,
-    version: int,
-    config: QueueConfig,
-    subscriptions: Iterable[SubscriptionSpec],
+    queue: QueueId, partition: Partition, version: int, config: QueueConfig, subscriptions: Iterable[SubscriptionSpec]
 ) -> bytes:
-    head = packed(
-        layout.CONFIGURE_STRUCT, layout.ADD_PARTITION, FORMAT_VERSION, 0, queue, partition, version
-    )
-    settings = {
-        spec.name: spec.row()[1:] if spec.filter else spec.expires_us for spec in subscriptions
-    }
+    head = packed(layout.CONFIGURE_STRUCT, layout.ADD_PARTITION, FORMAT_VERSION, 0, queue, partition, version)
+    settings = {spec.name: spec.row()[1:] if spec.filter else spec.expires_us for spec in subscriptions}
     return head + msgspec.json.encode([config.to_map(), settings])
 
 
-def encode_drop(
-    queue: QueueId, partition: Partition, *, force: bool, forward: bool = False
-) -> bytes:
+def encode_drop(queue: QueueId, partition: Partition, *, force: bool, forward: bool = False) -> bytes:
     how = force | forward << 1
     return packed(layout.DROP_STRUCT, layout.DROP, FORMAT_VERSION, how, queue, partition)
 
@@ -285,25 +262,15 @@ def encode_open_session() -> bytes:
 
 
 def encode_attach(session: SessionId, attachment: int, last_delivery: int) -> bytes:
-    return packed(
-        layout.ATTACH_STRUCT, layout.ATTACH, FORMAT_VERSION, attachment, session, last_delivery
-    )
+    return packed(layout.ATTACH_STRUCT, layout.ATTACH, FORMAT_VERSION, attachment, session, last_delivery)
 
 
 def encode_release(session: SessionId, attachment: int, *, goodbye: bool) -> bytes:
-    return packed(
-        layout.RELEASE_STRUCT, layout.RELEASE, FORMAT_VERSION, goodbye, attachment, session
-    )
+    return packed(layout.RELEASE_STRUCT, layout.RELEASE, FORMAT_VERSION, goodbye, attachment, session)
 
 
 def encode_open_producer(
-    queue: QueueId,
-    partition: Partition,
-    producer: ProducerId,
-    *,
-    epoch: int,
-    opener: int,
-    min_sequence: int = 0,
+    queue: QueueId, partition: Partition, producer: ProducerId, *, epoch: int, opener: int, min_sequence: int = 0
 ) -> bytes:
     values = (queue, partition, epoch, producer, opener)
     if min_sequence:
@@ -337,9 +304,7 @@ def encode_deliver(takers: Iterable[DeliverRequest]) -> bytes:
     return b"".join((head, *rows, *partitions, names.encoded()))
 
 
-def _ranges(
-    kind: int, by: CommandSender, extra: bytes, items: Iterable[ItemFields], reason: bytes = b""
-) -> bytes:
+def _ranges(kind: int, by: CommandSender, extra: bytes, items: Iterable[ItemFields], reason: bytes = b"") -> bytes:
     names = NameTable()
     rows = packed_items(layout.ITEM_STRUCT, names, items)
     head = session_prefix(kind, by, len(names), len(rows))
@@ -395,12 +360,7 @@ def encode_subscribe(
 
 
 def encode_unsubscribe(
-    by: CommandSender,
-    *,
-    queue: QueueId,
-    partition: Partition,
-    subscription: str,
-    has_expired: bool = False,
+    by: CommandSender, *, queue: QueueId, partition: Partition, subscription: str, has_expired: bool = False
 ) -> bytes:
     body = packed(layout.WHERE_STRUCT, queue, partition)
     kind = layout.EXPIRE_SUBSCRIPTION if has_expired else layout.UNSUBSCRIBE

@@ -5,14 +5,7 @@ from typing import NamedTuple
 from raftq.base.ids import Partition, QueueId
 from raftq.base.limits import FORMAT_VERSION
 from raftq.broker.queue.commands import layout
-from raftq.broker.queue.commands.packing import (
-    OFFSET_MAX,
-    check_end,
-    packed,
-    packed_names,
-    read_names,
-    unpacked,
-)
+from raftq.broker.queue.commands.packing import OFFSET_MAX, check_end, packed, packed_names, read_names, unpacked
 from raftq.broker.queue.config import check_subscription_name
 from raftq.errors import InvalidArgument
 

@@ -67,11 +67,7 @@ def _as_items(rows: Iterable[ItemFields]) -> Iterator[DeliveryItem]:
 
 
 def items_from(rows: list[ItemFields]) -> Sequence[DeliveryItem]:
-    return (
-        ItemRows(rows)
-        if len(rows) >= BULK_ITEMS
-        else [tuple.__new__(DeliveryItem, row) for row in rows]
-    )
+    return ItemRows(rows) if len(rows) >= BULK_ITEMS else [tuple.__new__(DeliveryItem, row) for row in rows]
 
 
 def fields_of(items: Sequence[DeliveryItem]) -> Sequence[ItemFields]:

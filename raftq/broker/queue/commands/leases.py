@@ -8,14 +8,7 @@ from typing import Final, NamedTuple
 from raftq.base.ids import QueueId
 from raftq.base.limits import FORMAT_VERSION, MAX_LEASES, VISIBILITY_MICROS_MAX
 from raftq.broker.queue.commands import layout
-from raftq.broker.queue.commands.packing import (
-    OFFSET_MAX,
-    check_end,
-    packed,
-    packed_names,
-    read_names,
-    unpacked,
-)
+from raftq.broker.queue.commands.packing import OFFSET_MAX, check_end, packed, packed_names, read_names, unpacked
 from raftq.errors import InvalidArgument, ProtocolError
 
 QUEUE_VISIBILITY: Final = -1

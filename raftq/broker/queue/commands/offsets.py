@@ -43,12 +43,7 @@ class SetCursor(NamedTuple):
 
 
 def encode_cancel(
-    by: CommandSender,
-    *,
-    queue: QueueId,
-    partition: Partition,
-    offsets: Iterable[int],
-    ready: bool = False,
+    by: CommandSender, *, queue: QueueId, partition: Partition, offsets: Iterable[int], ready: bool = False
 ) -> bytes:
     ranges: list[list[int]] = []
     for offset in sorted(set(offsets)):
@@ -66,12 +61,7 @@ def mask_bytes(names: int) -> int:
 
 
 def encode_cancel_filtered(
-    by: CommandSender,
-    *,
-    queue: QueueId,
-    partition: Partition,
-    names: Sequence[str],
-    masks: Mapping[int, int],
+    by: CommandSender, *, queue: QueueId, partition: Partition, names: Sequence[str], masks: Mapping[int, int]
 ) -> bytes:
     """Encode a CANCEL_FILTERED. `masks` has a mask for each offset to cancel, as in `Cancel`."""
     starts = sorted(offset for offset, mask in masks.items() if masks.get(offset - 1) != mask)

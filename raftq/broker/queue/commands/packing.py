@@ -68,9 +68,7 @@ def packed_ranges(ranges: Iterable[Sequence[int]]) -> bytes:
     return b"".join([packed(RANGE_STRUCT, start, stop) for start, stop in ranges])
 
 
-def packed_items(
-    fields: Struct, names: NameTable, items: Iterable[tuple[int, int, str, int, int, int]]
-) -> list[bytes]:
+def packed_items(fields: Struct, names: NameTable, items: Iterable[tuple[int, int, str, int, int, int]]) -> list[bytes]:
     """Pack the ranges of an ack or nack. There may be one per message, so this avoids a call of `packed` for each."""
     pack, number, last_name, rows = fields.pack, 0, DEFAULT_SUBSCRIPTION, []
     try:

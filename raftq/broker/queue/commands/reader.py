@@ -39,12 +39,7 @@ from raftq.broker.queue.commands.claim import Claim, read_claim
 from raftq.broker.queue.commands.cleanup import CleanUp, read_clean_up
 from raftq.broker.queue.commands.commit import Commit
 from raftq.broker.queue.commands.core import DeliverRequest, DeliveryItem
-from raftq.broker.queue.commands.forward import (
-    DeadLetterShipment,
-    Forward,
-    SetMissingTarget,
-    read_missing_target,
-)
+from raftq.broker.queue.commands.forward import DeadLetterShipment, Forward, SetMissingTarget, read_missing_target
 from raftq.broker.queue.commands.holds import SetHold, read_set_hold
 from raftq.broker.queue.commands.item_columns import ITEMS_MIN, items_from, read_columns
 from raftq.broker.queue.commands.lead import SetLead, read_set_lead
@@ -54,12 +49,7 @@ from raftq.broker.queue.commands.offsets import Cancel, SetCursor, mask_bytes
 from raftq.broker.queue.commands.origin import CommandSender
 from raftq.broker.queue.commands.packing import OFFSET_MAX, check_end, exactly, read_names, unpacked
 from raftq.broker.queue.commands.restart import RestartPartition
-from raftq.broker.queue.commands.retention import (
-    Expire,
-    ReleaseHistory,
-    read_expire,
-    read_release_history,
-)
+from raftq.broker.queue.commands.retention import Expire, ReleaseHistory, read_expire, read_release_history
 from raftq.broker.queue.commands.set_filter import SetFilter, read_filter_text, read_set_filter
 from raftq.broker.queue.commands.sweep import Sweep, read_sweep
 from raftq.broker.queue.commands.tenant import split_open_as
@@ -132,9 +122,7 @@ def _items_shape(header: bytes, extra: int, least: int = 1) -> tuple[tuple[int, 
     return values, end
 
 
-def _items(
-    header: bytes, extra: int, least: int = 1
-) -> tuple[CommandSender, Sequence[DeliveryItem], int]:
+def _items(header: bytes, extra: int, least: int = 1) -> tuple[CommandSender, Sequence[DeliveryItem], int]:
     values, end = _items_shape(header, extra, least)
     by = _by(values)
     begin = layout.BY_STRUCT.size + extra
@@ -142,13 +130,10 @@ def _items(
     if values[3] >= ITEMS_MIN and (columns := read_columns(header[begin:end], names)):
         return by, columns, after
     rows: list[core.ItemFields] = []
-    for queue, partition, name, delivery, start, stop in layout.ITEM_STRUCT.iter_unpack(
-        header[begin:end]
-    ):
+    for queue, partition, name, delivery, start, stop in layout.ITEM_STRUCT.iter_unpack(header[begin:end]):
         if start >= stop or stop > OFFSET_MAX or name >= len(names):
             raise InvalidArgument(
-                f"a range of queue {queue}, partition {partition} is empty, too high or unnamed: "
-                f"{start} to {stop}"
+                f"a range of queue {queue}, partition {partition} is empty, too high or unnamed: {start} to {stop}"
             )
         rows.append((queue, partition, names[name], delivery, start, stop))
     return by, items_from(rows), after
@@ -254,9 +239,7 @@ def _read_deliver(header: bytes) -> core.Deliver:
     return core.Deliver(tuple(takers))
 
 
-def _where(
-    header: bytes, fields: Struct, names: int
-) -> tuple[CommandSender, tuple[int, ...], list[str], int]:
+def _where(header: bytes, fields: Struct, names: int) -> tuple[CommandSender, tuple[int, ...], list[str], int]:
     """The parts of a command on one subscription, and where its names end."""
     values = unpacked(layout.BY_STRUCT, header)
     if values[2] != names or values[3]:
@@ -267,9 +250,7 @@ def _where(
 
 
 def _read_subscribe(header: bytes) -> core.Subscribe:
-    by, (queue, partition, origin, offset, expires), (name,), end = _where(
-        header, layout.SUBSCRIBE_STRUCT, 1
-    )
+    by, (queue, partition, origin, offset, expires), (name,), end = _where(header, layout.SUBSCRIBE_STRUCT, 1)
     text = ""
     if header[0] == layout.SUBSCRIBE_FILTERED:
         text = read_filter_text(str(header[end:], "latin-1"))
@@ -327,9 +308,7 @@ def _read_set_cursor(header: bytes) -> SetCursor:
     return SetCursor(by, QueueId(queue), Partition(partition), name, None if gone else offset)
 
 
-def _on_one(
-    kind: Callable[[CommandSender, QueueId, Partition, str], Command],
-) -> Callable[[bytes], Command]:
+def _on_one(kind: Callable[[CommandSender, QueueId, Partition, str], Command]) -> Callable[[bytes], Command]:
     def read(header: bytes) -> Command:
         by, (queue, partition), (name,), end = _where(header, layout.WHERE_STRUCT, 1)
         check_end(header, end)
@@ -346,16 +325,12 @@ def _read_renew(header: bytes) -> core.RenewSubscription:
 
 
 def _read_redrive(header: bytes) -> core.Redrive:
-    by, (queue, partition, flags, limit), (name, reason), end = _where(
-        header, layout.REDRIVE_STRUCT, 2
-    )
+    by, (queue, partition, flags, limit), (name, reason), end = _where(header, layout.REDRIVE_STRUCT, 2)
     count, odd = divmod(len(header) - end, layout.RANGE_STRUCT.size)
     if odd or count > MAX_ACK_RANGES or flags > 1:
         raise ProtocolError(f"a redrive has {len(header) - end} bytes of ranges, or unknown flags")
     ranges = _ranges(header[end:])
-    return core.Redrive(
-        by, QueueId(queue), Partition(partition), name, reason, ranges, limit, bool(flags)
-    )
+    return core.Redrive(by, QueueId(queue), Partition(partition), name, reason, ranges, limit, bool(flags))
 
 
 def _read_tick(header: bytes) -> core.Tick:
@@ -378,9 +353,7 @@ def _read_configure(header: bytes) -> core.Configure:
         raise ProtocolError(f"a configuration is not a flat JSON object: {error}") from error
     config = shared_config(values)
     if partition >= config.partitions:
-        raise InvalidArgument(
-            f"queue {queue} has {config.partitions} partitions, there is no partition {partition}"
-        )
+        raise InvalidArgument(f"queue {queue} has {config.partitions} partitions, there is no partition {partition}")
     return core.Configure(QueueId(queue), Partition(partition), version, config, bool(sealed))
 
 
@@ -449,9 +422,7 @@ def _read_open_producer(header: bytes) -> core.OpenProducer:
         raise InvalidArgument(f"min_sequence must be below 2**62, not {min_sequence}")
     if not producer or not opener:
         raise InvalidArgument("producer and opener must not be 0; use random ids")
-    return core.OpenProducer(
-        QueueId(queue), Partition(partition), ProducerId(producer), epoch, opener, min_sequence
-    )
+    return core.OpenProducer(QueueId(queue), Partition(partition), ProducerId(producer), epoch, opener, min_sequence)
 
 
 def _read_open_as(header: bytes) -> core.OpenSession | core.OpenProducer:
@@ -462,9 +433,7 @@ def _read_open_as(header: bytes) -> core.OpenSession | core.OpenProducer:
 
 
 def _read_forward(header: bytes) -> Forward:
-    _, _, count, queue, partition, to_queue, to_partition, sequence = unpacked(
-        layout.FORWARD_STRUCT, header
-    )
+    _, _, count, queue, partition, to_queue, to_partition, sequence = unpacked(layout.FORWARD_STRUCT, header)
     (_, name), end = read_names(header, layout.FORWARD_STRUCT.size, 1)
     if len(header) - end != count * layout.RANGE_STRUCT.size or count > MAX_ACK_RANGES:
         raise ProtocolError(f"a FORWARD claims {count} ranges in {len(header)} bytes")
@@ -559,7 +528,5 @@ def _kind(header: bytes) -> int:
     if len(header) < 2:
         raise ProtocolError("a command has at least a kind and a version")
     if header[1] != FORMAT_VERSION:
-        raise UnsupportedVersion(
-            f"command format {header[1]} is not known, only {FORMAT_VERSION}; upgrade raftq"
-        )
+        raise UnsupportedVersion(f"command format {header[1]} is not known, only {FORMAT_VERSION}; upgrade raftq")
     return header[0]

@@ -80,19 +80,11 @@ def encode_remove_messages(
     return head + packed_ranges(ranges)
 
 
-def encode_forget_keys(
-    queue: QueueId, partition: Partition, arrival: int, rows: Iterable[Sequence[int]]
-) -> bytes:
+def encode_forget_keys(queue: QueueId, partition: Partition, arrival: int, rows: Iterable[Sequence[int]]) -> bytes:
     """Encode a FORGET_KEYS. Each row is a key's hash and its version."""
     packed_rows = [packed(layout.KEY_VERSION_STRUCT, *row) for row in rows]
     head = packed(
-        layout.FORGET_KEYS_STRUCT,
-        layout.FORGET_KEYS,
-        FORMAT_VERSION,
-        len(packed_rows),
-        queue,
-        partition,
-        arrival,
+        layout.FORGET_KEYS_STRUCT, layout.FORGET_KEYS, FORMAT_VERSION, len(packed_rows), queue, partition, arrival
     )
     return b"".join((head, *packed_rows))
 
@@ -104,9 +96,7 @@ def encode_set_erasure(within_us: int) -> bytes:
 def read_remove_messages(header: bytes) -> RemoveMessages:
     """Decode a REMOVE_MESSAGES. Raises: ProtocolError, InvalidArgument."""
     head = layout.REMOVE_MESSAGES_STRUCT
-    _, _, reason, count, queue, partition, arrival, keep_last, examined_from, examined_to = (
-        unpacked(head, header)
-    )
+    _, _, reason, count, queue, partition, arrival, keep_last, examined_from, examined_to = unpacked(head, header)
     rows = header[head.size :]
     if len(rows) != count * layout.RANGE_STRUCT.size or count > MAX_ACK_RANGES:
         raise ProtocolError(f"a removal claims {count} ranges in {len(header)} bytes")

@@ -12,14 +12,7 @@ from typing import NamedTuple
 from raftq.base.ids import Index, Offset, Partition, QueueId
 from raftq.base.limits import FORMAT_VERSION
 from raftq.broker.queue.commands import layout
-from raftq.broker.queue.commands.packing import (
-    OFFSET_MAX,
-    NameTable,
-    check_end,
-    packed,
-    read_names,
-    unpacked,
-)
+from raftq.broker.queue.commands.packing import OFFSET_MAX, NameTable, check_end, packed, read_names, unpacked
 from raftq.errors import InvalidArgument, ProtocolError
 from raftq.log.machine import RetentionBound
 
@@ -78,10 +71,7 @@ def encode_release_history(command: ReleaseHistory) -> bytes:
             if command.passes
             else packed(layout.RELEASED_STRUCT, *values)
         )
-        outcomes += [
-            packed(layout.OUTCOME_STRUCT, names.number(row[0]), names.number(row[1]), row[2])
-            for row in found
-        ]
+        outcomes += [packed(layout.OUTCOME_STRUCT, names.number(row[0]), names.number(row[1]), row[2]) for row in found]
     head = packed(
         layout.RELEASE_HISTORY_STRUCT,
         layout.RELEASE_PAST if command.passes else layout.RELEASE_HISTORY,
@@ -125,9 +115,7 @@ def read_release_history(header: bytes) -> ReleaseHistory:
     ranges = []
     for queue, partition, before, offset, outcome_count, *past in rows:
         numbered = list(islice(found, outcome_count))
-        if any(
-            subscription >= len(names) or name >= len(names) for subscription, name, _ in numbered
-        ):
+        if any(subscription >= len(names) or name >= len(names) for subscription, name, _ in numbered):
             raise InvalidArgument("an outcome of a truncation has no name")
         outcomes = [OutcomeCount(names[row[0]], names[row[1]], row[2]) for row in numbered]
         where = (QueueId(queue), Partition(partition), Offset(before), Offset(offset))
@@ -142,8 +130,7 @@ def read_expire(header: bytes) -> Expire:
         raise ProtocolError(f"an expiry claims {count} bounds in {len(header)} bytes")
     rows = layout.BOUND_STRUCT.iter_unpack(header[layout.EXPIRE_STRUCT.size :])
     bounds = tuple(
-        RetentionBound(QueueId(queue), Partition(partition), Offset(offset))
-        for queue, partition, offset in rows
+        RetentionBound(QueueId(queue), Partition(partition), Offset(offset)) for queue, partition, offset in rows
     )
     _ascending(bounds)
     return Expire(bounds)

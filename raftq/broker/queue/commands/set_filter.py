@@ -71,9 +71,7 @@ def read_set_filter(header: bytes) -> SetFilter:
     former = unpacked(hashes, header, head.size)
     (_, name), end = read_names(header, head.size + hashes.size, 1)
     text = read_filter_text(str(header[end:], "latin-1"))
-    spec = SubscriptionSpec(
-        check_subscription_name(name), filter=text, revision=revision, former_filters=former
-    )
+    spec = SubscriptionSpec(check_subscription_name(name), filter=text, revision=revision, former_filters=former)
     return SetFilter(QueueId(queue), Partition(partition), spec, expected, bool(checks_limits))
 
 

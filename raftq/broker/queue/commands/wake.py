@@ -5,14 +5,7 @@ from typing import NamedTuple
 from raftq.base.ids import Partition, QueueId
 from raftq.base.limits import FORMAT_VERSION, MAX_WOKEN_MESSAGES
 from raftq.broker.queue.commands import layout
-from raftq.broker.queue.commands.packing import (
-    OFFSET_MAX,
-    packed,
-    packed_names,
-    packed_ranges,
-    read_names,
-    unpacked,
-)
+from raftq.broker.queue.commands.packing import OFFSET_MAX, packed, packed_names, packed_ranges, read_names, unpacked
 from raftq.errors import InvalidArgument, ProtocolError
 
 

@@ -11,12 +11,7 @@ from operator import le
 
 from raftq.broker.queue.commands.core import DeliveryItem
 from raftq.broker.queue.commands.item_columns import BULK_ITEMS, ItemColumns, by_delivery
-from raftq.broker.queue.consuming.delivery_lookup import (
-    SCANNED_PER_ITEM,
-    end_delivery,
-    find_for_update,
-    prepare_many,
-)
+from raftq.broker.queue.consuming.delivery_lookup import SCANNED_PER_ITEM, end_delivery, find_for_update, prepare_many
 from raftq.broker.queue.ordering.fair import FairQueue
 from raftq.broker.queue.state.deliveries import InFlight
 from raftq.broker.queue.state.group import QueueGroupState
@@ -104,9 +99,7 @@ def _are_disjoint(starts: list[int], stops: list[int]) -> bool:
     return all(map(le, sorted(stops), next_starts))
 
 
-def _cut_within_spans(
-    flight: InFlight, ranges: Iterable[_Bounds]
-) -> tuple[list[_Bounds], list[_Bounds]]:
+def _cut_within_spans(flight: InFlight, ranges: Iterable[_Bounds]) -> tuple[list[_Bounds], list[_Bounds]]:
     """Remove the disjoint ranges that lie within one span; return those, and the others."""
     spans = dict(zip(map(BOUNDS, flight.held), flight.held, strict=True))
     taken, others = [], []
@@ -123,9 +116,7 @@ def _cut_within_spans(
     return taken, others
 
 
-def _split(
-    spans: list[MessageSpan], ranges: list[_Bounds]
-) -> tuple[list[MessageSpan], list[_Bounds]]:
+def _split(spans: list[MessageSpan], ranges: list[_Bounds]) -> tuple[list[MessageSpan], list[_Bounds]]:
     """What is left of the spans without the ascending ranges that lie within one, and those ranges."""
     left: list[SpanFields] = []
     inside = []

@@ -49,11 +49,7 @@ def block_around(offset: int, most: int) -> tuple[int, int]:
 
 
 def expire_ranges(
-    state: QueueGroupState,
-    partition: Partition,
-    subscription: Subscription,
-    ranges: RangeSet,
-    now: int,
+    state: QueueGroupState, partition: Partition, subscription: Subscription, ranges: RangeSet, now: int
 ) -> tuple[int, list[Effect]]:
     """Expire the ready and delayed messages in these ranges; return the number of spans and the effects."""
     withdrawn: list[MessageSpan] = []
@@ -70,9 +66,7 @@ def expire_ranges(
     return spans, effects[:1]  # Every span has the same effect.
 
 
-def _bridged(
-    partition: Partition, subscription: Subscription, ranges: RangeSet
-) -> list[tuple[int, int]]:
+def _bridged(partition: Partition, subscription: Subscription, ranges: RangeSet) -> list[tuple[int, int]]:
     """Join ranges across finished messages, so that fewer cuts remove them.
 
     A ready queue without keys does not track scheduled messages, so the caller can put those back at no cost.

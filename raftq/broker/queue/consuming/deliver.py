@@ -57,9 +57,7 @@ def deliver(state: QueueGroupState, meta: Meta, command: Deliver) -> Result[Deli
     return Applied(Delivered(results), tuple(effects))
 
 
-def _serve(
-    state: QueueGroupState, meta: Meta, taker: DeliverRequest, effects: list[Effect]
-) -> TakerResult:
+def _serve(state: QueueGroupState, meta: Meta, taker: DeliverRequest, effects: list[Effect]) -> TakerResult:
     """Serve one receive request: with new deliveries, those of its original, an error, or nothing."""
     by = CommandSender(taker.session, taker.attachment, taker.number, taker.wanted)
     begun = begin_command(state, meta, DELIVER, by)  # The session, or a stored reply or error.
@@ -85,9 +83,7 @@ def _refused(state: QueueGroupState, taker: DeliverRequest) -> RaftqError | None
         missing = QueueNotFound(f"queue {taker.queue} has no partition here (any more)")
         return moved_away(state, taker.queue) or missing
     if not any(taker.subscription in partition.subscriptions for partition in hosted):
-        return InvalidArgument(
-            f"queue {taker.queue} has no subscription {taker.subscription!r}; subscribe first"
-        )
+        return InvalidArgument(f"queue {taker.queue} has no subscription {taker.subscription!r}; subscribe first")
     return too_many_in_flight(state, taker.queue, taker.subscription)
 
 
@@ -97,10 +93,7 @@ def moved_away(state: QueueGroupState, queue: int) -> RaftqError | None:
 
 
 def in_rotation(
-    state: QueueGroupState,
-    taker: DeliverRequest,
-    session: Session,
-    rotation: Mapping[tuple[QueueId, str], int],
+    state: QueueGroupState, taker: DeliverRequest, session: Session, rotation: Mapping[tuple[QueueId, str], int]
 ) -> list[Partition]:
     """The partitions that the receive accepts, starting with the next in the rotation."""
     hosted = state.queues.get(taker.queue, [])
@@ -119,11 +112,7 @@ def in_rotation(
 
 
 def _pick(
-    state: QueueGroupState,
-    meta: Meta,
-    session: Session,
-    taker: DeliverRequest,
-    effects: list[Effect],
+    state: QueueGroupState, meta: Meta, session: Session, taker: DeliverRequest, effects: list[Effect]
 ) -> list[Delivery]:
     """Make a delivery from one partition after another, until the receive has enough."""
     messages = taker.max_messages
@@ -188,11 +177,7 @@ def _pick(
 
 
 def _take_scattered(
-    state: QueueGroupState,
-    partition: Partition,
-    subscription: Subscription,
-    messages: int,
-    message_bytes: int,
+    state: QueueGroupState, partition: Partition, subscription: Subscription, messages: int, message_bytes: int
 ) -> tuple[ScatteredRanges, int, int] | None:
     """A faster `take_messages` for many new messages with priorities; None if it does not apply.
 
@@ -219,18 +204,14 @@ def _take_scattered(
     return ScatteredRanges(starts, stops), messages - count, message_bytes - taken_bytes
 
 
-def _new_flight(
-    session: Session, held: list[MessageSpan] | ScatteredRanges, *, now: int, visibility: int
-) -> InFlight:
+def _new_flight(session: Session, held: list[MessageSpan] | ScatteredRanges, *, now: int, visibility: int) -> InFlight:
     end = now + visibility
     if isinstance(held, list):
         return InFlight(session.id, since=now, visibility=visibility, deadline=end, held=held)
     return ScatteredFlight(session.id, since=now, visibility=visibility, deadline=end, ranges=held)
 
 
-def deliveries_in_flight(
-    state: QueueGroupState, session: Session, numbers: tuple[int, ...]
-) -> tuple[Delivery, ...]:
+def deliveries_in_flight(state: QueueGroupState, session: Session, numbers: tuple[int, ...]) -> tuple[Delivery, ...]:
     """The deliveries among `numbers` that are still in flight to the session, with their remaining ranges."""
     found = []
     for number in numbers:
@@ -244,9 +225,7 @@ def deliveries_in_flight(
     return tuple(found)
 
 
-def _as_delivery(
-    partition: Partition, subscription: Subscription, number: int, flight: InFlight
-) -> Delivery:
+def _as_delivery(partition: Partition, subscription: Subscription, number: int, flight: InFlight) -> Delivery:
     """A delivery as a reply shows it, with its ranges in the order in which to handle them."""
     where = (partition.queue, partition.number, subscription.name)
     if isinstance(flight, ScatteredFlight) and flight.whole is not None:

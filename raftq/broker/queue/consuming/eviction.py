@@ -124,11 +124,7 @@ def step_end(partition: Partition, start: int) -> int:
 
 
 def evict(
-    state: QueueGroupState,
-    partition: Partition,
-    now: int,
-    below: int,
-    allowed: tuple[int, int] = NO_EXCESS,
+    state: QueueGroupState, partition: Partition, now: int, below: int, allowed: tuple[int, int] = NO_EXCESS
 ) -> list[Effect]:
     """Evict the oldest ready messages below an offset, until no more than the `allowed` excess is left."""
     effects: list[Effect] = []
@@ -184,9 +180,7 @@ def _oldest(partition: Partition, below: int, messages: int, message_bytes: int)
     return chosen
 
 
-def _drop_scattered(
-    state: QueueGroupState, partition: Partition, chosen: RangeSet, now: int
-) -> list[Effect]:
+def _drop_scattered(state: QueueGroupState, partition: Partition, chosen: RangeSet, now: int) -> list[Effect]:
     """Evict many ranges, of which each subscription visits only its own."""
     effects: list[Effect] = []
     ranges = list(chosen)
@@ -221,9 +215,7 @@ def _enough(partition: Partition, start: int, stop: int, messages: int, message_
     return min(max(end, start + 1), stop)
 
 
-def _drop(
-    state: QueueGroupState, partition: Partition, start: int, stop: int, now: int
-) -> list[Effect]:
+def _drop(state: QueueGroupState, partition: Partition, start: int, stop: int, now: int) -> list[Effect]:
     """Evict a range from every subscription, since a message counts while any of them has it."""
     effects: list[Effect] = []
     for subscription in partition.subscriptions.values():

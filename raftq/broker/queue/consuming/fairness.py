@@ -27,9 +27,7 @@ CONVERTED_BACK = 1_000
 """The most unfinished messages of all subscriptions that are converted at once."""
 
 
-def apply_limits(
-    state: QueueGroupState, partition: Partition, now: int, *, was_paused: bool
-) -> tuple[Effect, ...]:
+def apply_limits(state: QueueGroupState, partition: Partition, now: int, *, was_paused: bool) -> tuple[Effect, ...]:
     """Bring ready queues, limits and timers up to date with a changed configuration."""
     for subscription in partition.subscriptions.values():
         subscription.refill(now)  # At the old rates.
@@ -73,9 +71,7 @@ def make_fair(partition: Partition, first_keyed: int) -> None:
         new.adopt_unkeyed(outstanding=outstanding, retrying=retrying)
 
 
-def _adopt_ordered(
-    partition: Partition, subscription: Subscription, old: PerKeyQueue, new: FairQueue
-) -> None:
+def _adopt_ordered(partition: Partition, subscription: Subscription, old: PerKeyQueue, new: FairQueue) -> None:
     """Move a backlog that is ordered by key. Messages in flight or retrying still block their keys."""
     new.unindexed = partition.bounds.needed_from  # Ticks index the backlog from here (rule 2).
     scheduled = partition.timers.scheduled.waiting
@@ -103,9 +99,7 @@ def _adopt_ordered(
     run(new.count_retries(subscription.delayed.ranges(0, partition.next_offset)))
 
 
-def _adopt_as_new(
-    new: FairQueue, subscription: Subscription, scheduled: RangeSet, start: int, stop: int
-) -> None:
+def _adopt_as_new(new: FairQueue, subscription: Subscription, scheduled: RangeSet, start: int, stop: int) -> None:
     """Give an empty queue the unfinished messages of a range, as if none had been delivered."""
     if start >= stop:
         return

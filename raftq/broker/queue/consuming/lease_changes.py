@@ -21,14 +21,7 @@ from raftq.broker.queue.consuming.delivery_lookup import (
     prepare_many,
     set_timeout,
 )
-from raftq.broker.queue.consuming.leases import (
-    GONE,
-    OK,
-    LeasesSettled,
-    begin_lease,
-    items_of,
-    time_out_now,
-)
+from raftq.broker.queue.consuming.leases import GONE, OK, LeasesSettled, begin_lease, items_of, time_out_now
 from raftq.broker.queue.consuming.limited import may_lease_again
 from raftq.broker.queue.consuming.requeueing import RELEASED
 from raftq.broker.queue.consuming.settle import ack
@@ -105,11 +98,7 @@ def _was_in(span: MessageSpan, delivery: int) -> bool:
 
 
 def _settle_late(
-    state: QueueGroupState,
-    meta: Meta,
-    command: SettleLeases,
-    change: LeaseChange,
-    effects: list[Effect],
+    state: QueueGroupState, meta: Meta, command: SettleLeases, change: LeaseChange, effects: list[Effect]
 ) -> str:
     """Apply a change whose lease has ended, and return its result."""
     partition = state.partitions.get((command.queue, change.partition))
@@ -117,11 +106,7 @@ def _settle_late(
     offset = change.offset
     if partition is None or subscription is None or subscription.is_done(offset, offset + 1):
         return GONE
-    if (
-        change.action == PURGE
-        or partition.config.ordering == BY_KEY
-        or offset >= partition.next_offset
-    ):
+    if change.action == PURGE or partition.config.ordering == BY_KEY or offset >= partition.next_offset:
         return EXPIRED
     if partition.config.is_sqs:
         effects += subscription.available  # This wakes waiting receives.
@@ -136,11 +121,7 @@ def _settle_late(
 
 
 def _change_waiting(
-    state: QueueGroupState,
-    meta: Meta,
-    partition: Partition,
-    subscription: Subscription,
-    change: LeaseChange,
+    state: QueueGroupState, meta: Meta, partition: Partition, subscription: Subscription, change: LeaseChange
 ) -> str:
     """In a standard SQS queue, delete a waiting message, or hide it again without counting a receive."""
     start = change.offset

@@ -16,13 +16,7 @@ from raftq.base.ids import Partition as PartitionNumber
 from raftq.base.ids import QueueId
 from raftq.base.limits import MAX_LEASES, MAX_RECEIVE_BYTES, SECOND
 from raftq.broker.queue.commands import NO_SESSION, DeliveryItem
-from raftq.broker.queue.commands.leases import (
-    PURGE,
-    QUEUE_VISIBILITY,
-    LeaseChange,
-    SettleLeases,
-    TakeLeases,
-)
+from raftq.broker.queue.commands.leases import PURGE, QUEUE_VISIBILITY, LeaseChange, SettleLeases, TakeLeases
 from raftq.broker.queue.consuming.deliver import moved_away
 from raftq.broker.queue.consuming.delivery_lookup import FoundDelivery, set_timeout
 from raftq.broker.queue.consuming.limited import partition_visits, take_messages
@@ -97,9 +91,7 @@ def take(state: QueueGroupState, meta: Meta, command: TakeLeases) -> Result[Leas
         offset, _, count, failed, history = flight.held[0]  # A lease's only range.
         failures.append(failed)
         first_at = history[0].handed_out_at if history else flight.since
-        leases.append(
-            Lease(held.partition.number, held.delivery, offset, count, flight.deadline, first_at)
-        )
+        leases.append(Lease(held.partition.number, held.delivery, offset, count, flight.deadline, first_at))
         if not flight.visibility:
             effects += time_out_now(state, meta, held)
     return Applied(Leased(tuple(leases), tuple(failures)), tuple(dict.fromkeys(effects)))
@@ -138,11 +130,7 @@ def _renew(
 
 
 def _pick(
-    state: QueueGroupState,
-    meta: Meta,
-    command: TakeLeases,
-    subscriptions: _Subscriptions,
-    effects: list[Effect],
+    state: QueueGroupState, meta: Meta, command: TakeLeases, subscriptions: _Subscriptions, effects: list[Effect]
 ) -> Iterator[FoundDelivery]:
     """Lease ready messages, and remember their delivery ids under the request id."""
     now = meta.log_time
@@ -150,9 +138,7 @@ def _pick(
     message_bytes = MAX_RECEIVE_BYTES
     # A fair queue's partition can be visited twice, and a retry must find the leases of both.
     first_deliveries: dict[Subscription, int] = {}
-    for turn in partition_visits(
-        [each for each, _ in subscriptions], command.subscription, messages
-    ):
+    for turn in partition_visits([each for each, _ in subscriptions], command.subscription, messages):
         partition, subscription, _ = turn
         if not (messages and message_bytes > 0 and subscription.ready_queue.messages):
             continue
@@ -190,17 +176,10 @@ def _pick(
 
 
 def begin_lease(
-    partition: Partition,
-    subscription: Subscription,
-    delivery: int,
-    span: MessageSpan,
-    now: int,
-    visibility: int,
+    partition: Partition, subscription: Subscription, delivery: int, span: MessageSpan, now: int, visibility: int
 ) -> FoundDelivery:
     """Put one message in flight. The caller sets the timer."""
-    flight = InFlight(
-        NO_SESSION, since=now, visibility=visibility, deadline=now + visibility, held=[span]
-    )
+    flight = InFlight(NO_SESSION, since=now, visibility=visibility, deadline=now + visibility, held=[span])
     subscription.in_flight.add(delivery, flight)
     subscription.in_flight_messages += 1
     attempt = (delivery, NO_SESSION, span.delivery_count)

@@ -20,24 +20,16 @@ PartitionVisit = tuple[Partition, Subscription, int]
 """One visit of a receive: where to take messages, and at most how many."""
 
 
-def partition_visits(
-    partitions: Iterable[Partition], name: str, messages: int
-) -> list[PartitionVisit]:
+def partition_visits(partitions: Iterable[Partition], name: str, messages: int) -> list[PartitionVisit]:
     """The order in which a receive visits the partitions that have the subscription `name`.
 
     A fair queue's partitions first get equal shares, so that one partition's keys cannot fill the
     receive. A second round takes what is still missing.
     """
-    found = [
-        (each, each.subscriptions[name], UNLIMITED)
-        for each in partitions
-        if name in each.subscriptions
-    ]
+    found = [(each, each.subscriptions[name], UNLIMITED) for each in partitions if name in each.subscriptions]
     if len(found) < 2 or not any(each.is_fair and each.limits.is_fair for each, _, _ in found):
         return found
-    ready = [
-        (partition, each, most) for partition, each, most in found if each.ready_queue.deliverable
-    ]
+    ready = [(partition, each, most) for partition, each, most in found if each.ready_queue.deliverable]
     ready.sort(key=_in_flight)
     shares = [(partition, each, -(-messages // len(ready))) for partition, each, _ in ready]
     return shares + ready + [turn for turn in found if turn not in ready]
@@ -80,9 +72,7 @@ def take_messages(
     if source is None:
         found: tuple[list[MessageSpan], int, int] = ([], most, message_bytes)
     else:
-        found = take_ready(
-            source, partition.sizes, messages=most, message_bytes=message_bytes, first=first
-        )
+        found = take_ready(source, partition.sizes, messages=most, message_bytes=message_bytes, first=first)
     if not is_limited:
         return found
     spans, unused, _ = found

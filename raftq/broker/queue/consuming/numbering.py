@@ -12,9 +12,7 @@ from raftq.broker.queue.state.sessions import Session, out_of_window, taken_over
 from raftq.log.machine import Meta
 
 
-def begin_command(
-    state: QueueGroupState, meta: Meta, kind: int, by: CommandSender
-) -> Session | StoredReply:
+def begin_command(state: QueueGroupState, meta: Meta, kind: int, by: CommandSender) -> Session | StoredReply:
     """Return the session if the command should run, or else its stored reply or error."""
     session = state.sessions.get(by.session)
     if session is None:
@@ -31,9 +29,7 @@ def begin_command(
     return session if answered is None else answered
 
 
-def is_new_command(
-    state: QueueGroupState, by: CommandSender, earlier: Sequence[CommandSender]
-) -> bool:
+def is_new_command(state: QueueGroupState, by: CommandSender, earlier: Sequence[CommandSender]) -> bool:
     """Whether `begin_command` is certain to let the command run, after the `earlier` ones of its entry."""
     session = state.sessions.get(by.session)
     if session is None or by.attachment != session.attachment or by.number in session.replies:

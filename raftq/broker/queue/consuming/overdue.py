@@ -39,11 +39,7 @@ _LOOK_AHEAD: Final = 64
 
 
 def source_for(
-    state: QueueGroupState,
-    partition: Partition,
-    subscription: Subscription,
-    now: int,
-    effects: list[Effect],
+    state: QueueGroupState, partition: Partition, subscription: Subscription, now: int, effects: list[Effect]
 ) -> SpanSource | None:
     """The messages for one receive; None if it must wait. Taking some may expire others, and add to `effects`."""
     if subscription.is_joining:
@@ -68,9 +64,7 @@ def source_for(
     if expiry is not None:
         expires_at, _, _ = expiry
         if expires_at <= ticked:
-            return _UnexpiredSource(
-                source, partition, subscription, now, effects, state=state, ticked=ticked
-            )
+            return _UnexpiredSource(source, partition, subscription, now, effects, state=state, ticked=ticked)
     return source
 
 
@@ -156,9 +150,7 @@ class _UnexpiredSource(CheckedSource):
         )
         self.ended += 1 + overdue.count() // OFFSETS_PER_WORK
         overdue.include(start, stop)
-        spans, effects = expire_ranges(
-            self.state, self.partition, self.subscription, overdue, self.now
-        )
+        spans, effects = expire_ranges(self.state, self.partition, self.subscription, overdue, self.now)
         self.ended += spans
         # A delayed message may have blocked its key for other receives.
         self.effects += (*effects, *self.partition.freed_in(self.subscription))

@@ -17,15 +17,7 @@ from typing import Final
 
 from raftq.base.ids import Index, Micros
 from raftq.broker.queue.commands import layout
-from raftq.broker.queue.commands.core import (
-    Ack,
-    DeliveryItem,
-    Drop,
-    Nack,
-    Release,
-    Tick,
-    Unsubscribe,
-)
+from raftq.broker.queue.commands.core import Ack, DeliveryItem, Drop, Nack, Release, Tick, Unsubscribe
 from raftq.broker.queue.commands.leases import SettleLeases
 from raftq.broker.queue.commands.packing import OFFSET_MAX
 from raftq.broker.queue.commands.reader import decode

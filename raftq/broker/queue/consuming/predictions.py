@@ -40,11 +40,7 @@ def predict_ack(state: QueueGroupState, command: Ack) -> Settled | None:
 
 
 def predict_deliver(
-    state: QueueGroupState,
-    meta: Meta,
-    command: Deliver,
-    arrivals: Arrivals,
-    acks: Sequence[CommandSender],
+    state: QueueGroupState, meta: Meta, command: Deliver, arrivals: Arrivals, acks: Sequence[CommandSender]
 ) -> Delivered | None:
     """The reply of `deliver` after these publishes and acks; None unless it is certain.
 
@@ -82,10 +78,7 @@ def predict_deliver(
 
 
 def _predict_pick(
-    taker: DeliverRequest,
-    hosted: list[Partition],
-    arrivals: Arrivals,
-    taken: dict[Subscription, int],
+    taker: DeliverRequest, hosted: list[Partition], arrivals: Arrivals, taken: dict[Subscription, int]
 ) -> list[tuple[Partition, Range]] | None:
     """The ranges that `deliver` gives the request after the messages in `taken`, to which it adds them."""
     messages = taker.max_messages

@@ -30,9 +30,7 @@ def can_preview(subscription: Subscription) -> bool:
     return is_direct or _copy_cost(subscription) <= COPY_COST_MAX
 
 
-def next_offsets(
-    partition: Partition, subscription: Subscription, *, after_acks: bool = False
-) -> Iterator[int]:
+def next_offsets(partition: Partition, subscription: Subscription, *, after_acks: bool = False) -> Iterator[int]:
     """Yield the first offsets of the next delivery, in order. Stop using it when the state changes.
 
     With `after_acks`, it assumes that the messages in flight are acknowledged first.
@@ -46,9 +44,7 @@ def next_offsets(
         yield from range(span.start, span.stop)
 
 
-def _next_spans(
-    partition: Partition, subscription: Subscription, *, after_acks: bool
-) -> Iterator[MessageSpan]:
+def _next_spans(partition: Partition, subscription: Subscription, *, after_acks: bool) -> Iterator[MessageSpan]:
     original = subscription.ready_queue
     if isinstance(original, FifoQueue):
         yield from original.waiting

@@ -31,9 +31,7 @@ DEAD_SPANS_MAX: Final = 1_000
 """Bounds the work of one receive. The next one continues."""
 
 
-def receivable(
-    partition: Partition, subscription: Subscription, now: int, effects: list[Effect]
-) -> SpanSource:
+def receivable(partition: Partition, subscription: Subscription, now: int, effects: list[Effect]) -> SpanSource:
     """The messages for one receive. Taking from it may dead-letter others, which adds to `effects`."""
     if partition.config.is_sqs and partition.delivery_limit:
         return _WithinLimitSource(subscription.ready_queue, partition, subscription, now, effects)
@@ -60,9 +58,7 @@ class _WithinLimitSource(CheckedSource):
         return None
 
 
-def set_missing_target(
-    state: QueueGroupState, meta: Meta, command: SetMissingTarget
-) -> Result[Configured]:
+def set_missing_target(state: QueueGroupState, meta: Meta, command: SetMissingTarget) -> Result[Configured]:
     """Record whether the dead-letter queue exists, which only the metadata knows (rule 2)."""
     partition = state.partitions.get((command.queue, command.partition))
     if partition is None:
@@ -110,9 +106,7 @@ def return_dead_letters(partition: Partition, now: int) -> None:
     partition.trim()
 
 
-def make_ready(
-    partition: Partition, subscription: Subscription, dead: list[DeadSpan], now: int
-) -> None:
+def make_ready(partition: Partition, subscription: Subscription, dead: list[DeadSpan], now: int) -> None:
     """Return dead letters to the queue, with their delivery counts."""
     subscription.dead.remove(dead)
     for start, stop, _, _, count, _, history in dead:

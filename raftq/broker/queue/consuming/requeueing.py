@@ -34,13 +34,7 @@ from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.queue.state.suspects import EXPIRED, INTERRUPTED
-from raftq.broker.queue.structures.spans import (
-    HISTORY_ATTEMPTS,
-    Attempt,
-    MessageSpan,
-    cut,
-    last_error,
-)
+from raftq.broker.queue.structures.spans import HISTORY_ATTEMPTS, Attempt, MessageSpan, cut, last_error
 from raftq.log.machine import Meta
 
 NACKED = "nacked"
@@ -81,9 +75,7 @@ def time_out(state: QueueGroupState, meta: Meta, held: FoundDelivery) -> list[Ef
     return requeue_rest(state, meta, held, failure)
 
 
-def interrupt(
-    state: QueueGroupState, meta: Meta, held: FoundDelivery, failure: AttemptEnd
-) -> list[Effect]:
+def interrupt(state: QueueGroupState, meta: Meta, held: FoundDelivery, failure: AttemptEnd) -> list[Effect]:
     """End a prefetched delivery: started messages get `failure`, the others only suspicion (`state.suspects`)."""
     flight = held.flight
     started = [span for part in flight.started or () for span in cut(flight.held, *part)]
@@ -103,20 +95,14 @@ def requeue_rest(
 
 
 def requeue(
-    state: QueueGroupState,
-    meta: Meta,
-    held: FoundDelivery,
-    taken: list[MessageSpan],
-    ending: AttemptEnd,
+    state: QueueGroupState, meta: Meta, held: FoundDelivery, taken: list[MessageSpan], ending: AttemptEnd
 ) -> list[Effect]:
     """Requeue, delay or dead-letter spans cut from a delivery. The caller has called `state.touch`."""
     partition = held.partition
     subscription = held.subscription
     flight = held.flight
     now = meta.log_time
-    attempt = Attempt(
-        held.delivery, flight.session, flight.since, now, ending.outcome, ending.error
-    )
+    attempt = Attempt(held.delivery, flight.session, flight.since, now, ending.outcome, ending.error)
     is_sqs = partition.config.is_sqs
     # 0 is no limit here: for an SQS lease, the next receive applies it (rule 2).
     limit = 0 if is_sqs and not flight.session else partition.delivery_limit
@@ -168,9 +154,7 @@ def requeue(
     return [*(subscription.available if wakes_receivers else ()), *dict.fromkeys(dead_lettered)]
 
 
-def _record_end(
-    held: FoundDelivery, span: MessageSpan, ending: AttemptEnd, due: int | None
-) -> None:
+def _record_end(held: FoundDelivery, span: MessageSpan, ending: AttemptEnd, due: int | None) -> None:
     """Add the end of an attempt to the journal. `due` is None if no other attempt follows."""
     is_given_back = ending.outcome == NACKED and not ending.counts and not ending.error
     kind = GIVEN_BACK if is_given_back else ending.outcome
@@ -189,11 +173,7 @@ def _backoff(partition: Partition, span: MessageSpan) -> int:
 
 
 def _still_deliverable(
-    partition: Partition,
-    subscription: Subscription,
-    span: MessageSpan,
-    now: int,
-    dead_lettered: list[DeadLettered],
+    partition: Partition, subscription: Subscription, span: MessageSpan, now: int, dead_lettered: list[DeadLettered]
 ) -> list[MessageSpan]:
     """Return the parts of a span that can be requeued; discard or dead-letter the rest (rule 3)."""
     start = span.start
@@ -219,9 +199,7 @@ def _still_deliverable(
     return deliverable
 
 
-def expire(
-    partition: Partition, subscription: Subscription, span: MessageSpan, now: int
-) -> tuple[DeadLettered, ...]:
+def expire(partition: Partition, subscription: Subscription, span: MessageSpan, now: int) -> tuple[DeadLettered, ...]:
     """Discard or dead-letter messages whose time to live has passed."""
     if partition.config.on_expiry == DISCARD:
         partition.discard(subscription, span.start, span.stop, TTL_EXPIRED)
@@ -230,12 +208,7 @@ def expire(
 
 
 def dead_letter(
-    partition: Partition,
-    subscription: Subscription,
-    span: MessageSpan,
-    reason: str,
-    error: str,
-    now: int,
+    partition: Partition, subscription: Subscription, span: MessageSpan, reason: str, error: str, now: int
 ) -> DeadLettered:
     """Turn a span into dead letters. The caller has taken it out of its delivery or ready queue."""
     start, stop, delivery_count, _, history = span

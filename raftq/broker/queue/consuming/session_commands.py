@@ -153,9 +153,7 @@ def continue_requeue(
     return messages, max(work, 1)
 
 
-def _requeue_delivery(
-    state: QueueGroupState, meta: Meta, session: Session, held: FoundDelivery
-) -> list[Effect]:
+def _requeue_delivery(state: QueueGroupState, meta: Meta, session: Session, held: FoundDelivery) -> list[Effect]:
     """Requeue one step's part of a delivery. Without `goodbye` (a clean close), its consumer may have crashed."""
     flight = held.flight
     requeueing = session.requeueing

@@ -87,8 +87,7 @@ class Transactions:
             batch = read_header(body)
             if header[0] != PUBLISH or batch.producer or batch.flags & DEDUP:
                 return InvalidArgument(
-                    "a transaction is deduplicated as a whole, so publish its messages without "
-                    "producer and dedup_id"
+                    "a transaction is deduplicated as a whole, so publish its messages without producer and dedup_id"
                 )
         return self._check_session(command.by) or self._check_items(command.items)
 

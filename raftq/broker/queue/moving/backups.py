@@ -119,9 +119,7 @@ def importable(
     """
     queue, number = key
     # This is the record of a move into a group, as if it had just verified its copy.
-    transit = TransitRecord(
-        QueueId(queue), PartitionNumber(number), move=1, phase=VERIFIED, arrival=1
-    )
+    transit = TransitRecord(QueueId(queue), PartitionNumber(number), move=1, phase=VERIFIED, arrival=1)
     transit.offsets = offsets
     transit.shift = shift
     export = transit.loaded = finish(loading.adapted(transit, captured))
@@ -174,12 +172,7 @@ def lacking(
 
 
 def empty(
-    key: tuple[int, int],
-    config: QueueConfig,
-    subscriptions: Sequence[SubscriptionSpec],
-    *,
-    end: int,
-    now: int,
+    key: tuple[int, int], config: QueueConfig, subscriptions: Sequence[SubscriptionSpec], *, end: int, now: int
 ) -> DetachedPartition:
     """An importable state without messages, whose next offset is `end`. It replaces one that is lost.
 

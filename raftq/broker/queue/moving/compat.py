@@ -68,9 +68,7 @@ def unfolded(partition: Partition) -> Partition:
     folded_ends = (stop for each in partition.subscriptions.values() for _, stop in each.folded)
     view.origins.since = max(partition.origins.since, max(folded_ends, default=0))
     view.traits = _UnfoldedTraits(partition.traits)
-    view.subscriptions = {
-        name: _unfolded_subscription(each) for name, each in partition.subscriptions.items()
-    }
+    view.subscriptions = {name: _unfolded_subscription(each) for name, each in partition.subscriptions.items()}
     return view
 
 

@@ -122,10 +122,7 @@ def _reply(state: QueueGroupState, transit: TransitRecord, command: object) -> o
 
 
 def settle_here(
-    state: QueueGroupState,
-    meta: Meta,
-    command: Any,
-    handler: Callable[[QueueGroupState, Meta, Any], Result[Any]],
+    state: QueueGroupState, meta: Meta, command: Any, handler: Callable[[QueueGroupState, Meta, Any], Result[Any]]
 ) -> Result[Settled | PartlySettled]:
     """Apply one of the `SETTLES` to the partitions that are not in transit, and name the others."""
     keys = ((QueueId(item.queue), PartitionNumber(item.partition)) for item in command.items)

@@ -32,9 +32,7 @@ _LEASE_KEYS_MAX: Final = 16
 """A lease's signed receipt handle stays valid over this many moves to groups with other signing keys."""
 
 
-def resume(
-    record: TransitRecord | StandbyGeneration, begin: Callable[[], Generator[None, None, Any]]
-) -> Steps:
+def resume(record: TransitRecord | StandbyGeneration, begin: Callable[[], Generator[None, None, Any]]) -> Steps:
     """Continue a decoding, or `begin` it. Its progress is in the record, so the caller may stop after any step."""
     while record.loaded is None:
         decoding: Generator[None, None, Any] = record.loading or begin()
@@ -74,9 +72,7 @@ def _load(transit: TransitRecord) -> Generator[None, None, DetachedPartition | R
         return error.with_traceback(None)
 
 
-def adapted(
-    transit: TransitRecord, export: DetachedPartition
-) -> Generator[None, None, DetachedPartition]:
+def adapted(transit: TransitRecord, export: DetachedPartition) -> Generator[None, None, DetachedPartition]:
     """Check a state, and adapt it to this group. Only one that was just decoded can have its times shifted.
 
     Raises: Corrupted.

@@ -86,9 +86,7 @@ def _discard_dead_letters(
         dead.start_forwarding(list(dead.chosen("", shipped, 0)), shipment)
 
 
-def requeue_all(
-    state: QueueGroupState, meta: Meta, partition: Partition, subscription: Subscription
-) -> None:
+def requeue_all(state: QueueGroupState, meta: Meta, partition: Partition, subscription: Subscription) -> None:
     """End every delivery as if its consumer had closed: no failure is counted, unless it had timed out."""
     in_flight = subscription.in_flight
     state.touch(partition)

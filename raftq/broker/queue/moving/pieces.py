@@ -56,10 +56,7 @@ BatchFields = tuple[Offset, int, Buffer]
 def encode(batches: Sequence[BatchFields], after: int = 0) -> bytes:
     pack = _ROW.pack
     checksum_at = _CHECKSUM.unpack_from
-    rows = [
-        pack(base, time, len(data), checksum_at(data, _BATCH_CHECKSUM_AT)[0])
-        for base, time, data in batches
-    ]
+    rows = [pack(base, time, len(data), checksum_at(data, _BATCH_CHECKSUM_AT)[0]) for base, time, data in batches]
     table = _HEAD.pack(_MAGIC, _VERSION, len(rows), after) + b"".join(rows)
     checksum = _CHECKSUM.pack(xxh3_64_intdigest(table))
     return b"".join((table, checksum, *[data for _, _, data in batches]))
@@ -214,9 +211,7 @@ def as_commands(
     flags = batch.IMPORTED | arrival
     return [
         (
-            batch.encode_stamp(
-                queue, header.partition, base, header.count, flags, max(time + shift, 1)
-            ),
+            batch.encode_stamp(queue, header.partition, base, header.count, flags, max(time + shift, 1)),
             data if header.queue == queue else batch.with_queue(data, queue),
         )
         for (base, time, data), header in batches

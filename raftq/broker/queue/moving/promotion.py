@@ -41,11 +41,7 @@ def activate(state: QueueGroupState, meta: Meta, command: Move) -> Result[MoveSt
 
 
 def _promote(
-    state: QueueGroupState,
-    meta: Meta,
-    transit: TransitRecord,
-    standby: StandbyState,
-    generation: int,
+    state: QueueGroupState, meta: Meta, transit: TransitRecord, standby: StandbyState, generation: int
 ) -> tuple[Effect, ...]:
     """Open the partition with the state of that generation, or empty if it has none."""
     assert transit.replaced is not None, "a standby has replaced an empty partition"
@@ -65,16 +61,10 @@ def _promote(
 
 
 def _install(
-    state: QueueGroupState,
-    meta: Meta,
-    standby: TransitRecord,
-    source_queue: int,
-    chosen: StandbyGeneration,
+    state: QueueGroupState, meta: Meta, standby: TransitRecord, source_queue: int, chosen: StandbyGeneration
 ) -> tuple[Effect, ...]:
     """Import a saved state as a restore does: deliveries are requeued, forwarding is resolved, and holds end."""
-    transit = TransitRecord(
-        standby.queue, standby.number, move=0, phase=VERIFIED, arrival=standby.arrival
-    )
+    transit = TransitRecord(standby.queue, standby.number, move=0, phase=VERIFIED, arrival=standby.arrival)
     transit.replaced = ReplacedSettings(version=0, config=chosen.partition.config)
     transit.loaded_at = meta.index
     transit.passed = standby.passed  # Lower offsets have left this group's Raft log.
@@ -95,15 +85,11 @@ def _install(
     return effects
 
 
-def _adapted(
-    transit: TransitRecord, source_queue: int, chosen: StandbyGeneration
-) -> DetachedPartition:
+def _adapted(transit: TransitRecord, source_queue: int, chosen: StandbyGeneration) -> DetachedPartition:
     """Adapt the state that SAVE has decoded. To decode a large one again would pause the node for seconds."""
     chosen.partition.rename(QueueId(source_queue))  # The jitter of a retry depends on the id.
     old_key = (source_queue, transit.number)
-    requeued = backups.importable(
-        old_key, chosen.export, transit.offsets, chosen.arrived, chosen.shift
-    )
+    requeued = backups.importable(old_key, chosen.export, transit.offsets, chosen.arrived, chosen.shift)
     return finish(loading.adapted(transit, requeued))
 
 

@@ -17,9 +17,7 @@ SORT_COLUMN: Final = 0
 """The column that an index is named after, such as the time in `_by_time`."""
 
 
-def rewritten(
-    old: PackedRows, new: Rows, change: Callable[[Row], Row]
-) -> Generator[None, None, Rows]:
+def rewritten(old: PackedRows, new: Rows, change: Callable[[Row], Row]) -> Generator[None, None, Rows]:
     """Fill the empty set `new` with the changed rows of `old`, which must have distinct keys."""
     for some in batches(old, STEP_ROWS):
         new.add(map(change, some))

@@ -50,18 +50,14 @@ def fence(state: QueueGroupState, meta: Meta, command: Move) -> Result[MoveStep]
     if command.is_external and any(each.dead.shipment for each in partition.subscriptions.values()):
         text = f"queue {command.queue} is forwarding dead letters; retry"
         return Applied(Busy(text, retry_after=RETRY_SOON_SECONDS))
-    transit = TransitRecord(
-        *command.key, command.move, FENCED, partition.arrival, since=meta.log_time
-    )
+    transit = TransitRecord(*command.key, command.move, FENCED, partition.arrival, since=meta.log_time)
     transit.passed = partition.bounds.passed  # Lower offsets have left this group's Raft log.
     transit.export = detach(state, partition, command.origin, meta.log_time)
     state.put_transit(transit)
     return Applied(MoveStep(FENCED), (Fenced(*command.key),))
 
 
-def detach(
-    state: QueueGroupState, partition: Partition, origin: int, now: int
-) -> DetachedPartition:
+def detach(state: QueueGroupState, partition: Partition, origin: int, now: int) -> DetachedPartition:
     """Remove the partition from the state, and return it with its guests, the proxy sessions that move with it.
 
     The group's own sessions stay, so a guest takes over for each that has deliveries of the partition in flight.
@@ -135,9 +131,7 @@ def depart(state: QueueGroupState, meta: Meta, command: Move) -> Result[MoveStep
     transit = _fenced(state, command)
     if transit is not None:
         assert transit.export is not None, "a fenced partition has its export"
-        record = TransitRecord(
-            *command.key, command.move, GONE, transit.arrival, since=meta.log_time
-        )
+        record = TransitRecord(*command.key, command.move, GONE, transit.arrival, since=meta.log_time)
         record.destination = command.destination  # The other cluster, if any.
         record.passed = transit.passed
         record.audit_us = transit.export.partition.config.audit_retention_us
@@ -153,11 +147,7 @@ def _record_departure(journal: list[MessageChange], partition: Partition, comman
         partition.journal = journal  # It has none if it was fenced before the journal began.
         for subscription in partition.subscriptions.values():
             partition.record_removal(subscription, "moved")
-    journal.append(
-        MessageChange(
-            DEPARTED, command.queue, command.partition, "", start=0, stop=0, move=command.move
-        )
-    )
+    journal.append(MessageChange(DEPARTED, command.queue, command.partition, "", start=0, stop=0, move=command.move))
 
 
 def forget(state: QueueGroupState, _: Meta, command: Move) -> Result[MoveStep]:

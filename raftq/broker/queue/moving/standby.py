@@ -69,9 +69,7 @@ def follow(state: QueueGroupState, meta: Meta, command: Move) -> Result[MoveStep
     return Applied(progress(transit))
 
 
-def continue_run(
-    state: QueueGroupState, meta: Meta, command: Move, body: Buffer
-) -> Result[MoveStep]:
+def continue_run(state: QueueGroupState, meta: Meta, command: Move, body: Buffer) -> Result[MoveStep]:
     """Apply STAGE, PREPARE, SAVE or CONFIRM, unless its run has ended (rule 1)."""
     transit = state.transits.get(command.key)
     if transit is None or transit.standby is None or transit.move != command.move:
@@ -91,11 +89,7 @@ def continue_run(
 
 
 def _stage(
-    state: QueueGroupState,
-    transit: TransitRecord,
-    standby: StandbyState,
-    command: Move,
-    data: Buffer,
+    state: QueueGroupState, transit: TransitRecord, standby: StandbyState, command: Move, data: Buffer
 ) -> Corrupted | None:
     """Append a part to the incoming state, or begin a newer one. Any other part is ignored."""
     number = command.stream
@@ -117,13 +111,7 @@ def _stage(
 
 
 def _save(
-    state: QueueGroupState,
-    meta: Meta,
-    transit: TransitRecord,
-    standby: StandbyState,
-    command: Move,
-    *,
-    arrived: Buffer,
+    state: QueueGroupState, meta: Meta, transit: TransitRecord, standby: StandbyState, command: Move, *, arrived: Buffer
 ) -> RaftqError | None:
     """Verify the incoming state (rule 2). It replaces an earlier one that was not committed."""
     incoming = standby.incoming
@@ -153,9 +141,7 @@ def _drop_uncommitted(standby: StandbyState) -> None:
     standby.incoming = None
 
 
-def _note_committed(
-    state: QueueGroupState, transit: TransitRecord, standby: StandbyState, generation: int
-) -> None:
+def _note_committed(state: QueueGroupState, transit: TransitRecord, standby: StandbyState, generation: int) -> None:
     """Free what only the generations before this one need (rule 3)."""
     state.touch(transit)
     standby.committed = max(standby.committed, generation)
@@ -169,9 +155,7 @@ def _note_committed(
             transit.offsets.include(*each)
 
 
-def _mismatch(
-    transit: TransitRecord, standby: StandbyState, new: Partition, *, compares: bool
-) -> Corrupted | None:
+def _mismatch(transit: TransitRecord, standby: StandbyState, new: Partition, *, compares: bool) -> Corrupted | None:
     """Why the new state does not fit the batches here, if it does not.
 
     `compares` also finds acks that a recovery of the primary has undone, whose messages may be gone.
@@ -194,9 +178,7 @@ def steps(generation: StandbyGeneration, queue: QueueId) -> Steps:
     return loading.resume(generation, lambda: _decode(generation.parts, queue))
 
 
-def _decode(
-    parts: list[bytes], queue: QueueId
-) -> Generator[None, None, DetachedPartition | RaftqError]:
+def _decode(parts: list[bytes], queue: QueueId) -> Generator[None, None, DetachedPartition | RaftqError]:
     try:
         export = yield from state_stream.decode(parts)
     except RaftqError as error:

@@ -28,13 +28,7 @@ from raftq.broker.queue.state.partition import Partition
 from raftq.errors import Corrupted, RaftqError, UnsupportedVersion
 
 _MAGIC: Final = b"rqps"
-_RULES: Final = {
-    1: levels.BASE,
-    2: levels.KEPT_FILES,
-    3: levels.REMOVAL,
-    4: levels.FILTERS,
-    5: levels.FILTER_CHANGES,
-}
+_RULES: Final = {1: levels.BASE, 2: levels.KEPT_FILES, 3: levels.REMOVAL, 4: levels.FILTERS, 5: levels.FILTER_CHANGES}
 """The feature that each version needs."""
 _KIND: Final = 1
 _CHECKSUM_BYTES: Final = 8

@@ -22,22 +22,8 @@ from raftq.broker.queue.replies import MoveStep, no_partition
 from raftq.broker.queue.state.export import DetachedPartition
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
-from raftq.broker.queue.state.transit import (
-    COPYING,
-    GONE,
-    OPEN,
-    VERIFIED,
-    ReplacedSettings,
-    TransitRecord,
-)
-from raftq.errors import (
-    Corrupted,
-    InvalidArgument,
-    QueueFull,
-    QueueNotEmpty,
-    RaftqError,
-    UnsupportedVersion,
-)
+from raftq.broker.queue.state.transit import COPYING, GONE, OPEN, VERIFIED, ReplacedSettings, TransitRecord
+from raftq.errors import Corrupted, InvalidArgument, QueueFull, QueueNotEmpty, RaftqError, UnsupportedVersion
 from raftq.log.machine import Applied, Commands, Meta
 
 _RANGE: Final = Struct("<IQ")
@@ -90,9 +76,7 @@ def begin(state: QueueGroupState, meta: Meta, command: Move) -> Result[MoveStep]
     return Applied(progress(transit))
 
 
-def replace_empty(
-    state: QueueGroupState, partition: Partition, transit: TransitRecord
-) -> Result[MoveStep]:
+def replace_empty(state: QueueGroupState, partition: Partition, transit: TransitRecord) -> Result[MoveStep]:
     """Replace an unused partition with an import, which will take its configuration."""
     transit.replaced = ReplacedSettings(partition.version, partition.config)
     state.put_transit(transit)
@@ -170,9 +154,7 @@ def add_state(state: QueueGroupState, command: Move, data: Buffer) -> Result[Mov
     return Applied(progress(transit))
 
 
-def begin_loading(
-    state: QueueGroupState, meta: Meta, command: Move, transit: TransitRecord
-) -> bool:
+def begin_loading(state: QueueGroupState, meta: Meta, command: Move, transit: TransitRecord) -> bool:
     """Declare the stream complete. Returns False if another has replaced it."""
     if command.stream == transit.stream and not transit.loaded_at:
         state.touch(transit)
@@ -203,9 +185,7 @@ def verify(state: QueueGroupState, meta: Meta, command: Move) -> Result[MoveStep
 def lacks_level(state: QueueGroupState, partition: Partition) -> UnsupportedVersion | None:
     """The refusal of a state that needs a higher feature level. An older replica could not restore it."""
     if partition.has_changed_filter and not state.has(levels.FILTER_CHANGES):
-        return UnsupportedVersion(
-            f"{levels.FILTER_CHANGES.requirement}; upgrade the target cluster"
-        )
+        return UnsupportedVersion(f"{levels.FILTER_CHANGES.requirement}; upgrade the target cluster")
     if partition.has_filtered and not state.has(levels.FILTERS):
         return UnsupportedVersion(f"{levels.FILTERS.requirement}; upgrade the target cluster")
     if partition.is_opted_in and not state.has(levels.REMOVAL):
@@ -259,7 +239,5 @@ def abort(state: QueueGroupState, meta: Meta, command: Move) -> Result[MoveStep]
     is_before_begin = latest is None or (latest.phase == GONE and latest.move < command.move)
     if (transit or is_before_begin) and not state.was_dropped(*command.key):
         arrival = latest.arrival if latest else 0
-        state.put_transit(
-            TransitRecord(*command.key, command.move, GONE, arrival, since=meta.log_time)
-        )
+        state.put_transit(TransitRecord(*command.key, command.move, GONE, arrival, since=meta.log_time))
     return Applied(MoveStep(GONE))

@@ -24,10 +24,5 @@ def totals_digest(partition: Partition) -> int:
         for name, each in sorted(partition.subscriptions.items())
     ]
     sizes = len(partition.producers), len(partition.dedup), len(partition.cursors)
-    totals = (
-        partition.next_offset,
-        partition.backlog.messages,
-        partition.backlog.message_bytes,
-        sizes,
-    )
+    totals = (partition.next_offset, partition.backlog.messages, partition.backlog.message_bytes, sizes)
     return xxh3_64_intdigest(repr((totals, subscriptions)).encode()) >> 1 or 1

@@ -17,13 +17,7 @@ from raftq.broker.queue.structures.combined import combine, separate
 from raftq.broker.queue.structures.packed_rows import PackedRows, Row
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.broker.queue.structures.span_rows import SpanRows, bounds, narrowed, read_row, span_row
-from raftq.broker.queue.structures.spans import (
-    ROWS_PER_SPAN,
-    START,
-    MessageSpan,
-    SpanFields,
-    read_spans,
-)
+from raftq.broker.queue.structures.spans import ROWS_PER_SPAN, START, MessageSpan, SpanFields, read_spans
 
 _SIGN: Final = 1 << 63
 """Added to a timestamp, so that its bytes sort correctly: -1 becomes 0x7f...ff, and 0 becomes 0x80...00."""
@@ -195,9 +189,7 @@ class TimestampQueue:
         ]
         return [span for _, span in sorted(pieces)]
 
-    def successors(
-        self, in_flight: list[MessageSpan], requeued: list[MessageSpan]
-    ) -> list[tuple[int, int]]:
+    def successors(self, in_flight: list[MessageSpan], requeued: list[MessageSpan]) -> list[tuple[int, int]]:
         del in_flight, requeued
         return []
 

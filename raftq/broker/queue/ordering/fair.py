@@ -214,9 +214,7 @@ class FairQueue:
             offset = offsets[at] if at < len(offsets) else None
         else:
             offset = self._first(backlog)
-            if offset is not None and (
-                self._room(backlog) <= 0 or self._is_behind(backlog, offset)
-            ):
+            if offset is not None and (self._room(backlog) <= 0 or self._is_behind(backlog, offset)):
                 offset = None
         if offset is None:
             if backlog.entry != NOT_OFFERED:
@@ -558,9 +556,7 @@ class FairQueue:
                 found.append(MessageSpan(offset, offset + 1, count, failures, history))
         return found
 
-    def successors(
-        self, in_flight: list[MessageSpan], requeued: list[MessageSpan]
-    ) -> list[tuple[int, int]]:
+    def successors(self, in_flight: list[MessageSpan], requeued: list[MessageSpan]) -> list[tuple[int, int]]:
         return self._successors.of(in_flight, requeued) if self._is_ordered else []
 
     def oldest(self) -> int | None:
@@ -588,9 +584,7 @@ class FairQueue:
         backlog = self._keys.get(key)
         return backlog is not None and backlog.outstanding > 0
 
-    def blocked(
-        self, outstanding: Callable[[int, int], Iterable[tuple[int, int]]]
-    ) -> BlockedMessages | None:
+    def blocked(self, outstanding: Callable[[int, int], Iterable[tuple[int, int]]]) -> BlockedMessages | None:
         """Return the first ready message and the one that it waits for, as `PerKeyQueue.blocked` does."""
         offset = self.oldest()
         if offset is None:

@@ -15,12 +15,7 @@ from typing import Any, Final
 
 from raftq.broker.queue.ordering.key_runs import KeyRuns, joined_ranges
 from raftq.broker.queue.ordering.ready_queue import OFFSETS_END
-from raftq.broker.queue.ordering.stored_fifos import (
-    Following,
-    StoredFifos,
-    decoded_spans,
-    has_past,
-)
+from raftq.broker.queue.ordering.stored_fifos import Following, StoredFifos, decoded_spans, has_past
 from raftq.broker.queue.ordering.traits import MessageColumn
 from raftq.broker.queue.structures.chunks import SnapshotChunks, Steps, batches
 from raftq.broker.queue.structures.combined import separate
@@ -237,9 +232,7 @@ class KeyFifos:
         """Freeze the spans for a snapshot, with `more` as if they were among them."""
         return self._stored.encoded([*chain.from_iterable(self._loose.values()), *more])
 
-    def restore(
-        self, encoded: SnapshotChunks | Iterable[Any], begun: Callable[[int, int], None]
-    ) -> Steps:
+    def restore(self, encoded: SnapshotChunks | Iterable[Any], begun: Callable[[int, int], None]) -> Steps:
         """Load the result of `encoded`. Calls `begun(key, start)` for each FIFO, in any order."""
         if isinstance(encoded, SnapshotChunks):
             if not encoded.parts:

@@ -91,9 +91,7 @@ class PerKeyQueue:
         "messages",
     )
 
-    def __init__(
-        self, traits: MessageTraits, *, scheduled: RangeSet, finished: RangeSet, levels: int
-    ) -> None:
+    def __init__(self, traits: MessageTraits, *, scheduled: RangeSet, finished: RangeSet, levels: int) -> None:
         assert traits.keys is not None, "per-key ordering needs the key column"
         # What the partition and the subscription own, and this class reads.
         self._traits = traits
@@ -297,9 +295,7 @@ class PerKeyQueue:
         """Return the next priority with a deliverable head, and the most messages to take from it."""
         while self._scans_all and self._look_ahead():
             pass
-        self._ready_priorities = [
-            priority for priority, heads in enumerate(self._heads) if heads.size
-        ]
+        self._ready_priorities = [priority for priority, heads in enumerate(self._heads) if heads.size]
         return self._scheduler.choose(self._ready_priorities)
 
     def head(self) -> MessageSpan | None:
@@ -583,9 +579,7 @@ class PerKeyQueue:
                 heappop(ranked)
         return found
 
-    def successors(
-        self, in_flight: list[MessageSpan], requeued: list[MessageSpan]
-    ) -> list[tuple[int, int]]:
+    def successors(self, in_flight: list[MessageSpan], requeued: list[MessageSpan]) -> list[tuple[int, int]]:
         return self._successors.of(in_flight, requeued)
 
     def oldest(self) -> int | None:
@@ -614,9 +608,7 @@ class PerKeyQueue:
     def has_outstanding(self, key: int) -> bool:
         return self._outstanding.has(key)
 
-    def blocked(
-        self, outstanding: Callable[[int, int], Iterable[tuple[int, int]]]
-    ) -> BlockedMessages | None:
+    def blocked(self, outstanding: Callable[[int, int], Iterable[tuple[int, int]]]) -> BlockedMessages | None:
         """The first ready message and what it waits for. Call it only if nothing is deliverable.
 
         `outstanding(key, offset)` has at least the outstanding ranges of the key that precede the offset.
@@ -645,10 +637,7 @@ class PerKeyQueue:
 
     def spans(self) -> Iterable[MessageSpan]:
         """All its messages, due or not, in any order."""
-        ranges = [
-            (self._staged_start, self._staged_stop),
-            *self._finished.missing(self.first, self.last),
-        ]
+        ranges = [(self._staged_start, self._staged_stop), *self._finished.missing(self.first, self.last)]
         new = [MessageSpan(start, stop, 0, 0, ()) for start, stop in ranges if start < stop]
         return chain(self._fifos.spans(), new)
 
@@ -676,10 +665,7 @@ class PerKeyQueue:
         return self._restore(encoded, outstanding, self._offer_at)
 
     def _restore(
-        self,
-        encoded: list[Any],
-        outstanding: Iterable[MessageSpan],
-        begun: Callable[[int, int], None],
+        self, encoded: list[Any], outstanding: Iterable[MessageSpan], begun: Callable[[int, int], None]
     ) -> Steps:
         """Load the queue, and call `begun(key, start)` for each FIFO."""
         self.first, self.last, self.messages, higher, turn, spans = encoded

@@ -113,10 +113,7 @@ class PriorityFifo(FifoQueue):
         """The number of messages of other priorities within the mixed spans."""
 
     def new(self, start: int, stop: int) -> list[MessageSpan]:
-        return [
-            MessageSpan(low, high, 0, 0, ())
-            for low, high in self._priority_of.where(self._priority, start, stop)
-        ]
+        return [MessageSpan(low, high, 0, 0, ()) for low, high in self._priority_of.where(self._priority, start, stop)]
 
     def count_new(self, start: int, stop: int) -> int:
         """Count this priority's new messages in [start, stop)."""
@@ -364,9 +361,7 @@ class PriorityQueue:
                 ready.remove(priority)
         return count - left
 
-    def take_new(
-        self, sizes: MessageBytes, *, messages: int, message_bytes: int
-    ) -> tuple[list[int], list[int]] | None:
+    def take_new(self, sizes: MessageBytes, *, messages: int, message_bytes: int) -> tuple[list[int], list[int]] | None:
         """Take the same messages as `take_ready`, with one search per priority, and in the longest ranges.
 
         Returns their starts and stops in delivery order. Takes nothing and returns None unless all of
@@ -417,9 +412,7 @@ class PriorityQueue:
         by_priority = self._priority_of.grouped(in_flight, len(self._fifos))
         return list(chain.from_iterable(reversed(by_priority)))
 
-    def successors(
-        self, in_flight: list[MessageSpan], requeued: list[MessageSpan]
-    ) -> list[tuple[int, int]]:
+    def successors(self, in_flight: list[MessageSpan], requeued: list[MessageSpan]) -> list[tuple[int, int]]:
         del in_flight, requeued
         return []
 

@@ -18,14 +18,7 @@ from typing import Any, Final, Protocol
 from raftq.broker.queue.ordering.waiting import WaitingSpans
 from raftq.broker.queue.structures.chunks import Steps
 from raftq.broker.queue.structures.message_bytes import MessageBytes
-from raftq.broker.queue.structures.spans import (
-    BOUNDS,
-    ROWS_PER_SPAN,
-    START,
-    MessageSpan,
-    SpanFields,
-    as_spans,
-)
+from raftq.broker.queue.structures.spans import BOUNDS, ROWS_PER_SPAN, START, MessageSpan, SpanFields, as_spans
 
 OFFSETS_END: Final = 1 << 64
 
@@ -108,9 +101,7 @@ class ReadyQueue(SpanSource, Protocol):
         """Sort a delivery's ascending spans into the order in which the consumer must see them."""
         ...
 
-    def successors(
-        self, in_flight: list[MessageSpan], requeued: list[MessageSpan]
-    ) -> list[tuple[int, int]]:
+    def successors(self, in_flight: list[MessageSpan], requeued: list[MessageSpan]) -> list[tuple[int, int]]:
         """Return the ranges of a delivery's `in_flight` spans that must not be handled before the `requeued` ones."""
         ...
 
@@ -340,9 +331,7 @@ class FifoQueue:
     def in_delivery_order(self, in_flight: list[MessageSpan]) -> list[MessageSpan]:
         return in_flight
 
-    def successors(
-        self, in_flight: list[MessageSpan], requeued: list[MessageSpan]
-    ) -> list[tuple[int, int]]:
+    def successors(self, in_flight: list[MessageSpan], requeued: list[MessageSpan]) -> list[tuple[int, int]]:
         del in_flight, requeued
         return []
 

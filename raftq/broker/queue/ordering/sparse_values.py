@@ -75,9 +75,7 @@ def _without(page: ValuePage, gone: RangeSet) -> list[ValuePage]:
     if not any(gone.overlaps(start, stop) for _, _, start, stop in page.runs()):
         return [page]
     return _paged(
-        (values, base, *part)
-        for values, base, start, stop in page.runs()
-        for part in gone.missing(start, stop)
+        (values, base, *part) for values, base, start, stop in page.runs() for part in gone.missing(start, stop)
     )
 
 

@@ -19,14 +19,7 @@ from raftq.broker.queue.structures.combined import combine
 from raftq.broker.queue.structures.deferred import read_rows, row_chunks, sorted_chunks
 from raftq.broker.queue.structures.offset_index import OffsetIndex
 from raftq.broker.queue.structures.packed_rows import Row
-from raftq.broker.queue.structures.span_rows import (
-    SpanRows,
-    bounds,
-    fresh_rows,
-    read_span,
-    read_starts,
-    span_row,
-)
+from raftq.broker.queue.structures.span_rows import SpanRows, bounds, fresh_rows, read_span, read_starts, span_row
 from raftq.broker.queue.structures.spans import START, MessageSpan, as_spans, read_spans
 
 _PAGE_OFFSETS: Final = 256
@@ -115,9 +108,7 @@ class StoredFifos:
         if count := self._past_by_page.pop(page, 0) + step:
             self._past_by_page[page] = count
 
-    def take(
-        self, start: int, most: int, following: Following
-    ) -> Iterator[tuple[int, MessageSpan]]:
+    def take(self, start: int, most: int, following: Following) -> Iterator[tuple[int, MessageSpan]]:
         """Remove the span at `start`, and those of the next `most` - 1 that `following` selects.
 
         Yields the key and the span of each.

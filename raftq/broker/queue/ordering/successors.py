@@ -29,9 +29,7 @@ class KeySuccessors:
         self._delivery = None
         self._runs_by_key = None
 
-    def of(
-        self, in_flight: list[MessageSpan], requeued: list[MessageSpan]
-    ) -> list[tuple[int, int]]:
+    def of(self, in_flight: list[MessageSpan], requeued: list[MessageSpan]) -> list[tuple[int, int]]:
         """Return the ranges of `in_flight` that follow a message of `requeued` with the same key.
 
         `in_flight` is the rest of a whole delivery, which only shrinks. The caller removes the result from it.

@@ -102,10 +102,7 @@ class MessageColumn:
         return self._first, byte_chunks(LazyChunks(len(starts) + len(rest), produce), size)
 
     def restore(
-        self,
-        first: int,
-        values: SnapshotChunks | bytes,
-        folded: tuple[int, SnapshotChunks] | None = None,
+        self, first: int, values: SnapshotChunks | bytes, folded: tuple[int, SnapshotChunks] | None = None
     ) -> Steps:
         """Load the result of `encoded` into an empty column."""
         self._first = first
@@ -160,9 +157,7 @@ class MessageColumn:
             low = max(high - _PIECE, dense)
             yield low, self._bytes(low, high)
         if self._sparse:
-            for values, base, low, high in self._sparse.runs_backwards(
-                max(start, self._first), stop
-            ):
+            for values, base, low, high in self._sparse.runs_backwards(max(start, self._first), stop):
                 yield low, values[low - base : high - base].tobytes()
 
     def skip_folded(self, start: int, stop: int, step: int = 1) -> int:
@@ -216,9 +211,7 @@ class MessageColumn:
             count -= high - low
         return stop
 
-    def _take_folded(
-        self, value: int, start: int, stop: int, count: int, taken: list[SpanFields]
-    ) -> int:
+    def _take_folded(self, value: int, start: int, stop: int, count: int, taken: list[SpanFields]) -> int:
         """Do the work of `take` for a range that begins in the folded part."""
         for low, high in self.where(value, start, stop):
             if count:
@@ -283,9 +276,7 @@ class MessageColumn:
         for span in spans:
             low = span.start - base
             high = span.stop - base
-            if low >= dense and (
-                high - low == 1 or values[low:high].count(values[low]) == high - low
-            ):
+            if low >= dense and (high - low == 1 or values[low:high].count(values[low]) == high - low):
                 found[values[low]].append(span)
             else:
                 _, _, count, failures, history = span
@@ -430,10 +421,7 @@ class MessageTraits:
         return stop, spans
 
     def encoded(self) -> list[Any]:
-        return [
-            None if column is None else column.encoded()
-            for column in (self.keys, self.levels, self.times)
-        ]
+        return [None if column is None else column.encoded() for column in (self.keys, self.levels, self.times)]
 
     def restore(self, encoded: list[Any]) -> Steps:
         """Replace the columns with those of `encoded`."""

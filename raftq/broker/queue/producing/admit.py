@@ -57,15 +57,7 @@ from raftq.broker.queue import feature_level
 from raftq.broker.queue.commands import move
 from raftq.broker.queue.commands.activate import ActivateLevel
 from raftq.broker.queue.commands.commit import Commit, with_stamps
-from raftq.broker.queue.commands.core import (
-    Configure,
-    Deliver,
-    DeliverRequest,
-    Drop,
-    OpenProducer,
-    Redrive,
-    Subscribe,
-)
+from raftq.broker.queue.commands.core import Configure, Deliver, DeliverRequest, Drop, OpenProducer, Redrive, Subscribe
 from raftq.broker.queue.commands.forward import SetMissingTarget
 from raftq.broker.queue.commands.layout import DELIVER
 from raftq.broker.queue.commands.leases import TakeLeases
@@ -77,12 +69,7 @@ from raftq.broker.queue.commands.sweep import Sweep
 from raftq.broker.queue.config import REJECT
 from raftq.broker.queue.consuming.transactions import Transactions
 from raftq.broker.queue.producing import filter_admission, overflow
-from raftq.broker.queue.producing.apply_budget import (
-    ApplyBudget,
-    command_micros,
-    publish_micros,
-    takers_micros,
-)
+from raftq.broker.queue.producing.apply_budget import ApplyBudget, command_micros, publish_micros, takers_micros
 from raftq.broker.queue.producing.conditions import ConditionChecker
 from raftq.broker.queue.producing.delivery_options import check_options
 from raftq.broker.queue.producing.gaps import declared_gap
@@ -95,13 +82,7 @@ from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.join_capacity import capacity_to_join
 from raftq.broker.queue.state.key_versions import KeyVersions
 from raftq.broker.queue.state.partition import Partition
-from raftq.broker.queue.state.producers import (
-    AssignedBatch,
-    not_a_retry,
-    out_of_order,
-    possibly_evicted,
-    table_full,
-)
+from raftq.broker.queue.state.producers import AssignedBatch, not_a_retry, out_of_order, possibly_evicted, table_full
 from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.queue.state.transit import COPYING
 from raftq.errors import RETRY_SOON_SECONDS, Busy, Conflict, InvalidArgument, QueueFull, RaftqError
@@ -119,15 +100,7 @@ _ProposedBatch = tuple[int, int, Offset, Index, int, int]
 class _PartitionTail:
     """The proposals in flight for one partition. Deleted when there are none."""
 
-    __slots__ = (
-        "fence",
-        "in_flight",
-        "message_bytes",
-        "messages",
-        "next_offset",
-        "producers",
-        "unwanted",
-    )
+    __slots__ = ("fence", "in_flight", "message_bytes", "messages", "next_offset", "producers", "unwanted")
 
     def __init__(self, next_offset: int) -> None:
         self.next_offset = Offset(next_offset)
@@ -142,9 +115,7 @@ class _PartitionTail:
         """Publishes wait for this index; 0 is none."""
 
 
-_ProposedCommand = tuple[
-    Index, _Key, _PartitionTail, int, int, int, int, _ProposedBatch | None, bool
-]
+_ProposedCommand = tuple[Index, _Key, _PartitionTail, int, int, int, int, _ProposedBatch | None, bool]
 """An unapplied command: index, partition, tail, message count, unwanted messages, bytes, producer id, batch,
 and whether the producer is new to the applied state. A command of `_FENCES` has no messages.
 """
@@ -192,12 +163,7 @@ class QueueAdmission:
         """The queues with a publish in flight whose messages may have expired already, each with its last index."""
 
     def admit(
-        self,
-        header: bytes,
-        body: Buffer,
-        index: Index,
-        log_time: Micros,
-        rest: Sequence[tuple[bytes, Buffer]] = (),
+        self, header: bytes, body: Buffer, index: Index, log_time: Micros, rest: Sequence[tuple[bytes, Buffer]] = ()
     ) -> Verdict:
         """Admit, defer or reject one proposal.
 
@@ -379,9 +345,7 @@ class QueueAdmission:
                 self._budget.charge(micros, index)
         return verdict
 
-    def _admit_publish(
-        self, batch: Header, body: Buffer, index: Index, gap: int = 0, *, acks: bool = False
-    ) -> Verdict:
+    def _admit_publish(self, batch: Header, body: Buffer, index: Index, gap: int = 0, *, acks: bool = False) -> Verdict:
         key = (batch.queue, batch.partition)
         tail = self._tails.get(key)
         if tail is not None and tail.fence:
@@ -422,22 +386,13 @@ class QueueAdmission:
             return later
         spent = self._filter_steps
         try:
-            self._filter_steps += filter_admission.checked_steps(
-                partition, batch, body, spent=spent
-            )
+            self._filter_steps += filter_admission.checked_steps(partition, batch, body, spent=spent)
         except RaftqError as refusal:
             return refusal
         return None
 
     def _admit_new(
-        self,
-        batch: Header,
-        body: Buffer,
-        partition: Partition,
-        index: Index,
-        size: int,
-        *,
-        acks: bool,
+        self, batch: Header, body: Buffer, partition: Partition, index: Index, size: int, *, acks: bool
     ) -> Verdict:
         """Admit a valid batch that is no retry, if every limit allows it."""
         key = (batch.queue, batch.partition)
@@ -542,9 +497,7 @@ class QueueAdmission:
 
     def _last_in_flight(self) -> Index:
         """The index of the last command in flight that may affect the free space; 0 is none."""
-        return max(
-            (each[-1][0] for each in (self._in_flight, self._delivers) if each), default=_NO_INDEX
-        )
+        return max((each[-1][0] for each in (self._in_flight, self._delivers) if each), default=_NO_INDEX)
 
     def _take(
         self,
@@ -577,9 +530,7 @@ class QueueAdmission:
         self._in_flight.append((index, key, tail, count, unwanted, size, number, entered, is_new))
         return encode_stamp(batch.queue, batch.partition, base_offset, count, partition.arrival)
 
-    def _check_key_limit(
-        self, batch: Header, body: Buffer, versions: KeyVersions, index: Index
-    ) -> Verdict | None:
+    def _check_key_limit(self, batch: Header, body: Buffer, versions: KeyVersions, index: Index) -> Verdict | None:
         """Enforce the limit on indexed keys. Any message in flight may add one, so near the limit new keys wait."""
         tail = self._tails.get((batch.queue, batch.partition))
         room, in_flight = MAX_INDEXED_KEYS - len(versions), tail.messages if tail else 0
@@ -613,12 +564,7 @@ class QueueAdmission:
         return refused
 
     def _check_producer(
-        self,
-        batch: Header,
-        body: Buffer,
-        partition: Partition,
-        tail: _PartitionTail | None,
-        gap: int = 0,
+        self, batch: Header, body: Buffer, partition: Partition, tail: _PartitionTail | None, gap: int = 0
     ) -> Verdict | None:
         """Return None if the batch is its producer's next, after the `gap` that it declares.
 
@@ -661,9 +607,7 @@ def foreseen_refusal(partition: Partition, *, count: int, size: int) -> QueueFul
     if refusal is not None:
         return refusal
     if partition.config.overflow == REJECT:
-        return _over(
-            count, partition, partition.backlog.messages, partition.backlog.message_bytes, size
-        )
+        return _over(count, partition, partition.backlog.messages, partition.backlog.message_bytes, size)
     if not partition.has_room(count, size):
         for unevictable_messages, unevictable_bytes in overflow.unevictable_bounds(partition):
             refusal = _over(count, partition, unevictable_messages, unevictable_bytes, size)
@@ -679,9 +623,7 @@ def _window_full(batch: Header) -> Busy:
     )
 
 
-def _too_many_spans(
-    partition: Partition, wanted_by: Iterable[Subscription] = ()
-) -> QueueFull | None:
+def _too_many_spans(partition: Partition, wanted_by: Iterable[Subscription] = ()) -> QueueFull | None:
     """Return the error if the partition has too many separate ranges of timed or failed messages.
 
     Publishes are refused, and never a nack: a worker could do nothing with that error. `wanted_by` are the
@@ -707,9 +649,7 @@ def _too_many_spans(
     return None
 
 
-def _full(
-    count: int, partition: Partition, tail: _PartitionTail | None, size: int
-) -> QueueFull | None:
+def _full(count: int, partition: Partition, tail: _PartitionTail | None, size: int) -> QueueFull | None:
     messages, message_bytes = partition.backlog.messages, partition.backlog.message_bytes
     if tail is not None:
         messages += tail.messages - tail.unwanted
@@ -717,9 +657,7 @@ def _full(
     return _over(count, partition, messages, message_bytes, size)
 
 
-def _may_displace_new_subscription(
-    count: int, partition: Partition, tail: _PartitionTail | None, size: int
-) -> bool:
+def _may_displace_new_subscription(count: int, partition: Partition, tail: _PartitionTail | None, size: int) -> bool:
     """Whether the batch may take capacity that a new subscription's backlog needs.
 
     Ticks add that backlog whatever the limits, so its capacity must stay free.
@@ -739,9 +677,7 @@ def _may_displace_new_subscription(
     return True
 
 
-def _over(
-    count: int, partition: Partition, messages: int, message_bytes: int, size: int
-) -> QueueFull | None:
+def _over(count: int, partition: Partition, messages: int, message_bytes: int, size: int) -> QueueFull | None:
     """The error if `count` messages of `size` bytes do not fit on top of `messages` and `message_bytes`."""
     config = partition.config
     messages_max = config.messages_share(partition.number)

@@ -47,9 +47,7 @@ _OPTION_MICROS: Final = 6
 """Per published message, for each of a due time, an expiry, a dedup id and a timestamp to sort by."""
 
 
-def delivery_micros(
-    state: QueueGroupState, queue: QueueId, subscription: str, messages: int
-) -> int:
+def delivery_micros(state: QueueGroupState, queue: QueueId, subscription: str, messages: int) -> int:
     """The estimated time to deliver up to `messages`. A run of new messages costs almost nothing."""
     ranges = with_priorities = 0
     for partition in state.queues.get(queue, ()):
@@ -62,10 +60,7 @@ def delivery_micros(
                 ranges += ready.encoding_cost * ROWS_PER_SPAN  # About its number of ranges.
             if traits.levels is not None:
                 with_priorities += ready.messages
-    return (
-        min(messages, ranges) * _DELIVERED_RANGE_MICROS
-        + min(messages, with_priorities) * _DELIVERED_PRIORITY_MICROS
-    )
+    return min(messages, ranges) * _DELIVERED_RANGE_MICROS + min(messages, with_priorities) * _DELIVERED_PRIORITY_MICROS
 
 
 def takers_micros(state: QueueGroupState, takers: Sequence[DeliverRequest]) -> int:
@@ -84,17 +79,13 @@ def publish_micros(state: QueueGroupState, batch: Header) -> int:
     partition = state.partitions.get((batch.queue, batch.partition))
     if partition is None or partition.traits.times is None:
         columns &= ~TIMES
-    listing = (
-        _LISTED_MICROS * len(partition.subscriptions) if partition and partition.is_fair else 0
-    )
+    listing = _LISTED_MICROS * len(partition.subscriptions) if partition and partition.is_fair else 0
     if partition and partition.versions is not None and batch.count > 1:
         listing += _VERSION_MICROS
     scanned = 0
     if partition and partition.traits.scan_budget and partition.traits.levels:
         scanned = min(batch.count * len(partition.subscriptions), SCAN_WORK)
-    return (
-        batch.count * (columns.bit_count() * _OPTION_MICROS + listing) + scanned * _SCANNED_MICROS
-    )
+    return batch.count * (columns.bit_count() * _OPTION_MICROS + listing) + scanned * _SCANNED_MICROS
 
 
 def command_micros(state: QueueGroupState, header: bytes, command: Command | None) -> int:

@@ -45,9 +45,7 @@ class ConditionChecker:
         hashes = enumerate(column(body, batch, "key_hash") or (), read_stamp(stamp).base_offset)
         # `Later` defers a proposal until that entry is applied.
         later = Later(index) if batch.flags & DEDUP else None
-        writes: _Writes = {
-            (queue, number, each): later or offset for offset, each in hashes if each
-        }
+        writes: _Writes = {(queue, number, each): later or offset for offset, each in hashes if each}
         self._proposed.update(writes)
         self._in_flight.append((index, writes))
 
@@ -66,9 +64,7 @@ class ConditionChecker:
                     del proposed[key]
 
     def check(
-        self,
-        conditions: Sequence[AppendCondition],
-        end_of: Callable[[tuple[int, int]], int | Later | None],
+        self, conditions: Sequence[AppendCondition], end_of: Callable[[tuple[int, int]], int | Later | None]
     ) -> RaftqError | Later | None:
         """Return None if all conditions are met, or else the error or what to wait for.
 
@@ -90,9 +86,7 @@ class ConditionChecker:
                 return Conflict(failed=(position, end, *versions))
         return None
 
-    def _versions(
-        self, partition: Partition, condition: AppendCondition
-    ) -> list[int] | Later | InvalidArgument:
+    def _versions(self, partition: Partition, condition: AppendCondition) -> list[int] | Later | InvalidArgument:
         found = []
         for key_hash, _ in condition.versions:
             if partition.versions is None:

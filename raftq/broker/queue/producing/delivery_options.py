@@ -53,9 +53,7 @@ def check_options(header: Header, config: QueueConfig) -> InvalidArgument | None
             "this queue has no priorities; create it with priorities=2 or more, or send without a priority"
         )
     if header.flags & DEDUP and not config.dedup_window_us:
-        return InvalidArgument(
-            "this queue does not deduplicate; give it a dedup_window, or send without a dedup_id"
-        )
+        return InvalidArgument("this queue does not deduplicate; give it a dedup_window, or send without a dedup_id")
     if config.ordering == BY_TIME and (header.delay or header.flags & DUE):
         return InvalidArgument(
             "a queue with ordering='timestamp' delivers by timestamp, so it accepts neither delay nor deliver_at"
@@ -90,9 +88,7 @@ def apply_options(
         # The hash ALWAYS_REPEATED marks a message as a duplicate outright.
         if state.has(levels.REPEAT_MARKS) and ALWAYS_REPEATED in (hashes := bytes(ids)):
             size = len(ALWAYS_REPEATED)
-            marked = (
-                n for n in range(header.count) if hashes.startswith(ALWAYS_REPEATED, n * size)
-            )
+            marked = (n for n in range(header.count) if hashes.startswith(ALWAYS_REPEATED, n * size))
             repeated = tuple(sorted(({n: base + n for n in marked} | dict(repeated)).items()))
         for position, _ in repeated:
             # No later subscription gets it.
@@ -139,11 +135,7 @@ def _forget_finished(state: QueueGroupState, partition: Partition, count: int) -
         partition.timers.lifetimes.forget(partition.is_gone)
         partition.timers.scheduled.forget(partition.is_gone, partition.awaits_all_scheduled)
         return
-    for schedule in (
-        partition.timers.lifetimes,
-        partition.timers.scheduled,
-        partition.timers.arrivals,
-    ):
+    for schedule in (partition.timers.lifetimes, partition.timers.scheduled, partition.timers.arrivals):
         if schedule.is_unused:
             continue
         if schedule is not partition.timers.scheduled or not partition.awaits_all_scheduled():
@@ -164,8 +156,7 @@ class _BatchClock(NamedTuple):
             # If the nodes' clocks are the slow ones, the producer's clock is nearer to log time.
             shift_max = max(now - producer_time, 0)
             values = [
-                min(lead.log_time_of(each), each + shift_max) if each > DELAY_MICROS_MAX else each
-                for each in values
+                min(lead.log_time_of(each), each + shift_max) if each > DELAY_MICROS_MAX else each for each in values
             ]
         return [absolute_time(value, now) for value in values]
 
@@ -182,9 +173,7 @@ def _runs(values: Iterable[int], start: int) -> list[_TimedRange]:
     return runs
 
 
-def _dues(
-    partition: Partition, header: Header, body: Buffer, base: int, clock: _BatchClock
-) -> list[_TimedRange]:
+def _dues(partition: Partition, header: Header, body: Buffer, base: int, clock: _BatchClock) -> list[_TimedRange]:
     """The due time of each delayed message."""
     config, end = partition.config, base + header.count
     if partition.traits.times is not None:  # It is ordered by timestamp.
@@ -206,9 +195,7 @@ def _arrivals(header: Header, body: Buffer, base: int, clock: _BatchClock) -> li
     return _runs([min(due, clock.now) or clock.now for due in clock.log_times(dues)], base)
 
 
-def _expiries(
-    config: QueueConfig, header: Header, body: Buffer, base: int, clock: _BatchClock
-) -> list[_TimedRange]:
+def _expiries(config: QueueConfig, header: Header, body: Buffer, base: int, clock: _BatchClock) -> list[_TimedRange]:
     """The expiry time of each message: the earliest of its own, its batch's and a native queue's."""
     if config.is_sqs:
         lifetimes = [header.ttl] if header.ttl not in {0, KEEPS_AGE} else []
@@ -242,8 +229,4 @@ def _note_traits(
     if clock.lead != NO_LEAD:
         times = map(clock.lead.log_time_of, times)
     traits.times.append([min(time, now + window) for time in times])
-    return [
-        (start, stop)
-        for start, stop, time in traits.times.runs(base, base + count)
-        if time < now - window
-    ]
+    return [(start, stop) for start, stop, time in traits.times.runs(base, base + count) if time < now - window]

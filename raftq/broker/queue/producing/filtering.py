@@ -89,9 +89,7 @@ def _encoded_headers(header: Header, body: Buffer) -> list[bytes]:
     return Batch(body, header).encoded_headers()
 
 
-def enqueue_single(
-    partition: Partition, header: Header, body: Buffer, offset: int, now: int
-) -> tuple[Available, ...]:
+def enqueue_single(partition: Partition, header: Header, body: Buffer, offset: int, now: int) -> tuple[Available, ...]:
     """Filter and enqueue one message that has no per-message options, in a plain FIFO queue. This is a fast path.
 
     Returns the effects that wake the waiting receives of the subscriptions that got the message.
@@ -194,9 +192,7 @@ def _unwanted_edges(masks: Sequence[int], base: int, subscriptions: int) -> list
     return edges
 
 
-def _discard(
-    partition: Partition, subscription: Subscription, edges: list[int], messages: int
-) -> None:
+def _discard(partition: Partition, subscription: Subscription, edges: list[int], messages: int) -> None:
     subscription.finish_filtered(edges, messages)
     if partition.journal is not None:
         for start, stop in zip(edges[::2], edges[1::2], strict=True):

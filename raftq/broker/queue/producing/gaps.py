@@ -27,9 +27,7 @@ def with_gap(stamp: bytes, batch: Header, gap: int) -> bytes:
     if batch.sequence > SEQUENCE_MAX:
         raise InvalidArgument(f"a sequence is at most {SEQUENCE_MAX}, not {batch.sequence}")
     if gap > batch.sequence:
-        raise InvalidArgument(
-            f"the gap before sequence {batch.sequence} is at most that number, not {gap}"
-        )
+        raise InvalidArgument(f"the gap before sequence {batch.sequence} is at most that number, not {gap}")
     return stamp + gap.to_bytes(_GAP_BYTES, "little")
 
 

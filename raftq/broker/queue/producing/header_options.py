@@ -31,9 +31,7 @@ def batches_before_cleanup(state: QueueGroupState, partition: Partition) -> int:
     return min([schedule.additions_before_cleanup(partition.is_gone) for schedule in schedules])
 
 
-def apply_together(
-    state: QueueGroupState, partition: Partition, batches: Sequence[BatchOptions], now: int
-) -> None:
+def apply_together(state: QueueGroupState, partition: Partition, batches: Sequence[BatchOptions], now: int) -> None:
     """Record the batches' priorities, due times and expiries. The caller then enqueues the messages."""
     config = partition.config
     queue_delay, queue_ttl = config.delay_us, config.message_ttl_us

@@ -41,9 +41,7 @@ def unevictable_bounds(partition: Partition) -> Iterator[tuple[int, int]]:
         yield messages, message_bytes
 
 
-def make_room(
-    state: QueueGroupState, partition: Partition, now: int, before: tuple[int, int]
-) -> list[Effect]:
+def make_room(state: QueueGroupState, partition: Partition, now: int, before: tuple[int, int]) -> list[Effect]:
     """Evict after a publish. `before` is the excess that the publish found."""
     end = partition.next_offset
     if before == NO_EXCESS or not state.has(levels.BACKLOGS_IN_STEPS):

@@ -64,9 +64,7 @@ def check_batch(header: Header, body: Buffer, config: QueueConfig) -> RaftqError
     return None
 
 
-def message_sizes(
-    header: Header, body: Buffer, config: QueueConfig
-) -> tuple[Sequence[int], Sequence[int]]:
+def message_sizes(header: Header, body: Buffer, config: QueueConfig) -> tuple[Sequence[int], Sequence[int]]:
     """The message counts and sizes (bodies, keys and headers) to pass to `Backlog.publish`.
 
     The batch is one group, unless the queue has max_bytes and the sizes differ: then each message is one.
@@ -89,9 +87,7 @@ def _unequal_lengths(header: Header, body: Buffer) -> Sequence[int] | None:
     return [sum(lengths) for lengths in zip(*columns, strict=True)]
 
 
-def publish(
-    state: QueueGroupState, meta: Meta, stamp_header: bytes, body: Buffer
-) -> Result[Published]:
+def publish(state: QueueGroupState, meta: Meta, stamp_header: bytes, body: Buffer) -> Result[Published]:
     """Apply an admitted publish. It is never rejected, because its offsets are already in the log.
 
     Raises: RaftqError for a malformed batch, which admission would not have accepted.
@@ -101,9 +97,7 @@ def publish(
     partition = state.partitions.get((queue, number))
     base_offset = Offset(partition.sizes.end_offset if partition else 0)
     # The state determines the stamp, and encoding it is cheaper than decoding it.
-    if partition is None or stamp_header != encode_stamp(
-        queue, number, base_offset, count, partition.arrival
-    ):
+    if partition is None or stamp_header != encode_stamp(queue, number, base_offset, count, partition.arrival):
         stamp = read_stamp(stamp_header)
         assert partition is not None, f"{stamp} was admitted to an unknown partition"
         assert stamp.base_offset == base_offset, f"{stamp} does not continue {base_offset}"
@@ -118,9 +112,7 @@ def publish(
     if header.producer:
         producer = partition.producers.get(header.producer)
         if producer is None:
-            producer = state.open_producer(
-                partition, header.producer, header.epoch, now, unnamed=not header.epoch
-            )
+            producer = state.open_producer(partition, header.producer, header.epoch, now, unnamed=not header.epoch)
         batch = (header.sequence, count, base_offset, meta.index, header.checksum)
         partition.producers.touch(producer)
         producer.published(batch, header.epoch, now, header.max_time)
@@ -134,9 +126,7 @@ def publish(
     elif is_plain and count == 1:
         effects = filtering.enqueue_single(partition, header, body, base_offset, now)
     else:
-        repeated, effects = delivery_options.apply_options(
-            state, partition, header, body, base_offset, now
-        )
+        repeated, effects = delivery_options.apply_options(state, partition, header, body, base_offset, now)
     # `versions` is the key index of `index_keys`.
     if partition.versions is not None and (hashes := column(body, header, "key_hash")):
         partition.versions.publish(hashes, base_offset, dict(repeated))
@@ -150,9 +140,7 @@ def publish(
     return Applied(Published(base_offset, count, False, repeated), effects)
 
 
-def predict_publish(
-    state: QueueGroupState, stamp_header: bytes, body: Buffer, arrivals: Arrivals
-) -> Published | None:
+def predict_publish(state: QueueGroupState, stamp_header: bytes, body: Buffer, arrivals: Arrivals) -> Published | None:
     """The reply of `publish` after `arrivals`, to which it adds the batch; None unless it is certain.
 
     Of the delivery options, the batch may have only one priority for all its messages. Each of the others

@@ -60,16 +60,7 @@ _ROW_BYTES: Final = 24
 _SAVED_BYTES_MAX: Final = 1_024
 _END, _SHARED, _PARTITION, _SESSION = range(4)
 _TRANSIT: Final = 5
-_TRANSIT_NUMBERS: Final = (
-    "since",
-    "audit_us",
-    "destination",
-    "copied",
-    "stream",
-    "size",
-    "shift",
-    "loaded_at",
-)
+_TRANSIT_NUMBERS: Final = ("since", "audit_us", "destination", "copied", "stream", "size", "shift", "loaded_at")
 
 _PARTITION_EMPTIES: Final = slice(14, 18)
 _SUBSCRIPTIONS: Final = 20
@@ -79,16 +70,7 @@ _SUBSCRIPTION_EMPTIES: Final = slice(11, 16)
 DERIVED: Final[dict[type, set[str]]] = {
     SharedState: {"digest"},
     Session: {"digest", "held", "stored"},
-    Partition: {
-        "available",
-        "digest",
-        "is_plain",
-        "is_untouched",
-        "journal",
-        "limits",
-        "saved",
-        "strongest_codec",
-    },
+    Partition: {"available", "digest", "is_plain", "is_untouched", "journal", "limits", "saved", "strongest_codec"},
     Subscription: {"available", "delayed_messages", "in_flight_messages", "slot"},
     OffsetBounds: {"_sizes"},
     Backlog: {"_laggards", "_sizes", "_subscriptions", "unevictable"},
@@ -160,9 +142,7 @@ def _shared(shared: SharedState) -> list[Any]:
 
 
 def _session(session: Session) -> list[Any]:
-    replies = [
-        [number, kind, encode_stored(reply)] for number, (kind, reply) in session.replies.items()
-    ]
+    replies = [[number, kind, encode_stored(reply)] for number, (kind, reply) in session.replies.items()]
     numbers = (session.id, session.attachment, session.wanted, session.used, session.check_at)
     return [*numbers, replies, *extensions.encode(extensions.SESSION, session)]
 
@@ -220,14 +200,7 @@ def export_values(export: DetachedPartition) -> list[Any]:
     # A partition that is frozen for a move, with the proxy sessions (guests) that move along.
     partition, guests, holders, next_delivery, lease_key, deleted, *times = export
     items = [_partition(partition, extensions.EXPORTED_PARTITION), list(map(_session, guests))]
-    return [
-        *items,
-        list(holders.items()),
-        next_delivery,
-        lease_key,
-        list(deleted.items()),
-        *times,
-    ]
+    return [*items, list(holders.items()), next_delivery, lease_key, list(deleted.items()), *times]
 
 
 def _transit(transit: TransitRecord) -> list[Any]:
@@ -303,9 +276,7 @@ def _read_state(state: QueueGroupState, reader: SliceReader) -> Steps:
             raise Corrupted(f"a snapshot has an item of unknown kind {kind}")
         yield
     if length != count or not reader.at_end():
-        raise Corrupted(
-            f"a snapshot declares {length} items and has {count}, or has trailing bytes"
-        )
+        raise Corrupted(f"a snapshot declares {length} items and has {count}, or has trailing bytes")
     yield from state.restored()
 
 
@@ -319,9 +290,7 @@ def read_export(values: Any) -> Generator[None, None, DetachedPartition]:
         for each in some:
             guests.append((yield from _read_session(each)))
         yield
-    return DetachedPartition(
-        partition, guests, dict(holders), next_delivery, lease_key, dict(deleted), *times
-    )
+    return DetachedPartition(partition, guests, dict(holders), next_delivery, lease_key, dict(deleted), *times)
 
 
 def _read_transit(values: Any) -> Generator[None, None, TransitRecord]:
@@ -397,9 +366,7 @@ def _read_partition(values: Any) -> Generator[None, None, Partition]:
     # To save memory, idle partitions share one empty instance of each structure (`empties`).
     is_empty = values[_PARTITION_EMPTIES] == _empty_values()[0]
     shares = is_empty and added.keys().isdisjoint(("arrivals", "evicted", "origins"))
-    partition = Partition(
-        QueueId(queue), PartitionNumber(number), version, shared_config(config), shares=shares
-    )
+    partition = Partition(QueueId(queue), PartitionNumber(number), version, shared_config(config), shares=shares)
     partition.is_untouched = True  # Its subscriptions may share, even if it does not.
     # Restore these first, because restoring a ready queue reads them.
     partition.set_fair(is_fair=bool(added.get("fair")))
@@ -431,9 +398,7 @@ def _read_subscription(partition: Partition, values: Any) -> Generator[None, Non
     name, start, expires_us, used, check_at, settled, discarded, ranges, released, *rest = values
     finished, ready_queue, delayed, in_flight, dead, forwarding, shipment = rest
     shares = values[_SUBSCRIPTION_EMPTIES] == _empty_values()[1] and "lease_requests" not in added
-    subscription = Subscription.of(
-        partition.queue, SubscriptionSpec(name, expires_us), start, shares=shares
-    )
+    subscription = Subscription.of(partition.queue, SubscriptionSpec(name, expires_us), start, shares=shares)
     subscription.used = used
     subscription.check_at = check_at
     subscription.settled = settled
@@ -456,9 +421,7 @@ def _read_subscription(partition: Partition, values: Any) -> Generator[None, Non
     if isinstance(subscription.ready_queue, FairQueue):
         retries = subscription.delayed.ranges(0, partition.next_offset)
         yield from subscription.ready_queue.count_retries(retries)
-    for scheduled in batches(
-        partition.timers.scheduled.waiting.covered(start, partition.next_offset)
-    ):
+    for scheduled in batches(partition.timers.scheduled.waiting.covered(start, partition.next_offset)):
         for low, high in scheduled:
             for part in subscription.finished.missing(low, high):
                 subscription.delayed_messages += part[1] - part[0]

@@ -75,8 +75,7 @@ SHARED: Final[dict[str, SnapshotField]] = {
     "lease_key": attribute("lease_key", default=b""),
     "level": attribute("level", default=1),
     "passing": SnapshotField(
-        lambda shared: shared.passing,
-        lambda shared, values: setattr(shared, "passing", KeptFilesStart(*values)),
+        lambda shared: shared.passing, lambda shared, values: setattr(shared, "passing", KeptFilesStart(*values))
     ),
     "unfinished_tick": attribute("unfinished_tick"),
 }
@@ -95,9 +94,7 @@ EXPORTED_PARTITION: Final[dict[str, SnapshotField]] = {
         lambda partition, rows: partition.holds.update({name: tuple(row) for name, *row in rows}),
     ),
     "arrivals": SnapshotField(
-        lambda partition: (
-            None if partition.timers.arrivals.is_unused else partition.timers.arrivals.encoded()
-        ),
+        lambda partition: None if partition.timers.arrivals.is_unused else partition.timers.arrivals.encoded(),
         lambda partition, values: partition.timers.arrivals.restore(*values),
     ),
     "arrival": attribute("arrival"),
@@ -123,8 +120,7 @@ EXPORTED_PARTITION: Final[dict[str, SnapshotField]] = {
         lambda partition, stored: partition.versions.restore(stored),
     ),
     "origins": SnapshotField(
-        lambda partition: partition.origins.encoded(),
-        lambda partition, values: partition.origins.restore(values),
+        lambda partition: partition.origins.encoded(), lambda partition, values: partition.origins.restore(values)
     ),
 }
 
@@ -153,8 +149,7 @@ SUBSCRIPTION: Final[dict[str, SnapshotField]] = {
         lambda owner, rows: setattr(owner, "filter_periods", periods_of_rows(rows)),
     ),
     "former_filters": SnapshotField(
-        lambda owner: list(owner.former_filters),
-        lambda owner, hashes: setattr(owner, "former_filters", tuple(hashes)),
+        lambda owner: list(owner.former_filters), lambda owner, hashes: setattr(owner, "former_filters", tuple(hashes))
     ),
     "filtered_from": attribute("filtered_from"),
     "folded": _ranges("folded"),
@@ -176,8 +171,7 @@ SUBSCRIPTION: Final[dict[str, SnapshotField]] = {
 SESSION: Final[dict[str, SnapshotField]] = {
     "owner": attribute("owner"),
     "guest": SnapshotField(
-        lambda session: session.guest,
-        lambda session, values: setattr(session, "guest", GuestIdentity(*values)),
+        lambda session: session.guest, lambda session, values: setattr(session, "guest", GuestIdentity(*values))
     ),
     "releasing": SnapshotField(  # The stored name of `Session.requeueing`.
         lambda session: session.requeueing,

@@ -25,14 +25,7 @@ _OFFSETS_PER_RANGE: Final = 512
 class Backlog:
     """The totals of the messages that count against a partition's limits, and which of them cannot be evicted."""
 
-    __slots__ = (
-        "_laggards",
-        "_sizes",
-        "_subscriptions",
-        "message_bytes",
-        "messages",
-        "unevictable",
-    )
+    __slots__ = ("_laggards", "_sizes", "_subscriptions", "message_bytes", "messages", "unevictable")
 
     def __init__(self, sizes: MessageBytes, subscriptions: Mapping[str, Subscription]) -> None:
         self._sizes = sizes
@@ -56,9 +49,7 @@ class Backlog:
 
     # What the subscriptions have finished.
 
-    def finished_elsewhere(
-        self, subscription: Subscription | None, start: int, stop: int
-    ) -> list[tuple[int, int]]:
+    def finished_elsewhere(self, subscription: Subscription | None, start: int, stop: int) -> list[tuple[int, int]]:
         """The parts of [start, stop) that every subscription except `subscription` has finished."""
         parts = [(start, stop)] if start < stop else []
         for other in self._subscriptions.values():
@@ -124,9 +115,7 @@ class Backlog:
         subscription.finished.add_all(starts, stops)
         return self.uncount(starts, stops)
 
-    def _uncount_finished(
-        self, subscription: Subscription, starts: list[int], stops: list[int]
-    ) -> None:
+    def _uncount_finished(self, subscription: Subscription, starts: list[int], stops: list[int]) -> None:
         """Uncount the parts of these ranges that the other subscriptions have finished too.
 
         With filters, most others never wanted any of them, which one pass over each shows.
@@ -193,9 +182,7 @@ class Backlog:
         if dense is None:
             return False
         start, stop = dense
-        if is_exact and any(
-            each.finished.first_missing(each.start) < stop for each in self._subscriptions.values()
-        ):
+        if is_exact and any(each.finished.first_missing(each.start) < stop for each in self._subscriptions.values()):
             return False
         finished = self.finished_elsewhere(None, start, stop)
         _, bytes_before = self.measure(finished)

@@ -117,11 +117,7 @@ class BatchMatcher:
         sample = list(map(decode_headers, self._sample))
         self._sample = {}
         self._cache = _Cache()  # Cached headers are not decoded, so a repeat would go unseen.
-        return {
-            self._texts[position]: headers
-            for headers in sample
-            for position in self._finder.missed(headers)
-        }
+        return {self._texts[position]: headers for headers in sample for position in self._finder.missed(headers)}
 
     def match_all(self, encoded: Sequence[bytes], most: int = sys.maxsize) -> BatchMatches:
         """Match each message's encoded headers. After more than `most` steps it gives up, without masks."""

@@ -14,13 +14,7 @@ from raftq.broker.queue.commands.forward import DeadLetterShipment
 from raftq.broker.queue.structures.chunks import SnapshotChunks, Steps, batches
 from raftq.broker.queue.structures.packed_rows import Row
 from raftq.broker.queue.structures.ranges import RangeSet, union
-from raftq.broker.queue.structures.span_rows import (
-    SpanRows,
-    bounds,
-    read_reason,
-    read_row,
-    span_row,
-)
+from raftq.broker.queue.structures.span_rows import SpanRows, bounds, read_reason, read_row, span_row
 from raftq.broker.queue.structures.spans import Attempt, read_history
 
 _END = 1 << 64
@@ -116,9 +110,7 @@ class DeadLetters:
         if start < stop:
             yield start, stop
 
-    def chosen(
-        self, reason: str, ranges: tuple[tuple[int, int], ...], limit: int
-    ) -> Iterator[DeadSpan]:
+    def chosen(self, reason: str, ranges: tuple[tuple[int, int], ...], limit: int) -> Iterator[DeadSpan]:
         """Select dead letters by `reason` and `ranges`, lowest first, up to `limit` messages.
 
         An empty filter or a limit of 0 matches all. Those being forwarded are skipped.
@@ -172,9 +164,7 @@ class DeadLetters:
             yield from self._rows.restore(stored)
         else:
             for rows in batches(stored):
-                spans = [
-                    DeadSpan._make([*fields, read_history(history)]) for *fields, history in rows
-                ]
+                spans = [DeadSpan._make([*fields, read_history(history)]) for *fields, history in rows]
                 self._rows.add(map(_row, spans))
                 yield
         self.messages = self._rows.messages

@@ -127,14 +127,10 @@ class DedupIndex:
         """Roughly the size in a snapshot of the ids that arrived after this log time."""
         end = self._batches.end
         batch = bisect_right(range(end), after, self._first_batch, key=self._time_of)
-        ids = self._ids.end - (
-            self._end_of(batch - 1) if batch > self._first_batch else self._first
-        )
+        ids = self._ids.end - (self._end_of(batch - 1) if batch > self._first_batch else self._first)
         return ids * (_ID_BYTES + _OFFSET.size + _SLOT.size) + (end - batch) * _BATCH.size
 
-    def publish(
-        self, ids: memoryview, base_offset: int, *, now: int, window: int
-    ) -> tuple[tuple[int, int], ...]:
+    def publish(self, ids: memoryview, base_offset: int, *, now: int, window: int) -> tuple[tuple[int, int], ...]:
         """Record a batch's column of ids; return (position, offset of the original) of each duplicate."""
         column = _split(bytes(ids), _ID_BYTES)
         self._expire(now - window)
@@ -290,9 +286,7 @@ class DedupIndex:
 
         table = self._capture_table() if len(self) >= _STORED_TABLE_IDS else ()
         count = 1 + len(ids) + len(offsets) + len(times) + len(table)
-        return SnapshotChunks(
-            LazyChunks(count, lambda: chain(canonical(), table)), inline, canonical
-        )
+        return SnapshotChunks(LazyChunks(count, lambda: chain(canonical(), table)), inline, canonical)
 
     def _capture_table(self) -> _CapturedTable:
         table = _CapturedTable(self._buckets.copy(), self._seed, self._first, self._ids.end)
@@ -335,9 +329,7 @@ class DedupIndex:
         while len(buckets) <= mask:
             buckets += map(bytearray, repeat(0, min(mask + 1 - len(buckets), chunks.BATCH_ROWS)))
             yield
-        ids = chain.from_iterable(
-            _split(part, _ID_BYTES) for part in self._ids.between(0, len(self))
-        )
+        ids = chain.from_iterable(_split(part, _ID_BYTES) for part in self._ids.between(0, len(self)))
         for some in batches(enumerate(ids)):
             for serial, known in some:
                 hashed = xxh3_64_intdigest(known, self._seed) & _U32
@@ -345,9 +337,7 @@ class DedupIndex:
             yield
 
 
-def _rows(
-    times: Iterator[bytes], ids: Iterator[bytes], offsets: Iterator[bytes]
-) -> Iterator[bytes]:
+def _rows(times: Iterator[bytes], ids: Iterator[bytes], offsets: Iterator[bytes]) -> Iterator[bytes]:
     """The CBOR of [time, ids, offsets] for each batch, in pieces of bounded size."""
     unread_ids, unread_offsets, piece = bytearray(), bytearray(), bytearray()
     start = 0

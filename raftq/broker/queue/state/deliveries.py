@@ -151,9 +151,7 @@ class Deliveries:
             self.note_deadline(number, flight.deadline)
 
     @contextmanager
-    def first_spans(
-        self, delivery: int, most: int, *, by_message: bool = False
-    ) -> Iterator[InFlight]:
+    def first_spans(self, delivery: int, most: int, *, by_message: bool = False) -> Iterator[InFlight]:
         """Yield the delivery for modification, with only its first `most` spans, or messages, in `held`."""
         flight = self.get(delivery, 0, 0)
         assert flight is not None, "the delivery has ended"
@@ -299,9 +297,7 @@ class Deliveries:
                     found[offset].append((delivery, flight, span))
         return found
 
-    def _stored_overlapping(
-        self, start: int, stop: int
-    ) -> Iterator[tuple[int, InFlight, MessageSpan]]:
+    def _stored_overlapping(self, start: int, stop: int) -> Iterator[tuple[int, InFlight, MessageSpan]]:
         for delivery, span in self.stored.overlapping(start, stop) if self.stored else ():
             found = self.peek(delivery, 0, 0)
             assert found is not None, "a stored span belongs to a delivery"
@@ -366,9 +362,7 @@ class Deliveries:
 
     def _restore_object(self, row: list[Any]) -> None:
         delivery, session, since, visibility, deadline, postponed, held, *started = row
-        flight = InFlight(
-            session, since=since, visibility=visibility, deadline=deadline, held=read_spans(held)
-        )
+        flight = InFlight(session, since=since, visibility=visibility, deadline=deadline, held=read_spans(held))
         flight.postponed = postponed
         flight.started = RangeSet(*started) if started else None
         self._add_object(delivery, flight)
@@ -389,9 +383,7 @@ class Deliveries:
     def first_deadlines(self, sessions: list[int]) -> dict[int, int]:
         """Each session's earliest deadline. Of its stored deliveries, only the oldest is considered."""
         rows, stored = self._rows, self.stored
-        deadlines = [
-            (rows.value(at, _SESSION), rows.value(at, _DEADLINE)) for at in rows.positions()
-        ]
+        deadlines = [(rows.value(at, _SESSION), rows.value(at, _DEADLINE)) for at in rows.positions()]
         deadlines += [(flight.session, flight.deadline) for flight in self._objects.values()]
         for session in sessions if stored else ():
             oldest = next(stored.of_session(session, 0), None) if stored else None
@@ -442,9 +434,7 @@ class Deliveries:
         if self.stored:
             self.stored.postpone(now, most)
         met: list[DeliveryExpiry] = []
-        while (
-            end := self.first_expiry(with_stored=False)
-        ) is not None and end.deadline < now + most:
+        while (end := self.first_expiry(with_stored=False)) is not None and end.deadline < now + most:
             heappop(self._expiries)
             flight = self.get(end.delivery, 0, 0)
             assert flight is not None, "a current deadline has a delivery"

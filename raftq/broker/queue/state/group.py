@@ -207,12 +207,7 @@ class QueueGroupState:
 
     def items(self) -> list[StateItem]:
         """All items, in snapshot order."""
-        return [
-            self.shared,
-            *self.partitions.values(),
-            *self.sessions.values(),
-            *self.transits.values(),
-        ]
+        return [self.shared, *self.partitions.values(), *self.sessions.values(), *self.transits.values()]
 
     def touch(self, item: StateItem) -> None:
         """Announce that the item is about to change (rule 1)."""
@@ -361,9 +356,7 @@ class QueueGroupState:
     def watch_session(self, session: Session) -> None:
         self.deadlines.push(Deadline(session.check_at, SESSION, session.id))
 
-    def open_producer(
-        self, partition: Partition, producer: int, epoch: int, now: int, *, unnamed: bool
-    ) -> Producer:
+    def open_producer(self, partition: Partition, producer: int, epoch: int, now: int, *, unnamed: bool) -> Producer:
         opened = Producer(epoch, now, now + idle_us(epoch))
         if unnamed and self.has(levels.EVICTION):
             if self.unnamed_producers >= MAX_UNNAMED_PRODUCERS:
@@ -411,16 +404,12 @@ class QueueGroupState:
         owners = [each.owner for each in producers.values() if each.max_time is None]
         self.producers += step * len(owners)
         self.unnamed_producers += step * (len(producers) - len(owners))
-        owned: dict[int, dict[tuple[int, int, int], None]] = {
-            owner: {} for owner in owners if owner
-        }
+        owned: dict[int, dict[tuple[int, int, int], None]] = {owner: {} for owner in owners if owner}
         for producer, each in producers.items() if owned else ():
             if each.owner and each.max_time is None:
                 owned[each.owner][queue, number, producer] = None
         for owner, keys in owned.items():
-            (self.producer_holdings.add_all if step > 0 else self.producer_holdings.remove_all)(
-                owner, keys
-            )
+            (self.producer_holdings.add_all if step > 0 else self.producer_holdings.remove_all)(owner, keys)
 
     def _producer_keys(self) -> Iterator[tuple[int, int, int]]:
         for key, partition in self.partitions.items():
@@ -450,9 +439,7 @@ class QueueGroupState:
             self._slots[subscription.slot] = (partition, subscription)
         return subscription.slot
 
-    def hold(
-        self, session: Session, partition: Partition, subscription: Subscription, delivery: int
-    ) -> None:
+    def hold(self, session: Session, partition: Partition, subscription: Subscription, delivery: int) -> None:
         """Record that this delivery is in flight to the session."""
         session.held.add(delivery, subscription.slot or self._slot(partition, subscription))
 
@@ -501,9 +488,7 @@ class QueueGroupState:
     def compact_deliveries(self) -> None:
         """Compress the oldest deliveries of the `crowded` subscriptions, at the end of a command."""
         for subscription in self.crowded if self.has(levels.STORED_DELIVERIES) else ():
-            for session, delivery in subscription.in_flight.compact(
-                subscription.in_flight_messages
-            ):
+            for session, delivery in subscription.in_flight.compact(subscription.in_flight_messages):
                 if session:
                     self.drop_held(subscription, session, delivery)
                     stored = self.sessions[session].stored
@@ -556,9 +541,7 @@ class QueueGroupState:
             where = (partition.queue, partition.number, subscription.name)
             self.deadlines.push(Deadline(first[0], DELAYED, first[1], *where))
 
-    def withdraw(
-        self, partition: Partition, subscription: Subscription, start: int, stop: int
-    ) -> list[MessageSpan]:
+    def withdraw(self, partition: Partition, subscription: Subscription, start: int, stop: int) -> list[MessageSpan]:
         """Remove and return the ready and delayed messages in [start, stop). The caller must dispose of them."""
         first = subscription.delayed.first()
         found = subscription.withdraw(start, stop, partition.timers.scheduled.waiting)
@@ -616,9 +599,7 @@ class QueueGroupState:
             return entry.time == (subscription.sweep_at if is_sweep else subscription.check_at)
         if entry.kind in {UNSORTED, REFILL}:
             is_refill = entry.kind == REFILL
-            return (
-                entry.time == subscription.refill_at() if is_refill else is_unsorted(subscription)
-            )
+            return entry.time == subscription.refill_at() if is_refill else is_unsorted(subscription)
         if entry.kind == DELIVERY:
             return subscription.in_flight.first_expiry() == (entry.time, entry.number)
         return subscription.delayed.first() == (entry.time, entry.number)
@@ -643,9 +624,7 @@ class QueueGroupState:
                 yield from partition.backlog.restore_unevictable()
         yield from self._restore_held(holders)
 
-    def _watch_partition(
-        self, partition: Partition, holders: list[Iterator[tuple[int, int, int]]]
-    ) -> Steps:
+    def _watch_partition(self, partition: Partition, holders: list[Iterator[tuple[int, int, int]]]) -> Steps:
         """Schedule its timers, except those of producers, and add its deliveries to `holders`."""
         self.watch_schedules(partition)
         self.watch_sweeps(partition)
@@ -666,9 +645,7 @@ class QueueGroupState:
                 self.sessions[holder].held.add(delivery, slot)
             yield
 
-    def _holders(
-        self, partition: Partition, subscription: Subscription
-    ) -> Iterator[tuple[int, int, int]]:
+    def _holders(self, partition: Partition, subscription: Subscription) -> Iterator[tuple[int, int, int]]:
         """Restore `Session.stored`, and yield the (delivery, session, slot) of the other deliveries."""
         stored = subscription.in_flight.stored
         for session, (count, _) in stored.holders.items() if stored else ():

@@ -10,21 +10,9 @@ from raftq.broker.queue.structures.spans import MessageSpan
 class InFlight:
     """One delivery: its session, its unacknowledged messages and its visibility deadline."""
 
-    __slots__ = (
-        "deadline",
-        "held",
-        "postponed",
-        "session",
-        "since",
-        "started",
-        "stored",
-        "visibility",
-        "was_stored",
-    )
+    __slots__ = ("deadline", "held", "postponed", "session", "since", "started", "stored", "visibility", "was_stored")
 
-    def __init__(
-        self, session: int, *, since: int, visibility: int, deadline: int, held: list[MessageSpan]
-    ) -> None:
+    def __init__(self, session: int, *, since: int, visibility: int, deadline: int, held: list[MessageSpan]) -> None:
         self.session = session
         """The consumer's session; 0 for a lease, which is a delivery without one."""
         self.since = since

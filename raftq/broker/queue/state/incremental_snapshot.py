@@ -27,12 +27,7 @@ class IncrementalSnapshot(Generic[ItemType]):
     """
 
     def __init__(
-        self,
-        items: Sequence[ItemType],
-        *,
-        capture: Callable[[ItemType], Frames],
-        head: bytes,
-        tail: bytes,
+        self, items: Sequence[ItemType], *, capture: Callable[[ItemType], Frames], head: bytes, tail: bytes
     ) -> None:
         self._items = iter(items)
         self._remaining: dict[ItemType, Frames | None] = dict.fromkeys(items)

@@ -36,8 +36,7 @@ class Laggards:
     def __init__(self, subscriptions: Collection[Subscription]) -> None:
         self._subscriptions = list(subscriptions)
         self._bounds = [
-            _NeededBound(subscription.lowest_needed(), position)
-            for position, subscription in enumerate(subscriptions)
+            _NeededBound(subscription.lowest_needed(), position) for position, subscription in enumerate(subscriptions)
         ]
         heapify(self._bounds)
         self._everyone = deque(subscriptions)
@@ -71,21 +70,16 @@ class Laggards:
         which balances the cost of visiting them against that of moving the window again.
         """
         reaches = [
-            subscription.finished.first_missing(max(start, subscription.start))
-            for subscription in self._subscriptions
+            subscription.finished.first_missing(max(start, subscription.start)) for subscription in self._subscriptions
         ]
         stop = sorted(reaches)[isqrt(len(reaches) - 1)]
         self._window = range(start, stop)
         self._slowest = deque(
-            subscription
-            for subscription, reach in zip(self._subscriptions, reaches, strict=True)
-            if reach < stop
+            subscription for subscription, reach in zip(self._subscriptions, reaches, strict=True) if reach < stop
         )
 
 
-def _finished_by(
-    subscriptions: deque[Subscription], start: int, stop: int
-) -> list[tuple[int, int]]:
+def _finished_by(subscriptions: deque[Subscription], start: int, stop: int) -> list[tuple[int, int]]:
     """The parts of [start, stop) that all of them have finished.
 
     A search that ends at a laggard leaves it in front, where the next search will most likely end too.

@@ -60,12 +60,7 @@ class PublishOrigins:
                 known.include(start, stop)
 
     def fold(
-        self,
-        start: int,
-        stop: int,
-        subscriptions: Iterable[Subscription],
-        keep_from: int,
-        removed: RangeSet,
+        self, start: int, stop: int, subscriptions: Iterable[Subscription], keep_from: int, removed: RangeSet
     ) -> int:
         """Take over the subscriptions' records of [start, stop), and drop those below `keep_from`.
 

@@ -215,9 +215,7 @@ class Partition:
             self.bounds.released == self.next_offset  # `released` is the truncation point.
             and not self.arrival
             # A shipment is a batch of dead letters that is being forwarded.
-            and not any(
-                len(each.in_flight) or each.dead.shipment for each in self.subscriptions.values()
-            )
+            and not any(len(each.in_flight) or each.dead.shipment for each in self.subscriptions.values())
         )
 
     def record(
@@ -290,11 +288,7 @@ class Partition:
         """The ranges with a time of their own, which `MAX_TIMED_SPANS` limits. Finished messages do not count."""
         queues = [each.ready_queue for each in self.subscriptions.values()]
         ready = max([each.spans for each in queues if isinstance(each, TimestampQueue)], default=0)
-        longest = max(
-            len(self.timers.scheduled) + ready,
-            len(self.timers.lifetimes),
-            len(self.timers.arrivals),
-        )
+        longest = max(len(self.timers.scheduled) + ready, len(self.timers.lifetimes), len(self.timers.arrivals))
         return min(longest, self.backlog.messages)
 
     def has_room(self, more: int, more_bytes: int) -> bool:
@@ -348,9 +342,7 @@ class Partition:
             for part in self.gone(start, stop).missing(start, stop):
                 self.bounds.note_deleted_in_use(*part)
 
-    def discard_removed(
-        self, subscription: Subscription, start: int, stop: int
-    ) -> list[tuple[int, int]]:
+    def discard_removed(self, subscription: Subscription, start: int, stop: int) -> list[tuple[int, int]]:
         """Discard the removed messages in a range that is returning to the subscription; return their ranges."""
         ranges = list(self.bounds.removed.covered(start, stop))
         for removed in ranges:
@@ -420,9 +412,7 @@ class Partition:
 
     def may_lack(self, start: int, stop: int) -> bool:
         """Whether a copy is complete without the bodies in this range."""
-        return self.is_gone(start, stop) or all(
-            self.is_gone(*each) for each in self.bounds.lost.missing(start, stop)
-        )
+        return self.is_gone(start, stop) or all(self.is_gone(*each) for each in self.bounds.lost.missing(start, stop))
 
     def held_from(self, limit: int) -> int:
         """Return the first offset that a mirror's retention hold keeps, or `limit` if that is lower."""
@@ -478,9 +468,7 @@ class Partition:
             return
         messages, message_bytes = self.would_count(subscription.start)
         if messages:
-            self.backlog.may_be_evictable(
-                self.backlog.finished_elsewhere(None, subscription.start, self.next_offset)
-            )
+            self.backlog.may_be_evictable(self.backlog.finished_elsewhere(None, subscription.start, self.next_offset))
         self.backlog.count(messages, message_bytes)
         subscription.ready_queue = self.new_ready_queue(subscription)
         first, finished = subscription.start, subscription.finished
@@ -499,9 +487,7 @@ class Partition:
             self.record(WAITING, subscription, start, stop)
         self.add(subscription)
 
-    def enqueue(
-        self, subscription: Subscription, start: int, stop: int, *, sorts_later: bool = False
-    ) -> None:
+    def enqueue(self, subscription: Subscription, start: int, stop: int, *, sorts_later: bool = False) -> None:
         """Add messages that are new to the subscription, as ready or scheduled."""
         at, ready_queue = start, subscription.ready_queue
         publish = ready_queue.publish
@@ -574,9 +560,7 @@ class Partition:
             messages += stop - start
         return messages
 
-    def discard_ranges(
-        self, subscription: Subscription, ranges: list[tuple[int, int]], reason: str
-    ) -> None:
+    def discard_ranges(self, subscription: Subscription, ranges: list[tuple[int, int]], reason: str) -> None:
         """Discard many disjoint ascending ranges at once."""
         if not ranges:
             return

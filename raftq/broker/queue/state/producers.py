@@ -29,21 +29,10 @@ from weakref import ref
 
 from raftq.base.batch import Header
 from raftq.base.ids import Index, Offset
-from raftq.base.limits import (
-    PRODUCER_EXPIRES_MICROS,
-    PRODUCER_WINDOW,
-    UNNAMED_PRODUCER_EXPIRES_MICROS,
-)
+from raftq.base.limits import PRODUCER_EXPIRES_MICROS, PRODUCER_WINDOW, UNNAMED_PRODUCER_EXPIRES_MICROS
 from raftq.broker.queue.structures.chunks import SnapshotChunks, Steps
 from raftq.broker.queue.structures.deferred import read_rows, row_chunks
-from raftq.errors import (
-    Busy,
-    InvalidArgument,
-    ProducerFenced,
-    RaftqError,
-    SequenceGap,
-    SessionExpired,
-)
+from raftq.errors import Busy, InvalidArgument, ProducerFenced, RaftqError, SequenceGap, SessionExpired
 
 _FIELDS: Final = 5
 _WINDOW: Final = _FIELDS * PRODUCER_WINDOW
@@ -67,25 +56,13 @@ class AssignedBatch(NamedTuple):
 
     def is_repeated_by(self, header: Header) -> bool:
         """Whether a batch with the same sequence is an exact duplicate of this one."""
-        return (
-            self.checksum in (header.checksum, UNKNOWN_CHECKSUM) and self.messages == header.count
-        )
+        return self.checksum in (header.checksum, UNKNOWN_CHECKSUM) and self.messages == header.count
 
 
 class Producer:
     """The state of one producer in one partition."""
 
-    __slots__ = (
-        "check_at",
-        "epoch",
-        "last_offset",
-        "max_time",
-        "next_sequence",
-        "opener",
-        "owner",
-        "used",
-        "window",
-    )
+    __slots__ = ("check_at", "epoch", "last_offset", "max_time", "next_sequence", "opener", "owner", "used", "window")
 
     def __init__(self, epoch: int, used: int, check_at: int) -> None:
         self.epoch = epoch
@@ -104,9 +81,7 @@ class Producer:
         self.window = array("Q")
         """The newest batches, `_FIELDS` numbers each: 40 bytes a batch."""
 
-    def published(
-        self, batch: tuple[int, int, int, int, int], epoch: int, now: int, max_time: int
-    ) -> None:
+    def published(self, batch: tuple[int, int, int, int, int], epoch: int, now: int, max_time: int) -> None:
         """Record a stored batch. `batch` has the fields of `AssignedBatch`."""
         self.epoch = epoch
         self.used = now

@@ -36,9 +36,7 @@ class ScatteredFlight(InFlight):
 
     __slots__ = ("_spans", "whole")
 
-    def __init__(
-        self, session: int, *, since: int, visibility: int, deadline: int, ranges: ScatteredRanges
-    ) -> None:
+    def __init__(self, session: int, *, since: int, visibility: int, deadline: int, ranges: ScatteredRanges) -> None:
         super().__init__(session, since=since, visibility=visibility, deadline=deadline, held=[])
         self.whole: ScatteredRanges | None = ranges
         """Its ranges, until `held` is used."""

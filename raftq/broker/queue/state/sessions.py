@@ -145,6 +145,6 @@ def out_of_window(session: Session, by: CommandSender) -> RaftqError | None:
     if by.number >= wanted + SESSION_REPLIES:
         return Busy(
             f"session {by.session} asks number {by.number} while it still wants the reply to "
-            f"{wanted}: at most {SESSION_REPLIES} are kept",
+            f"{wanted}: at most {SESSION_REPLIES} are kept"
         )
     return None

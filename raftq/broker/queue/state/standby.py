@@ -36,9 +36,7 @@ class StandbyGeneration:
     @property
     def export(self) -> DetachedPartition:
         """The state of a saved generation. Only the promotion, which drops all generations, changes it."""
-        assert isinstance(self.loaded, DetachedPartition), (
-            "a generation is decoded before it is saved"
-        )
+        assert isinstance(self.loaded, DetachedPartition), "a generation is decoded before it is saved"
         return self.loaded
 
     @property

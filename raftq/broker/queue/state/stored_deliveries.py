@@ -155,9 +155,7 @@ class StoredDeliveries:
         self._heads.remove(heads)
         self._by_deadline.remove([(head[4], head[0]) for head in heads])
         self._spans.discard(rows)
-        self._by_offset.remove(
-            [(each.held[0].start, 1, n, not each.session) for n, each in flights]
-        )
+        self._by_offset.remove([(each.held[0].start, 1, n, not each.session) for n, each in flights])
         return flights
 
     def _rows(self, delivery: int, start: int, stop: int) -> Iterator[Row]:
@@ -185,9 +183,7 @@ class StoredDeliveries:
             flight.stored -= sum([span.stop - span.start for span in spans])
         return flight
 
-    def take_spans(
-        self, delivery: int, flight: InFlight, start: int, stop: int, most: int | None = None
-    ) -> None:
+    def take_spans(self, delivery: int, flight: InFlight, start: int, stop: int, most: int | None = None) -> None:
         """Move the first `most` spans that overlap [start, stop) to a head that was taken out."""
         rows = list(islice(self._rows(delivery, start, stop), most))
         if not rows:

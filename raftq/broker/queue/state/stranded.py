@@ -33,9 +33,7 @@ def recover(partition: Partition) -> None:
         if not isinstance(ready_queue, PerKeyQueue):
             continue
         if _outside_fifos(subscription, ready_queue) > ready_queue.unscanned:
-            missing = union(
-                subscription.finished.missing(subscription.start, partition.next_offset)
-            )
+            missing = union(subscription.finished.missing(subscription.start, partition.next_offset))
             for span in chain(ready_queue.spans(), subscription.outstanding()):
                 missing.take(span.start, span.stop)
             for start, stop in missing:

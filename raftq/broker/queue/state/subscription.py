@@ -140,14 +140,10 @@ class Subscription:
 
     @property
     def spec(self) -> SubscriptionSpec:
-        return SubscriptionSpec(
-            self.name, self.expires_us, self.filter, self.filter_revision, self.former_filters
-        )
+        return SubscriptionSpec(self.name, self.expires_us, self.filter, self.filter_revision, self.former_filters)
 
     @classmethod
-    def of(
-        cls, queue: QueueId, spec: SubscriptionSpec, start: int, *, shares: bool = False
-    ) -> "Subscription":
+    def of(cls, queue: QueueId, spec: SubscriptionSpec, start: int, *, shares: bool = False) -> "Subscription":
         """Create a subscription with the settings of `spec`."""
         subscription = cls(queue, spec.name, start, shares=shares)
         subscription.expires_us = spec.expires_us
@@ -309,9 +305,7 @@ class Subscription:
     def outcomes(self, start: int, stop: int) -> list[tuple[str, int]]:
         """Count the messages in [start, stop) by outcome. All are finished, and all below `start` are truncated."""
         counts = [
-            (reason, gone.count_below(stop))
-            for reason, gone in self.discarded_ranges.items()
-            if reason != FILTERED
+            (reason, gone.count_below(stop)) for reason, gone in self.discarded_ranges.items() if reason != FILTERED
         ]
         discarded = sum(count for _, count in counts)
         settled = stop - max(start, self.start) - discarded - self.folded.count_below(stop)
@@ -350,9 +344,7 @@ class Subscription:
 
     def _drop_empty_ranges(self) -> None:
         """Drop the reasons that have no offsets left, so that the dict has the same order after a restore."""
-        self.discarded_ranges = {
-            reason: gone for reason, gone in self.discarded_ranges.items() if gone
-        }
+        self.discarded_ranges = {reason: gone for reason, gone in self.discarded_ranges.items() if gone}
 
     def reach(self, start: int, stop: int, scheduled: RangeSet, most: int) -> int:
         """Return an end, at most `stop`, that limits a `withdraw` from `start` to about `most` spans of each kind."""
@@ -362,9 +354,7 @@ class Subscription:
         if type(self.ready_queue) is FifoQueue:
             stop = self.ready_queue.waiting.reach(start, stop, most)
         else:
-            stop = min(
-                stop, start + (most if self.ready_queue.encoding_cost else _OFFSETS_PER_SPAN * most)
-            )
+            stop = min(stop, start + (most if self.ready_queue.encoding_cost else _OFFSETS_PER_SPAN * most))
         stop = self.delayed.reach(start, stop, most)
         for ranges in self.finished.missing, scheduled.covered:
             stop, _ = next(islice(ranges(start, stop), most, None), (stop, stop))

@@ -12,9 +12,7 @@ from raftq.broker.queue.structures.spans import MessageSpan
 
 EXPIRED: Final = "expired"
 INTERRUPTED: Final = "interrupted"
-VANISHED: Final = (
-    "its client vanished without a goodbye"  # Stored in histories and compared: never reword.
-)
+VANISHED: Final = "its client vanished without a goodbye"  # Stored in histories and compared: never reword.
 
 
 def suspicion(span: MessageSpan, delivery_limit: int) -> int:

@@ -43,9 +43,7 @@ def displaces(tenant: Tenant | None, owner: int) -> bool:
     return owner not in (0, tenant.user, *tenant.deleted_users)
 
 
-def make_room_for_producer(
-    state: QueueGroupState, tenant: Tenant | None, size: int
-) -> RaftqError | None:
+def make_room_for_producer(state: QueueGroupState, tenant: Tenant | None, size: int) -> RaftqError | None:
     """Return the error if a new named producer is not allowed. `size` is the limit for clients' producers."""
     holdings = state.producer_holdings
     forwarders = filter(is_forwarding, holdings.owners()) if state.has(levels.TENANTS) else ()
@@ -80,9 +78,7 @@ def _refuse_forwarding(owner: int, held: int, in_all: int) -> RaftqError | None:
     return None if free > 0 else table_full(MAX_NODE_PRODUCERS)
 
 
-def make_room_for_session(
-    state: QueueGroupState, tenant: Tenant, size: int, now: int
-) -> RaftqError | None:
+def make_room_for_session(state: QueueGroupState, tenant: Tenant, size: int, now: int) -> RaftqError | None:
     """Return the error if the user may not open another session. `size` is the group's limit."""
     holdings = state.session_holdings
     abandoned = holdings.count(*tenant.deleted_users)
@@ -92,9 +88,7 @@ def make_room_for_session(
             return None
         advice = "share or close clients, or ask an administrator for `raftq quota set --sessions`"
         what = "sessions in this group"
-        return share_used_up(
-            "this user", what, held=held, quota=tenant.quota, advice=advice, retry_after=1
-        )
+        return share_used_up("this user", what, held=held, quota=tenant.quota, advice=advice, retry_after=1)
     if abandoned:
         _end_idle_session(state, max(tenant.deleted_users, key=holdings.count), now, 0)
     return None

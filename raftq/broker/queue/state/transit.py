@@ -73,14 +73,7 @@ class TransitRecord:
     )
 
     def __init__(
-        self,
-        queue: QueueId,
-        number: PartitionNumber,
-        move: int,
-        phase: str,
-        arrival: int,
-        *,
-        since: int = 0,
+        self, queue: QueueId, number: PartitionNumber, move: int, phase: str, arrival: int, *, since: int = 0
     ) -> None:
         self.queue = queue
         self.number = number

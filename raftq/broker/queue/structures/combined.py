@@ -24,9 +24,7 @@ def combine(values: Sequence[SnapshotChunks], inline: Inline = as_bytes) -> Snap
             yield b"\xff"
 
     counts = [len(value.parts) for value in values]
-    parts = LazyChunks(
-        1 + sum(counts), lambda: chain([cbor2.dumps(counts)], *(value.parts for value in values))
-    )
+    parts = LazyChunks(1 + sum(counts), lambda: chain([cbor2.dumps(counts)], *(value.parts for value in values)))
     return SnapshotChunks(parts if values else (), inline, canonical)
 
 

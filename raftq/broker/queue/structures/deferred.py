@@ -13,13 +13,7 @@ from typing import Any, overload
 import cbor2
 
 from raftq.broker.queue.structures import chunks
-from raftq.broker.queue.structures.chunks import (
-    SnapshotChunks,
-    as_array,
-    batches,
-    bytes_head,
-    encode_rows,
-)
+from raftq.broker.queue.structures.chunks import SnapshotChunks, as_array, batches, bytes_head, encode_rows
 
 
 class LazyChunks(Sequence[bytes]):
@@ -62,9 +56,7 @@ def array_chunks(values: "array[int]", start: int) -> SnapshotChunks:
     if start >= stop:
         return SnapshotChunks(())
     starts = range(start, stop, step)
-    parts = LazyChunks(
-        len(starts), lambda: (values[at : min(at + step, stop)].tobytes() for at in starts)
-    )
+    parts = LazyChunks(len(starts), lambda: (values[at : min(at + step, stop)].tobytes() for at in starts))
     return byte_chunks(parts, (stop - start) * values.itemsize)
 
 
@@ -81,9 +73,7 @@ def read_numbers(stored: SnapshotChunks | bytes) -> Iterator[int]:
     return chain.from_iterable(array("Q", part) for part in read_bytes(stored))
 
 
-def row_chunks(
-    count: int, rows: Callable[[], Iterator[Any]], *, size: int = 0, pauses: int = 0
-) -> SnapshotChunks:
+def row_chunks(count: int, rows: Callable[[], Iterator[Any]], *, size: int = 0, pauses: int = 0) -> SnapshotChunks:
     """Save the `count` CBOR values that `rows()` yields. Below feature level 3 they are stored as one array.
 
     Pass `size`, the rows in a chunk, if rows are large. `rows()` may first yield `pauses` dummy values, each of

@@ -17,9 +17,7 @@ class LeastRecentlyUsed(Generic[Key]):
 
     __slots__ = ("_heap", "_keys", "_size_max", "_used")
 
-    def __init__(
-        self, keys: Callable[[], Iterable[Key]], used: Callable[[Key], int | None]
-    ) -> None:
+    def __init__(self, keys: Callable[[], Iterable[Key]], used: Callable[[Key], int | None]) -> None:
         self._keys: Callable[[], Iterable[Key]] = keys
         self._used: Callable[[Key], int | None] = used
         self._heap: list[tuple[int, Key]] = []

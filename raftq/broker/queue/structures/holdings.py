@@ -61,7 +61,5 @@ class RowsByOwner(Generic[Key]):
         if owner not in self._orders:
             keys = self._keys[owner]
             used = self._used
-            self._orders[owner] = LeastRecentlyUsed(
-                keys.keys, lambda key: used(key) if key in keys else None
-            )
+            self._orders[owner] = LeastRecentlyUsed(keys.keys, lambda key: used(key) if key in keys else None)
         return self._orders[owner].oldest()

@@ -92,11 +92,7 @@ class MessageBytes:
         )
 
     def restore(
-        self,
-        offsets: SnapshotChunks | bytes,
-        positions: SnapshotChunks | bytes,
-        end: Sequence[int],
-        thinned: int,
+        self, offsets: SnapshotChunks | bytes, positions: SnapshotChunks | bytes, end: Sequence[int], thinned: int
     ) -> Steps:
         """Load the result of `encoded` into an instance without marks."""
         self.end_offset, self.end_position = end
@@ -271,8 +267,7 @@ class MessageBytes:
     def fold(self, ranges: Iterable[tuple[int, int]]) -> None:
         """Drop the marks that only messages in these ascending ranges need. No other position changes."""
         inner = [
-            (bisect_left(self._offsets, start) + 1, bisect_right(self._offsets, stop) - 1)
-            for start, stop in ranges
+            (bisect_left(self._offsets, start) + 1, bisect_right(self._offsets, stop) - 1) for start, stop in ranges
         ]
         inner = [(first, last) for first, last in inner if first < last]
         if not inner:

@@ -30,13 +30,7 @@ from typing import Any, Final, Self
 import cbor2
 from xxhash import xxh3_64_intdigest
 
-from raftq.broker.queue.structures.chunks import (
-    SnapshotChunks,
-    Steps,
-    array_head,
-    as_array,
-    encode_rows,
-)
+from raftq.broker.queue.structures.chunks import SnapshotChunks, Steps, array_head, as_array, encode_rows
 from raftq.broker.queue.structures.deferred import LazyChunks
 
 Row = tuple[bytes, bytes]
@@ -158,18 +152,12 @@ class _Unpacked:
             table[at::width] = columns[column * size : (column + 1) * size]
         self._table = bytes(table)
         """The numbers of all rows, each padded to `_width`."""
-        rest = (
-            cbor2.loads(zlib.decompress(encoded_rest))
-            if flags & _REST_ZIPPED
-            else _read_rest(encoded_rest)
-        )
+        rest = cbor2.loads(zlib.decompress(encoded_rest)) if flags & _REST_ZIPPED else _read_rest(encoded_rest)
         lengths, texts, text_numbers = rest
         self._lengths: list[int] | None = lengths
         """The length of each row's numbers; None if all have `_width`."""
         self._texts: Sequence[bytes] = (
-            list(map(texts.__getitem__, text_numbers))
-            if text_numbers
-            else texts * (size // len(texts))
+            list(map(texts.__getitem__, text_numbers)) if text_numbers else texts * (size // len(texts))
         )
 
     def position(self, key: bytes) -> int:
@@ -224,16 +212,7 @@ _NO_ROWS: Final = SnapshotChunks((), as_array(0), lambda _: (cbor2.dumps((0, 0))
 class PackedRows:
     """Rows with distinct keys, in ascending order. A search key may be a prefix of a key."""
 
-    __slots__ = (
-        "_bounds",
-        "_buffer",
-        "_chunks",
-        "_digest",
-        "_first",
-        "_is_adding",
-        "_key_bytes",
-        "_length",
-    )
+    __slots__ = ("_bounds", "_buffer", "_chunks", "_digest", "_first", "_is_adding", "_key_bytes", "_length")
 
     def __init__(self, key_bytes: int) -> None:
         self._key_bytes = key_bytes
@@ -500,10 +479,7 @@ class PackedRows:
         text_bytes = sum(map(len, dict.fromkeys(texts)))
         pieces = max((size + CHUNK_ROWS // 2) // CHUNK_ROWS, text_bytes // _CHUNK_TEXT_BYTES, 1)
         step = -(-size // pieces)
-        chunks[at:stop] = [
-            _pack(numbers[low : low + step], texts[low : low + step])
-            for low in range(0, size, step)
-        ]
+        chunks[at:stop] = [_pack(numbers[low : low + step], texts[low : low + step]) for low in range(0, size, step)]
         bounds[at : stop - 1] = [first[: self._key_bytes] for first in numbers[step::step]]
 
     @property
@@ -541,9 +517,7 @@ class PackedRows:
         head = cbor2.dumps((self._length, self.digest))
         bounds = [b"", *self._bounds]
         chunks = self._chunks.copy()
-        parts = LazyChunks(
-            1 + len(self._chunks), lambda: chain((head,), map(stored, bounds, chunks))
-        )
+        parts = LazyChunks(1 + len(self._chunks), lambda: chain((head,), map(stored, bounds, chunks)))
         return SnapshotChunks(parts, inline, lambda _: (head,))
 
     def restore(self, stored: SnapshotChunks) -> Steps:

@@ -127,9 +127,7 @@ class OffsetSchedule:
         self._remove_by_offset(rows)
         # Put back what the first and the last row have outside [start, stop).
         self.add([(due, low, start) for low, _, due in rows[:1] if low < start])
-        self.add(
-            [(due, stop, low + length) for low, length, due in rows[-1:] if low + length > stop]
-        )
+        self.add([(due, stop, low + length) for low, length, due in rows[-1:] if low + length > stop])
         return [(max(low, start), min(high, stop)) for low, high in _joined(rows)]
 
     def _due_rows(self, start: int, stop: int, time: int) -> list[Integers]:
@@ -167,9 +165,7 @@ class OffsetSchedule:
             gone = takewhile(lambda entry: is_gone(entry[_START], entry[_STOP]), self.since(0))
             self.remove(list(islice(gone, most)))
 
-    def forget(
-        self, is_gone: Callable[[int, int], bool], all_needed: Callable[[], bool] | None = None
-    ) -> None:
+    def forget(self, is_gone: Callable[[int, int], bool], all_needed: Callable[[], bool] | None = None) -> None:
         """Drop the entries of messages that are no longer needed, so that they cause no ticks.
 
         Leading entries are dropped at once, and the others whenever the schedule has doubled in size. That
@@ -210,9 +206,7 @@ class OffsetSchedule:
             entries = combine([by_time, by_offset, *self.waiting.chunks()], by_time.inline)
         return [self._clear_at, entries, *([self._scanned] if self._scanned else [])]
 
-    def restore(
-        self, clear_at: int, entries: SnapshotChunks | Iterable[Entry], scanned: int = 0
-    ) -> Steps:
+    def restore(self, clear_at: int, entries: SnapshotChunks | Iterable[Entry], scanned: int = 0) -> Steps:
         """Load the result of `encoded` into an empty schedule."""
         self._clear_at = clear_at
         self._scanned = scanned

@@ -176,9 +176,7 @@ class SpanRows(PackedRows):
         self.messages -= sum([_BOUNDS.unpack_from(numbers)[_LENGTH] for numbers, _ in rows])
         super().discard(rows)
 
-    def encoded(
-        self, values: Callable[[Self], Iterable[Any]], *indexes: PackedRows
-    ) -> SnapshotChunks:
+    def encoded(self, values: Callable[[Self], Iterable[Any]], *indexes: PackedRows) -> SnapshotChunks:
         """Freeze the rows for a snapshot, from feature level 3 with the `indexes`.
 
         The indexes follow from the spans, so a digest leaves them out.

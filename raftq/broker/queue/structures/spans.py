@@ -106,11 +106,7 @@ def merge_equal(spans: list[MessageSpan]) -> list[MessageSpan]:
     for span in spans:
         if merged and merged[-1].stop == span.start:
             start, _, count, failures, history = merged[-1]
-            if (
-                count == span.delivery_count
-                and failures == span.failures
-                and history == span.history
-            ):
+            if count == span.delivery_count and failures == span.failures and history == span.history:
                 merged[-1] = MessageSpan(start, span.stop, count, failures, history)
                 continue
         merged.append(span)

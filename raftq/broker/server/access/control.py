@@ -32,13 +32,7 @@ _MASTER_KEYS_MICROS: Final = 5 * SECOND
 class AccessControl:
     """One node's access control. In a cluster without users it runs no timer."""
 
-    def __init__(
-        self,
-        context: NodeContext,
-        router: Router,
-        dispatcher: OperationDispatcher,
-        calls: NodeCalls,
-    ) -> None:
+    def __init__(self, context: NodeContext, router: Router, dispatcher: OperationDispatcher, calls: NodeCalls) -> None:
         self._context = context
         self._calls = calls
         add = dispatcher.add  # Registers a component's request handlers, and returns it.

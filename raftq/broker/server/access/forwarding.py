@@ -96,7 +96,6 @@ class ForwardingAccess:
         allowed = [
             name
             for name in fields["candidates"].split(",")
-            if name in sources
-            or (machine.queue_by_name(name) is None and caller.may("receive", name))
+            if name in sources or (machine.queue_by_name(name) is None and caller.may("receive", name))
         ]
         return {"sources": allowed, **freshness}

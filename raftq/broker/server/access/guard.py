@@ -33,14 +33,7 @@ from raftq.broker.server.access.ownership import OwnershipChecks
 from raftq.broker.server.access.policy import AccessPolicy, VerifiedLogin
 from raftq.broker.server.access.quotas import Quotas
 from raftq.broker.server.access.requirements import DESCRIBE, RequiredPermission, control_needs
-from raftq.broker.server.access.trail import (
-    RECEIVED,
-    SENT,
-    THROTTLED,
-    AuditTrail,
-    UsageMeter,
-    details_of,
-)
+from raftq.broker.server.access.trail import RECEIVED, SENT, THROTTLED, AuditTrail, UsageMeter, details_of
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.routing.confirmation import MetadataConfirmation
 from raftq.broker.server.routing.router import Router
@@ -129,9 +122,7 @@ class ConnectionGuard:
         if self._exchange is None:
             self._exchange = authenticator.begin(hello.scram or "")
             return False, self._exchange.challenge
-        self._login, signature = authenticator.finish(
-            self._exchange, hello, self._peer, confirmed=self._confirmed
-        )
+        self._login, signature = authenticator.finish(self._exchange, hello, self._peer, confirmed=self._confirmed)
         self.review()
         # An administrator may act as another user.
         self.user_id, self._name = self._login.acting_id, self.user.name or ""
@@ -205,11 +196,7 @@ class ConnectionGuard:
         if self.user.name is None:
             self._check_anonymous(frame, confirmed)
             return
-        if (
-            not confirmed
-            and self._now() >= services.confirmation.confirmed_until
-            and not _is_status(frame)
-        ):
+        if not confirmed and self._now() >= services.confirmation.confirmed_until and not _is_status(frame):
             raise NeedsConfirmation if confirmed is None else unconfirmed()
         pending = self._pending[frame.stream] = _CheckedRequest()
         try:
@@ -303,9 +290,7 @@ class ConnectionGuard:
         subscriptions = self._allowed_subscriptions
         name = self._allowed.get(("receive", queue)) or subscriptions.get((queue, subscription))
         if name is None:
-            name = self._require(
-                RequiredPermission("receive", queue, subscription=subscription), pending
-            )
+            name = self._require(RequiredPermission("receive", queue, subscription=subscription), pending)
             self._connect(f"queue:{name}")
             if self.user.may("receive", name):
                 self._allowed["receive", queue] = name
@@ -330,9 +315,7 @@ class ConnectionGuard:
             return name
         # Only a cluster that has opted in to grants on subscriptions is advised to add one.
         is_subscriber = any(names_subscription(each.queues) for each in self.user.grants)
-        raise denied(
-            self._name, need.permission, shown, need.subscription if is_subscriber else None
-        )
+        raise denied(self._name, need.permission, shown, need.subscription if is_subscriber else None)
 
     def _spend(self, sent: tuple[tuple[str, int, int], ...], pending: _CheckedRequest) -> None:
         quotas = self._services.quotas
@@ -380,9 +363,7 @@ class ConnectionGuard:
         if isinstance(error, Throttled):
             self._services.usage.add(self._name, pending.queue, THROTTLED, 1)
         elif isinstance(error, RaftqError) and not error.retriable:
-            self._audit(
-                pending, "denied" if isinstance(error, AccessDenied) else "failed", str(error)
-            )
+            self._audit(pending, "denied" if isinstance(error, AccessDenied) else "failed", str(error))
 
     def _audit(self, pending: _CheckedRequest, outcome: str, reason: str = "") -> None:
         action, fields, trail = pending.action, pending.fields or {}, self._services.trail
@@ -423,10 +404,7 @@ CHECKS: Final[dict[int, Callable[[ConnectionGuard, memoryview, _CheckedRequest],
 
 
 def denied(
-    user: str | None,
-    permission: str,
-    queue: str | int | None = None,
-    subscription: str | None = None,
+    user: str | None, permission: str, queue: str | int | None = None, subscription: str | None = None
 ) -> AccessDenied:
     if queue in SYSTEM_QUEUES:
         if permission in {"send", "manage"}:
@@ -435,9 +413,7 @@ def denied(
     permission = "admin" if permission == "registry" else permission
     # DESCRIBE is no grant of its own: any permission on the queue allows it.
     lacks = "has no permission" if permission == DESCRIBE else f"lacks the {permission} permission"
-    command = raftq_command(
-        "user grant", str(user), "receive" if permission == DESCRIBE else permission
-    )
+    command = raftq_command("user grant", str(user), "receive" if permission == DESCRIBE else permission)
     choice = ", or grant send or manage instead" if permission == DESCRIBE else ""
     if isinstance(queue, int):
         return AccessDenied(f"user {user!r} {lacks} on the queue with id {queue}")

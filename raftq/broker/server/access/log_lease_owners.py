@@ -26,11 +26,7 @@ class LogLeaseOwners:
     """Compares this node's log leases with the users."""
 
     def __init__(
-        self,
-        context: NodeContext,
-        policy: AccessPolicy,
-        confirmation: MetadataConfirmation,
-        trail: AuditTrail,
+        self, context: NodeContext, policy: AccessPolicy, confirmation: MetadataConfirmation, trail: AuditTrail
     ) -> None:
         self._log_leases = context.log_leases
         self._policy = policy

@@ -8,12 +8,7 @@ from raftq.base.security.permissions import ADMIN
 from raftq.base.security.rate import FailureLimit
 from raftq.base.wire import handshake
 from raftq.broker.server.access.confirmation import unconfirmed
-from raftq.broker.server.access.login_throttle import (
-    ROUND_SECONDS,
-    LoginAttempt,
-    LoginDelayed,
-    LoginThrottle,
-)
+from raftq.broker.server.access.login_throttle import ROUND_SECONDS, LoginAttempt, LoginDelayed, LoginThrottle
 from raftq.broker.server.access.policy import AccessPolicy, VerifiedLogin
 from raftq.broker.server.access.recent_logins import RecentLogins
 from raftq.broker.server.access.securing import SecuritySetup
@@ -25,9 +20,7 @@ from raftq.errors import AccessDenied, AuthenticationFailed, Busy, RaftqError, T
 class Authenticator:
     """Verifies logins and limits the rate of failures."""
 
-    def __init__(
-        self, context: NodeContext, policy: AccessPolicy, securing: SecuritySetup, trail: AuditTrail
-    ) -> None:
+    def __init__(self, context: NodeContext, policy: AccessPolicy, securing: SecuritySetup, trail: AuditTrail) -> None:
         self._context = context
         self._policy = policy
         self._securing = securing
@@ -49,9 +42,7 @@ class Authenticator:
         if handshake.LOGIN not in hello.features:
             self.failures["no_credentials"] += 1
             self.recent.record(peer, "", self._context.now(), is_refused=True)
-            self._trail.record_limited(
-                None, "login", "denied", client=peer, reason="no credentials"
-            )
+            self._trail.record_limited(None, "login", "denied", client=peer, reason="no credentials")
             raise AuthenticationFailed(
                 "this cluster requires authentication: put USER:PASSWORD@ before the host in the "
                 "URL, or set RAFTQ_USER and RAFTQ_PASSWORD, or RAFTQ_TOKEN"
@@ -73,9 +64,7 @@ class Authenticator:
             return scram.ServerExchange(first, verifier_of)
         except AuthenticationFailed:
             self.failures["malformed"] += 1
-            self._trail.record_limited(
-                None, "login", "denied", reason="malformed user name or message"
-            )
+            self._trail.record_limited(None, "login", "denied", reason="malformed user name or message")
             raise
 
     def finish(
@@ -97,8 +86,7 @@ class Authenticator:
             self.failures["throttled"] += 1
             self._trail.record_limited(None, "login", "throttled", user=name, client=peer)
             raise Throttled(
-                "too many failed logins as this user from this address; check the password, or "
-                "use a token",
+                "too many failed logins as this user from this address; check the password, or use a token",
                 retry_after=ROUND_SECONDS,
             )
         signature = None
@@ -111,9 +99,7 @@ class Authenticator:
                 self.recent.record(peer, name, now, is_refused=True)
             if signature is None and not self._limit.wait(key, now):
                 self._limit.failed(key, now)
-            self._trail.record_limited(
-                None, "login", "denied", user=name, client=peer, reason=str(error)
-            )
+            self._trail.record_limited(None, "login", "denied", user=name, client=peer, reason=str(error))
             raise (error if confirmed else unconfirmed()) from None
         self.recent.record(peer, name, now, is_refused=False)
         return login, signature

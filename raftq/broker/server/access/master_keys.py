@@ -103,9 +103,7 @@ class MasterKeys:
         if token_id not in self._keys:
             await self.exchange()
         if token_id not in self._keys:
-            raise Busy(
-                "no reachable node has the registry's token; repeat `raftq federation shard add`"
-            )
+            raise Busy("no reachable node has the registry's token; repeat `raftq federation shard add`")
         return self._keys[token_id].decode()
 
     def select(self, fingerprints: list[str]) -> dict[str, bytes]:

@@ -93,9 +93,7 @@ class OwnershipChecks:
             if len(self._unopened) > _UNOPENED_MAX:
                 self._unopened.popitem(last=False)
 
-    def _check_producer(
-        self, user: int, queue: QueueId, partition: Partition, producer: int
-    ) -> bool:
+    def _check_producer(self, user: int, queue: QueueId, partition: Partition, producer: int) -> bool:
         """Refuse another user's producer. Return whether this node could check that, which only the leader can."""
         owners = self._owners(self._context.metadata.group_of(queue, partition))
         if owners is not None:

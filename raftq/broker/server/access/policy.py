@@ -78,8 +78,7 @@ class AccessPolicy:
                         self._context.environment.disk.remove(USERS_LOST)
         own = machine.node(identity.name) if machine is not None else None
         is_admitted = (own is not None and own.incarnation == identity.incarnation) or (
-            identity.state == "active"
-            and (identity.name, identity.incarnation) in identity.first_members()
+            identity.state == "active" and (identity.name, identity.incarnation) in identity.first_members()
         )
         self.is_open = is_admitted and not self.needs_confirmation
 

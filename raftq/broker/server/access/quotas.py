@@ -51,11 +51,7 @@ class Quotas:
                 self.buckets[subject] = old[subject] if self._rows.get(subject) == row else new
         self._rows = dict(rows)
         self._stored.configure(
-            {
-                subject.removeprefix("user:"): row.stored_bytes
-                for subject, row in rows.items()
-                if row.stored_bytes
-            }
+            {subject.removeprefix("user:"): row.stored_bytes for subject, row in rows.items() if row.stored_bytes}
         )
 
     def check(self, user: str, queue: str, *, source: str = "") -> None:
@@ -120,9 +116,7 @@ class Quotas:
             return _over(subject, f"{row.connections} connections per node", 0.5)
         host = self._context.host
         limit = connection_limit(
-            self._context.config.open_files,
-            groups=len(host.groups),
-            members=len(host.identity.members),
+            self._context.config.open_files, groups=len(host.groups), members=len(host.identity.members)
         )
         if subject.startswith("user:") and exceeds_share(held=held, free=limit - self._logins):
             return share_used_up(

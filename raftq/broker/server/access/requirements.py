@@ -94,18 +94,16 @@ def control_needs(operation: ops.AnyOperation, fields: dict[str, Any]) -> list[R
         return [_cursor_need(fields)]
     if operation is ops.HOLDS_BATCH:
         # A redrive by receipt asks this first, and needs only `manage`.
-        return [
-            RequiredPermission(permission, fields["name"], "manage", is_for_any_subscription=True)
-        ]
+        return [RequiredPermission(permission, fields["name"], "manage", is_for_any_subscription=True)]
     if operation in (ops.DEAD_LETTER_SOURCES, ops.RELEASE_IMPORTED):
         # Consumers need these, which name no subscription. Their handlers limit them to the caller's.
         return [RequiredPermission(permission, fields["name"], is_for_any_subscription=True)]
     subscription = None
     if operation.name in _OF_ONE_SUBSCRIPTION:
         subscription = fields.get("subscription") or control.DEFAULT_SUBSCRIPTION
-    needs = [
-        RequiredPermission(permission, each, subscription=subscription) for each in queues
-    ] or [RequiredPermission("admin")]
+    needs = [RequiredPermission(permission, each, subscription=subscription) for each in queues] or [
+        RequiredPermission("admin")
+    ]
     if operation is ops.CANCEL and fields.get("ready"):
         # Offsets are easy to guess, so with `send` alone any producer could empty the queue.
         needs.append(RequiredPermission("receive", fields["name"]))

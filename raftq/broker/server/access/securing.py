@@ -31,12 +31,7 @@ _log = logger("raftq.server")
 
 _ADMIN_USER: Final = "admin"
 _RETRY_SECONDS: Final = 0.1
-_SYSTEM_QUEUE: Final = {
-    "retain": "log",
-    "retain_seconds": 90 * 86_400,
-    "retain_bytes": 256 * MIB,
-    "protected": True,
-}
+_SYSTEM_QUEUE: Final = {"retain": "log", "retain_seconds": 90 * 86_400, "retain_bytes": 256 * MIB, "protected": True}
 
 
 class SecuritySetup:
@@ -98,9 +93,7 @@ class SecuritySetup:
                 prepared.append(await self._calls.peer(peer, ops.PREPARE_ACCESS_CONTROL()))
         incarnations = (*(each["incarnation"] for each in prepared), *given_up)
         await self._calls.propose(CreateUser(name, verifier, mode, incarnations))
-        self._trail.record(
-            "reset_admin_password" if mode == "reset" else "secure_cluster", user=name
-        )
+        self._trail.record("reset_admin_password" if mode == "reset" else "secure_cluster", user=name)
         await self._confirmation.confirmed()  # A linearizable read of the metadata.
         await self._create_system_queues()
 

@@ -92,9 +92,7 @@ class _MeasuredQueue(NamedTuple):
 class _GroupMeter:
     """The stored bytes in a group, for as long as this node leads it."""
 
-    def __init__(
-        self, group: GroupId, machine: QueueMachine, log: GroupLog, users: Container[str]
-    ) -> None:
+    def __init__(self, group: GroupId, machine: QueueMachine, log: GroupLog, users: Container[str]) -> None:
         self._log = log
         self._recounted_users: set[str] = set()
         self._recount_budget = 0
@@ -144,9 +142,7 @@ class _GroupMeter:
             self.totals[row.creator] += size
         return len(partitions)
 
-    def _advance_recount(
-        self, partition: Partition, recount: _LogRecount | None
-    ) -> _LogRecount | None:
+    def _advance_recount(self, partition: Partition, recount: _LogRecount | None) -> _LogRecount | None:
         if recount is None or not recount.size.retained.is_current:
             retained = self._machine.retained(partition.queue, partition.number)
             if retained is None:
@@ -158,9 +154,7 @@ class _GroupMeter:
         return recount
 
 
-def _size(
-    partition: Partition, known: _DeadLetters, dead: _DeadLetters, recount: _LogRecount | None
-) -> int:
+def _size(partition: Partition, known: _DeadLetters, dead: _DeadLetters, recount: _LogRecount | None) -> int:
     """Unacknowledged messages and dead letters, or all that a log retains if that is more.
 
     It reuses the `known` sizes of dead letters, and adds the current ones to `dead`.

@@ -13,13 +13,7 @@ from msgspec.structs import asdict, replace
 from raftq.base import levels
 from raftq.base.security import scram
 from raftq.base.security.expiry import deletable_until, superseded_tokens
-from raftq.base.security.permissions import (
-    User,
-    check_revocable,
-    check_user_name,
-    make_grants,
-    names_subscription,
-)
+from raftq.base.security.permissions import User, check_revocable, check_user_name, make_grants, names_subscription
 from raftq.base.security.records import TokenRow
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import commands
@@ -116,9 +110,7 @@ class UserOperations:
     @serves(ops.SET_PASSWORD)
     async def _set_password(self, call: ServerCall, fields: ops.SetPassword) -> ops.Empty:
         caller = await self._confirm(call, fields)
-        await self._calls.propose(
-            commands.SetPassword(_target(caller, fields["user"]), fields["verifier"])
-        )
+        await self._calls.propose(commands.SetPassword(_target(caller, fields["user"]), fields["verifier"]))
         return {}
 
     @serves(ops.GRANT)
@@ -182,11 +174,7 @@ class UserOperations:
         user = fields.get("user") if caller.may("admin") else _target(caller, fields.get("user"))
         rows, now = self._policy.directory.tokens, self._context.environment.clock.wall()
         return _page(
-            [
-                row.id
-                for row in rows.values()
-                if user in {None, row.user} and not row.is_expired(now)
-            ],
+            [row.id for row in rows.values() if user in {None, row.user} and not row.is_expired(now)],
             fields,
             lambda key: {"id": key, "user": rows[key].user, "expires_at": rows[key].expires_at},
         )
@@ -295,7 +283,4 @@ def _page(
     keys: list[str], fields: ops.ListRequest, item: Callable[[str], _Row], size: int = _PAGE_ITEMS
 ) -> ops.RowsPage[_Row]:
     left = sorted(key for key in keys if key > (fields.get("after") or ""))
-    return {
-        "items": [item(key) for key in left[:size]],
-        "after": left[size - 1] if len(left) > size else None,
-    }
+    return {"items": [item(key) for key in left[:size]], "after": left[size - 1] if len(left) > size else None}

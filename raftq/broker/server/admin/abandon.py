@@ -16,11 +16,7 @@ from raftq.broker.metadata.commands import AbandonGroup
 from raftq.broker.metadata.lost_moves import returns_to_source
 from raftq.broker.server.controller.cluster import ClusterController
 from raftq.broker.server.controller.planning import ClusterView
-from raftq.broker.server.controller.replica_search import (
-    FoundReplica,
-    ReplicaFindings,
-    ReplicaSearch,
-)
+from raftq.broker.server.controller.replica_search import FoundReplica, ReplicaFindings, ReplicaSearch
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.errors import Busy, InvalidArgument
@@ -81,12 +77,7 @@ def _named_groups(machine: MetadataMachine, named: Sequence[Sequence[int]]) -> l
 
 
 def _choose(
-    machine: MetadataMachine,
-    records: list[Group],
-    findings: ReplicaFindings,
-    lost: Collection[str],
-    *,
-    is_named: bool,
+    machine: MetadataMachine, records: list[Group], findings: ReplicaFindings, lost: Collection[str], *, is_named: bool
 ) -> tuple[list[Group], dict[GroupId, str]]:
     """The groups to abandon, and why the others without a quorum are kept.
 
@@ -103,9 +94,7 @@ def _choose(
     return chosen, kept
 
 
-def _reason_to_keep(
-    machine: MetadataMachine, record: Group, findings: ReplicaFindings, lost: Collection[str]
-) -> str:
+def _reason_to_keep(machine: MetadataMachine, record: Group, findings: ReplicaFindings, lost: Collection[str]) -> str:
     """Say why the group must not be abandoned, or return "". Raises: Busy while that is still undecided."""
     # A `founder` is the replica that has yet to start the log of a group that was abandoned before.
     group, founder = record.group, record.founder
@@ -130,8 +119,7 @@ def _reason_to_keep(
     ]
     if replaced := [node.name for node in silent if not node.host]:
         raise Busy(
-            f"the replacement of {', '.join(replaced)} has not connected yet; start it, or declare "
-            "it lost with --lost",
+            f"the replacement of {', '.join(replaced)} has not connected yet; start it, or declare it lost with --lost",
             retry_after=0.2,
         )
     if silent:
@@ -171,9 +159,7 @@ def _commands(view: ClusterView, records: list[Group]) -> list[AbandonGroup]:
     for record in records:
         nodes = placed.get(record.group)
         if not nodes:
-            raise InvalidArgument(
-                f"no node can host group {record.group}: all are down, full or draining"
-            )
+            raise InvalidArgument(f"no node can host group {record.group}: all are down, full or draining")
         first = record.group % len(nodes)
         commands.append(
             AbandonGroup(
@@ -186,9 +172,7 @@ def _commands(view: ClusterView, records: list[Group]) -> list[AbandonGroup]:
     return commands
 
 
-def _response(
-    machine: MetadataMachine, commands: list[AbandonGroup], kept: dict[GroupId, str]
-) -> ops.Abandoned:
+def _response(machine: MetadataMachine, commands: list[AbandonGroup], kept: dict[GroupId, str]) -> ops.Abandoned:
     partitions: dict[GroupId, list[ops.LostPartition]] = {command.group: [] for command in commands}
     # Abandoning a group undoes a move to it whose source still has its copy.
     returning = {

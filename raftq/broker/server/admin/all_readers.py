@@ -93,9 +93,7 @@ async def _make_room(call: ServerCall, command: SetCursor, cursors: Collection[s
     """
     readers = marked(cursors)
     in_use = set(map(_marker, readers))
-    orphans = [
-        each for each in cursors if each.startswith(READS_ALL_CURSOR_PREFIX) and each not in in_use
-    ]
+    orphans = [each for each in cursors if each.startswith(READS_ALL_CURSOR_PREFIX) and each not in in_use]
     notes = [each for each in cursors if each.startswith(SUBSCRIBED_CURSOR_PREFIX)]
     expendable = orphans + notes
     if expendable:

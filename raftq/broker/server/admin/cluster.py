@@ -38,6 +38,5 @@ def _changing_on(machine: MetadataMachine, name: str) -> list[int]:
     return [
         group.group
         for group in machine.groups()
-        if known is not None
-        and any(r.node == name and r.incarnation != known.incarnation for r in group.leaving)
+        if known is not None and any(r.node == name and r.incarnation != known.incarnation for r in group.leaving)
     ]

@@ -16,10 +16,7 @@ LEASE_CLIENT: Final = "an SQS or lease client"  # It has no session, and settles
 
 
 def consumers_in_group(
-    partitions: Iterable[Partition],
-    subscription: str,
-    owners: Mapping[int, str],
-    receivers: Iterable[str],
+    partitions: Iterable[Partition], subscription: str, owners: Mapping[int, str], receivers: Iterable[str]
 ) -> list[ops.ConsumerRow]:
     """List the consumers that one group's leader knows.
 
@@ -36,9 +33,7 @@ def consumers_in_group(
 
 
 def joined_consumers(
-    parts: Mapping[GroupId, ops.GroupPart],
-    subscription: str,
-    reported: Mapping[tuple[int, int], str],
+    parts: Mapping[GroupId, ops.GroupPart], subscription: str, reported: Mapping[tuple[int, int], str]
 ) -> list[ops.NamedConsumer]:
     """The consumers of all groups, by their number of unacknowledged messages.
 

@@ -92,9 +92,7 @@ class DamageCheck:
             self._calls.spawn(self._resolve(group, damage, problem, request))
         return Busy(f"the leader of group {group.group} is checking its log", retry_after=0.05)
 
-    async def _resolve(
-        self, group: Group, damage: _Damage, problem: str, request: _Check | None
-    ) -> None:
+    async def _resolve(self, group: Group, damage: _Damage, problem: str, request: _Check | None) -> None:
         is_repairable = request is None or await self._has_good_copy(group, request)
         self._asking.discard(problem)
         if not is_repairable:
@@ -107,9 +105,7 @@ class DamageCheck:
         else:
             with suppress(RaftqError, OSError):  # A read records it, unless the file was replaced.
                 offset = Offset(damage.offset)
-                group.log.batches(
-                    damage.key.queue, damage.key.partition, offset, Offset(offset + 1), 1
-                )
+                group.log.batches(damage.key.queue, damage.key.partition, offset, Offset(offset + 1), 1)
 
     async def _has_good_copy(self, group: Group, request: _Check) -> bool:
         for node in list(group.nodes.values()):

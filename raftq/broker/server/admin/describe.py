@@ -37,10 +37,7 @@ class DescribeOperation:
             call.lead(METADATA_GROUP)
             replies = [ops.GroupPart(partitions=_empty_rows(call, queue), outlooks={})]
         else:
-            parts = [
-                ops.GROUP_DESCRIBE(**part, after=after, subscription=subscription)
-                for part in by_group(queue)
-            ]
+            parts = [ops.GROUP_DESCRIBE(**part, after=after, subscription=subscription) for part in by_group(queue)]
             replies = await call.cluster.gather(parts)
         rows = {row["partition"]: row for reply in replies for row in reply["partitions"]}
         # Erasure also counts the copies that moves have left in other groups.

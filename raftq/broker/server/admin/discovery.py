@@ -29,14 +29,7 @@ from raftq.base.text.commands import raftq_command
 from raftq.base.wire import operations as ops
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.routing.router import Router
-from raftq.errors import (
-    AccessDenied,
-    AuthenticationFailed,
-    ClusterMismatch,
-    NoQuorum,
-    RaftqError,
-    TlsError,
-)
+from raftq.errors import AccessDenied, AuthenticationFailed, ClusterMismatch, NoQuorum, RaftqError, TlsError
 from raftq.log.host import Member
 
 _log = logger("raftq.server")
@@ -140,9 +133,7 @@ class SeedDiscovery:
         async with self._connect(seed.host, self._seconds) as client:
             response = await client.cluster.join(self._request())
             if response.get("waiting"):
-                if groups := _groups_that_need(
-                    self._name, await client.cluster.what_if(self._name)
-                ):
+                if groups := _groups_that_need(self._name, await client.cluster.what_if(self._name)):
                     self._explain(_needed_text(self._name, groups))
                     return
                 _log.warning("data directory is empty; replacing the member", node=self._name)
@@ -255,9 +246,7 @@ class SeedDiscovery:
         return status
 
 
-def _active(
-    seeds: list[Member], results: list[ops.Status | RaftqError]
-) -> dict[Member, ops.Status]:
+def _active(seeds: list[Member], results: list[ops.Status | RaftqError]) -> dict[Member, ops.Status]:
     """Return the status of each seed that belongs to a cluster."""
     return {
         seed: result

@@ -100,10 +100,7 @@ def fill(queues: Iterable[QueueRecord]) -> tuple[list[QueueRecord], bool]:
 
 
 def _reply(
-    metadata: MetadataMachine,
-    clusters: Iterable[str],
-    queues: list[QueueRecord],
-    following: int | None = None,
+    metadata: MetadataMachine, clusters: Iterable[str], queues: list[QueueRecord], following: int | None = None
 ) -> ops.RegistryPage:
     known, group = metadata.federation[0], metadata.group(METADATA_GROUP)
     assert group is not None
@@ -135,9 +132,7 @@ async def _undelivered(call: ServerCall, fields: ops.FromOffset) -> ops.Undelive
     return cast("ops.Undelivered", _inspect(call, fields, call.machine.undelivered))
 
 
-def _inspect(
-    call: ServerCall, fields: ops.FromOffset, read: Callable[[QueueId, Partition, int], object]
-) -> object:
+def _inspect(call: ServerCall, fields: ops.FromOffset, read: Callable[[QueueId, Partition, int], object]) -> object:
     queue, partition = call.partition
     check_available(call.machine, queue, [partition])
     if (found := read(queue, partition, fields["start"])) is None:

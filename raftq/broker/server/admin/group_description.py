@@ -75,9 +75,7 @@ class GroupDescription:
             part["filters"] = filters
         return part
 
-    def _one_subscription(
-        self, call: ServerCall, partitions: list[PartitionStats], name: str
-    ) -> ops.GroupPart:
+    def _one_subscription(self, call: ServerCall, partitions: list[PartitionStats], name: str) -> ops.GroupPart:
         """Report one subscription in detail. It needs no paging: one row for each partition always fits."""
         names = {each.name for stats in partitions for each in stats.subscriptions}
         narrowed = [_narrowed(stats, name) for stats in partitions]
@@ -96,9 +94,7 @@ class GroupDescription:
         queue_name = self.name_of(queue) or ""
         failures = failures_of(states, name, now, forwarded, queue_name=queue_name)
         owners = self.stats.session_owners(group)
-        receivers = [
-            each.name for each in self.stats.receivers() if each.receives_from((group, queue, name))
-        ]
+        receivers = [each.name for each in self.stats.receivers() if each.receives_from((group, queue, name))]
         part: ops.GroupPart = {
             "partitions": rows,
             "outlooks": statuses,
@@ -121,9 +117,7 @@ class GroupDescription:
                 part["near_miss"] = miss._asdict()
         return part
 
-    def _statuses(
-        self, group: Group, partitions: Iterable[PartitionStats]
-    ) -> dict[str, ops.SubscriptionStatus]:
+    def _statuses(self, group: Group, partitions: Iterable[PartitionStats]) -> dict[str, ops.SubscriptionStatus]:
         stats, waiting = self.stats, self.receives.waiting
         return subscription_statuses(stats.counts, stats.lease_activity, waiting, group, partitions)
 
@@ -156,11 +150,7 @@ class GroupDescription:
         erasure = self.erasure.status(group)
         if erasure is None:
             return None
-        return {
-            "within_us": erasure.within_micros,
-            "erased_before": erasure.erased_before,
-            "blocker": erasure.blocker,
-        }
+        return {"within_us": erasure.within_micros, "erased_before": erasure.erased_before, "blocker": erasure.blocker}
 
     def _row(self, call: ServerCall, stats: PartitionStats) -> ops.PartitionStatus:
         row: ops.PartitionStatus = {
@@ -209,6 +199,5 @@ def _add_free_capacity(row: ops.PartitionStatus, partition: PartitionState) -> N
 def _narrowed(stats: PartitionStats, name: str) -> PartitionStats:
     kept = [at for at, each in enumerate(stats.subscriptions) if each.name == name]
     return stats._replace(
-        subscriptions=tuple(stats.subscriptions[at] for at in kept),
-        statuses=tuple(stats.statuses[at] for at in kept),
+        subscriptions=tuple(stats.subscriptions[at] for at in kept), statuses=tuple(stats.statuses[at] for at in kept)
     )

@@ -24,12 +24,7 @@ from raftq.broker.queue.commands.sweep import PURGE, STARTS, Sweep
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.repeats import is_repeat
 from raftq.broker.queue.replies import Purged, Redriven, Swept
-from raftq.broker.server.admin.all_readers import (
-    apply_with_marker,
-    concerns_markers,
-    cursor_command,
-    marked,
-)
+from raftq.broker.server.admin.all_readers import apply_with_marker, concerns_markers, cursor_command, marked
 from raftq.broker.server.dead_letters.read import dead_letter_reply
 from raftq.broker.server.handlers.read import offset_at
 from raftq.broker.server.routing.activation import activate_for_command, activate_for_refusal
@@ -120,11 +115,7 @@ def _restarting_if_fenced(call: ServerCall) -> Iterator[None]:
         yield
     except Busy as error:
         is_known = call.context.metadata.group_of(*call.partition) is not None
-        if (
-            error.outcome == "not_applied"
-            and is_known
-            and call.machine.unavailable(*call.partition)
-        ):
+        if error.outcome == "not_applied" and is_known and call.machine.unavailable(*call.partition):
             call.restart()
         raise
 
@@ -141,13 +132,9 @@ async def _group_letters(call: ServerCall, fields: ops.GetLetters) -> ops.Letter
     machine, (queue, partition), name = call.machine, call.partition, fields["subscription"]
     check_available(machine, queue, [partition])
     if partition in machine.without_subscription(queue, name):
-        raise InvalidArgument(
-            f"the queue has no subscription {name!r}; describe the queue to list its subscriptions"
-        )
+        raise InvalidArgument(f"the queue has no subscription {name!r}; describe the queue to list its subscriptions")
     limit = _SCANNED_MAX if fields["reason"] else fields["limit"]
-    scanned = machine.dead_letters(
-        queue, partition, name, after_offset=fields["after"], limit=limit
-    )
+    scanned = machine.dead_letters(queue, partition, name, after_offset=fields["after"], limit=limit)
     chosen = [each for each in scanned if fields["reason"] in ("", each.reason)]
     letters: list[ops.Letter] = []
     size = 0

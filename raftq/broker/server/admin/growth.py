@@ -65,9 +65,7 @@ class QueueGrowth:
 
 async def _add_partitions(cluster: NodeCalls, queue: Queue, cursors: list[str]) -> None:
     replies = await cluster.gather([ops.GROUP_SUBSCRIPTIONS(**part) for part in by_group(queue)])
-    subscriptions = newest_of_each(
-        SubscriptionSpec.of_row(row) for reply in replies for row in reply["subscriptions"]
-    )
+    subscriptions = newest_of_each(SubscriptionSpec.of_row(row) for reply in replies for row in reply["subscriptions"])
     # A node of release 0.2.0 reports no holds.
     targets = dict(pair for reply in replies for pair in reply.get("holds", ()))
     config = QueueConfig.from_map(queue.config)
@@ -82,9 +80,7 @@ async def _add_partitions(cluster: NodeCalls, queue: Queue, cursors: list[str]) 
             header = encode_set_hold(SetHold(*new, name, 0, target))
             positions.append(ops.GROUP_PROPOSE(group=group, header=header))
         for name in cursors:
-            header = encode_set_cursor(
-                SESSIONLESS, queue=queue.queue, partition=Partition(at), cursor=name, offset=0
-            )
+            header = encode_set_cursor(SESSIONLESS, queue=queue.queue, partition=Partition(at), cursor=name, offset=0)
             positions.append(ops.GROUP_PROPOSE(group=group, header=header))
     await cluster.gather(creations)
     await cluster.gather(positions)

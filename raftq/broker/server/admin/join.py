@@ -55,9 +55,7 @@ class JoinOperation:
 
         Raises: RaftqError, OSError.
         """
-        discovery = SeedDiscovery(
-            self._context, self._router, connect, request=self._request, accept=self._accept
-        )
+        discovery = SeedDiscovery(self._context, self._router, connect, request=self._request, accept=self._accept)
         await discovery.check_before_start()
         if not self._context.stopped:
             await start()
@@ -190,9 +188,7 @@ class JoinOperation:
             return self._response(fields)  # Without a quorum, which may depend on the caller.
         call.lead(METADATA_GROUP)
         if holder is not None and holder.name != name:
-            raise InvalidArgument(
-                f"node {holder.name!r} already has the peer address {holder.host}:{holder.port}"
-            )
+            raise InvalidArgument(f"node {holder.name!r} already has the peer address {holder.host}:{holder.port}")
         if self._awaits_replacement(fields, is_same_address=holder is not None):
             self._context.host.links.note_candidate(name, fields["incarnation"])
             return {"waiting": True}
@@ -220,8 +216,7 @@ class JoinOperation:
         is_running = name == host.identity.name or name in host.links.up()
         if known is not None and known.incarnation == fields["incarnation"] and is_running:
             raise ClusterMismatch(
-                f"node {name!r} is already running at another address; never start a copy of a "
-                "data directory"
+                f"node {name!r} is already running at another address; never start a copy of a data directory"
             )
         return JoinNode(
             name=name,

@@ -26,14 +26,11 @@ Finding = tuple[str, str, dict[str, Any]]
 """A code, a text and facts."""
 
 
-def limit_reasons(
-    queue: str, config: QueueConfig, status: ops.SubscriptionStatus, ready: int
-) -> Iterator[Finding]:
+def limit_reasons(queue: str, config: QueueConfig, status: ops.SubscriptionStatus, ready: int) -> Iterator[Finding]:
     rows = status.get("limited", ())
     if config.paused or any(option == PAUSED for _, option, _ in rows):
         text = (
-            f"the queue is paused, with {ready} ready; sends go on. "
-            f"Resume it with `{queue_command('resume', queue)}`"
+            f"the queue is paused, with {ready} ready; sends go on. Resume it with `{queue_command('resume', queue)}`"
         )
         yield PAUSED, text, {"ready": ready}
         return
@@ -54,9 +51,7 @@ def _reached(queue: str, config: QueueConfig, option: str, waiting: dict[int, in
     shown = f"{stored}/s" if is_rate and isinstance(stored, int) else stored
     text = f"{option}={shown} is reached, with {ready} ready: {_CAUSES[option]}"
     if option in (MAX_IN_FLIGHT, DELIVERY_RATE) and len(partitions) < config.partitions:
-        names = ", ".join(map(str, partitions[:_NAMED_MAX])) + " and others" * (
-            len(partitions) > _NAMED_MAX
-        )
+        names = ", ".join(map(str, partitions[:_NAMED_MAX])) + " and others" * (len(partitions) > _NAMED_MAX)
         text += (
             f". The limit is divided evenly among {config.partitions} partitions, and the share of "
             f"partition {names} is used up"

@@ -74,9 +74,7 @@ class LogExport:
             ]
         return self._context.log_leases.set(key, fields, call.request.principal, revision)
 
-    def _log_lease(
-        self, call: ServerCall, fields: ops.ListFiles | ops.ReadFile
-    ) -> LogLeaseKey | None:
+    def _log_lease(self, call: ServerCall, fields: ops.ListFiles | ops.ReadFile) -> LogLeaseKey | None:
         """Renew the log lease that a request names. None if it does not exist."""
         if (number := fields.get("lease")) is None:
             return None
@@ -214,9 +212,7 @@ class LogExport:
         await self._budget.admit(call)
         index, group = Index(fields["index"]), call.group
         try:
-            data, done = group.log.snapshots.read_bytes(
-                index, fields["position"], SNAPSHOT_CHUNK_BYTES
-            )
+            data, done = group.log.snapshots.read_bytes(index, fields["position"], SNAPSHOT_CHUNK_BYTES)
         except LookupError as error:
             raise MomentOutOfRange(
                 f"snapshot {index} of group {group.group} was replaced by a newer one; start again"

@@ -30,9 +30,7 @@ def _key_of(lease_id: str) -> LogLeaseKey:
     """Parse the id of a log lease. Raises: InvalidArgument."""
     match = _ID.fullmatch(lease_id)
     if match is None:
-        raise InvalidArgument(
-            f"{lease_id!r} is not the id of a log lease; see `raftq cluster log-leases`"
-        )
+        raise InvalidArgument(f"{lease_id!r} is not the id of a log lease; see `raftq cluster log-leases`")
     return LogLeaseKey(user_id=int(match["user_id"]), number=int(match["number"]))
 
 
@@ -116,9 +114,7 @@ async def _ask_members(call: ServerCall, request: ops.Call[ops.NodeLogLeases]) -
     return _ClusterLeases(leases=list(leases.values()), problems=problems)
 
 
-async def _ask_member(
-    call: ServerCall, name: str, request: ops.Call[ops.NodeLogLeases]
-) -> ops.NodeLogLeases | str:
+async def _ask_member(call: ServerCall, name: str, request: ops.Call[ops.NodeLogLeases]) -> ops.NodeLogLeases | str:
     """The member's reply, or why there is none."""
     try:
         if name == call.context.config.name:

@@ -53,13 +53,4 @@ class MessageDetailsOperation:
 
 def _row(detail: details.MessageDetail, lead: int) -> ops.DetailRange:
     start, stop, state, delivery_count, failures, until, reason, error, _ = detail
-    return (
-        start,
-        stop,
-        state,
-        delivery_count,
-        failures,
-        until and max(until - lead, 0),
-        reason,
-        error,
-    )
+    return (start, stop, state, delivery_count, failures, until and max(until - lead, 0), reason, error)

@@ -45,9 +45,7 @@ class AwaitOperation:
         self._awaited = awaited
 
     @serves(ops.AWAIT_MESSAGES)
-    async def await_messages(
-        self, call: ServerCall, fields: ops.AwaitMessages
-    ) -> ops.FinishedMessages:
+    async def await_messages(self, call: ServerCall, fields: ops.AwaitMessages) -> ops.FinishedMessages:
         """Wait until one of the messages is finished, and return the statuses of those that are.
 
         The leadership is confirmed only once, because every later state also arises during the call.
@@ -71,9 +69,7 @@ class AwaitOperation:
         return {"offsets": finished, "statuses": rows}
 
 
-def _partition_to_wait_in(
-    call: ServerCall, fields: ops.AwaitMessages, offsets: list[int]
-) -> Partition | None:
+def _partition_to_wait_in(call: ServerCall, fields: ops.AwaitMessages, offsets: list[int]) -> Partition | None:
     """Return the partition if the request can wait without confirming the leadership; otherwise None.
 
     That is so if the whole log is applied and none of the messages is finished. Only an entry that is
@@ -95,9 +91,7 @@ def _partition_to_wait_in(
 def _subscription(partition: Partition, fields: ops.OfSubscription) -> Subscription:
     subscription = partition.subscriptions.get(fields["subscription"])
     if subscription is None:
-        raise InvalidArgument(
-            f"queue {fields['name']!r} has no subscription {fields['subscription']!r}"
-        )
+        raise InvalidArgument(f"queue {fields['name']!r} has no subscription {fields['subscription']!r}")
     return subscription
 
 
@@ -121,9 +115,7 @@ async def _holds_batch(call: ServerCall, fields: ops.FindBatch) -> ops.BatchPres
     start = fields["base_offset"]
     count = min(fields.get("count") or 1, MAX_BATCH_MESSAGES)
     # The log may be truncated inside the batch, which is then still kept for its later messages.
-    offsets = range(
-        partition.bounds.skip_truncated(start), min(start + count, partition.next_offset)
-    )
+    offsets = range(partition.bounds.skip_truncated(start), min(start + count, partition.next_offset))
     batches = _stored_batches(call, partition, offsets)
     first = next(batches, None)
     if first is None:
@@ -139,17 +131,13 @@ async def _holds_batch(call: ServerCall, fields: ops.FindBatch) -> ops.BatchPres
     return {"holds": stop > start, "stop": stop}
 
 
-def _stored_batches(
-    call: ServerCall, partition: Partition, offsets: range
-) -> Iterator[StoredBatch]:
+def _stored_batches(call: ServerCall, partition: Partition, offsets: range) -> Iterator[StoredBatch]:
     """Yield the batches that overlap `offsets`. Raises: ReplicaDamaged."""
     start = Offset(offsets.start)
     max_bytes = 1  # The first batch mostly decides.
     while start < offsets.stop:
         try:
-            batches = call.group.log.batches(
-                partition.queue, partition.number, start, Offset(offsets.stop), max_bytes
-            )
+            batches = call.group.log.batches(partition.queue, partition.number, start, Offset(offsets.stop), max_bytes)
         except (Corrupted, OSError) as error:
             raise ReplicaDamaged(f"offset {start} cannot be read here: {error}") from error
         if not batches:

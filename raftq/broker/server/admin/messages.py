@@ -35,9 +35,7 @@ async def _purge_dead(call: ServerCall, fields: ops.PurgeDead) -> ops.Purged:
     return await _purge(call, fields, sweep.PURGE_DEAD)
 
 
-async def _purge(
-    call: ServerCall, fields: ops.PurgeQueue | ops.PurgeDead, action: int
-) -> ops.Purged:
+async def _purge(call: ServerCall, fields: ops.PurgeQueue | ops.PurgeDead, action: int) -> ops.Purged:
     queue = call.queue(fields["name"])
     name = fields.get("subscription") or control.DEFAULT_SUBSCRIPTION
     # A sweep does the work in bounded steps. Lower feature levels use a single command.
@@ -59,14 +57,11 @@ async def _trim(call: ServerCall, fields: ops.Trim) -> ops.Empty:
     # The floor is the lowest retained offset. Check it again: EXPIRE does nothing once the partition moves.
     while (log := _hosted_log(call, name)).bounds.floor < before:
         if before > log.next_offset:
-            raise OffsetOutOfRange(
-                f"cannot trim {where} before {before}: its next offset is {log.next_offset}"
-            )
+            raise OffsetOutOfRange(f"cannot trim {where} before {before}: its next offset is {log.next_offset}")
         # `behind` describes the cursors, subscriptions and mirrors that still need such a message.
         if not fields["force"] and (behind := needing(log, name, before, expected)):
             raise QueueNotEmpty(
-                f"cannot trim {where} before {before}: {', '.join(behind[:3])}; trim less, or "
-                "use force=True"
+                f"cannot trim {where} before {before}: {', '.join(behind[:3])}; trim less, or use force=True"
             )
         await call.propose(call.machine.expire_command((RetentionBound(*call.partition, before),)))
     return {}
@@ -125,10 +120,7 @@ async def _redrive(call: ServerCall, fields: ops.Redrive) -> ops.Redriven:
         work = SweepCall(call, fields, queue, fields["subscription"], action, reason, selection)
         counts, is_running = await work.run()
     else:
-        counts, is_running = (
-            await single_step.redrive(call.cluster, queue, fields, selection),
-            False,
-        )
+        counts, is_running = (await single_step.redrive(call.cluster, queue, fields, selection), False)
     reply: ops.Redriven = {"redriven": sum(counts.values()), "by_reason": counts}
     return reply | {"running": True} if is_running else reply
 
@@ -172,9 +164,7 @@ async def _dead_letters(call: ServerCall, fields: ops.ListLetters) -> ops.Letter
     return {"letters": letters, "more": more}
 
 
-async def _letter_pages(
-    call: ServerCall, parts: list[ops.Call[ops.LetterPage]]
-) -> list[ops.LetterPage]:
+async def _letter_pages(call: ServerCall, parts: list[ops.Call[ops.LetterPage]]) -> list[ops.LetterPage]:
     """The first page of each partition, or an empty one once the earlier ones overflow a response.
 
     Asking all partitions at once could take hundreds of megabytes, for a response of 512 KiB.
@@ -197,6 +187,4 @@ def _checked_reason(reason: str | None) -> str:
     """Validate a dead-letter reason; "" means any. Raises: InvalidArgument, as a typo would match nothing."""
     if not reason or reason in DEAD_LETTER_REASONS:
         return reason or ""
-    raise InvalidArgument(
-        f"unknown dead-letter reason {reason!r}; choose from {', '.join(DEAD_LETTER_REASONS)}"
-    )
+    raise InvalidArgument(f"unknown dead-letter reason {reason!r}; choose from {', '.join(DEAD_LETTER_REASONS)}")

@@ -17,19 +17,13 @@ def check_groups(watch: MoveMonitor, row: PartitionMove) -> None:
     """Refuse with InvalidArgument if the source or the target group has no quorum."""
     for group in row.parts[0][2:]:
         if watch.is_dead(group):
-            raise InvalidArgument(
-                f"group {group} has no quorum; restore it first (see `raftq cluster status`)"
-            )
+            raise InvalidArgument(f"group {group} has no quorum; restore it first (see `raftq cluster status`)")
 
 
 def check_transactions(metadata: MetadataMachine, row: PartitionMove) -> None:
     """Refuse with CrossGroupTransaction if the move separates partitions that transactions use together."""
     moving = [(part.queue, part.partition) for part in row.parts]
-    left = [
-        queue
-        for queue, number in PartitionTies(metadata).bundle_of(moving[0])
-        if (queue, number) not in moving
-    ]
+    left = [queue for queue, number in PartitionTies(metadata).bundle_of(moving[0]) if (queue, number) not in moving]
     if left:
         names = listed(each.name for each in metadata.queues() if each.queue in left)
         raise CrossGroupTransaction(

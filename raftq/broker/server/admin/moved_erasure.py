@@ -15,9 +15,7 @@ from raftq.broker.server.routing.server_call import ServerCall
 from raftq.errors import RaftqError
 
 
-async def add_groups_of_moves(
-    call: ServerCall, queue: QueueId, rows: Mapping[int, ops.PartitionStatus]
-) -> None:
+async def add_groups_of_moves(call: ServerCall, queue: QueueId, rows: Mapping[int, ops.PartitionStatus]) -> None:
     """Lower `erased_before` in each row that has erasure. A group that fails to respond makes it unknown."""
     if not any("erasure" in row for row in rows.values()):
         return
@@ -35,13 +33,9 @@ def _groups_of_moves(metadata: MetadataMachine, queue: QueueId) -> list[tuple[Pa
     """The source and the target of each past or running move, as far as those groups still exist."""
     history = metadata.queue_history.get(queue)
     past = history.moves if history else ()
-    running = [
-        part for move in metadata.partition_moves() for part in move.parts if part.queue == queue
-    ]
+    running = [part for move in metadata.partition_moves() for part in move.parts if part.queue == queue]
     involved = {(move.partition, group) for move in past for group in (move.source, move.target)}
-    involved |= {
-        (part.partition, group) for part in running for group in (part.source, part.target)
-    }
+    involved |= {(part.partition, group) for part in running for group in (part.source, part.target)}
     return [
         (partition, group)
         for partition, group in sorted(involved)

@@ -104,12 +104,8 @@ async def _create_subscription(
         starts = ["earliest" if is_earliest else offset for _, offset, _, is_earliest in rows]
     elif isinstance(start, int):
         replies = await call.cluster.gather([ops.GROUP_DESCRIBE(**p) for p in by_group(queue)])
-        _check_start(
-            queue, spec.name, start, [row for each in replies for row in each["partitions"]]
-        )
-    return await change_subscription(
-        call.context, call.cluster, queue.queue, "create", spec, starts
-    )
+        _check_start(queue, spec.name, start, [row for each in replies for row in each["partitions"]])
+    return await change_subscription(call.context, call.cluster, queue.queue, "create", spec, starts)
 
 
 @serves(ops.UNSUBSCRIBE)
@@ -155,9 +151,7 @@ async def _cursors(call: ServerCall, fields: ops.GetCursors) -> ops.Cursors:
     # A federation's notes are marker cursors, which record that all its clusters have a subscription.
     if subscription := fields.get("notes_of"):
         prefix = subscription_note_prefix(subscription)
-        found["cursors"] = {
-            name: at for name, at in found["cursors"].items() if name.startswith(prefix)
-        }
+        found["cursors"] = {name: at for name, at in found["cursors"].items() if name.startswith(prefix)}
         return found
     for partition, cursor, lag in (row for reply in replies for row in reply.get("lags", ())):
         found.setdefault("lags", {}).setdefault(cursor, []).append((partition, lag))
@@ -213,14 +207,10 @@ async def _drop_cursor(call: ServerCall, fields: ops.DropCursor) -> ops.Empty:
 def _set_cursor(queue: Queue, cursor: str, offset: int | None, partition: Partition) -> bytes:
     if prefix := node_only_prefix(cursor):
         raise InvalidArgument(f"cursor names that begin with {prefix!r} are reserved")
-    return encode_set_cursor(
-        SESSIONLESS, queue=queue.queue, partition=partition, cursor=cursor, offset=offset
-    )
+    return encode_set_cursor(SESSIONLESS, queue=queue.queue, partition=partition, cursor=cursor, offset=offset)
 
 
-def _check_start(
-    queue: Queue, subscription: str, start: int, partitions: list[ops.PartitionStatus]
-) -> None:
+def _check_start(queue: Queue, subscription: str, start: int, partitions: list[ops.PartitionStatus]) -> None:
     """Refuse with OffsetOutOfRange unless `start` fits each partition that lacks the subscription."""
     for row in partitions:
         first, end = row["first_offset"], row["next_offset"]

@@ -15,9 +15,7 @@ from raftq.broker.server.stats.hosted import open_partition
 async def _find_original(call: ServerCall, fields: ops.FindOriginal) -> ops.Original:
     partition = open_partition(call.machine, *call.partition)
     now = call.group.raft.log_time()
-    offset = partition.dedup.find(
-        fields["dedup_hash"], now=now, window=partition.config.dedup_window_us
-    )
+    offset = partition.dedup.find(fields["dedup_hash"], now=now, window=partition.config.dedup_window_us)
     key = fields.get("key")
     if offset is not None and key and KeyReader(call.group).read(partition, offset) != key:
         offset = None

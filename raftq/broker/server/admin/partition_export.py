@@ -115,12 +115,7 @@ class PartitionExport:
             node_level = call.context.host.identity.level
             old_import = old_import_of(group, partition, node_level=node_level)
         found, stop = read_piece(
-            group,
-            partition,
-            range(start, end),
-            copied=fields["start"],
-            check=self._damage,
-            old_import=old_import,
+            group, partition, range(start, end), copied=fields["start"], check=self._damage, old_import=old_import
         )
         data = pieces.encode(found, fields["start"]) if found else b""
         self._budget.spent(len(data) // _BUDGET_DIVISOR)
@@ -149,11 +144,7 @@ class PartitionExport:
         key = (call.group.group, fields["queue"], fields["partition"])
         stream = self._streams.get(key)
         wanted = (fields["stream"], fields["position"])
-        if (
-            stream is None
-            or stream.export is not export
-            or (stream.number, stream.position) != wanted
-        ):
+        if stream is None or stream.export is not export or (stream.number, stream.position) != wanted:
             number = call.context.environment.entropy.bits(63) + 1
             stream = self._streams[key] = _StateStream(call.group, number, export)
         position, (data, done) = stream.position, stream.read()
@@ -285,9 +276,7 @@ def _as_piece(
     return [(batch.base_offset, batch.log_time, batch.data) for batch in found], stop
 
 
-def excusing_gaps(
-    group: Group, partition: PartitionState, state: Iterator[bytes]
-) -> Iterator[bytes]:
+def excusing_gaps(group: Group, partition: PartitionState, state: Iterator[bytes]) -> Iterator[bytes]:
     """Mark as lost, in an encoded state, the offsets that a promotion left out and that this replica lacks.
 
     A standby never gets the messages that its primary has expired. Imports and backups refuse a

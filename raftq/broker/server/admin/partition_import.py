@@ -40,9 +40,7 @@ _ROWS_MICROS: Final = SECOND // 4
 class PartitionImport:
     """Handles `import_batches`, `import_state` and `verify_import`."""
 
-    def __init__(
-        self, context: NodeContext, router: Router, rows: Callable[[], Mapping[str, StatusTableRow]]
-    ) -> None:
+    def __init__(self, context: NodeContext, router: Router, rows: Callable[[], Mapping[str, StatusTableRow]]) -> None:
         self._context = context
         self._rows = rows
         self._rows_until = 0
@@ -91,9 +89,7 @@ class PartitionImport:
         after = pieces.follows(piece)  # The offset up to which earlier batches must be here.
         # A standby remembers the offset and checksum of its last batch, in these two fields.
         if transit.standby is not None:
-            command = command._replace(
-                origin=found[-1][0].base_offset, stream=found[-1][1].checksum
-            )
+            command = command._replace(origin=found[-1][0].base_offset, stream=found[-1][1].checksum)
         header = move.encode_move(command._replace(action=move.BATCHES, position=after))
         commands = [tuple.__new__(Command, each) for each in rest]
         # A standby's `check_room` may have admitted the piece to the reserve.
@@ -178,9 +174,7 @@ def _not_yet_copied(
     return []
 
 
-def _first_singles(
-    whole: pieces.CopiedBatch, start: int, stop: int
-) -> list[tuple[pieces.CopiedBatch, Header]]:
+def _first_singles(whole: pieces.CopiedBatch, start: int, stop: int) -> list[tuple[pieces.CopiedBatch, Header]]:
     singles: list[tuple[pieces.CopiedBatch, Header]] = []
     room = FRAGMENT_BYTES
     for single in pieces.singles(whole, start, stop):

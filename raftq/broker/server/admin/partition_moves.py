@@ -157,10 +157,4 @@ def move_map(metadata: MetadataMachine, row: PartitionMove) -> ops.MoveStatus:
         }
         for queue, partition, source, target in row.parts
     ]
-    return {
-        "move": row.move,
-        "parts": parts,
-        "phase": row.phase,
-        "finished": row.is_finished,
-        "note": row.note,
-    }
+    return {"move": row.move, "parts": parts, "phase": row.phase, "finished": row.is_finished, "note": row.note}

@@ -17,11 +17,7 @@ from raftq.broker.server.routing.server_call import ServerCall
 def _patterns(user: User) -> set[str]:
     if user.may("audit"):
         return {"*"}
-    return {
-        split_pattern(each.queues).queues
-        for each in user.grants
-        if each.permission in QUEUE_PERMISSIONS
-    }
+    return {split_pattern(each.queues).queues for each in user.grants if each.permission in QUEUE_PERMISSIONS}
 
 
 def visible_prefixes(user: User, wanted: str = "") -> list[str]:

@@ -71,11 +71,7 @@ class QueueStatsOperation:
         return {"queues": self._rows(call, kept, samples, silent), "next": cursor, **freshness}
 
     def _rows(
-        self,
-        call: ServerCall,
-        page: list[Queue],
-        samples: dict[QueueId, QueueSample],
-        silent: set[GroupId],
+        self, call: ServerCall, page: list[Queue], samples: dict[QueueId, QueueSample], silent: set[GroupId]
     ) -> list[ops.NamedSample]:
         up = {call.context.config.name, *call.context.host.links.up()}
         consumers = ConsumerCounts(self.stats.rows(), up)
@@ -86,10 +82,7 @@ class QueueStatsOperation:
             consumers.fill(queue.queue, sample)
             for part in sample.subscriptions.values():
                 part.is_failing = is_failing(
-                    retrying=part.retrying,
-                    repeating=part.repeating,
-                    died=part.died,
-                    settle_rate=part.settle_rate,
+                    retrying=part.retrying, repeating=part.repeating, died=part.died, settle_rate=part.settle_rate
                 )
             missing = max(len(queue.groups) - sample.partitions, 0)
             backup = call.context.metadata.restoring_from(queue)
@@ -104,9 +97,7 @@ class QueueStatsOperation:
                 "unavailable_partitions": missing,
                 "id": queue.queue,
                 "dead_letter_queue": queue.config.get("dead_letter_queue") or None,
-                "dead_letter_sources": nsmallest(
-                    SOURCES_MAX, filter(call.request.principal.sees, sources)
-                ),
+                "dead_letter_sources": nsmallest(SOURCES_MAX, filter(call.request.principal.sees, sources)),
             }
             rows.append(cast("ops.NamedSample", row))
             if lag := call.context.metadata.standby_fields(queue, now):
@@ -122,9 +113,7 @@ class QueueStatsOperation:
         for position, queue in enumerate(fields["queues"]):
             numbers = fields["partitions"][position] if "partitions" in fields else None
             name = call.context.metadata.name_of(queue) or ""
-            sample = sample_queue(
-                group, queue, name, numbers, stats.lease_activity, stats.deaths, stats.counts
-            )
+            sample = sample_queue(group, queue, name, numbers, stats.lease_activity, stats.deaths, stats.counts)
             is_restoring = queue in call.context.metadata.restoring
             if numbers and sample.partitions < len(numbers) and not is_restoring:
                 errors = (machine.unavailable(queue, Partition(each)) for each in numbers)
@@ -167,9 +156,7 @@ async def _in_use(call: ServerCall, after: int) -> tuple[list[Queue], int | None
     Raises: UnsupportedVersion, Busy.
     """
     if not levels.MANY_QUEUES.at(call.context.host.identity.level):
-        raise UnsupportedVersion(
-            f"`in_use` needs feature level {levels.MANY_QUEUES.level}; upgrade every node"
-        )
+        raise UnsupportedVersion(f"`in_use` needs feature level {levels.MANY_QUEUES.level}; upgrade every node")
     groups = [each.group for each in call.metadata.groups() if each.group != METADATA_GROUP]
     replies = await call.cluster.each([ops.GROUP_IN_USE(group=g, after=after) for g in groups])
     ids, ends = set[QueueId](), []

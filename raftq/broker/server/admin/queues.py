@@ -21,15 +21,7 @@ from raftq.base.security.permissions import SYSTEM_QUEUES
 from raftq.base.text.commands import queue_command, raftq_command
 from raftq.base.wire import cbor
 from raftq.base.wire import operations as ops
-from raftq.broker.metadata import (
-    Command,
-    CreateQueue,
-    DeleteQueue,
-    MetadataMachine,
-    Queue,
-    QueueReply,
-    UpdateQueue,
-)
+from raftq.broker.metadata import Command, CreateQueue, DeleteQueue, MetadataMachine, Queue, QueueReply, UpdateQueue
 from raftq.broker.metadata.commands import AvoidList, GrowQueue, PlacementTies
 from raftq.broker.queue.administration.reconfigure import visits_backlog
 from raftq.broker.queue.config import BY_KEY, QueueConfig
@@ -96,9 +88,7 @@ class QueueOperations:
             if creator and not request.principal.may("admin"):
                 raise AccessDenied("naming the creator of a queue needs the admin permission")
             if not creator or named not in metadata.directory.accounts:
-                raise InvalidArgument(
-                    f"a creator needs feature level {levels.TENANTS.level} and a user {named!r}"
-                )
+                raise InvalidArgument(f"a creator needs feature level {levels.TENANTS.level} and a user {named!r}")
             creator = named
         command = CreateQueue(
             name=name,
@@ -134,9 +124,7 @@ class QueueOperations:
             metadata = call.metadata
             factor = metadata.settings.replication_factor
             nodes += surplus_nodes(self.node_states(metadata), metadata.groups(), factor)
-        return (
-            AvoidList(tuple(each.group for each in dead), tuple(nodes)) if dead or nodes else UNSET
-        )
+        return AvoidList(tuple(each.group for each in dead), tuple(nodes)) if dead or nodes else UNSET
 
     @serves(ops.UPDATE_QUEUE)
     async def _update_queue(self, call: ServerCall, fields: ops.ConfigureQueue) -> ops.Configured:
@@ -154,9 +142,7 @@ class QueueOperations:
             return {"queue": await self._update(call, present, {"labels": changed})}
         return {"queue": None}
 
-    async def _update(
-        self, call: ServerCall, present: Queue, changes: dict[str, Any]
-    ) -> ops.QueueDefinition:
+    async def _update(self, call: ServerCall, present: Queue, changes: dict[str, Any]) -> ops.QueueDefinition:
         name, old = present.name, QueueConfig.from_map(present.config)
         new = old.updated(changes)
         # This keeps raftq's own label of the subscription names that have had a filter.
@@ -173,9 +159,7 @@ class QueueOperations:
             guests: tuple[QueueId, ...] = ()  # Colocated queues that must not keep it from growing.
             if levels.PARTITION_MOVES.at(call.metadata.level):
                 guests = colocation.guests(call.metadata, call.request.principal, present)
-            command = GrowQueue(
-                name, config, present.version, same_groups, avoid, user, ignored=guests or UNSET
-            )
+            command = GrowQueue(name, config, present.version, same_groups, avoid, user, ignored=guests or UNSET)
         try:
             reply = await call.change(command, QueueReply)
         except Busy:
@@ -199,17 +183,13 @@ class QueueOperations:
         is_exported = departure is not None and departure.has_left and departure.move
         is_copy = is_exported or present.queue in call.context.metadata.standbys
         if present.config.get("protected") and not is_copy:
-            raise InvalidArgument(
-                f"queue {name!r} is protected; update it with protected=False (--unprotected) first"
-            )
+            raise InvalidArgument(f"queue {name!r} is protected; update it with protected=False (--unprotected) first")
         command = DeleteQueue(name=name, force=fields["force"], queue=only)
         reply = await call.change(command, QueueReply)
 
         def is_gone_or_refused() -> bool:
             found = call.metadata.queue_by_id(reply.queue)
-            return not found or bool(
-                found.refusal and found.refusal.version >= reply.config_version
-            )
+            return not found or bool(found.refusal and found.refusal.version >= reply.config_version)
 
         other = present.config.get("dead_letter_queue")
         waits = (
@@ -260,8 +240,7 @@ async def _check_withholding(call: ServerCall, log: Queue) -> None:
     replies = await call.cluster.gather([ops.GROUP_CURSORS(**part) for part in by_group(log)])
     if any(reply.get("cannot_withhold") for reply in replies):
         raise InvalidArgument(
-            f"log {log.name!r} needs a cursor to become a queue, but all are taken; "
-            "drop an unused one, and try again"
+            f"log {log.name!r} needs a cursor to become a queue, but all are taken; drop an unused one, and try again"
         )
 
 
@@ -330,9 +309,7 @@ def queue_map(queue: Queue) -> ops.QueueDefinition:
         "config": stored_config(queue),
         "state": queue.state,
         "creator": queue.creator,
-        "partitions": [
-            {"partition": number, "group": group} for number, group in enumerate(queue.groups)
-        ],
+        "partitions": [{"partition": number, "group": group} for number, group in enumerate(queue.groups)],
     }
     if not queue.creator:
         del found["creator"]

@@ -39,8 +39,7 @@ def rack_warnings(
             racks_by_remedy.setdefault(remedy, set()).update(racks)
             groups_by_remedy.setdefault(remedy, []).append(group)
     warnings = [
-        f"{_loss_text(racks_by_remedy[remedy], groups)}; {remedy}"
-        for remedy, groups in groups_by_remedy.items()
+        f"{_loss_text(racks_by_remedy[remedy], groups)}; {remedy}" for remedy, groups in groups_by_remedy.items()
     ]
     if without_rack := [node.name for node in nodes if not node.rack]:
         warnings.append(
@@ -72,16 +71,13 @@ def _remedy(nodes: Sequence[RackedNode], group: GroupId, wanted_voters: int) -> 
             f"at most {voters_per_rack_max} of {counted(wanted_voters, 'voter')} may share a rack, "
             "so add nodes to the smaller racks"
         )
-    return (
-        "the racks have room for a safe placement. With all nodes up, run: raftq cluster rebalance"
-    )
+    return "the racks have room for a safe placement. With all nodes up, run: raftq cluster rebalance"
 
 
 def _loss_text(racks: Collection[str], groups: Sequence[GroupId]) -> str:
     names = abridged([repr(rack) for rack in sorted(racks)], _NAMES_MAX)
     numbers = abridged(
-        [f"{group} (metadata)" if group == METADATA_GROUP else str(group) for group in groups],
-        _NAMES_MAX,
+        [f"{group} (metadata)" if group == METADATA_GROUP else str(group) for group in groups], _NAMES_MAX
     )
     noun = "group" if len(groups) == 1 else "groups"
     if len(racks) == 1:

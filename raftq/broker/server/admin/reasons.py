@@ -47,12 +47,7 @@ from raftq.broker.queue.ordering.per_key import WINDOW
 from raftq.broker.queue.state.throttle import PAUSED
 from raftq.broker.server.admin.limit_reasons import limit_reasons
 from raftq.broker.server.admin.topic_reasons import near_miss_text, queue_full_text
-from raftq.broker.server.stats.failures import (
-    DIED_WITHIN_MINUTES,
-    REPEATED_FAILURES,
-    RecentFailures,
-    is_failing,
-)
+from raftq.broker.server.stats.failures import DIED_WITHIN_MINUTES, REPEATED_FAILURES, RecentFailures, is_failing
 from raftq.broker.server.stats.lease_clients import RECENT_MICROS
 from raftq.broker.server.stats.rates import WINDOW_SECONDS
 from raftq.log.host.alarms import full_text
@@ -190,9 +185,7 @@ def _with_log(state: SubscriptionSituation, found: Iterable[QueueReason]) -> Ite
     Every queue starts with the subscription "default", which the readers of a log do not need.
     """
     log, is_only_read = state.log, False
-    is_unused = (
-        log is not None and log.default_is_unused and state.subscription == DEFAULT_SUBSCRIPTION
-    )
+    is_unused = log is not None and log.default_is_unused and state.subscription == DEFAULT_SUBSCRIPTION
     for reason in found:
         if is_unused and reason.code in {"no_consumer", "consumers_unknown"}:
             is_only_read = True
@@ -214,9 +207,7 @@ def _with_log(state: SubscriptionSituation, found: Iterable[QueueReason]) -> Ite
 
 def _slow(slow: ops.Slow) -> QueueReason:
     code, advice = _SLOW.get(slow["kind"], ("slow", "check that node"))
-    return QueueReason(
-        code, f"{slow['text']}; {advice}", {"node": slow["node"], "peer": slow["peer"]}
-    )
+    return QueueReason(code, f"{slow['text']}; {advice}", {"node": slow["node"], "peer": slow["peer"]})
 
 
 class _SubscriptionTotals:
@@ -241,10 +232,7 @@ class _SubscriptionTotals:
         known = state.connected.consumers + self.lease_holders
         self.consumers = known or int(status.get("is_polled", False))
         self.deliverable = status.get("deliverable", 0)
-        self.limits = [
-            QueueReason(*each)
-            for each in limit_reasons(state.queue, state.config, status, self.ready)
-        ]
+        self.limits = [QueueReason(*each) for each in limit_reasons(state.queue, state.config, status, self.ready)]
         self.is_sqs = state.config.is_sqs
         self.full_window = _full_window(state.config, status, self.delayed)
         self.unscanned = status.get("unscanned", 0)  # Messages not yet sorted by key.
@@ -289,9 +277,7 @@ class _SubscriptionTotals:
         )
 
     def held_by(self) -> str:
-        return ", ".join(
-            f"{each['consumer']} holds {each['messages']}" for each in self.holders[:_NAMED_MAX]
-        )
+        return ", ".join(f"{each['consumer']} holds {each['messages']}" for each in self.holders[:_NAMED_MAX])
 
     def when(self, timestamp: int | None) -> str:
         """Format a timestamp as UTC and as the time until then."""
@@ -299,9 +285,7 @@ class _SubscriptionTotals:
         return f"{_clock(timestamp)} (in {_duration(timestamp - self.now)})"
 
 
-def _moving_or_not(
-    state: SubscriptionSituation, total: _SubscriptionTotals
-) -> Iterator[QueueReason]:
+def _moving_or_not(state: SubscriptionSituation, total: _SubscriptionTotals) -> Iterator[QueueReason]:
     failing = [_failing(state.queue, total.failures)] if total.is_failing else []
     yield from total.limits
     if total.unscanned:
@@ -334,8 +318,7 @@ def _moving_or_not(
             prospect = LONG_RUNNING_EXPLANATION
         yield QueueReason(
             "in_flight",
-            f"{_messages(total.in_flight)} in flight, delivered and not settled yet: "
-            f"{total.held_by()}. {prospect}",
+            f"{_messages(total.in_flight)} in flight, delivered and not settled yet: {total.held_by()}. {prospect}",
             {"in_flight": total.in_flight, "until": total.next_expiry, "holders": total.holders},
         )
     if total.delayed:
@@ -351,16 +334,12 @@ def _failing(queue: str, failures: RecentFailures) -> QueueReason:
         clauses.append(f"{subject} failed at least {REPEATED_FAILURES} times")
     if failures.died:
         subject = counted(failures.died, "message was", "messages were")
-        clauses.append(
-            f"at least {subject} dead-lettered in the last {DIED_WITHIN_MINUTES} minutes"
-        )
+        clauses.append(f"at least {subject} dead-lettered in the last {DIED_WITHIN_MINUTES} minutes")
     text = ", and ".join(clauses)
     if failures.errors:
         text += _commonest_error(failures)
     else:
-        text += (
-            f". Check the consumers of {queue!r}, and that the visibility timeout is long enough"
-        )
+        text += f". Check the consumers of {queue!r}, and that the visibility timeout is long enough"
     commonest = failures.errors.most_common(_NAMED_MAX)
     facts = {
         "retrying": failures.retrying,
@@ -602,18 +581,13 @@ def _no_credit(
             "not polling now: it is between two polls, or has stopped"
         )
     else:
-        asked = _listed(
-            f"{each.address} at {_clock(each.asked_at)}" for each in connected.idle.values()
-        )
+        asked = _listed(f"{each.address} at {_clock(each.asked_at)}" for each in connected.idle.values())
         text = (
             f"{who} connected, but neither holding nor requesting messages: check the consumer processes. "
             f"Last requests: {asked}"
         )
     return QueueReason(
-        "no_credit",
-        text,
-        facts
-        | {"in_flight": total.in_flight, "until": total.next_expiry, "holders": total.holders},
+        "no_credit", text, facts | {"in_flight": total.in_flight, "until": total.next_expiry, "holders": total.holders}
     )
 
 
@@ -625,9 +599,7 @@ def _empty(state: SubscriptionSituation, total: _SubscriptionTotals) -> QueueRea
             f"headers {describe_filter(total.filter)}"
         )
     if total.dead:
-        text += (
-            f". {total.dead} dead-lettered: `{raftq_command('dead list', state.queue)}` shows why"
-        )
+        text += f". {total.dead} dead-lettered: `{raftq_command('dead list', state.queue)}` shows why"
     if state.dead_letter_queue:
         text += f". Dead letters go to the queue {state.dead_letter_queue!r}"
     return QueueReason("empty", text, {"settled": total.settled, "dead": total.dead})

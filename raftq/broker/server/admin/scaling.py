@@ -83,9 +83,7 @@ class ScalingOperations:
         """The running moves, then the waiting ones."""
         running = [
             BundleMove(
-                PartitionBundle(
-                    tuple((p.queue, p.partition) for p in row.parts), row.parts[0].source
-                ),
+                PartitionBundle(tuple((p.queue, p.partition) for p in row.parts), row.parts[0].source),
                 row.parts[0].target,
             )
             for row in self.moves.watch.running()
@@ -168,9 +166,7 @@ class ScalingOperations:
         group = call.lead(number)
         own, voters = call.context.config.name, voter_nodes(group)
         if name not in voters:
-            raise InvalidArgument(
-                f"node {name!r} does not vote in group {number}; choose one of {', '.join(voters)}"
-            )
+            raise InvalidArgument(f"node {name!r} does not vote in group {number}; choose one of {', '.join(voters)}")
         if name != own:
             if not call.context.host.links.link(name).is_up:
                 raise InvalidArgument(f"node {name!r} is down and cannot lead group {number}")
@@ -268,9 +264,7 @@ def _configured(view: ClusterView, fields: ops.Configure) -> tuple[Command | Non
         )
     existing = sum(group.is_on_ring for group in view.groups.values())
     if given.get("groups", existing) < existing:
-        raise InvalidArgument(
-            f"the cluster has {counted(existing, 'group')}, and groups cannot be removed"
-        )
+        raise InvalidArgument(f"the cluster has {counted(existing, 'group')}, and groups cannot be removed")
     if "groups" in given:
         given["rebalancing"] = True
     settings = replace(view.settings, **given)
@@ -287,9 +281,7 @@ def _configured(view: ClusterView, fields: ops.Configure) -> tuple[Command | Non
     }
 
 
-def _impact(
-    report: QuorumReport, machine: MetadataMachine, view: ClusterView, fields: ops.WhatIf
-) -> ops.Impact:
+def _impact(report: QuorumReport, machine: MetadataMachine, view: ClusterView, fields: ops.WhatIf) -> ops.Impact:
     names = [_member(machine, name).name for name in fields["names"].split(",")]
     groups: list[ops.GroupImpact] = []
     for quorum in (report.quorum(each) for each in machine.groups() if each.state == "active"):

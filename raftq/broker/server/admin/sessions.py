@@ -50,9 +50,7 @@ async def _attach(call: ServerCall, fields: ops.Attach) -> ops.Attached:
                 "partition": each.partition,
                 "subscription": each.subscription,
                 "deadline": each.deadline,
-                "ranges": [
-                    (Offset(start), Offset(stop), count) for start, stop, count in each.ranges
-                ],
+                "ranges": [(Offset(start), Offset(stop), count) for start, stop, count in each.ranges],
             }
             for each in _first_ranges(attached.held)
         ],

@@ -142,9 +142,7 @@ class StatusOperations:
         route: ops.GroupRoute = {
             "group": group,
             "leader": self._router.leader_node(group),
-            "term": max(
-                replica.raft.term if replica and knows else 0, announced.term if announced else 0
-            ),
+            "term": max(replica.raft.term if replica and knows else 0, announced.term if announced else 0),
             "voters": self._context.metadata.nodes_of(group),
         }
         # A dead group has no leader, and will not elect one by waiting.
@@ -189,11 +187,7 @@ class StatusOperations:
         ]
         if not any(node.rack for node in nodes):
             return []
-        voters = {
-            group.group: self._voters(group)
-            for group in machine.groups()
-            if group.state == "active"
-        }
+        voters = {group.group: self._voters(group) for group in machine.groups() if group.state == "active"}
         return rack_warnings(nodes, voters, machine.settings.replication_factor)
 
     def _voters(self, group: GroupRecord) -> tuple[str, ...]:
@@ -281,20 +275,13 @@ class StatusOperations:
             "cut_links": cut_links,
             "slow": self._stats.slowness(),
             "problem": context.host.bootstrap_state.problem or _disk_problem(self._context),
-            "nodes": [
-                self._node(each, loads[each.name], supported[each.name])
-                for each in identity.members
-            ],
+            "nodes": [self._node(each, loads[each.name], supported[each.name]) for each in identity.members],
             "groups": [
-                group_status(each, identity.level)
-                for each in context.host.groups.values()
-                if each.group in page
+                group_status(each, identity.level) for each in context.host.groups.values() if each.group in page
             ],
             "placement": [self._placement(each) for each in records if each.group in page],
             "replication_factor": machine.settings.replication_factor if machine else None,
-            "changing": [
-                each for each in (changing(machine) if machine else ()) if each["group"] in page
-            ],
+            "changing": [each for each in (changing(machine) if machine else ()) if each["group"] in page],
             "dead_groups": dead_groups,
             "lost": sorted(self._replicas.lost),
             # The groups whose forced recovery here is invalid, because they have continued elsewhere.
@@ -389,9 +376,7 @@ def group_status(group: Group, agreed_level: int) -> ops.GroupStatus:
         "replica": group.replica,
         "may_vote": status.may_vote,
         "is_writable": group.log.shortage is None,
-        "majorities": [
-            list(each) for each in (status.membership.voters, status.membership.outgoing) if each
-        ],
+        "majorities": [list(each) for each in (status.membership.voters, status.membership.outgoing) if each],
         "log_time_alarms": group.leadership.log_time_alarm.count,
         "health": group.maintenance.repair.health,
         "holes": [list(hole) for hole in group.log.holes],

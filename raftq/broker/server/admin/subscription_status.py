@@ -76,9 +76,7 @@ def subscription_statuses(
                     # its limit.
                     "unscanned": _unscanned(subscription) if subscription else 0,
                     "is_window_full": _is_window_full(subscription) if subscription else False,
-                    "oldest_ready_at": wall(
-                        published_at(group, stats.queue, stats.partition, status.first_ready)
-                    ),
+                    "oldest_ready_at": wall(published_at(group, stats.queue, stats.partition, status.first_ready)),
                     "next_due": wall(status.next_due),
                     "next_expiry": wall(status.next_expiry),
                     # Ready messages that all wait for an earlier one of their key.
@@ -87,11 +85,7 @@ def subscription_statuses(
                         [group.group, session, messages, deadline - lead]
                         for session, messages, deadline in status.holders
                     ],
-                    "rates": {
-                        "published": rates.published,
-                        "delivered": rates.delivered,
-                        "settled": rates.settled,
-                    },
+                    "rates": {"published": rates.published, "delivered": rates.delivered, "settled": rates.settled},
                 }
             )
     return {name: _joined(parts) for name, parts in found.items()}
@@ -109,9 +103,7 @@ def _is_window_full(subscription: Subscription) -> bool:
     return ready_queue.is_window_full and ready_queue.first < ready_queue.last
 
 
-def joined_by_name(
-    groups: Iterable[dict[str, ops.SubscriptionStatus]],
-) -> dict[str, ops.SubscriptionStatus]:
+def joined_by_name(groups: Iterable[dict[str, ops.SubscriptionStatus]]) -> dict[str, ops.SubscriptionStatus]:
     """Merge the groups' statuses into one per subscription."""
     found: dict[str, list[ops.SubscriptionStatus]] = {}
     for group in groups:

@@ -61,9 +61,7 @@ class SweepCall:
         number = given or call.context.environment.entropy.bits(64) or 1
         phase = START if given else START_ANONYMOUS
         self._start = Sweep(queue.queue, Partition(0), subscription, number, action, phase, reason)
-        wait_us = (
-            min(wait_us, _ATTEMPT_MICROS) if given and wait_us is not None else _ATTEMPT_MICROS
-        )
+        wait_us = min(wait_us, _ATTEMPT_MICROS) if given and wait_us is not None else _ATTEMPT_MICROS
         self._until = call.context.now() + wait_us
         self._is_whole = selection is None
         self._selection = dict(selection or dict.fromkeys(range(len(queue.groups)), ()))
@@ -113,18 +111,14 @@ class SweepCall:
             self._add_new_partitions()
         # Partitions that have ended are polled too, or the sweep would count as abandoned there.
         parts, failure = [self._part(number, phase) for number in self._selection], None
-        for number, reply in zip(
-            self._selection, await self._call.cluster.each(parts), strict=True
-        ):
+        for number, reply in zip(self._selection, await self._call.cluster.each(parts), strict=True):
             self._is_uncertain |= isinstance(reply, RaftqError) and reply.outcome == "unknown"
             if not isinstance(reply, WireError):
                 if reply["counts"] is not None:
                     self._counts[number] = reply["counts"]
                 if reply["done"]:
                     self._ended.add(number)
-            elif isinstance(reply, RaftqError) and (
-                isinstance(reply, QueueFull) or not reply.retriable
-            ):
+            elif isinstance(reply, RaftqError) and (isinstance(reply, QueueFull) or not reply.retriable):
                 self._ended.add(number)
                 self._refusal = self._refusal or (None if phase == CLOSE else reply)
             else:
@@ -151,10 +145,7 @@ class SweepCall:
 
     def _part(self, number: int, phase: int) -> ops.Call[ops.Swept]:
         """Build the request for one partition. One that has not started yet gets the start instead of a poll."""
-        command, group = (
-            self._start._replace(partition=Partition(number)),
-            self._queue.groups[number],
-        )
+        command, group = (self._start._replace(partition=Partition(number)), self._queue.groups[number])
         if phase != POLL or number in self._counts or number in self._ended:
             return ops.GROUP_SWEEP(group=group, header=encode_sweep(command._replace(phase=phase)))
         header = encode_sweep(command._replace(ranges=self._selection[number]))

@@ -80,9 +80,7 @@ class TrialOperations:
         if any(group.log.is_full for group in self._context.host.groups.values()):
             result["disk"] = "the disk is full"
         result["is_pending"] = (
-            "disk" not in result
-            or peers.keys() != links.keys()
-            or (any(peers.values()) and "itself" not in result)
+            "disk" not in result or peers.keys() != links.keys() or (any(peers.values()) and "itself" not in result)
         )
         return result
 

@@ -86,8 +86,7 @@ async def _describe(call: ServerCall, name: str, offsets: list[int]) -> ops.Wake
         await asyncio.sleep(0)  # A deep backlog would otherwise stall the node.
     return {
         "messages": [
-            (offset, states[offset], each.delivery_count, offset in behind)
-            for offset, each in standings.items()
+            (offset, states[offset], each.delivery_count, offset in behind) for offset, each in standings.items()
         ],
         "paused": partition.config.paused,
         "group": call.group.group,

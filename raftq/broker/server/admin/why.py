@@ -68,9 +68,7 @@ class WhyOperation:
             consumers = list(situation.consumers)
             found = list(reasons(situation._replace(log=await _log(call, queue, replies))))
         return {
-            "reasons": [
-                {"code": code, "text": text, "facts": facts} for code, text, facts in found
-            ],
+            "reasons": [{"code": code, "text": text, "facts": facts} for code, text, facts in found],
             "consumers": consumers,
         }
 
@@ -101,21 +99,15 @@ async def _log(call: ServerCall, queue: Queue, replies: list[Reply]) -> LogReten
 
     Returns None unless the queue has `retain="log"`, and their leaders report that.
     """
-    rows = {
-        r["partition"]: r for each in replies if isinstance(each, dict) for r in each["partitions"]
-    }
+    rows = {r["partition"]: r for each in replies if isinstance(each, dict) for r in each["partitions"]}
     if not rows or not all("log" in row for row in rows.values()):
         return None
-    read = {
-        n for n, row in rows.items() if row["log"]["cursor_lag"] is not None and "moving" not in row
-    }
+    read = {n for n, row in rows.items() if row["log"]["cursor_lag"] is not None and "moving" not in row}
     parts = by_group(queue)
     for part in parts:
         part["partitions"] = [each for each in part["partitions"] if each in read]
     lags = Counter[str]()
-    for reply in await call.cluster.each(
-        [ops.GROUP_CURSORS(**p) for p in parts if p["partitions"]]
-    ):
+    for reply in await call.cluster.each([ops.GROUP_CURSORS(**p) for p in parts if p["partitions"]]):
         if not isinstance(reply, dict):
             continue
         exact = {(number, cursor): lag for number, cursor, lag in reply.get("lags", ())}
@@ -128,10 +120,7 @@ async def _log(call: ServerCall, queue: Queue, replies: list[Reply]) -> LogReten
                     lag = min(lag, row["log"]["cursor_lag"] or 0)
                 lags[cursor] += exact.get((number, cursor), lag)
     return LogRetention(
-        sum(
-            row["next_offset"] - row["first_offset"] - row.get("removed", 0)
-            for row in rows.values()
-        ),
+        sum(row["next_offset"] - row["first_offset"] - row.get("removed", 0) for row in rows.values()),
         sum(row["log"]["retained_bytes"] for row in rows.values()),
         dict(lags.most_common(MAX_CURSORS)),
         all(row["log"]["default_is_unused"] for row in rows.values()),
@@ -141,9 +130,7 @@ async def _log(call: ServerCall, queue: Queue, replies: list[Reply]) -> LogReten
 class _SituationCollector:
     """Builds the input of `reasons` from the groups' replies and the node status table."""
 
-    def __init__(
-        self, context: NodeContext, stats: NodeStats, health: GroupHealth, queue: Queue
-    ) -> None:
+    def __init__(self, context: NodeContext, stats: NodeStats, health: GroupHealth, queue: Queue) -> None:
         self._health = health
         self.queue = queue
         self._context = context
@@ -151,9 +138,7 @@ class _SituationCollector:
         self._rows = self._stats.rows()
         self._reachable = (*context.host.links.up(), context.config.name)
 
-    def situation(
-        self, subscription: str, responses: list[tuple[ops.InGroup, Reply]]
-    ) -> SubscriptionSituation:
+    def situation(self, subscription: str, responses: list[tuple[ops.InGroup, Reply]]) -> SubscriptionSituation:
         """Merge the replies. Raises: Busy while a partition is being opened, QueueNotFound, InvalidArgument."""
         rows: list[ops.PartitionStatus] = []
         group_statuses: list[dict[str, ops.SubscriptionStatus]] = []
@@ -197,11 +182,7 @@ class _SituationCollector:
             [name for name in self._rows if name in leaders.values() and self._is_full(name)],
             connected,
             self._deletion_target(),
-            {
-                row["partition"]: problem
-                for row in rows
-                if (problem := row.get("not_forwarded", {}).get(subscription))
-            },
+            {row["partition"]: problem for row in rows if (problem := row.get("not_forwarded", {}).get(subscription))},
             self.queue.config.get("dead_letter_queue", ""),
             sorted(row["partition"] for row in rows if row.get("moving")),
             QueueConfig.from_map(self.queue.config),
@@ -236,9 +217,7 @@ class _SituationCollector:
             dead.cannot_vote() if dead is not None and dead.is_lost else {},
         )
 
-    def _damages(
-        self, groups: list[GroupId], leaders: dict[GroupId, str]
-    ) -> Iterator[ReplicaProblem]:
+    def _damages(self, groups: list[GroupId], leaders: dict[GroupId, str]) -> Iterator[ReplicaProblem]:
         for name, row in self._rows.items():
             for group in groups:
                 text = row.facts.get(key(TROUBLE, group))
@@ -263,12 +242,7 @@ class _SituationCollector:
         return ConnectedConsumers(
             max(sum(each.connected for each in found) for found in in_group.values()),
             max(sum(each.waiting for each in found) for found in in_group.values()),
-            {
-                (group, each.session): each
-                for group, found in in_group.items()
-                for some in found
-                for each in some.idle
-            },
+            {(group, each.session): each for group, found in in_group.items() for some in found for each in some.idle},
             tuple(unreported),
             tuple(unreachable),
         )

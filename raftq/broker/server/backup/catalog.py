@@ -65,9 +65,7 @@ class BackupCatalog:
             self._context.damaged_backup_files += damaged_files
         return {}
 
-    async def _page(
-        self, current: Callable[[], Iterable[bytes]], fields: ops.GetCatalog
-    ) -> ops.CatalogPage:
+    async def _page(self, current: Callable[[], Iterable[bytes]], fields: ops.GetCatalog) -> ops.CatalogPage:
         """Return one page of a document, which `current` builds in chunks unless its version is cached.
 
         Other work runs between the chunks.
@@ -87,12 +85,7 @@ class BackupCatalog:
             self._versions[digest] = data
             if len(self._versions) > _VERSIONS_MAX:
                 del self._versions[next(iter(self._versions))]
-        return {
-            "data": bytes(data[fields["position"] : stop]),
-            "size": len(data),
-            "digest": digest,
-            "now": now,
-        }
+        return {"data": bytes(data[fields["position"] : stop]), "size": len(data), "digest": digest, "now": now}
 
     @serves(ops.BACKUP_CATALOG)
     async def _catalog(self, call: ServerCall, fields: ops.GetCatalog) -> ops.CatalogPage:

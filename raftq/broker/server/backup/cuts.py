@@ -21,12 +21,7 @@ from raftq.broker.queue.replies import no_partition
 from raftq.broker.queue.state.partition import Partition as PartitionState
 from raftq.broker.queue.state.revisions import PartitionRevisions
 from raftq.broker.server.admin.damage_check import DamageCheck
-from raftq.broker.server.admin.partition_export import (
-    StateReader,
-    excusing_gaps,
-    find_partition,
-    read_piece,
-)
+from raftq.broker.server.admin.partition_export import StateReader, excusing_gaps, find_partition, read_piece
 from raftq.broker.server.compat.old_imports import old_import_of
 from raftq.broker.server.compat.old_standbys import StandbyLevels, postpone_folding
 from raftq.broker.server.context import NodeContext, machine_of
@@ -61,14 +56,7 @@ _PASSING: Final = frozenset(
 class _CapturedPartition:
     """One partition at the cut."""
 
-    def __init__(
-        self,
-        group: Group,
-        captures: BackupCaptures,
-        partition: PartitionState,
-        now: int,
-        level: int,
-    ) -> None:
+    def __init__(self, group: Group, captures: BackupCaptures, partition: PartitionState, now: int, level: int) -> None:
         captures.add(partition, now, level=level)
         self.partition = partition
         # The messages below `released` are truncated.
@@ -91,9 +79,7 @@ class _GroupCut:
     It ends by itself when the freeze times out or, once the group has resumed, when it is no longer renewed.
     """
 
-    def __init__(
-        self, group: Group, number: int, freeze_micros: int, cuts: "dict[int, _GroupCut]"
-    ) -> None:
+    def __init__(self, group: Group, number: int, freeze_micros: int, cuts: "dict[int, _GroupCut]") -> None:
         self._cuts, cuts[number] = cuts, self
         self.group, self.number, self._term = group, number, group.raft.term
         self.captured: dict[tuple[int, int], _CapturedPartition] = {}
@@ -166,9 +152,7 @@ class BackupCuts:
         self._standby_levels.note(group.group, level)
         # Folding replaces the records of finished messages by totals, which an older standby cannot load.
         postpone_folding(call, filter(None, found), level)
-        rows = [
-            (self._revision(group, each), each.next_offset) if each else (0, 0) for each in found
-        ]
+        rows = [(self._revision(group, each), each.next_offset) if each else (0, 0) for each in found]
         return {"partitions": rows, "log_time": group.raft.log_time()}
 
     def _find(self, group: Group, fields: ops.InCut) -> _GroupCut:
@@ -183,10 +167,7 @@ class BackupCuts:
     async def _hold(self, call: ServerCall, fields: ops.HoldGroup) -> ops.HeldGroup:
         group, machine = call.group, call.machine
         if not levels.BACKUPS.at(machine.level):
-            raise Busy(
-                f"group {group.group} has not activated feature level {levels.BACKUPS.level}",
-                retry_after=0.1,
-            )
+            raise Busy(f"group {group.group} has not activated feature level {levels.BACKUPS.level}", retry_after=0.1)
         if group.log.is_full:
             raise StorageFull(f"the disk of group {group.group}'s leader is full; free some space")
         # The leader chooses the number, so that a late duplicate cannot revive an interrupted freeze.
@@ -203,9 +184,7 @@ class BackupCuts:
         return {"cut": number, "shipments": shipments}
 
     @serves(ops.BACKUP_CAPTURE)
-    async def _capture(
-        self, call: ServerCall, fields: ops.CapturePartitions
-    ) -> ops.CapturedPartitions:
+    async def _capture(self, call: ServerCall, fields: ops.CapturePartitions) -> ops.CapturedPartitions:
         group, cut = call.group, self._find(call.group, fields)
         if any(position >= len(fields["partitions"]) for position, _ in fields["producers"]):
             raise InvalidArgument("a producer must refer to one of the partitions")
@@ -273,12 +252,7 @@ class BackupCuts:
                 node_level = self._context.host.identity.level
                 old_import = old_import_of(group, partition, node_level=node_level)
             found, stop = read_piece(
-                group,
-                partition,
-                offsets,
-                copied=fields["start"],
-                check=self._damage,
-                old_import=old_import,
+                group, partition, offsets, copied=fields["start"], check=self._damage, old_import=old_import
             )
         data = pieces.encode(found) if found else b""
         self._budget.spent(len(data) // _BUDGET_DIVISOR)

@@ -44,8 +44,6 @@ def read_buffer_memory(given: Size | None, container_bytes: int | None) -> int:
 class BufferBudget:
     """Both halves of one node's budget."""
 
-    def __init__(
-        self, node: str, limit: int, loop: AbstractEventLoop, now: Callable[[], int]
-    ) -> None:
+    def __init__(self, node: str, limit: int, loop: AbstractEventLoop, now: Callable[[], int]) -> None:
         self.requests = RequestMemory(node, limit // 2, now)
         self.responses = ResponseMemory(node, limit // 2, loop)

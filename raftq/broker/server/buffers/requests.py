@@ -28,10 +28,7 @@ SMALL_REQUEST_BYTES: Final = 16 * KIB
 STALL_MICROS: Final = 3 * SECOND
 """An upload has stalled once nothing has arrived for this long."""
 
-_EXEMPT_BYTES_MAX: Final[dict[int, int]] = {
-    FrameKind.SETTLE: 512 * KIB,
-    FrameKind.CONTROL: 64 * KIB,
-}
+_EXEMPT_BYTES_MAX: Final[dict[int, int]] = {FrameKind.SETTLE: 512 * KIB, FrameKind.CONTROL: 64 * KIB}
 """More than any valid ack, nack or extension. Those of leases are CONTROL requests."""
 
 

@@ -46,9 +46,7 @@ class MemoryReserve:
         self._by_user = Counter[int]()
         self._by_account = Counter[MemoryAccount]()
 
-    def allocate(
-        self, account: MemoryAccount, *, least: int, wanted: int
-    ) -> ReserveAllocation | None:
+    def allocate(self, account: MemoryAccount, *, least: int, wanted: int) -> ReserveAllocation | None:
         """Allocate `least` to `wanted` bytes, or return None if the request must wait."""
         left = self._left_for(account.user_id, _USER_SHARE)
         taken = self._by_account[account]

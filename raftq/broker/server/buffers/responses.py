@@ -83,12 +83,8 @@ class RecipientLimits(NamedTuple):
     response_bytes_max: int
 
 
-CLIENT_SHARE: Final = RecipientLimits(
-    bytes_max=24 * MIB, parts_when_short=64, response_bytes_max=24 * MIB
-)
-LINK_SHARE: Final = RecipientLimits(
-    bytes_max=16 * MIB, parts_when_short=8, response_bytes_max=1 * MIB
-)
+CLIENT_SHARE: Final = RecipientLimits(bytes_max=24 * MIB, parts_when_short=64, response_bytes_max=24 * MIB)
+LINK_SHARE: Final = RecipientLimits(bytes_max=16 * MIB, parts_when_short=8, response_bytes_max=1 * MIB)
 """A link stands for many clients. Its responses are short, because Raft messages pass only between them."""
 
 
@@ -168,9 +164,7 @@ class ResponseMemory:
         return self.limit // recipient.share.parts_when_short
 
     def _is_within_share(self, recipient: "ResponseRecipient", need: MemoryNeed) -> bool:
-        return not recipient.used_bytes or recipient.used_bytes + need.least <= self._share_of(
-            recipient
-        )
+        return not recipient.used_bytes or recipient.used_bytes + need.least <= self._share_of(recipient)
 
     def _is_within_remote_half(self, need: MemoryNeed) -> bool:
         if self._is_remote_half_full:
@@ -199,9 +193,7 @@ class ResponseMemory:
     def _allocate(self, reservation: "Reservation") -> ReserveAllocation | None:
         need = reservation.need
         wanted = min(need.wanted, reservation.recipient.share.response_bytes_max)
-        return self.reserve.allocate(
-            reservation.account, least=need.least_from_reserve, wanted=wanted
-        )
+        return self.reserve.allocate(reservation.account, least=need.least_from_reserve, wanted=wanted)
 
     def free_allocation(self, allocation: ReserveAllocation) -> None:
         self.reserve.resize(allocation, 0)
@@ -325,10 +317,7 @@ class ResponseRecipient:
     )  # fmt: skip
 
     def __init__(
-        self,
-        memory: ResponseMemory,
-        measure: Callable[[], int],
-        disconnect: Callable[[], None] | None = None,
+        self, memory: ResponseMemory, measure: Callable[[], int], disconnect: Callable[[], None] | None = None
     ) -> None:
         self.memory = memory
         self.disconnect = disconnect
@@ -386,9 +375,7 @@ class ResponseRecipient:
         self._last_measured += size
         self._count_unsent(self.unsent_bytes + size)
 
-    def keep_until_sent(
-        self, allocations: tuple[ReserveAllocation, ...], measured_before: int
-    ) -> None:
+    def keep_until_sent(self, allocations: tuple[ReserveAllocation, ...], measured_before: int) -> None:
         """Take over the allocations of a response that was just written, as one of its real size."""
         for allocation in allocations:
             self.memory.free_allocation(allocation)
@@ -451,11 +438,7 @@ class Reservation:
     )  # fmt: skip
 
     def __init__(
-        self,
-        recipient: ResponseRecipient,
-        abandon: Callable[[], None],
-        user_id: int,
-        queue: Hashable,
+        self, recipient: ResponseRecipient, abandon: Callable[[], None], user_id: int, queue: Hashable
     ) -> None:
         self._user_id = user_id
         self._queue = queue

@@ -42,9 +42,7 @@ class FairWaitQueue(Generic[_Waiter]):
             for waiters in self._accounts[account].values():
                 yield next(iter(waiters))
 
-    def add(
-        self, waiter: _Waiter, account: MemoryAccount, connection: Hashable, *, in_front: bool
-    ) -> None:
+    def add(self, waiter: _Waiter, account: MemoryAccount, connection: Hashable, *, in_front: bool) -> None:
         """Enqueue a waiter. With `in_front` it goes ahead of the other waiters of the same account only."""
         self.waiters[waiter] = account, connection
         self._users.setdefault(account.user_id, OrderedDict()).setdefault(account)

@@ -16,17 +16,13 @@ from raftq.log.host.changes import route
 _log = logger("raftq.server")
 
 
-def adopt(
-    host: Host, replicas: Mapping[ReplicaId, str], incarnations: Mapping[str, NodeIncarnation]
-) -> bool:
+def adopt(host: Host, replicas: Mapping[ReplicaId, str], incarnations: Mapping[str, NodeIncarnation]) -> bool:
     """Adopt a member list if it is newer than the stored one; returns whether it was."""
     identity = host.identity
     kept = identity.metadata_replicas()
     if identity.roster_version or max(replicas) < max(kept) or replicas == kept:
         return False
-    members = tuple(
-        replace(member, incarnation=incarnations[member.name]) for member in identity.members
-    )
+    members = tuple(replace(member, incarnation=incarnations[member.name]) for member in identity.members)
     host.change_members(identity.with_members(members, tuple(replicas.items())))
     return True
 

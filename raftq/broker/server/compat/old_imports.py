@@ -106,9 +106,7 @@ def old_import_of(group: Group, partition: Partition, *, node_level: int) -> Old
     return OldImport(partition, passed=kept.passed, audit_start=audit_start)
 
 
-def _singles(
-    whole: StoredBatch, messages: Batch, ranges: list[tuple[int, int]]
-) -> Iterator[StoredBatch]:
+def _singles(whole: StoredBatch, messages: Batch, ranges: list[tuple[int, int]]) -> Iterator[StoredBatch]:
     for start, stop in ranges:
         for offset in range(start, stop):
             data = messages.single(offset - whole.base_offset)

@@ -55,10 +55,6 @@ def postpone_folding(call: ServerCall, partitions: Iterable[Partition], standby_
         fits = known or len(each.cursors) < MAX_CURSORS
         if known < until - _RENEWAL_MICROS and fits and not each.bounds.is_folded:
             header = encode_set_cursor(
-                SESSIONLESS,
-                queue=each.queue,
-                partition=each.number,
-                cursor=UNFOLDED_UNTIL_CURSOR,
-                offset=until,
+                SESSIONLESS, queue=each.queue, partition=each.number, cursor=UNFOLDED_UNTIL_CURSOR, offset=until
             )
             call.group.propose(header, b"", lambda *_: None, reserve=True)

@@ -19,11 +19,7 @@ from raftq.broker.server.routing.fan_out import each_partition
 async def purge(cluster: NodeCalls, queue: Queue, subscription: str, *, dead: bool) -> int:
     def header(partition: Partition) -> bytes:
         return commands.encode_purge(
-            SESSIONLESS,
-            queue=queue.queue,
-            partition=partition,
-            subscription=subscription,
-            dead=dead,
+            SESSIONLESS, queue=queue.queue, partition=partition, subscription=subscription, dead=dead
         )
 
     replies = await cluster.gather(each_partition(queue, header), writes=True)
@@ -31,10 +27,7 @@ async def purge(cluster: NodeCalls, queue: Queue, subscription: str, *, dead: bo
 
 
 async def redrive(
-    cluster: NodeCalls,
-    queue: Queue,
-    fields: ops.Redrive,
-    selection: Mapping[int, tuple[tuple[int, int], ...]],
+    cluster: NodeCalls, queue: Queue, fields: ops.Redrive, selection: Mapping[int, tuple[tuple[int, int], ...]]
 ) -> dict[str, int]:
     """Redrive, and return the counts by reason. A command reports only a total, so one is sent per reason."""
     reasons = (only,) if (only := fields.get("reason")) else DEAD_LETTER_REASONS

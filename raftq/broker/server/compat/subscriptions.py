@@ -38,6 +38,4 @@ async def change_directly(
         # Every release serves this read, and only with a quorum.
         await cluster.gather([ops.GROUP_CURSORS(**p | {"partitions": []}) for p in by_group(queue)])
         requests = enumerate(each_partition(queue, header))
-        await cluster.gather(
-            [request for number, request in requests if number in partitions], writes=True
-        )
+        await cluster.gather([request for number, request in requests if number in partitions], writes=True)

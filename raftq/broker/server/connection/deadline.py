@@ -20,9 +20,7 @@ _CHALLENGES_MAX: Final = 3
 class InputDeadline:
     """One connection's deadline. Its timer is re-armed only when it fires, so a frame costs none."""
 
-    def __init__(
-        self, context: NodeContext, wire: ServerConnection, on_timeout: Callable[[], None]
-    ) -> None:
+    def __init__(self, context: NodeContext, wire: ServerConnection, on_timeout: Callable[[], None]) -> None:
         self._context = context
         self._wire = wire
         self._on_timeout = on_timeout

@@ -26,9 +26,7 @@ class ControlPacer:
     A small one can cause much work, so all those of one read could stall the node's heartbeats.
     """
 
-    def __init__(
-        self, loop: AbstractEventLoop, serve: Callable[[Frame], None], cancel: Callable[[int], None]
-    ) -> None:
+    def __init__(self, loop: AbstractEventLoop, serve: Callable[[Frame], None], cancel: Callable[[int], None]) -> None:
         self._loop = loop
         self._serve = serve
         self._cancel = cancel
@@ -41,9 +39,7 @@ class ControlPacer:
         """Serve the request now, or in a later loop iteration. Raises: Busy."""
         if not self._starts_left:
             if len(self.waiting) >= CONTROLS_WAITING_MAX:
-                raise Busy(
-                    f"this connection already has {CONTROLS_WAITING_MAX} control requests in progress"
-                )
+                raise Busy(f"this connection already has {CONTROLS_WAITING_MAX} control requests in progress")
             self.waiting.append(frame)
             return
         if self._starts_left == CONTROLS_PER_ITERATION:

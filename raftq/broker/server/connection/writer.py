@@ -125,8 +125,5 @@ class ResponseWriter:
             return
         # A connection that is closing gracefully keeps its write buffer until the client reads it.
         if not self.transport.is_closing() or self.transport.get_write_buffer_size():
-            _log.warning(
-                "client is not reading responses, closing its connection",
-                client=peer_address(self.transport),
-            )
+            _log.warning("client is not reading responses, closing its connection", client=peer_address(self.transport))
             self.transport.abort()

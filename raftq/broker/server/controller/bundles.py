@@ -42,9 +42,7 @@ class PartitionTies:
         self._colocations = _DisjointSets()
         self._colocated: set[str] = set()
         self._families: dict[QueueId, list[Queue]] = {}
-        for queue in [
-            q for q in self._queues if "colocate_with" in q.config or q.queue in self._use
-        ]:
+        for queue in [q for q in self._queues if "colocate_with" in q.config or q.queue in self._use]:
             if base := queue.config.get("colocate_with"):
                 self._colocations.join(queue.name, base)
                 self._colocated |= {queue.name, base}

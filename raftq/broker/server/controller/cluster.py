@@ -16,15 +16,7 @@ from raftq.base.observability.logs import logger
 from raftq.base.placement.plan import NodeState, hosts_matter, with_racks_of_hosts
 from raftq.base.placement.quorum import reached_from
 from raftq.base.wire import operations as ops
-from raftq.broker.metadata import (
-    Command,
-    ConfigureCluster,
-    CreateGroup,
-    MetadataMachine,
-    MoveGroup,
-    RemoveNode,
-    encode,
-)
+from raftq.broker.metadata import Command, ConfigureCluster, CreateGroup, MetadataMachine, MoveGroup, RemoveNode, encode
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.controller.planner_versions import PlannerVersions
 from raftq.broker.server.controller.planning import ClusterView, PlanStep, obstacle, plan
@@ -51,9 +43,7 @@ TRANSFER_ROUNDS_MAX: Final = 10
 class ClusterController:
     """Runs on every node, and acts while that node leads the metadata group."""
 
-    def __init__(
-        self, context: NodeContext, router: Router, calls: NodeCalls, stats: NodeStats
-    ) -> None:
+    def __init__(self, context: NodeContext, router: Router, calls: NodeCalls, stats: NodeStats) -> None:
         self._context = context
         self._router = router
         self._calls = calls
@@ -83,8 +73,7 @@ class ClusterController:
                 node.labels.get("rack", ""),
                 is_up=node.name in up,
                 is_draining=bool(node.departure),  # "drain", "remove", or "" if it stays.
-                has_failed=node.name not in up
-                and now - self._last_up.get(node.name, now) > timeout,
+                has_failed=node.name not in up and now - self._last_up.get(node.name, now) > timeout,
                 is_full=self._stats.is_full(node.name),
                 host=peer_hosts.get(node.name, node.peer_host),
             )
@@ -111,12 +100,7 @@ class ClusterController:
         machine, leader = self._context.metadata.machine, self._router.leading(METADATA_GROUP)
         if machine is not None:
             self._watch_racks(machine, now)
-        if (
-            leader is None
-            or machine is None
-            or not levels.SCALING.at(machine.level)
-            or self._in_flight
-        ):
+        if leader is None or machine is None or not levels.SCALING.at(machine.level) or self._in_flight:
             return
         view, settings = self.view(machine), machine.settings
         if view.awaits_upgrade:
@@ -167,14 +151,11 @@ class ClusterController:
         elapsed, self._ticked_at = now - self._ticked_at, now
         unobserved = 0 if has_leader and elapsed < SECOND else elapsed
         self._last_up = {
-            name: now if name in up else Micros(min(self._last_up.get(name, now) + unobserved, now))
-            for name in names
+            name: now if name in up else Micros(min(self._last_up.get(name, now) + unobserved, now)) for name in names
         }
 
     def _watch_racks(self, machine: MetadataMachine, now: Micros) -> None:
-        racks = {
-            node.name: node.labels.get("rack", "") for node in machine.nodes() if node.is_member
-        }
+        racks = {node.name: node.labels.get("rack", "") for node in machine.nodes() if node.is_member}
         if any(self._racks.get(name, rack) != rack for name, rack in racks.items()):
             self._rack_changed_at = now
         self._racks = racks
@@ -212,9 +193,7 @@ class ClusterController:
         neighbours = {a: [b for b in staying if {a, b} not in cuts] for a in staying}
         return bool(staying) and len(reached_from(neighbours, staying[0], ())) < len(staying)
 
-    def _finish_rebalance(
-        self, leader: Group, view: ClusterView, transfers: list[PlanStep], now: Micros
-    ) -> None:
+    def _finish_rebalance(self, leader: Group, view: ClusterView, transfers: list[PlanStep], now: Micros) -> None:
         if now - self._transferred_at < TRANSFER_PAUSE_MICROS:
             return
         is_balanced = not transfers and len(view.leaders) == len(view.groups)

@@ -78,9 +78,7 @@ class DiskPressure:
         host = self._context.host
         loads = {name: load_of(row.facts) for name, row in self._rows().items()}
         low = self._context.config.tuning.sizes.pressed_bytes
-        full = {
-            name for name in host.links.up() if (load := loads.get(name)) and load.free_bytes < low
-        }
+        full = {name for name in host.links.up() if (load := loads.get(name)) and load.free_bytes < low}
         for group in host.groups.values():
             if not full.isdisjoint(group.nodes.values()):
                 group.maintenance.reclaimer.advance_log()
@@ -100,9 +98,7 @@ class DiskPressure:
                 self._calls.send(ops.HAS_ROOM(), partial(self._reported, group, node), node=node)
 
     def _reported(self, group: Group, node: str, reply: ops.Room | WireError) -> None:
-        is_wanted = (
-            group.log.is_full and group.raft.transfer_to == NOBODY and not self._context.stopped
-        )
+        is_wanted = group.log.is_full and group.raft.transfer_to == NOBODY and not self._context.stopped
         if isinstance(reply, WireError) or not reply["room"] or not is_wanted:
             return
         if group.leadership.transfer.begin(reachable=[node]):

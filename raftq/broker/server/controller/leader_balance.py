@@ -39,9 +39,7 @@ RECOVERY_CALMS: Final = 6
 class LeaderBalancer:
     """Offers this node's excess leaderships to other nodes, and responds to their offers."""
 
-    def __init__(
-        self, context: NodeContext, calls: NodeCalls, stats: NodeStats, disk_pressure: DiskPressure
-    ) -> None:
+    def __init__(self, context: NodeContext, calls: NodeCalls, stats: NodeStats, disk_pressure: DiskPressure) -> None:
         self._context = context
         self._calls = calls
         self._stats = stats
@@ -114,9 +112,7 @@ class LeaderBalancer:
         return [
             (name, group)
             for _, name in sorted(known)
-            for group in [each for each in led if each.leadership.transfer.has_transferee_on(name)][
-                :1
-            ]
+            for group in [each for each in led if each.leadership.transfer.has_transferee_on(name)][:1]
         ]
 
     async def _offer(self, candidates: list[tuple[str, Group]]) -> None:
@@ -140,16 +136,12 @@ class LeaderBalancer:
     @serves(ops.TAKES_GROUP)
     async def _takes_group(self, _call: ServerCall, fields: ops.Offer) -> ops.Acceptance:
         context = self._context
-        own = (
-            context.metadata.machine.node(context.config.name) if context.metadata.machine else None
-        )
+        own = context.metadata.machine.node(context.config.name) if context.metadata.machine else None
         accepts = (
             not (own and own.departure)  # It is not being drained or removed.
             and self._is_calm()
             and context.now() >= self._accepts_at
-            and {context.host.identity.name, *context.host.links.direct()}.issuperset(
-                fields["reaches"]
-            )
+            and {context.host.identity.name, *context.host.links.direct()}.issuperset(fields["reaches"])
             and len(self._led()) + 2 <= fields["leads"]
             and self._disk_pressure.has_room()
         )

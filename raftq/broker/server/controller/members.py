@@ -93,11 +93,7 @@ class MembershipController:
         )
         # After a forced recovery the metadata do not know this node's replica at first.
         is_listed = identity.metadata_replica() in replicas
-        if not is_listed or (members, replicas, removed) == (
-            identity.members,
-            kept,
-            identity.removed,
-        ):
+        if not is_listed or (members, replicas, removed) == (identity.members, kept, identity.removed):
             return identity
         changed = identity.with_members(members, tuple(replicas.items()))
         return replace(changed, removed=removed, roster_version=machine.version)
@@ -150,9 +146,7 @@ class MembershipController:
         )
         for replica in work.joining:
             if replica.replica in progress.unusable:
-                lost = ReplicaLost(
-                    group=group.group, replica=replica.replica, incarnation=replica.incarnation
-                )
+                lost = ReplicaLost(group=group.group, replica=replica.replica, incarnation=replica.incarnation)
                 report(("lost", group.group, replica.replica), lost)
         if progress.left:
             left = ReplicasLeft(group=group.group, replicas=progress.left)
@@ -169,9 +163,7 @@ def unreported_relocation(identity: Identity, machine: MetadataMachine) -> Reloc
     return RelocateCluster(cluster=cluster, addresses=addresses)
 
 
-def _members(
-    machine: MetadataMachine,
-) -> tuple[dict[ReplicaId, str], dict[str, NodeIncarnation]]:
+def _members(machine: MetadataMachine) -> tuple[dict[ReplicaId, str], dict[str, NodeIncarnation]]:
     """The nodes of group 0's replicas, by ascending id, and the incarnation of each node."""
     metadata = machine.group(METADATA_GROUP)
     assert metadata is not None

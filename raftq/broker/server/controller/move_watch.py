@@ -32,9 +32,7 @@ SOURCE_DEAD_MICROS: Final = 30 * SECOND
 class MoveMonitor:
     """Monitors the moves. It runs on every node, and acts while that node leads the metadata group."""
 
-    def __init__(
-        self, context: NodeContext, router: Router, calls: NodeCalls, health: GroupHealth
-    ) -> None:
+    def __init__(self, context: NodeContext, router: Router, calls: NodeCalls, health: GroupHealth) -> None:
         self._context = context
         self._router = router
         self._calls = calls

@@ -46,9 +46,7 @@ def advance_move(machine: MetadataMachine, group: Group, report: Report, agreed_
     return True
 
 
-def advance_metadata_group(
-    machine: MetadataMachine, group: Group, view: ClusterView, agreed_level: int
-) -> bool:
+def advance_metadata_group(machine: MetadataMachine, group: Group, view: ClusterView, agreed_level: int) -> bool:
     """Keep every member a learner or voter of the metadata group; returns whether that is changing."""
     record = machine.group(group.group)
     if record is None or not levels.SCALING.at(machine.level) or group.replica not in record.nodes:

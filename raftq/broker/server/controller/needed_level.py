@@ -52,8 +52,5 @@ class NeededLevels:
         self._proposing.discard(group)
         if not isinstance(reply, RaftqError):
             _log.info(
-                "a group has raised its feature level",
-                group=group,
-                feature_level=rule.level,
-                reason=rule.subject,
+                "a group has raised its feature level", group=group, feature_level=rule.level, reason=rule.subject
             )

@@ -12,9 +12,7 @@ from raftq.base.placement.plan import NodeState, hosts_matter, plan_replicas
 from raftq.broker.metadata import CreateGroup, Group
 
 
-def first_groups(
-    nodes: Sequence[NodeState], *, first: int, count: int, factor: int
-) -> list[CreateGroup]:
+def first_groups(nodes: Sequence[NodeState], *, first: int, count: int, factor: int) -> list[CreateGroup]:
     """Place the queue groups of a new cluster, also on nodes that are still starting."""
     started = [node._replace(is_up=True, has_failed=False, is_full=False) for node in nodes]
     numbers = [GroupId(first + offset) for offset in range(count)]

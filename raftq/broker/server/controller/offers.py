@@ -22,11 +22,7 @@ from raftq.broker.metadata import Group, GroupRecovered, MetadataMachine
 from raftq.broker.metadata.recoveries import unpromoted
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.controller.members import Report
-from raftq.broker.server.controller.replica_search import (
-    FoundReplica,
-    ReplicaFindings,
-    ReplicaSearch,
-)
+from raftq.broker.server.controller.replica_search import FoundReplica, ReplicaFindings, ReplicaSearch
 from raftq.broker.server.replicas.manifest import ManifestEntry
 from raftq.broker.server.replicas.store import ReplicaStore
 from raftq.broker.server.routing.calls import NodeCalls
@@ -42,9 +38,7 @@ CONNECT_MICROS: Final = 3 * SECOND
 class RecoveryOffers:
     """Decides what becomes of each replica that was recovered on this node. The reconciler calls it."""
 
-    def __init__(
-        self, context: NodeContext, calls: NodeCalls, store: ReplicaStore, search: ReplicaSearch
-    ) -> None:
+    def __init__(self, context: NodeContext, calls: NodeCalls, store: ReplicaStore, search: ReplicaSearch) -> None:
         self._context = context
         self._calls = calls
         self._store = store
@@ -100,9 +94,7 @@ class RecoveryOffers:
         self._findings = groups, await self._search.run(groups)
         self._search_at = self._context.now() + SEARCH_PAUSE_MICROS
 
-    def _offer_metadata(
-        self, machine: MetadataMachine, offers: dict[GroupId, ManifestEntry], report: Report
-    ) -> bool:
+    def _offer_metadata(self, machine: MetadataMachine, offers: dict[GroupId, ManifestEntry], report: Report) -> bool:
         """Report a recovery of group 0; whether that was still due."""
         entry, record = offers[METADATA_GROUP], machine.group(METADATA_GROUP)
         own = record.replica_on(self._context.config.name) if record is not None else None
@@ -112,12 +104,7 @@ class RecoveryOffers:
         return True
 
     def _decide(
-        self,
-        machine: MetadataMachine,
-        group: GroupId,
-        entry: ManifestEntry,
-        findings: ReplicaFindings,
-        report: Report,
+        self, machine: MetadataMachine, group: GroupId, entry: ManifestEntry, findings: ReplicaFindings, report: Report
     ) -> None:
         store, record = self._store, machine.group(group)
         if record is None or not store.may_offer(group):
@@ -125,9 +112,7 @@ class RecoveryOffers:
             return
         # The replicas that are no evidence that the group has gone on: the recovered log's members, replacements
         # that do not vote yet, and those that were given up.
-        former = tuple(
-            dict.fromkeys((*entry.former, *unpromoted(record), *self._removed(machine, record)))
-        )
+        former = tuple(dict.fromkeys((*entry.former, *unpromoted(record), *self._removed(machine, record))))
         newer = machine.newer_replicas(group, former)
         if self._works_without(machine, record, newer, findings):
             store.note_void(group, newer or record.created)  # Reports the recovery as invalid.
@@ -151,17 +136,10 @@ class RecoveryOffers:
         return [replica for replica in record.created if record.nodes[replica] in lost]
 
     def _works_without(
-        self,
-        machine: MetadataMachine,
-        record: Group,
-        newer: tuple[ReplicaId, ...],
-        findings: ReplicaFindings,
+        self, machine: MetadataMachine, record: Group, newer: tuple[ReplicaId, ...], findings: ReplicaFindings
     ) -> bool:
         host = self._context.host
-        if (
-            not levels.REPLICA_SURVEYS.at(machine.level)
-            and host.identity.name not in record.nodes.values()
-        ):
+        if not levels.REPLICA_SURVEYS.at(machine.level) and host.identity.name not in record.nodes.values():
             return True
         if not levels.REPLICA_SURVEYS.at(host.identity.level):
             return any(record.nodes[replica] in host.links.up() for replica in newer)
@@ -209,9 +187,7 @@ class RecoveryOffers:
         self._store.recover(running.group, above=machine.next_replica)
         return {}
 
-    def _offer(
-        self, group: GroupId, entry: ManifestEntry, former: tuple[ReplicaId, ...], report: Report
-    ) -> None:
+    def _offer(self, group: GroupId, entry: ManifestEntry, former: tuple[ReplicaId, ...], report: Report) -> None:
         identity = self._context.host.identity
         command = GroupRecovered(
             group=group,

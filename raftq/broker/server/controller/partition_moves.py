@@ -12,15 +12,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftq.base.backoff import Backoff
-from raftq.base.ids import (
-    GENERATION_EPOCHS,
-    GENERATION_OFFSETS,
-    MAX_GENERATION,
-    GroupId,
-    Micros,
-    Partition,
-    QueueId,
-)
+from raftq.base.ids import GENERATION_EPOCHS, GENERATION_OFFSETS, MAX_GENERATION, GroupId, Micros, Partition, QueueId
 from raftq.base.limits import MAX_REASON_BYTES
 from raftq.base.observability.logs import logger
 from raftq.base.wire import operations as ops
@@ -92,19 +84,13 @@ class PartitionMover:
                 # The group's records of partitions that are moving or have left.
                 for each in list(group.machine.transits.values()):
                     if each.phase == GONE and metadata and metadata.was_deleted(each.queue):
-                        header = move.encode_move(
-                            move.Move(move.FORGET, each.queue, each.number, 0)
-                        )
+                        header = move.encode_move(move.Move(move.FORGET, each.queue, each.number, 0))
                         group.propose(header, b"", lambda *_: None, reserve=True)
 
     async def _copy(self, row: PartitionMove) -> None:
         call = self._calls.call
         copies = self.copies[row.move] = [
-            PartitionCopy(
-                (call, _side(row, part, part.source)),
-                (call, _side(row, part, part.target)),
-                self._count,
-            )
+            PartitionCopy((call, _side(row, part, part.source)), (call, _side(row, part, part.target)), self._count)
             for part in row.parts
         ]
         decision = EndMove(row.move, switch=True)
@@ -154,9 +140,7 @@ class PartitionMover:
 
     async def _apply(self, group: Group, commands: list[move.Move]) -> list[MoveStep]:
         """Propose the commands together. Raises: RaftqError."""
-        futures: list[asyncio.Future[object]] = [
-            self._context.loop.create_future() for _ in commands
-        ]
+        futures: list[asyncio.Future[object]] = [self._context.loop.create_future() for _ in commands]
         for command, future in zip(commands, futures, strict=True):
             group.propose(move.encode_move(command), b"", partial(_complete, future), reserve=True)
         replies = []

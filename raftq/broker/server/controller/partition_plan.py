@@ -53,9 +53,7 @@ async def plan_moves(
     for group, parts in ties.bundles():
         size, traffic = (sum(each[part] for part in parts) for each in loads[:2])
         is_pinned = any(p in pinned or p in arriving or p[0] in leaving for p in parts)
-        bundles.append(
-            PartitionBundle(parts, arriving.get(parts[0], group), size, traffic, is_pinned)
-        )
+        bundles.append(PartitionBundle(parts, arriving.get(parts[0], group), size, traffic, is_pinned))
         if not len(bundles) % (20 * _STEPS_AT_ONCE):
             await asyncio.sleep(0)
     # A node that is down catches up later, or is replaced.

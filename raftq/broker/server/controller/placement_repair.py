@@ -65,18 +65,12 @@ def best_copy(
     complete = [group for group, each in copies.items() if each.phase in {OPEN, FENCED, VERIFIED}]
     return max(
         complete,
-        key=lambda group: (
-            copies[group].move,
-            (group, copies[group].move) in opened,
-            group == host,
-        ),
+        key=lambda group: (copies[group].move, (group, copies[group].move) in opened, group == host),
         default=None,
     )
 
 
-def differences(
-    metadata: MetadataMachine, group: GroupId, machine: QueueMachine
-) -> Iterator[ops.HoldingRow]:
+def differences(metadata: MetadataMachine, group: GroupId, machine: QueueMachine) -> Iterator[ops.HoldingRow]:
     """The partitions that the group should serve and does not, and its copies of others."""
     # Stale: the metadata group itself was recovered, so it may lack moves.
     is_stale = metadata.repair is not None and metadata.repair.is_stale
@@ -106,9 +100,7 @@ def _is_unused(partition: PartitionState | None) -> bool:
     return not partition.last_move and not partition.next_offset % GENERATION_OFFSETS
 
 
-def _without_unused(
-    copies: Mapping[GroupId, PartitionPresence],
-) -> Mapping[GroupId, PartitionPresence]:
+def _without_unused(copies: Mapping[GroupId, PartitionPresence]) -> Mapping[GroupId, PartitionPresence]:
     """Drop the reports of an unused partition, unless a move that the metadata has lost put it elsewhere."""
     if any(each.phase == OPEN for each in copies.values()):
         return copies
@@ -124,9 +116,7 @@ def may_have_arrived(queue: Queue) -> bool:
 class PlacementRepair:
     """Runs the repair on the metadata leader, and serves `group_holdings` on each group's leader."""
 
-    def __init__(
-        self, context: NodeContext, router: Router, calls: NodeCalls, search: ReplicaSearch
-    ) -> None:
+    def __init__(self, context: NodeContext, router: Router, calls: NodeCalls, search: ReplicaSearch) -> None:
         self._context = context
         self._router = router
         self._calls = calls
@@ -163,9 +153,7 @@ class PlacementRepair:
         metadata = self._router.metadata()
         finished = {row.move for row in metadata.partition_moves() if row.is_finished}
         found, silent = await self._collect_differences(metadata)
-        opened = {
-            (g, h.move) for copies in found.values() for g, h in copies.items() if h.phase == OPEN
-        }
+        opened = {(g, h.move) for copies in found.values() for g, h in copies.items() if h.phase == OPEN}
         is_clean = not silent
         for part, copies in found.items():
             rows = [row for row in metadata.partition_moves() if row.move not in finished]
@@ -233,9 +221,7 @@ class PlacementRepair:
                 command = command._replace(action=move.DEPART, destination=destination)
             await self._apply(host, command)
 
-    async def _restart(
-        self, repair: RepairMarker, part: Part, host: GroupId, dropped: set[Part]
-    ) -> None:
+    async def _restart(self, repair: RepairMarker, part: Part, host: GroupId, dropped: set[Part]) -> None:
         metadata = self._router.metadata()
         if (queue := metadata.queue_by_id(part[0])) is None:
             return

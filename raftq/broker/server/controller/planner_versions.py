@@ -31,9 +31,7 @@ class PlannerVersions:
 
     def keep_only(self, linked: Collection[str]) -> None:
         """Forget the other peers, which may return with another release."""
-        self._knows_hosts = {
-            name: knows for name, knows in self._knows_hosts.items() if name in linked
-        }
+        self._knows_hosts = {name: knows for name, knows in self._knows_hosts.items() if name in linked}
 
     def request(self, linked: Iterable[str]) -> None:
         """Request the release of each of these peers that has not named it."""

@@ -98,9 +98,7 @@ def _stalled_moves(view: ClusterView) -> dict[GroupId, tuple[str, ...]]:
         return {}
     failed = {node.name for node in view.nodes if node.has_failed}
     return {
-        number: tuple(
-            sorted(each.node for each in group.replicas if each.node not in group.joining)
-        )
+        number: tuple(sorted(each.node for each in group.replicas if each.node not in group.joining))
         for number, group in view.groups.items()
         if failed.intersection(group.target, group.joining)
     }
@@ -138,13 +136,9 @@ def _new_groups(view: ClusterView, placement: dict[GroupId, tuple[str, ...]]) ->
         return []
     numbers = [GroupId(max(view.groups) + 1 + offset) for offset in range(missing)]
     factor = view.settings.replication_factor
-    placed = plan_replicas(
-        view.nodes, placement | dict.fromkeys(numbers, ()), factor, balance=False
-    )
+    placed = plan_replicas(view.nodes, placement | dict.fromkeys(numbers, ()), factor, balance=False)
     # A group made with too few replicas would take partitions and protect them less than promised.
-    return [
-        PlanStep("create", g, (), placed[g]) for g in numbers if len(placed.get(g, ())) == factor
-    ]
+    return [PlanStep("create", g, (), placed[g]) for g in numbers if len(placed.get(g, ())) == factor]
 
 
 def _transfers(view: ClusterView) -> list[PlanStep]:
@@ -154,9 +148,7 @@ def _transfers(view: ClusterView) -> list[PlanStep]:
         {group: tuple(name for name in each.voters if name in able) for group, each in led.items()},
         {group: each.node for group, each in led.items()},
     )
-    return [
-        PlanStep("transfer", group, (led[group].node,), (name,)) for group, name in planned.items()
-    ]
+    return [PlanStep("transfer", group, (led[group].node,), (name,)) for group, name in planned.items()]
 
 
 def obstacle(view: ClusterView, step: PlanStep) -> str | None:

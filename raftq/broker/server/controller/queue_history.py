@@ -119,11 +119,7 @@ class QueueHistoryController:
         }
         for batch in _batches(_with_ends(unknown, ends)):
             await self._calls.propose(RecordQueues(batch))
-        unused = [
-            row.queue
-            for row in deleted
-            if all(0 < index <= starts.get(group, 0) for group, index in row.ends)
-        ]
+        unused = [row.queue for row in deleted if all(0 < index <= starts.get(group, 0) for group, index in row.ends)]
         for first in range(0, len(unused), MAX_HISTORY_ROWS):
             await self._calls.propose(ForgetQueues(tuple(unused[first : first + MAX_HISTORY_ROWS])))
         self._checked = None if unknown else starts
@@ -136,9 +132,7 @@ class QueueHistoryController:
         ranges: dict[GroupId, list[LogRange]] = {}
         for report in reports:
             for group, truncated, last in report:
-                ranges.setdefault(GroupId(group), []).append(
-                    LogRange(Index(truncated), Index(last))
-                )
+                ranges.setdefault(GroupId(group), []).append(LogRange(Index(truncated), Index(last)))
         return ranges
 
     @serves(ops.LOG_RANGES)
@@ -148,11 +142,7 @@ class QueueHistoryController:
     def _own_ranges(self) -> list[tuple[int, int, int]]:
         # A log that began with a peer's snapshot may still be fetching older, retained entries.
         return [
-            (
-                number,
-                min(group.log.compaction.base.index, group.machine.released[0]),
-                group.log.last_index,
-            )
+            (number, min(group.log.compaction.base.index, group.machine.released[0]), group.log.last_index)
             for number, group in self._context.host.groups.items()
             if isinstance(group.machine, Retaining) and group.quarantined is None
         ]
@@ -172,9 +162,7 @@ def _restore_oldest(leader: Group, machine: MetadataMachine) -> Index:
     raise Corrupted("no snapshot of the metadata group can be read")
 
 
-def _with_ends(
-    rows: Sequence[QueueHistory], ends: Mapping[GroupId, Index]
-) -> Iterator[QueueHistory]:
+def _with_ends(rows: Sequence[QueueHistory], ends: Mapping[GroupId, Index]) -> Iterator[QueueHistory]:
     """Updates that replace unknown drop indexes with the current end of the log."""
     for row in rows:
         found = [(group, ends[group]) for group, index in row.ends if not index and group in ends]

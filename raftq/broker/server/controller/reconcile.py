@@ -227,9 +227,7 @@ class Reconciler:
 
         self._calls.send(ops.PROPOSE_METADATA(command=encode(command)), answered)
 
-    def _propose(
-        self, group: Group, key: object, header: bytes, done: Callable[[object], None]
-    ) -> None:
+    def _propose(self, group: Group, key: object, header: bytes, done: Callable[[object], None]) -> None:
         if key in self._in_flight:
             return
         self._in_flight.add(key)
@@ -261,9 +259,7 @@ class Reconciler:
             )
         if (next_address := next_peer_address(context)) is not None:
             host, port = next_address
-            moved = JoinNode(
-                name=identity.name, incarnation=identity.incarnation, host=host, port=port
-            )
+            moved = JoinNode(name=identity.name, incarnation=identity.incarnation, host=host, port=port)
             self._report("peer address", moved)
 
     def _reconcile_replicas(self, machine: MetadataMachine) -> bool:
@@ -285,11 +281,7 @@ class Reconciler:
                 continue
             self._report(
                 ("created", replica.group, replica.replica),
-                ReplicaCreated(
-                    group=replica.group,
-                    replica=replica.replica,
-                    incarnation=identity.incarnation,
-                ),
+                ReplicaCreated(group=replica.group, replica=replica.replica, incarnation=identity.incarnation),
             )
         for replica in work.keep:
             if not self._replicas.exists(replica.group):
@@ -316,9 +308,7 @@ class Reconciler:
         self._report(
             ("lost", replica.group, replica.replica),
             ReplicaLost(
-                group=replica.group,
-                replica=replica.replica,
-                incarnation=self._context.host.identity.incarnation,
+                group=replica.group, replica=replica.replica, incarnation=self._context.host.identity.incarnation
             ),
         )
 
@@ -357,9 +347,7 @@ class Reconciler:
                 header = commands.encode_drop(*partition, force=work.force, forward=forward)
                 self._execute(group, work, header, dropped)
             elif not _awaits_repair(machine, group, *partition):
-                ready = PartitionReady(
-                    queue=work.queue, partition=work.partition, version=work.version
-                )
+                ready = PartitionReady(queue=work.queue, partition=work.partition, version=work.version)
                 config = QueueConfig.from_map(work.config)
                 if config.index_keys:
                     rule = levels.REMOVAL if config.removes_keys else levels.KEY_INDEX
@@ -367,17 +355,13 @@ class Reconciler:
                     if not config.is_log:
                         self._withhold_expired(group, work)
                 # A seal, the first step of an unforced deletion, makes the partition refuse publishes.
-                header = commands.encode_configure(
-                    *partition, work.version, config, sealed=isinstance(work, Seal)
-                )
+                header = commands.encode_configure(*partition, work.version, config, sealed=isinstance(work, Seal))
                 self._execute(group, work, header, ready)
 
     def _withhold_expired(self, group: Group, work: Configure | Seal) -> None:
         """Hide expired messages from readers when `retain="log"` is switched off: they may have a deleted key."""
         partition = machine_of(group).partition_state(work.queue, work.partition)
-        if partition is not None and (
-            header := withholding_command(partition, partition.bounds.floor)
-        ):
+        if partition is not None and (header := withholding_command(partition, partition.bounds.floor)):
             self._propose(group, ("withhold", work.queue, work.partition), header, lambda _: None)
 
     def _activate_rule(self, group: Group, rule: levels.Rule) -> None:
@@ -387,9 +371,7 @@ class Reconciler:
             # Admission defers later commands behind the activation.
             self._propose(group, ("rule", rule.level, group.group), header, lambda _: None)
 
-    def _execute(
-        self, group: Group, work: Configure | Seal | Drop, header: bytes, report: Command
-    ) -> None:
+    def _execute(self, group: Group, work: Configure | Seal | Drop, header: bytes, report: Command) -> None:
         """Propose the command to the group, then report its result to group 0."""
 
         def done(reply: object) -> None:
@@ -412,9 +394,7 @@ class Reconciler:
 
     def _with_index(self, report: Command, group: Group) -> Command:
         """Add the log index to a drop's report: the queue's name is kept until the log is truncated past it."""
-        if isinstance(report, PartitionDropped) and levels.QUEUE_HISTORY.at(
-            self._router.metadata().level
-        ):
+        if isinstance(report, PartitionDropped) and levels.QUEUE_HISTORY.at(self._router.metadata().level):
             return PartitionDropped(report.queue, report.partition, group.applied_index)
         return report
 
@@ -429,9 +409,7 @@ def _must_wait(group: Group, queue: QueueId, partition: Partition) -> bool:
     return machine_of(group).is_emptying(queue, partition)
 
 
-def _awaits_repair(
-    machine: MetadataMachine, group: Group, queue: QueueId, partition: Partition
-) -> bool:
+def _awaits_repair(machine: MetadataMachine, group: Group, queue: QueueId, partition: Partition) -> bool:
     """Whether a log that was recovered after quorum loss may lack the move that brought the partition here.
 
     Configuring the partition would then create an empty one.

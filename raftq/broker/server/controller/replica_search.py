@@ -98,11 +98,7 @@ class ReplicaSearch:
         return self._response(fields)
 
     def _response(self, fields: ops.GetCopies) -> ops.Surveyed:
-        copies = [
-            copy
-            for group in fields["groups"]
-            for copy in self._copies(group, closed=fields["closed"])
-        ]
+        copies = [copy for group in fields["groups"] for copy in self._copies(group, closed=fields["closed"])]
         running = self._context.host.groups
         machines = [running[copy.group].machine for copy in copies if copy.leads]
         subscriptions: list[Any] = [

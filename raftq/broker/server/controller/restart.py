@@ -54,9 +54,7 @@ class GroupRestarts:
         if is_early and not all(map(found.is_led, others)):
             return None
         level = machine.level
-        if rule := rule_of_filters(
-            [spec for specs in found.subscriptions.values() for spec in specs]
-        ):
+        if rule := rule_of_filters([spec for specs in found.subscriptions.values() for spec in specs]):
             # A filter does not raise the metadata's feature level, but its partition needs the higher one.
             level = max(level, rule.level)
         headers = [encode_activate_level(level)]

@@ -34,9 +34,7 @@ _NEARBY_MESSAGES: Final = 250
 class ForeignMessageScan:
     """Tells the foreign messages of one subscription from its own messages, and remembers what it has read."""
 
-    def __init__(
-        self, log: GroupLog, queue_name: str, partition: Partition, subscription: Subscription
-    ) -> None:
+    def __init__(self, log: GroupLog, queue_name: str, partition: Partition, subscription: Subscription) -> None:
         self._log = log
         self._queue_name = queue_name
         self._partition = partition

@@ -153,9 +153,7 @@ class DeadLetterForwarder:
             for source in group.machine.with_outgoing(queues):
                 self.wake(group, source)
 
-    def _report_missing_targets(
-        self, group: Group, targets: list[tuple[QueueId, Partition, str, str]]
-    ) -> None:
+    def _report_missing_targets(self, group: Group, targets: list[tuple[QueueId, Partition, str, str]]) -> None:
         metadata = self._context.metadata.machine
         if metadata is None:
             return
@@ -308,12 +306,8 @@ class _SubscriptionForwarder:
         await self._access.confirm(self._source_queue())
         # Nothing yields from here to the proposal, so FORWARD names exactly what was read.
         user = self._access.check(self._source_queue(), found.to)
-        max_messages, max_bytes = self._access.batch_limits(
-            user, found.to, [self._batch_limit, _BYTES_MAX]
-        )
-        letters = self._next_letters(
-            keyless_only=partition != usual, max_messages=max_messages, max_bytes=max_bytes
-        )
+        max_messages, max_bytes = self._access.batch_limits(user, found.to, [self._batch_limit, _BYTES_MAX])
+        letters = self._next_letters(keyless_only=partition != usual, max_messages=max_messages, max_bytes=max_bytes)
         if by_key > 1:
             letters = [e for e in letters if partition_for(e["key"], by_key, usual) == usual]
         if not letters:
@@ -333,9 +327,7 @@ class _SubscriptionForwarder:
         finally:
             self._access.settle(charge, has_arrived=has_arrived)
 
-    async def _send(
-        self, shipment: DeadLetterShipment, letters: Sequence[Letter], data: bytes
-    ) -> bool:
+    async def _send(self, shipment: DeadLetterShipment, letters: Sequence[Letter], data: bytes) -> bool:
         """Take the steps begin, publish and resolve, and return whether the target stored the batch.
 
         Raises: RaftqError, OSError.
@@ -357,9 +349,7 @@ class _SubscriptionForwarder:
     def _remember(self, letters: Sequence[Letter]) -> None:
         """Keep forwarded dead letters in the statistics, where they show that the subscription is failing."""
         queue, _, subscription = self._source
-        deaths = (
-            DeadLetterEvent(each["died_at"], each["reason"], each["error"]) for each in letters
-        )
+        deaths = (DeadLetterEvent(each["died_at"], each["reason"], each["error"]) for each in letters)
         now = self._group.raft.log_time()
         self._deaths.add((self._group.group, queue, subscription), deaths, now)
 
@@ -389,9 +379,7 @@ class _SubscriptionForwarder:
         if self._producer is not None and self._producer[:2] == (queue, partition):
             return self._producer
         opener = self._context.environment.entropy.bits(64)
-        fields = ops.OfProducer(
-            queue=queue, partition=partition, producer=self._producer_id, opener=opener
-        )
+        fields = ops.OfProducer(queue=queue, partition=partition, producer=self._producer_id, opener=opener)
         own = self._metadata.queue_by_id(self._source[0])
         has_owners = levels.FORWARDER_OWNERS.at(self._machine.level)
         reply = ops.ProducerState(opened=False, epoch=0, last_sequence=-1, last_offset=-1)
@@ -453,15 +441,11 @@ class _SubscriptionForwarder:
 
     # --- Building a batch -----------------------------------------------------------------------
 
-    def _next_letters(
-        self, *, keyless_only: bool, max_messages: int, max_bytes: int
-    ) -> list[Letter]:
+    def _next_letters(self, *, keyless_only: bool, max_messages: int, max_bytes: int) -> list[Letter]:
         """The next batch's dead letters, with origin headers. Raises: RaftqError, OSError."""
         queue, partition, subscription = self._source
         own = self._source_queue()
-        found = self._machine.outgoing(
-            *self._source, limit=_LETTERS_MAX if keyless_only else max_messages
-        )
+        found = self._machine.outgoing(*self._source, limit=_LETTERS_MAX if keyless_only else max_messages)
         chosen: list[Letter] = []
         size = skipped = 0
         for letter in read_letters(self._group, queue, partition, found.letters if found else ()):
@@ -489,13 +473,10 @@ class _SubscriptionForwarder:
         queue, partition, subscription = self._source
         addressee = addressee_of(letter["headers"], queue=queue_name, time_us=letter["timestamp"])
         headers = {
-            name: value
-            for name, value in letter["headers"].items()
-            if name not in {RETURNED_HEADER, FOREIGN_HEADER}
+            name: value for name, value in letter["headers"].items() if name not in {RETURNED_HEADER, FOREIGN_HEADER}
         }
         if addressee not in {None, subscription} and any(
-            each.number == partition and addressee in each.subscriptions
-            for each in self._machine.partitions_of(queue)
+            each.number == partition and addressee in each.subscriptions for each in self._machine.partitions_of(queue)
         ):
             headers[FOREIGN_HEADER] = True
         letter["headers"] = headers
@@ -518,9 +499,7 @@ class _SubscriptionForwarder:
 def _add_origin(letter: Letter, origin: dict[str, str], more: dict[str, str | int]) -> int:
     """Add the origin headers unless that exceeds the limit; returns the size of all headers."""
     fields = origin | {name: letter[name] for name in _ORIGIN_FIELDS} | more
-    headers = letter["headers"] | {
-        DEAD_HEADER_PREFIX + name.replace("_", "-"): value for name, value in fields.items()
-    }
+    headers = letter["headers"] | {DEAD_HEADER_PREFIX + name.replace("_", "-"): value for name, value in fields.items()}
     try:
         size = len(batch.encode_headers(headers))
     except InvalidArgument:

@@ -208,9 +208,7 @@ class _PassRequest:
         """Return a delivery's foreign messages, and its others (rule 4)."""
         foreign: list[DeliveryItem] = []
         own: list[DeliveryItem] = []
-        item = partial(
-            DeliveryItem, self._queue, self._partition, self._subscription, delivery.delivery
-        )
+        item = partial(DeliveryItem, self._queue, self._partition, self._subscription, delivery.delivery)
         for part in delivery.ranges:
             for is_foreign, adjacent in groupby(range(part.start, part.stop), self._run.has):
                 offsets = list(adjacent)

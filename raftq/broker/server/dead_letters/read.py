@@ -14,9 +14,7 @@ from raftq.errors import ProtocolError
 from raftq.log.host import Group
 
 
-def dead_letter_reply(
-    group: Group, queue: QueueId, partition: Partition, letter: DeadLetter
-) -> ops.Letter:
+def dead_letter_reply(group: Group, queue: QueueId, partition: Partition, letter: DeadLetter) -> ops.Letter:
     """A dead letter as sent to a client, with the batch that holds its message.
 
     Raises: ReplicaDamaged, Corrupted.

@@ -33,17 +33,13 @@ def origin(source: Queue, letter: dict[str, Any]) -> dict[str, str | int]:
     }
     if DEAD_HEADER_PREFIX + "first-position" not in headers:
         created = source.config.get(LABEL_PREFIX + SQS_CREATED_LABEL, "")
-        fields["first-position"] = (
-            f"{source.name} {source.queue} {created} {letter['partition']} {letter['offset']}"
-        )
+        fields["first-position"] = f"{source.name} {source.queue} {created} {letter['partition']} {letter['offset']}"
         if history:
             fields["first-delivered"] = history[0].handed_out_at
     return fields
 
 
-def times(
-    source: Queue, target: Queue, letters: Sequence[dict[str, Any]], now: int
-) -> dict[str, Any]:
+def times(source: Queue, target: Queue, letters: Sequence[dict[str, Any]], now: int) -> dict[str, Any]:
     """The arguments of `batch.encode` that concern time.
 
     Between SQS queues, a standard message keeps its age and a FIFO message is sent anew.

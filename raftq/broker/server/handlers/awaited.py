@@ -85,9 +85,7 @@ class AwaitedMessages:
         context.events.applied.listen(self._compare)
         context.events.deposed.listen(self._deposed)
 
-    async def wait(
-        self, request: Request, group: Group, key: SubscriptionKey, offsets: list[int], micros: int
-    ) -> None:
+    async def wait(self, request: Request, group: Group, key: SubscriptionKey, offsets: list[int], micros: int) -> None:
         """Return when the response should be sent. `offsets` are distinct, ascending and unfinished."""
         is_full = self.requests >= REQUESTS_MAX or self._offsets + len(offsets) > OFFSETS_MAX
         if is_full or request.is_cancelled or not micros:
@@ -118,9 +116,7 @@ class AwaitedMessages:
     def has_any_of(self, settle: Settle) -> bool:
         if subscriptions := self._groups.get(settle.group):
             for item in settle.items:
-                awaited = subscriptions.get(
-                    SubscriptionKey(settle.queue, item.partition, settle.subscription)
-                )
+                awaited = subscriptions.get(SubscriptionKey(settle.queue, item.partition, settle.subscription))
                 if awaited is not None and awaited.overlaps(item.start, item.stop):
                     return True
         return False

@@ -126,9 +126,7 @@ class PublishCoalescer:
             return None
         coalesced = self._by_group.get(group.group)
         if coalesced is None:
-            coalesced = CoalescedPublishes(
-                self._context, self._stats, self.closed, group, self._context.now()
-            )
+            coalesced = CoalescedPublishes(self._context, self._stats, self.closed, group, self._context.now())
             if not group.add_coalesced(coalesced):
                 return None
             self._by_group[group.group] = coalesced
@@ -201,9 +199,7 @@ class CoalescedPublishes:
     def refuse_late(self, now: Micros) -> None:
         if now >= self._earliest_deadline:
             _refuse(self._remove(lambda member: member.deadline <= now), too_late())
-            self._earliest_deadline = min(
-                (member.deadline for member in self._members), default=NEVER
-            )
+            self._earliest_deadline = min((member.deadline for member in self._members), default=NEVER)
 
     def _remove(self, matches: Callable[[_CoalescedPublish], bool]) -> list[_CoalescedPublish]:
         """Remove and return the matching publishes."""
@@ -238,9 +234,7 @@ class CoalescedPublishes:
             publish = requests.Publish(acks, timeout_ms, memoryview(body))
             connection.request(stream, FrameKind.PUBLISH, *requests.encode_publish(publish))
 
-    def prepare(
-        self, replies: Sequence[object], position: LogPosition
-    ) -> "list[CoalescedPublishes]":
+    def prepare(self, replies: Sequence[object], position: LogPosition) -> "list[CoalescedPublishes]":
         self._prepared = self._encode(replies, position)
         return [self]
 

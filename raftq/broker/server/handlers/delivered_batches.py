@@ -63,9 +63,7 @@ class OpenBatches:
         known = self._open.get(_key(group, delivery))
         return known if known is not None and _contains(known[0], start, stop) else None
 
-    def keep(
-        self, group: Group, delivery: Delivery, found: StoredBatch, whole: batch.Batch
-    ) -> None:
+    def keep(self, group: Group, delivery: Delivery, found: StoredBatch, whole: batch.Batch) -> None:
         if len(whole.data) <= _OPEN_BYTES_MAX:
             key = _key(group, delivery)
             self._open.pop(key, None)
@@ -101,10 +99,7 @@ def just_published(entry: OwnEntry, deliveries: tuple[Delivery, ...]) -> request
 
 
 def stored(
-    group: Group,
-    deliveries: tuple[Delivery, ...],
-    recent: OpenBatches,
-    room: int = _WHOLE_BYTES_MAX,
+    group: Group, deliveries: tuple[Delivery, ...], recent: OpenBatches, room: int = _WHOLE_BYTES_MAX
 ) -> requests.Delivered:
     """The deliveries with the batches that hold their messages, each batch once.
 
@@ -163,9 +158,7 @@ def _matching_batches(
                         return batches if all(map(_is_ascending, deliveries)) else None
                 with suppress(RaftqError):  # A batch that cannot be rebuilt can still go whole.
                     whole = whole or _opened(found)
-                    rows = [
-                        _excerpt_row(delivery.partition, found, whole, each) for each in excerpts
-                    ]
+                    rows = [_excerpt_row(delivery.partition, found, whole, each) for each in excerpts]
                     recent.keep(group, delivery, found, whole)
             size += _unpacked_bytes(rows)
             if size > room:
@@ -192,9 +185,7 @@ def _batches_of(
             base = found.base_offset
             read_until = base + found.count
             inside = ranges[at : bisect_left(ranges, read_until, at, key=START)]
-            wanted = [
-                (max(low, base) - base, min(high, read_until) - base) for low, high, _ in inside
-            ]
+            wanted = [(max(low, base) - base, min(high, read_until) - base) for low, high, _ in inside]
             yield found, whole, wanted
 
 
@@ -257,9 +248,7 @@ def _unpacked_bytes(rows: list[reading.BatchFields]) -> int:
     return sum([unpacked(data) if data[codec_at] else len(data) for _, _, _, data in rows])
 
 
-def _excerpt(
-    found: StoredBatch, start: int, stop: int, whole: batch.Batch | None
-) -> tuple[Offset, Buffer]:
+def _excerpt(found: StoredBatch, start: int, stop: int, whole: batch.Batch | None) -> tuple[Offset, Buffer]:
     """Cut out the messages if that is cheaper than sending the whole batch, as it is for a small prefetch."""
     count = min(stop, found.base_offset + found.count) - max(start, found.base_offset)
     are_large = len(found.data) >= _LARGE_MESSAGE_BYTES * found.count
@@ -303,9 +292,7 @@ def _contains(found: StoredBatch, start: int, stop: int) -> bool:
     return found.base_offset <= start and stop <= found.base_offset + found.count
 
 
-def cut_out(
-    found: StoredBatch, start: int, stop: int, whole: batch.Batch | None = None
-) -> tuple[Offset, Buffer]:
+def cut_out(found: StoredBatch, start: int, stop: int, whole: batch.Batch | None = None) -> tuple[Offset, Buffer]:
     """Re-encode offsets [start, stop) as a batch; returns its first offset and its bytes.
 
     A compressed batch is returned whole. `whole` is the batch's reader, if there is one already.
@@ -321,8 +308,7 @@ def cut_out(
 
 def _as_sent(deliveries: tuple[Delivery, ...]) -> tuple[requests.Delivery, ...]:
     return tuple(
-        requests.Delivery(d.partition, d.delivery, d.deadline, _ranges(d), d.suspicions, d.failures)
-        for d in deliveries
+        requests.Delivery(d.partition, d.delivery, d.deadline, _ranges(d), d.suspicions, d.failures) for d in deliveries
     )
 
 
@@ -333,9 +319,7 @@ def _ranges(delivery: Delivery) -> tuple[requests.DeliveredRange, ...]:
 
 def _read(group: Group, delivery: Delivery, start: int, stop: int) -> list[StoredBatch]:
     try:
-        return group.log.batches(
-            delivery.queue, delivery.partition, Offset(start), Offset(stop), _NO_LIMIT
-        )
+        return group.log.batches(delivery.queue, delivery.partition, Offset(start), Offset(stop), _NO_LIMIT)
     except (RaftqError, OSError) as error:
         raise ReplicaDamaged(
             f"offsets {start} to {stop} of partition {delivery.partition} cannot be read "

@@ -81,9 +81,7 @@ class DisconnectHandler:
     def requeue(self, group: int, session: int, attachment: int, *, goodbye: bool) -> None:
         """Requeue the session's messages, unless it has a newer attachment."""
         # With `goodbye` the client has left for good, and the session is closed too.
-        fields = ops.RELEASE(
-            group=GroupId(group), session=SessionId(session), attachment=attachment, goodbye=goodbye
-        )
+        fields = ops.RELEASE(group=GroupId(group), session=SessionId(session), attachment=attachment, goodbye=goodbye)
         self._send(fields, _ATTEMPTS)
 
     def _send(self, fields: ops.Call[ops.Empty], attempts: int) -> None:
@@ -102,9 +100,7 @@ class DisconnectHandler:
     async def _requeue(self, call: ServerCall, fields: ops.Release) -> ops.Empty:
         """Propose the RELEASE without awaiting first, which keeps its order with the session's commands."""
         number, goodbye = call.group.group, bool(fields["goodbye"])
-        is_new = self._context.now() < self._led_since.get(number, 0) + self.reattach_micros(
-            [number]
-        )
+        is_new = self._context.now() < self._led_since.get(number, 0) + self.reattach_micros([number])
         if is_new and not goodbye:
             raise Busy(f"group {number} has a new leader, and its clients may still reattach")
         header = commands.encode_release(fields["session"], fields["attachment"], goodbye=goodbye)

@@ -39,11 +39,7 @@ from raftq.broker.queue.producing.admit import QueueAdmission
 from raftq.broker.queue.replies import Delivered, Delivery
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.handlers.delivered_batches import OwnEntry
-from raftq.broker.server.handlers.waiting import (
-    ReceiveTimeouts,
-    SubscriptionWaiters,
-    WaitingReceive,
-)
+from raftq.broker.server.handlers.waiting import ReceiveTimeouts, SubscriptionWaiters, WaitingReceive
 from raftq.broker.server.routing.answering import EarlyResponse
 from raftq.broker.server.routing.request import Request
 from raftq.broker.server.routing.response_sizes import delivery_need
@@ -79,11 +75,7 @@ class ReceiveDispatcher:
     """Keeps the waiting receives of the groups that this node leads."""
 
     def __init__(
-        self,
-        context: NodeContext,
-        respond: Respond,
-        prepare: Prepare,
-        arriving_bytes: Callable[[QueueId], int],
+        self, context: NodeContext, respond: Respond, prepare: Prepare, arriving_bytes: Callable[[QueueId], int]
     ) -> None:
         self._arriving_bytes = arriving_bytes
         self._context = context
@@ -108,9 +100,7 @@ class ReceiveDispatcher:
         waiters = self.find(group, queue, name)
         return waiters is not None and bool(waiters.delivering)
 
-    def subscriptions(
-        self, only: Collection[QueueId] | None = None
-    ) -> Iterator[SubscriptionWaiters]:
+    def subscriptions(self, only: Collection[QueueId] | None = None) -> Iterator[SubscriptionWaiters]:
         """Yield the waiters of each subscription: of all queues, or `only` of these."""
         for queues in self._groups.values():
             for queue in queues if only is None else only:
@@ -135,9 +125,7 @@ class ReceiveDispatcher:
                 self._dispatch_soon(waiters, notify=int(receive.notify_only))
         self._forget_if_unused(waiters)
 
-    def deliver(
-        self, group: Group, request: Request, receive: requests.Receive, *, is_retry: bool = False
-    ) -> None:
+    def deliver(self, group: Group, request: Request, receive: requests.Receive, *, is_retry: bool = False) -> None:
         """Put the receive in a DELIVER, whether or not a message is ready."""
         waiter = self._waiter(group, request, receive)
         waiter.is_retry = is_retry
@@ -148,9 +136,7 @@ class ReceiveDispatcher:
         waiters = self.find(group.group, queue, name)
         if waiters is None:
             # A queue's placement counts the moves of its partitions.
-            waiters = SubscriptionWaiters(
-                group, queue, name, self._context.metadata.placements.get(queue, 0)
-            )
+            waiters = SubscriptionWaiters(group, queue, name, self._context.metadata.placements.get(queue, 0))
             self._groups.setdefault(group.group, {}).setdefault(queue, {})[name] = waiters
         waiter = WaitingReceive(request, receive, waiters, self._context.now())
         request.on_cancel = partial(self._stop_waiting, waiter)
@@ -353,12 +339,7 @@ class ReceiveDispatcher:
     # --- DELIVER commands ---------------------------------------------------------------------
 
     def trailer(
-        self,
-        group: Group,
-        admission: Admission,
-        entry: Sequence[Command],
-        index: Index,
-        log_time: Micros,
+        self, group: Group, admission: Admission, entry: Sequence[Command], index: Index, log_time: Micros
     ) -> tuple[bytes, Done] | None:
         """Return a validated DELIVER to end the entry that is being built, if any receive can use one."""
         queues = self._groups.get(group.group)
@@ -408,11 +389,7 @@ class ReceiveDispatcher:
         return commands.encode_deliver(takers), takers, done
 
     def _predicted(
-        self,
-        chosen: list[WaitingReceive],
-        entry: OwnEntry | None,
-        reply: object,
-        _position: LogPosition,
+        self, chosen: list[WaitingReceive], entry: OwnEntry | None, reply: object, _position: LogPosition
     ) -> list[EarlyResponse]:
         assert isinstance(reply, Delivered)
         responses = []
@@ -422,11 +399,7 @@ class ReceiveDispatcher:
         return responses
 
     def _applied(
-        self,
-        chosen: list[WaitingReceive],
-        entry: OwnEntry | None,
-        reply: object,
-        _position: LogPosition | None,
+        self, chosen: list[WaitingReceive], entry: OwnEntry | None, reply: object, _position: LogPosition | None
     ) -> None:
         changed: dict[SubscriptionWaiters, int] = {}
         for waiter in chosen:

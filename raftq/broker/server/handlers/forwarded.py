@@ -79,21 +79,13 @@ class ForwardedReceives:
         return request.reservation.stand(max(asked, message_bytes, SMALL_BATCH_BYTES))
 
     def _attempt(
-        self,
-        request: Request,
-        receive: requests.Receive,
-        answered: Callable[[int, tuple[Buffer, ...]], None],
+        self, request: Request, receive: requests.Receive, answered: Callable[[int, tuple[Buffer, ...]], None]
     ) -> None:
         attempt = request.attempt(b"".join(requests.encode_receive(receive)), answered)
         self._router.forward(attempt, receive.group)
 
     def _tried(
-        self,
-        request: Request,
-        receive: requests.Receive,
-        until: int,
-        kind: int,
-        parts: tuple[Buffer, ...],
+        self, request: Request, receive: requests.Receive, until: int, kind: int, parts: tuple[Buffer, ...]
     ) -> None:
         wait_us = until - self._context.now()
         is_empty = kind == FrameKind.DELIVERED and list(parts) == [_EMPTY_DELIVERED]
@@ -106,12 +98,7 @@ class ForwardedReceives:
         self._attempt(request, watch, partial(self._watched, request, receive, until))
 
     def _watched(
-        self,
-        request: Request,
-        receive: requests.Receive,
-        until: int,
-        kind: int,
-        parts: tuple[Buffer, ...],
+        self, request: Request, receive: requests.Receive, until: int, kind: int, parts: tuple[Buffer, ...]
     ) -> None:
         if kind != FrameKind.READY:
             request.answer(kind, *parts)
@@ -123,9 +110,7 @@ class ForwardedReceives:
             self._router.handle(request)
 
 
-def forward_read(
-    router: Router, request: Request, read: reading.ReadRequest, group: GroupId
-) -> None:
+def forward_read(router: Router, request: Request, read: reading.ReadRequest, group: GroupId) -> None:
     if not request.is_for_own_client:
         router.forward(request, group)
         return

@@ -14,12 +14,7 @@ from raftq.base.ids import GroupId, Micros, Offset, Partition, QueueId
 from raftq.base.limits import MAX_RECEIVE_BYTES
 from raftq.base.wire import leases, requests
 from raftq.base.wire import operations as ops
-from raftq.broker.queue.commands import (
-    CommandSender,
-    encode_nack,
-    encode_open_session,
-    encode_release,
-)
+from raftq.broker.queue.commands import CommandSender, encode_nack, encode_open_session, encode_release
 from raftq.broker.queue.commands.leases import (
     QUEUE_VISIBILITY,
     LeaseChange,
@@ -63,13 +58,7 @@ def _remote_need(context: NodeContext, fields: ops.Lease) -> MemoryNeed:
 class LeaseOperations:
     """Handles `lease`, `settle_leases` and `purge_leases`."""
 
-    def __init__(
-        self,
-        context: NodeContext,
-        stats: NodeStats,
-        relay: RequestRelay,
-        upkeep: SubscriptionUpkeep,
-    ) -> None:
+    def __init__(self, context: NodeContext, stats: NodeStats, relay: RequestRelay, upkeep: SubscriptionUpkeep) -> None:
         self._upkeep = upkeep  # Completes or renews the subscription before a lease.
         self._relay = relay  # Reaches the partitions that have moved to other groups.
         self._context = context
@@ -174,10 +163,7 @@ class LeaseOperations:
             self._stats.counts.delivered(queue, partition, name, messages)
         batches = stored(group, tuple(reads), self._recent, call.request.response_room).batches
         delivered = requests.Delivered(tuple(deliveries), batches)
-        leased: ops.Leased = {
-            "leases": b"".join(rows),
-            "delivered": b"".join(requests.encode_delivered(delivered)),
-        }
+        leased: ops.Leased = {"leases": b"".join(rows), "delivered": b"".join(requests.encode_delivered(delivered))}
         if any(each.delivery_count > 1 for each in reply.leases):
             leased["failures"] = list(reply.failures)
         return leased
@@ -227,11 +213,7 @@ async def _reserve(call: ServerCall, fields: ops.Lease) -> int:
     max_messages = fields["max_messages"]
     partitions = call.machine.partitions_of(fields["queue"])
     need = delivery_need(
-        partitions,
-        fields["subscription"],
-        max_messages=max_messages,
-        max_bytes=MAX_RECEIVE_BYTES,
-        arriving_bytes=0,
+        partitions, fields["subscription"], max_messages=max_messages, max_bytes=MAX_RECEIVE_BYTES, arriving_bytes=0
     )
     granted = await call.reserve(need)
     if granted >= need.wanted:
@@ -255,9 +237,7 @@ def _check_rows(rows: bytes) -> None:
         raise InvalidArgument("leases must be either all acks or all visibility timeouts")
 
 
-def _verified(
-    machine: QueueMachine, data: bytes, queue: QueueId, name: str
-) -> leases.LeaseHandle | None:
+def _verified(machine: QueueMachine, data: bytes, queue: QueueId, name: str) -> leases.LeaseHandle | None:
     """The handle, if this group signed it, or one that its partition was in before."""
     if handle := leases.verify(data, queue, name, machine.lease_key):
         return handle

@@ -110,9 +110,7 @@ class NeighbourWatch:
         self._is_unsure = elapsed is None or elapsed > ACTIVE_MICROS + self._interval
         until = now if self._is_unsure else now + ACTIVE_MICROS
         kept = 0.5 ** (4 * (elapsed or 0) / ACTIVE_MICROS)
-        self._active = {
-            queue: (end, size * kept) for queue, (end, size) in self._active.items() if end > now
-        }
+        self._active = {queue: (end, size * kept) for queue, (end, size) in self._active.items() if end > now}
         self._recent_led = {queue: self._recent_led[queue] * kept for queue in self._active}
         scores = Counter[int]() if self._is_unsure else self._scores
         self._scores = scores - Counter(scores.keys())

@@ -77,10 +77,7 @@ class PublishPacer:
     """The publishes in flight and waiting on one node, by queue."""
 
     def __init__(
-        self,
-        loop: AbstractEventLoop,
-        now: Callable[[], int],
-        neighbours: Callable[[int, int], NeighbourTraffic],
+        self, loop: AbstractEventLoop, now: Callable[[], int], neighbours: Callable[[int, int], NeighbourTraffic]
     ) -> None:
         self._loop = loop
         self._now = now
@@ -93,9 +90,7 @@ class PublishPacer:
         Raises:
             Busy: Too much is waiting already.
         """
-        state = self._queues.get(publish.queue) or self._queues.setdefault(
-            publish.queue, _QueuePublishes()
-        )
+        state = self._queues.get(publish.queue) or self._queues.setdefault(publish.queue, _QueuePublishes())
         if state.waiting and state.waiting_bytes >= IN_LOG_BYTES_MAX * len(state.partitions):
             raise Busy(
                 "this queue's share of its leader's disk and links is full: "

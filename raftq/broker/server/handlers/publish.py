@@ -23,12 +23,7 @@ from raftq.broker.server.context import NodeContext, machine_of
 from raftq.broker.server.handlers.coalesce import PublishCoalescer
 from raftq.broker.server.handlers.neighbours import NeighbourWatch, PartitionUse
 from raftq.broker.server.handlers.overload.admission import WriteAdmission
-from raftq.broker.server.handlers.pacing import (
-    SPACED_BYTES_MIN,
-    SPACING_MICROS_MAX,
-    PacedPublish,
-    PublishPacer,
-)
+from raftq.broker.server.handlers.pacing import SPACED_BYTES_MIN, SPACING_MICROS_MAX, PacedPublish, PublishPacer
 from raftq.broker.server.handlers.standbys import check_in_service
 from raftq.broker.server.routing.answering import answer_with
 from raftq.broker.server.routing.executors import require
@@ -40,11 +35,7 @@ from raftq.log.host import APPLIED, SYNCED, TAKEN, Group, LogPosition
 from raftq.log.machine import Buffer
 from raftq.log.raft import Command
 
-_WAITS_FOR: Final = {
-    requests.ACKS_NONE: TAKEN,
-    requests.ACKS_LEADER: SYNCED,
-    requests.ACKS_QUORUM: APPLIED,
-}
+_WAITS_FOR: Final = {requests.ACKS_NONE: TAKEN, requests.ACKS_LEADER: SYNCED, requests.ACKS_QUORUM: APPLIED}
 
 _COPY_BELOW_BYTES = 16 * 1024
 """Smaller batches are copied: kept as slices they would pin the receive chunk."""
@@ -111,9 +102,7 @@ class PublishHandler:
                 assert isinstance(reply, Published)
                 known = reply
             if not known.duplicate:
-                self._stats.published(
-                    header.queue, header.partition, header.count, header.payload_bytes
-                )
+                self._stats.published(header.queue, header.partition, header.count, header.payload_bytes)
             answer = requests.Published(
                 group_id, header.partition, known.base_offset, header.count, acks, known.duplicate,
                 position.term, position.index, position.chain,
@@ -142,14 +131,10 @@ class PublishHandler:
             group.propose(stamp, body, done, timeout=timeout, when=_WAITS_FOR[acks])
 
         def start() -> None:
-            self._admission.submit(
-                group, propose, sender=header.producer, size=len(body), deadline=deadline
-            )
+            self._admission.submit(group, propose, sender=header.producer, size=len(body), deadline=deadline)
 
         spacing = self._spacing(header, request.user_id) if request.user_id else 0
-        self._pacer.submit(
-            PacedPublish(*paced, arrived, publish.timeout_ms * 1_000, spacing, start)
-        )
+        self._pacer.submit(PacedPublish(*paced, arrived, publish.timeout_ms * 1_000, spacing, start))
 
     def _spacing(self, header: batch.Header, user_id: int) -> int:
         """The pause after this batch that spends this node's share of a rate quota evenly; 0 without one."""
@@ -183,10 +168,7 @@ def _usage(context: NodeContext) -> Iterator[PartitionUse]:
             continue
         for machine, is_led in machines:
             for partition in machine.partitions_of(queue):
-                consumed = sum(
-                    2 * each.settled + each.in_flight_messages
-                    for each in partition.subscriptions.values()
-                )
+                consumed = sum(2 * each.settled + each.in_flight_messages for each in partition.subscriptions.values())
                 # A byte counts when it is published, and again when it is consumed.
                 moved_bytes = 2 * partition.sizes.end_position - partition.backlog.message_bytes
                 if operations := partition.next_offset + consumed:
@@ -204,10 +186,7 @@ def _quota_micros(context: NodeContext, header: batch.Header, user_id: int) -> i
     rates = [
         pair
         for row in filter(None, map(directory.quotas.get, subjects))
-        for pair in (
-            (header.count, row.messages_per_second),
-            (header.payload_bytes, row.bytes_per_second),
-        )
+        for pair in ((header.count, row.messages_per_second), (header.payload_bytes, row.bytes_per_second))
     ]
     return max((amount * SECOND // rate for amount, rate in rates if rate), default=0)
 
@@ -225,18 +204,14 @@ def group_of(context: NodeContext, header: batch.Header | AppendCondition) -> Gr
     return group
 
 
-def command_of(
-    context: NodeContext, data: Buffer, header: batch.Header, group: Group | None = None
-) -> Command:
+def command_of(context: NodeContext, data: Buffer, header: batch.Header, group: Group | None = None) -> Command:
     """Verify a batch and build its command. One that `group` has stored may exceed a limit that was lowered since.
 
     Raises: ProtocolError, InvalidArgument, MessageTooLarge.
     """
     batch.verify(data, header)
     if header.max_due > context.environment.clock.wall() + DELAY_MICROS_MAX:
-        raise InvalidArgument(
-            f"deliver_at must be at most {DELAY_MICROS_MAX // SECOND} seconds from now"
-        )
+        raise InvalidArgument(f"deliver_at must be at most {DELAY_MICROS_MAX // SECOND} seconds from now")
     limit = context.metadata.max_message_bytes(header.queue)
     if header.body_bytes > limit and not (group and machine_of(group).has_passed(header)):
         largest = max(batch.column(data, header, "body_length") or (0,))
@@ -246,6 +221,4 @@ def command_of(
                 f"{limit} (max_message_bytes); store it elsewhere and send a reference"
             )
     body = bytes(data) if len(data) < _COPY_BELOW_BYTES else data
-    return Command(
-        batch.encode_stamp(header.queue, header.partition, Offset(0), header.count), body
-    )
+    return Command(batch.encode_stamp(header.queue, header.partition, Offset(0), header.count), body)

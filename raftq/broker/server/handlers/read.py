@@ -39,10 +39,7 @@ class ReadHandler:
     """
 
     def __init__(
-        self,
-        context: NodeContext,
-        router: Router,
-        has_nothing_skipped: Callable[[Group, QueueId, Partition], bool],
+        self, context: NodeContext, router: Router, has_nothing_skipped: Callable[[Group, QueueId, Partition], bool]
     ) -> None:
         self._has_nothing_skipped = has_nothing_skipped
         self._context = context
@@ -122,9 +119,7 @@ class ReadHandler:
                 else:
                     self._serve_or_fail(group, request, read)
 
-    def _route_again(
-        self, request: Request, read: reading.ReadRequest, seconds_left: float
-    ) -> None:
+    def _route_again(self, request: Request, read: reading.ReadRequest, seconds_left: float) -> None:
         rest = read._replace(wait_us=max(int(seconds_left * 1_000_000), 0))
         request.body, request.on_cancel = memoryview(b"".join(reading.encode_read(rest))), None
         self._router.handle(request)
@@ -194,9 +189,7 @@ def first_readable(group: Group, partition: PartitionState) -> Offset:
     return Offset(max(first, machine_of(group).readable_from(partition.queue, partition.number)))
 
 
-def offset_at(
-    group: Group, queue: QueueId, partition: Partition, time: Micros
-) -> tuple[Offset, bool]:
+def offset_at(group: Group, queue: QueueId, partition: Partition, time: Micros) -> tuple[Offset, bool]:
     """The first offset published at or after `time` (or the end), and whether the log still holds
     every message since then.
 
@@ -231,9 +224,7 @@ def offset_at(
     return offset, _follows_older(group, queue, partition, preceding_end, since.entry)
 
 
-def _follows_older(
-    group: Group, queue: QueueId, partition: Partition, offset: Offset, entry: Index
-) -> bool:
+def _follows_older(group: Group, queue: QueueId, partition: Partition, offset: Offset, entry: Index) -> bool:
     """Whether no message is missing between a time, which begins at `entry`, and `offset`."""
     log, kept = group.log, machine_of(group).kept_of(queue, partition)
     # The entries up to `gone_through` were compacted. `arrival` is 0 unless the partition moved here.

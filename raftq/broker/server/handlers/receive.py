@@ -11,12 +11,7 @@ from functools import partial
 
 from raftq.base import levels
 from raftq.base.ids import GENERATION_OFFSETS, GroupId, Partition, QueueId
-from raftq.base.limits import (
-    MAX_RECEIVE_BYTES,
-    MAX_RECEIVE_MESSAGES,
-    MAX_WAIT_MICROS,
-    VISIBILITY_MICROS_MAX,
-)
+from raftq.base.limits import MAX_RECEIVE_BYTES, MAX_RECEIVE_MESSAGES, MAX_WAIT_MICROS, VISIBILITY_MICROS_MAX
 from raftq.base.observability.histogram import Histogram
 from raftq.base.wire import control, requests
 from raftq.base.wire.errors import Moved
@@ -24,12 +19,7 @@ from raftq.base.wire.frames import FrameKind
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.replies import Delivery
 from raftq.broker.server.context import NodeContext, machine_of
-from raftq.broker.server.handlers.delivered_batches import (
-    OpenBatches,
-    OwnEntry,
-    just_published,
-    stored,
-)
+from raftq.broker.server.handlers.delivered_batches import OpenBatches, OwnEntry, just_published, stored
 from raftq.broker.server.handlers.dispatch import NOTHING, ReceiveDispatcher
 from raftq.broker.server.handlers.forwarded import ForwardedReceives
 from raftq.broker.server.handlers.relay.receives import RelayedReceives
@@ -141,9 +131,7 @@ class ReceiveHandler:
             problem = f"group {receive.group} hosts no partition of queue {receive.queue}"
             raise QueueNotFound(problem)
 
-    def _serve_after(
-        self, work: Work, group: Group, request: Request, receive: requests.Receive
-    ) -> None:
+    def _serve_after(self, work: Work, group: Group, request: Request, receive: requests.Receive) -> None:
         """Create or renew the subscription, and then handle the request again."""
 
         def done(error: RaftqError | None) -> None:
@@ -215,9 +203,7 @@ class ReceiveHandler:
         waiter.prepared = reply
         return EarlyResponse(waiter.request, FrameKind.DELIVERED, requests.encode_delivered(reply))
 
-    def _respond(
-        self, waiter: WaitingReceive, deliveries: tuple[Delivery, ...], entry: OwnEntry | None
-    ) -> None:
+    def _respond(self, waiter: WaitingReceive, deliveries: tuple[Delivery, ...], entry: OwnEntry | None) -> None:
         """Respond with applied deliveries, unless that was done early, and count them."""
         group, request, reply = waiter.waiters.group, waiter.request, waiter.prepared
         if not request.is_answered:

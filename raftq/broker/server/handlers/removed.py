@@ -44,9 +44,7 @@ class SparseBatches(NamedTuple):
     removed: list[tuple[int, int]]
 
 
-def retained_batches(
-    read: ReadStored, removed: RangeSet, offsets: range, max_bytes: int
-) -> list[StoredBatch]:
+def retained_batches(read: ReadStored, removed: RangeSet, offsets: range, max_bytes: int) -> list[StoredBatch]:
     """Return the first messages in `offsets` that are not removed: up to `max_bytes`, but at least one batch."""
     found: list[StoredBatch] = []
     room = max_bytes
@@ -64,18 +62,14 @@ def retained_batches(
     return found
 
 
-def _stored_batches(
-    read: ReadStored, removed: RangeSet, offsets: range, step_bytes: int
-) -> Iterator[StoredBatch]:
+def _stored_batches(read: ReadStored, removed: RangeSet, offsets: range, step_bytes: int) -> Iterator[StoredBatch]:
     start = offsets.start
     while batches := read(Offset(removed.first_missing(start)), Offset(offsets.stop), step_bytes):
         yield from batches
         start = _end_of(batches[-1])
 
 
-def _retained_parts(
-    stored: StoredBatch, removed: RangeSet, start: int
-) -> tuple[Iterable[StoredBatch], int]:
+def _retained_parts(stored: StoredBatch, removed: RangeSet, start: int) -> tuple[Iterable[StoredBatch], int]:
     """Return what to send of a batch from the offset `start` on, and the work for that in bytes.
 
     That is a single for each retained message, or the whole batch.
@@ -116,9 +110,7 @@ def _are_singles_better(count: int, *, singles_bytes: int, batch_bytes: int) -> 
     return saving >= max(batch_bytes // 2, count * _SINGLE_SAVING_MIN)
 
 
-def with_removed(
-    batches: Sequence[StoredBatch], removed: RangeSet, offsets: range, max_bytes: int
-) -> SparseBatches:
+def with_removed(batches: Sequence[StoredBatch], removed: RangeSet, offsets: range, max_bytes: int) -> SparseBatches:
     """List the removed ranges that begin before the end of `batches`, which are the first in `offsets`.
 
     Batches are left for the next request if the list would get too long, but one always stays.

@@ -29,9 +29,7 @@ from raftq.log.host.proposals.predicted import PreparingCallback
 class SettleHandler:
     """Handles SETTLE. Settling frees space, so it may use the disk's reserve."""
 
-    def __init__(
-        self, router: Router, stats: NodeStats, relay: RequestRelay, awaited: AwaitedMessages
-    ) -> None:
+    def __init__(self, router: Router, stats: NodeStats, relay: RequestRelay, awaited: AwaitedMessages) -> None:
         self._awaited = awaited  # The messages that a client waits to see finished.
         self._relay = relay
         self._router = router
@@ -66,9 +64,7 @@ class SettleHandler:
 
         command = command_of(settle)
         # `_prepare` encodes an early response, which can go out before the entry is applied.
-        done = PreparingCallback(
-            answer_with(request, settled), partial(_prepare, request), is_urgent=False
-        )
+        done = PreparingCallback(answer_with(request, settled), partial(_prepare, request), is_urgent=False)
         is_awaited = request.is_cancelled or self._awaited.has_any_of(settle)
         if not is_awaited and (delay := defer_micros(group, settle)):
             request.on_cancel = group.hurry
@@ -123,9 +119,7 @@ def _names_a_receive(settle: requests.Settle) -> bool:
 def _received(group: Group, settle: requests.Settle) -> tuple[requests.SettleItem, ...]:
     """One range of each delivery of that receive, which is enough to extend the delivery."""
     return tuple(
-        requests.SettleItem(
-            each.partition, each.delivery, Offset(each.ranges[0].start), Offset(each.ranges[0].stop)
-        )
+        requests.SettleItem(each.partition, each.delivery, Offset(each.ranges[0].start), Offset(each.ranges[0].stop))
         for each in machine_of(group).received(settle.session, settle.items[0].start)
         if (each.queue, each.subscription) == (settle.queue, settle.subscription)
     )[:MAX_ACK_RANGES]
@@ -145,11 +139,6 @@ def command_of(settle: requests.Settle) -> bytes:
         return commands.encode_start(by, items)
     if settle.action == requests.NACK:
         return commands.encode_nack(
-            by,
-            items,
-            delay_us=settle.time_us,
-            reason=settle.reason,
-            count=settle.count,
-            reject=settle.reject,
+            by, items, delay_us=settle.time_us, reason=settle.reason, count=settle.count, reject=settle.reject
         )
     return commands.encode_extend(by, items, visibility_us=settle.time_us)

@@ -66,16 +66,13 @@ class TransactionHandler:
             group_of(self._context, part)
         group = self._router.leading(group_id)
         if group is None:
-            if not (
-                headers and self._admission.must_wait(request, group_id, sender=decoded.session)
-            ):
+            if not (headers and self._admission.must_wait(request, group_id, sender=decoded.session)):
                 self._router.forward(request, group_id)
             return
         # `homes` has the queues whose partitions have moved.
         homes, machine = self._context.metadata.homes, machine_of(group)
         has_moved = bool(homes) and (
-            any(each.queue in homes for each in parts)
-            or any(each.queue in homes for each in decoded.acks)
+            any(each.queue in homes for each in parts) or any(each.queue in homes for each in decoded.acks)
         )
         if not (has_moved or machine.has_moves):
             self._commit(group, request, decoded, headers)
@@ -97,9 +94,7 @@ class TransactionHandler:
             attached(group, decoded.session, decoded.attachment)
             self._relay.serve_command(group, request, decoded, partial(relayed.run, commit_here))
 
-    def _commit(
-        self, group: Group, request: Request, decoded: transactions.Commit, headers: list[Header]
-    ) -> None:
+    def _commit(self, group: Group, request: Request, decoded: transactions.Commit, headers: list[Header]) -> None:
         machine = machine_of(group)
         # The session already has a reply to this command number.
         is_retry = machine.knows_number(decoded.session, decoded.number)
@@ -111,9 +106,7 @@ class TransactionHandler:
             if (part.queue, part.partition) not in partitions:
                 partitions.add((part.queue, part.partition))
                 self._check_group(group, part)
-        publishes = [
-            command_of(self._context, *each) for each in zip(decoded.batches, headers, strict=True)
-        ]
+        publishes = [command_of(self._context, *each) for each in zip(decoded.batches, headers, strict=True)]
         items = [
             (acks.queue, partition, acks.subscription, delivery, start, stop)
             for acks in decoded.acks
@@ -127,18 +120,13 @@ class TransactionHandler:
                 if decoded.acks or len(partitions) > 1:
                     self._use.committed(decoded.acks, parts)
                 for header in headers:
-                    self._stats.published(
-                        header.queue, header.partition, header.count, header.payload_bytes
-                    )
+                    self._stats.published(header.queue, header.partition, header.count, header.payload_bytes)
                 for queue, partition, subscription, _, start, stop in items:
                     self._stats.counts.settled(queue, partition, subscription, stop - start)
             if not request.is_answered:  # Otherwise it had an early response.
                 request.answer(FrameKind.COMMITTED, *_response(reply, position))
 
-        key, respond = (
-            (group.group, decoded.session, decoded.number),
-            answer_with(request, committed),
-        )
+        key, respond = ((group.group, decoded.session, decoded.number), answer_with(request, committed))
 
         def done(reply: object, position: LogPosition | None) -> None:
             self._proposed[key] -= 1
@@ -162,9 +150,7 @@ class TransactionHandler:
 
         if publishes:
             size = len(request.body)
-            self._admission.submit(
-                group, propose, sender=decoded.session, size=size, is_transaction=True
-            )
+            self._admission.submit(group, propose, sender=decoded.session, size=size, is_transaction=True)
         else:
             propose(None)
 

@@ -29,9 +29,7 @@ def reach_of(acks: Sequence[SubscriptionAcks], batches: Sequence[Header | Append
     """
     acked = [{item[0] for item in each.items} for each in acks]
     # An `AppendCondition` checks a key's last offset, so it counts as keyed.
-    keyed = {
-        each.partition for each in batches if isinstance(each, AppendCondition) or each.flags & KEYS
-    }
+    keyed = {each.partition for each in batches if isinstance(each, AppendCondition) or each.flags & KEYS}
     if len(keyed.union(*acked)) <= 1:
         return transactions.ONE_NUMBER
     if acked and keyed <= acked[0] and all(each == acked[0] for each in acked):
@@ -47,9 +45,7 @@ class TransactionUseReporter:
         self._calls = calls
         self._in_flight: set[RecordTransaction] = set()
 
-    def committed(
-        self, acks: Sequence[SubscriptionAcks], batches: Sequence[Header | AppendCondition]
-    ) -> None:
+    def committed(self, acks: Sequence[SubscriptionAcks], batches: Sequence[Header | AppendCondition]) -> None:
         machine = self._context.metadata.machine
         if machine is None or not levels.TRANSACTION_RECORDS.at(machine.level):
             return

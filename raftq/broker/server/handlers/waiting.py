@@ -29,9 +29,7 @@ class WaitingReceive:
         "receive", "request", "share", "waiters",
     )  # fmt: skip
 
-    def __init__(
-        self, request: Request, receive: Receive, waiters: "SubscriptionWaiters", now: int
-    ) -> None:
+    def __init__(self, request: Request, receive: Receive, waiters: "SubscriptionWaiters", now: int) -> None:
         self.request = request
         self.receive = receive
         self.waiters = waiters
@@ -91,9 +89,7 @@ class SubscriptionWaiters:
     def concerns(self, waiter: WaitingReceive) -> bool:
         """Whether any of the ready messages are in the partitions that the receive accepts."""
         accepted = waiter.receive.partitions
-        return not accepted or not set(accepted).isdisjoint(
-            self.machine.ready_in(self.queue, self.name)
-        )
+        return not accepted or not set(accepted).isdisjoint(self.machine.ready_in(self.queue, self.name))
 
     def blocked(self) -> int:
         """Messages that wait for an earlier one of their key, or for a delivery limit."""

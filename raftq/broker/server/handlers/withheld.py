@@ -15,9 +15,7 @@ from raftq.log.storage.group_log import GroupLog
 from raftq.log.storage.reading import StoredBatch
 
 
-def readable_batches(
-    log: GroupLog, partition: Partition, start: int, stop: int, max_bytes: int
-) -> list[StoredBatch]:
+def readable_batches(log: GroupLog, partition: Partition, start: int, stop: int, max_bytes: int) -> list[StoredBatch]:
     """Read like `GroupLog.batches`, without the withheld messages. Raises: RaftqError, OSError."""
     start = skip_withheld(partition, start)
     stored = log.batches(partition.queue, partition.number, Offset(start), Offset(stop), max_bytes)

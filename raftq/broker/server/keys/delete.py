@@ -21,11 +21,7 @@ from typing import Final
 
 from raftq.base.limits import SECOND
 from raftq.base.wire import operations as ops
-from raftq.broker.queue.administration.leftovers import (
-    LeftoverOffsets,
-    has_dead_letter,
-    next_leftovers,
-)
+from raftq.broker.queue.administration.leftovers import LeftoverOffsets, has_dead_letter, next_leftovers
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.server.handlers.standbys import check_in_service
 from raftq.broker.server.keys.lookup import KeyLookup, KeyScanResult
@@ -116,9 +112,7 @@ class _KeySearch:
                 if self.now() > deadline:
                     return KeyScanResult(offsets, start, compacted_below)
                 yield
-            start = partition.bounds.removed.first_missing(
-                max(start, partition.bounds.readable_from)
-            )
+            start = partition.bounds.removed.first_missing(max(start, partition.bounds.readable_from))
             settled_from = lookup.first_settled(start, stop)
             if start < settled_from:
                 step = yield from self._in_index(start, settled_from, deadline)

@@ -96,9 +96,7 @@ class ReplicaIndexes:
 
     def batches(self, partition: Partition, start: int, stop: int) -> list[StoredBatch]:
         """Read the first stored batches that have offsets in [start, stop), as many as one step may."""
-        return self._group.log.batches(
-            partition.queue, partition.number, Offset(start), Offset(stop), _STEP_BYTES
-        )
+        return self._group.log.batches(partition.queue, partition.number, Offset(start), Offset(stop), _STEP_BYTES)
 
     def advance(self, partition: Partition, stop: int) -> KeyIndex:
         """Take one step toward indexing all offsets below `stop`, if any is missing. Return the index."""
@@ -157,10 +155,7 @@ class ReplicaIndexes:
             # A merge drops the rows of messages that are gone: those below the earliest offset, the
             # settled ones above it of which only totals are left (`folded`), and the removed.
             is_merging = index.merge_step(
-                partition.bounds.earliest,
-                partition.bounds.folded,
-                partition.bounds.removed,
-                reserve_bytes,
+                partition.bounds.earliest, partition.bounds.folded, partition.bounds.removed, reserve_bytes
             )
         except DamagedRun as damage:
             rebuild(index, damage)

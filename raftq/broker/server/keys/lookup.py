@@ -137,18 +137,14 @@ class KeyLookup:
         index = self.indexes.advance(self.partition, stop)
         start = min(self.skip_unretained(start), stop)
         try:
-            offsets = list(
-                islice(index.offsets(key_hash, start, stop, reverse=False), STEP_MESSAGES)
-            )
+            offsets = list(islice(index.offsets(key_hash, start, stop, reverse=False), STEP_MESSAGES))
         except DamagedRun as damage:
             rebuild(index, damage)
             return [], start
         continue_at = offsets[-1] + 1 if len(offsets) == STEP_MESSAGES else stop
         return list(self.retained_among(offsets)), continue_at
 
-    def visit_rows(
-        self, hashes: Collection[int], stop: int, visit: Callable[[Rows], None]
-    ) -> Search[None]:
+    def visit_rows(self, hashes: Collection[int], stop: int, visit: Callable[[Rows], None]) -> Search[None]:
         """Call `visit` with the retained rows below `stop` that have one of these hashes, a few at a time.
 
         They come in no order. A row may come again if a merge replaces its run during the search.

@@ -67,9 +67,7 @@ class KeyRemoval:
     Its coroutines raise Busy once it has ended by rule 1, and pass on the errors of searches and proposals.
     """
 
-    def __init__(
-        self, context: NodeContext, allowance: BackgroundAllowance, group: Group, lookup: KeyLookup
-    ) -> None:
+    def __init__(self, context: NodeContext, allowance: BackgroundAllowance, group: Group, lookup: KeyLookup) -> None:
         self.lookup = lookup
         self._context = context
         self._allowance = allowance  # Its time budget, which it gets in turns.
@@ -179,11 +177,7 @@ class KeyRemoval:
         """Discard those of the messages that wait in every subscription."""
         partition = self._partition
         header = encode_cancel(
-            SESSIONLESS,
-            queue=partition.queue,
-            partition=partition.number,
-            offsets=offsets,
-            ready=True,
+            SESSIONLESS, queue=partition.queue, partition=partition.number, offsets=offsets, ready=True
         )
         self._check()
         header = await with_matches(self._group, header)  # Adds which filters the messages matched.
@@ -196,13 +190,7 @@ class KeyRemoval:
     async def supersede(self, window: ExaminedWindow) -> None:
         """Remove the superseded messages of a window, and record the progress."""
         partition = self._partition
-        encode = partial(
-            encode_remove_messages,
-            *self._partition_key,
-            SUPERSEDED,
-            self._keep_last,
-            self._examined_from,
-        )
+        encode = partial(encode_remove_messages, *self._partition_key, SUPERSEDED, self._keep_last, self._examined_from)
         offsets = chain.from_iterable(starmap(range, window.superseded))
         steps = removal.in_steps(partition, offsets)
         ranges = next(steps, [])
@@ -238,10 +226,7 @@ class KeyRemovalFactory:
     """Creates a node's `KeyRemoval` objects, each with the right budget of time."""
 
     def __init__(
-        self,
-        context: NodeContext,
-        indexer: KeyIndexer,
-        skipped: Callable[[Group, Partition], RangeSet],
+        self, context: NodeContext, indexer: KeyIndexer, skipped: Callable[[Group, Partition], RangeSet]
     ) -> None:
         self._context = context
         self._indexer = indexer

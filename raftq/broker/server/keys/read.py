@@ -99,9 +99,7 @@ async def indexed_partition(call: ServerCall, fields: ops.KnownQueue) -> Partiti
     await call.read_with_early_acks()
     partition = open_partition(call.machine, *call.partition)
     if partition.versions is None:
-        raise InvalidArgument(
-            f"queue {fields['name']!r} does not index its keys; create one with index_keys=True"
-        )
+        raise InvalidArgument(f"queue {fields['name']!r} does not index its keys; create one with index_keys=True")
     return partition
 
 
@@ -152,9 +150,7 @@ class ReadKeyOperation:
         limit = min(fields["limit"], PAGE_MESSAGES)
         if not limit:  # The version alone needs no index.
             version = _version(partition, fields)
-            return ops.KeyPage(
-                version=version, first=partition.bounds.earliest, batches=[], last=None
-            )
+            return ops.KeyPage(version=version, first=partition.bounds.earliest, batches=[], last=None)
         try:
             extent = await self._wait_for_index(call, partition, fields)
             return self._page(call, partition, fields, extent, limit, reader)
@@ -168,9 +164,7 @@ class ReadKeyOperation:
             # The error says that the fault is this replica's, and not the request's.
             raise ReplicaDamaged(f"the key cannot be read here: {problem}") from problem
 
-    async def _wait_for_index(
-        self, call: ServerCall, partition: Partition, fields: ops.ReadKey
-    ) -> _KeyExtent:
+    async def _wait_for_index(self, call: ServerCall, partition: Partition, fields: ops.ReadKey) -> _KeyExtent:
         """Return the key's extent once the index has the rows that the page needs.
 
         If the index is behind, this request builds it further, for up to a second (rule 3).
@@ -249,9 +243,7 @@ def _wanted_offsets(fields: ops.ReadKey, extent: _KeyExtent) -> range:
     return range(max(fields["start"], extent.first), min(fields["stop"], extent.version + 1))
 
 
-def _skip_removed(
-    index: KeyIndex, partition: Partition, key_hash: int, offsets: range
-) -> tuple[int, bool]:
+def _skip_removed(index: KeyIndex, partition: Partition, key_hash: int, offsets: range) -> tuple[int, bool]:
     """Pass over the hash's first removed rows, and return the offset reached and whether the search has ended."""
     rows = index.offsets(key_hash, offsets.start, offsets.stop, reverse=False)
     for examined, offset in enumerate(rows, 1):
@@ -285,9 +277,7 @@ def _skip_gone(partition: Partition, offset: int, *, reverse: bool) -> int:
     return partition.first_needed(offset) - 1
 
 
-def _fill_page(
-    page: ops.KeyPage, reader: _BatchReader, partition: Partition, offsets: list[int]
-) -> None:
+def _fill_page(page: ops.KeyPage, reader: _BatchReader, partition: Partition, offsets: list[int]) -> None:
     """Add the retained messages among `offsets`, until the page is full. Raises: Corrupted, OSError."""
     # Above the earliest offset, messages can be missing for two reasons: a forced recovery has accepted
     # their loss, or they are settled and below `keep_from`, the offset from which a log retains settled
@@ -313,9 +303,7 @@ def _fill_page(
         position = end
 
 
-def _wire_batches(
-    partition: Partition, stored: StoredBatch, offsets: list[int]
-) -> Iterator[ops.KeyBatch]:
+def _wire_batches(partition: Partition, stored: StoredBatch, offsets: list[int]) -> Iterator[ops.KeyBatch]:
     """Yield these messages of one batch in wire form: each in a batch of its own, or the whole batch."""
     header = read_header(stored.data)
     base = stored.base_offset

@@ -79,9 +79,7 @@ class WindowSearch:
         self._lookup = keys
         self._keep_last = keys.partition.config.keep_last
         self._start = keys.skip_unretained(keys.partition.examined_to)
-        self._numbers: dict[tuple[int, bytes | None], int] = defaultdict(
-            count(_HIDDEN + 1).__next__
-        )
+        self._numbers: dict[tuple[int, bytes | None], int] = defaultdict(count(_HIDDEN + 1).__next__)
         """The number of each hash and key in the window. Looking up a new one numbers it."""
         self._free_slots = array("Q", [1 << 63, 0])
         """By key number, how many more messages are kept. `_STAYS` never runs out, and `_HIDDEN` has none."""
@@ -131,9 +129,7 @@ class WindowSearch:
                     key_numbers[position] = _STAYS
                 elif offset in hidden:
                     key_numbers[position] = _HIDDEN
-        offsets = (
-            stored.offsets if isinstance(stored.offsets, range) else array("Q", stored.offsets)
-        )
+        offsets = stored.offsets if isinstance(stored.offsets, range) else array("Q", stored.offsets)
         return _NumberedMessages(offsets, key_numbers)
 
     def _decide(self, messages: _NumberedMessages) -> None:

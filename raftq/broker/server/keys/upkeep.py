@@ -130,11 +130,7 @@ class KeyUpkeep:
     def _next_job(self, group: Group, jobs: _GroupJobs) -> _KeyJob | None:
         is_current = group.leading and not group.stopped and group.raft.term == jobs.term
         # A backup's freeze of the group defers proposals, and a log that is being repaired cannot be read.
-        if (
-            not is_current
-            or group.proposals.deferred.owners
-            or group.log.condition is not Condition.OK
-        ):
+        if not is_current or group.proposals.deferred.owners or group.log.condition is not Condition.OK:
             return None
         return next((job for job in jobs.due if job not in jobs.paused_until), None)
 

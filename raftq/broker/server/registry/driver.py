@@ -29,9 +29,7 @@ _Key = tuple[bool, str]
 class ShardDriver:
     """Runs one task for each job. It exists on every node, and acts while that node leads the metadata group."""
 
-    def __init__(
-        self, context: NodeContext, router: Router, calls: NodeCalls, links: ShardLinks
-    ) -> None:
+    def __init__(self, context: NodeContext, router: Router, calls: NodeCalls, links: ShardLinks) -> None:
         self._context = context
         self._router = router
         self._calls = calls

@@ -42,9 +42,7 @@ class ShardFence:
     It acts in a shard and in the home cluster, which keeps the authoritative map.
     """
 
-    def __init__(
-        self, context: NodeContext, router: Router, calls: NodeCalls, links: ShardLinks
-    ) -> None:
+    def __init__(self, context: NodeContext, router: Router, calls: NodeCalls, links: ShardLinks) -> None:
         self._context = context
         self._router = router
         self._calls = calls
@@ -65,10 +63,7 @@ class ShardFence:
                 "`raftq federation shard remove NAME --force`"
             )
         if self._watching and not self._has_asked:
-            raise Busy(
-                "this shard is asking the others whether its map is current; retry",
-                retry_after=_RETRY_SECONDS,
-            )
+            raise Busy("this shard is asking the others whether its map is current; retry", retry_after=_RETRY_SECONDS)
 
     def _role(self) -> ShardRole | None:
         """Return this cluster's role in the registry; None unless this node leads and there are others to ask."""

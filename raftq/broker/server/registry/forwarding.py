@@ -31,14 +31,10 @@ def peers_in(page: ops.RegistryPage) -> dict[str, PeerCluster]:
 
 
 def _lost_error() -> Busy:
-    return Busy(
-        "a shard of the registry is lost, and not rebuilt yet; see `raftq federation status`"
-    )
+    return Busy("a shard of the registry is lost, and not rebuilt yet; see `raftq federation status`")
 
 
-async def locate(
-    links: ShardLinks, page: ops.RegistryPage, fields: ops.GetRegistry
-) -> ops.RegistryPage:
+async def locate(links: ShardLinks, page: ops.RegistryPage, fields: ops.GetRegistry) -> ops.RegistryPage:
     """Follow `elsewhere` to the page of a cluster that serves the request. Raises: Busy."""
     asked = {page["shard"]}
     waiting: list[PeerCluster] = []

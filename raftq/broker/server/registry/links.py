@@ -44,11 +44,7 @@ class ClusterClient(Protocol):
     def allow(self, seconds: float) -> float: ...
     async def close(self, *, goodbye: bool = ...) -> None: ...
     async def call(
-        self,
-        request: ops.Call[ops.Reply],
-        seconds: float,
-        *,
-        no_retry: tuple[type[RaftqError], ...] = ...,
+        self, request: ops.Call[ops.Reply], seconds: float, *, no_retry: tuple[type[RaftqError], ...] = ...
     ) -> ops.Reply: ...
 
 
@@ -74,9 +70,7 @@ def peers_of(shards: ShardMap, clusters: Iterable[ClusterRecord]) -> dict[str, P
 class ShardLinks:
     """Opens connections on demand, and closes those that are idle."""
 
-    def __init__(
-        self, context: NodeContext, calls: NodeCalls, keys: MasterKeys, dial: Dial | None
-    ) -> None:
+    def __init__(self, context: NodeContext, calls: NodeCalls, keys: MasterKeys, dial: Dial | None) -> None:
         self._context = context
         self._calls = calls
         self._keys = keys  # This node's store of secrets, which has the token.
@@ -101,9 +95,7 @@ class ShardLinks:
     def check_original(self) -> None:
         """Refuse with InvalidArgument in a relocated copy, whose map would lead its clients to the original."""
         if self.is_copy:
-            raise InvalidArgument(
-                "this cluster is a relocated copy, and no part of the original's sharded registry"
-            )
+            raise InvalidArgument("this cluster is a relocated copy, and no part of the original's sharded registry")
 
     def has_failed(self, cluster: str) -> bool:
         """Whether the cluster was unavailable for the last request, a short time ago."""
@@ -191,9 +183,7 @@ async def _close_when_cancelled(connections: ClusterClient) -> None:
         await connections.close(goodbye=False)
 
 
-async def _call(
-    connections: ClusterClient, peer: PeerCluster, request: ops.Call[ops.Reply]
-) -> ops.Reply:
+async def _call(connections: ClusterClient, peer: PeerCluster, request: ops.Call[ops.Reply]) -> ops.Reply:
     try:
         seconds = connections.allow(_CALL_SECONDS)
         # A handler begins outside any task, and the client's timeouts need one.

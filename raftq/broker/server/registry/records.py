@@ -59,10 +59,7 @@ async def _note_own_part(call: ServerCall, put: commands.PutFederationQueue) -> 
         return
     own = next(each for each in call.metadata.federation[0].values() if each.id == role.own)
     with suppress(RaftqError):
-        if (
-            own.name in layout.parts
-            and (part := call.queue(put.name)).queue == layout.parts[own.name]
-        ):
+        if own.name in layout.parts and (part := call.queue(put.name)).queue == layout.parts[own.name]:
             for cursor in note_cursors(role.map.home, own, layout):
                 header = encode_set_cursor(
                     SESSIONLESS, queue=part.queue, partition=Partition(0), cursor=cursor, offset=0
@@ -170,9 +167,7 @@ class RegistryOperations:
                 wanted = ops.GetRegistryPage(start=start, limit=size)
                 [page] = await call.cluster.gather([ops.FEDERATION_PAGE(**wanted)])
                 names, start = await forwarding.gather_names(self._links, page, wanted)
-                found += [
-                    n for n in names if n != after and n.startswith(prefixes) and user.sees(n)
-                ]
+                found += [n for n in names if n != after and n.startswith(prefixes) and user.sees(n)]
                 size = min(2 * size, ops.NAMES_MAX)
         return {"names": found[:limit]}
 

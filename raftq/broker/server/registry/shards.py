@@ -144,9 +144,7 @@ class ShardOperations:
             records, creators = msgspec.json.decode(fields["records"], type=kinds)
         except msgspec.DecodeError as error:
             raise InvalidArgument(f"restore_records: {error}") from error
-        await self._links.propose(
-            receiver, install_command(role, call.metadata.federation[0], receiver)
-        )
+        await self._links.propose(receiver, install_command(role, call.metadata.federation[0], receiver))
         await self._links.propose(receiver, commands.ReceiveRecords(ring, lost, records, creators))
         if fields["is_last"]:
             # The receiver's revisions go on above those of all rebuilt records.

@@ -11,13 +11,7 @@ from raftq.log.storage.group_log import GroupLog
 
 
 def append_entry(
-    log: GroupLog,
-    commands: Sequence[Command],
-    *,
-    kind: int,
-    term: Term,
-    log_time: Micros,
-    commits: bool = False,
+    log: GroupLog, commands: Sequence[Command], *, kind: int, term: Term, log_time: Micros, commits: bool = False
 ) -> Entry:
     """Append one entry with these commands. It is durable once the log is closed, which must follow.
 
@@ -44,9 +38,7 @@ def append_entry(
             last_term=entry.term,
             last_chain=entry.chain,
             commit_index=entry.index if commits else log.state.commit_index,
-            commit_chain=entry.chain
-            if commits
-            else known.chain(log.state.commit_index) or bytes(16),
+            commit_chain=entry.chain if commits else known.chain(log.state.commit_index) or bytes(16),
         ),
         at_close=True,
     )

@@ -23,13 +23,7 @@ from raftq.log.machine import PartitionRetention, TruncationBound
 from raftq.log.raft.entry import COMMANDS, Buffer, Entry, commands
 from raftq.log.storage.entry_flips import has_only_damaged_bodies
 from raftq.log.storage.kept.files import KeptFiles
-from raftq.log.storage.kept.format import (
-    TABLE_ROW_BYTES,
-    KeptFile,
-    PlacementKey,
-    file_name,
-    number_of,
-)
+from raftq.log.storage.kept.format import TABLE_ROW_BYTES, KeptFile, PlacementKey, file_name, number_of
 from raftq.log.storage.kept.salvage import intact_batches
 from raftq.log.storage.reading import StoredBatch, published_at
 from raftq.log.storage.salvage import SalvagedLog
@@ -147,9 +141,7 @@ class SalvagedBodies:
         taken: _Offsets = defaultdict(RangeSet)
         for key, found, is_history in self._loose_batches():
             start, stop = found.base_offset, _stop_of(found)
-            is_new = any(
-                any(taken[key].missing(*gap)) for gap in self._stored[key].missing(start, stop)
-            )
+            is_new = any(any(taken[key].missing(*gap)) for gap in self._stored[key].missing(start, stop))
             if is_new and self._is_wanted(key, found, is_history=is_history):
                 taken[key].include(start, stop)
                 yield key, found
@@ -190,9 +182,7 @@ class SalvagedBodies:
         for key, found in self.moved():
             moved[key].include(found.base_offset, _stop_of(found))
             self.moved_bytes += len(found.data) + TABLE_ROW_BYTES
-        self.lost = tuple(
-            each for key in sorted(self._partitions) for each in self._lost_in(key, moved[key])
-        )
+        self.lost = tuple(each for key in sorted(self._partitions) for each in self._lost_in(key, moved[key]))
 
     def _take_kept_file(self, files: KeptFiles, file: KeptFile) -> None:
         for piece in file.pieces:
@@ -210,9 +200,7 @@ class SalvagedBodies:
         for piece in file.pieces:
             table = files.table(piece)
             for start, stop in zip(table.bases, table.stops, strict=True):
-                if stop <= self._log_starts.get(
-                    piece.key, stop
-                ):  # Reads take the rest from the log.
+                if stop <= self._log_starts.get(piece.key, stop):  # Reads take the rest from the log.
                     self._stored[piece.key].include(start, stop)
 
     def _loose_batches(self) -> Iterator[tuple[PlacementKey, StoredBatch, bool]]:
@@ -350,8 +338,4 @@ def _is_batch_of(stamp: batch.Stamp, body: Buffer) -> bool:
         header = batch.verify_checksum(body)
     except RaftqError:
         return False
-    return (header.queue, header.partition, header.count) == (
-        stamp.queue,
-        stamp.partition,
-        stamp.count,
-    )
+    return (header.queue, header.partition, header.count) == (stamp.queue, stamp.partition, stamp.count)

@@ -38,11 +38,7 @@ CHUNK_BYTES: Final = MIB
 
 def copy_bytes(log: SalvagedLog, bodies: SalvagedBodies | None) -> int:
     """An upper bound on the size of the copy, without the batches that move to kept files. Raises: OSError."""
-    size = sum(
-        copy.size
-        for index, copy in log.confirmed.items()
-        if log.base.index < index <= log.last.index
-    )
+    size = sum(copy.size for index, copy in log.confirmed.items() if log.base.index < index <= log.last.index)
     if log.snapshot.index:
         size += log.snapshot_bytes()
     if bodies is not None:
@@ -61,18 +57,14 @@ def copy_log(environment: Environment, log: SalvagedLog, target: str, *, incarna
     small_file.save(disk, f"{target}/{MEMBERS}", memberships.encode(log.first_membership))
     if log.snapshot.index:
         write_snapshot(disk, target, log.snapshot, log.snapshot_slices(), incarnation=incarnation)
-    start = (
-        log.base._replace(membership=log.first_membership) if log.is_replayable else log.snapshot
-    )
+    start = log.base._replace(membership=log.first_membership) if log.is_replayable else log.snapshot
     previous_chain = log.base.chain
     for chunk in _chunks(log, log.base.index, start.index):
         patch = Patch(previous_chain, tuple(chunk))
         path = f"{target}/{patch_name(patch.first, patch.last)}"
         _write_file(disk, path, encode_patch(patch, incarnation))
         previous_chain = chunk[-1].chain
-    _write_segments(
-        environment, log, target, start, Appender(incarnation=incarnation, boot=environment.boot)
-    )
+    _write_segments(environment, log, target, start, Appender(incarnation=incarnation, boot=environment.boot))
     if start.index:
         reset_index = start.index if start.index > log.base.index else Index(0)
         # A term of 0 would make the next start look for entries below the base (`horizon.py`).

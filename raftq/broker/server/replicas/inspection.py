@@ -144,9 +144,7 @@ def _open_in(disk: Disk, directory: str, name: str) -> File:
     return disk.open(f"{directory}/{name}")
 
 
-def inspect_all(
-    disk: Disk, identity: Identity, entries: dict[GroupId, ManifestEntry]
-) -> list[ReplicaReport]:
+def inspect_all(disk: Disk, identity: Identity, entries: dict[GroupId, ManifestEntry]) -> list[ReplicaReport]:
     """Inspect every replica, in group order. Reads each log to its end. Raises: OSError."""
     inspection = Inspection(disk, identity, entries)
     return [inspection.own_replica(group) for group in manifest.groups_here(disk)]
@@ -155,9 +153,7 @@ def inspect_all(
 class Inspection:
     """Reports on the replicas of one data directory, whose manifest has `entries`."""
 
-    def __init__(
-        self, disk: Disk, identity: Identity, entries: dict[GroupId, ManifestEntry]
-    ) -> None:
+    def __init__(self, disk: Disk, identity: Identity, entries: dict[GroupId, ManifestEntry]) -> None:
         self._disk = disk
         self._identity = identity
         self._entries = entries
@@ -168,9 +164,7 @@ class Inspection:
         """Inspect the group's own directory. Raises: OSError."""
         row = self._entries.get(group, manifest.NOTHING)
         if group == METADATA_GROUP:
-            return self._report(
-                group, row.replica or self._identity.metadata_replica(), self._metadata_log()
-            )
+            return self._report(group, row.replica or self._identity.metadata_replica(), self._metadata_log())
         report = self._report(group, row.replica, self._log(group))
         if not row.is_finished:
             obstacle = "its directory was still being created, or was being deleted"

@@ -44,9 +44,7 @@ class LostMessages(NamedTuple):
             yield f"dropped messages of {partition}: {offsets}"
 
 
-def by_partition(
-    ranges: tuple[LostRange, ...], name_of: Callable[[QueueId], str]
-) -> Iterator[tuple[str, str]]:
+def by_partition(ranges: tuple[LostRange, ...], name_of: Callable[[QueueId], str]) -> Iterator[tuple[str, str]]:
     """Name each partition of these sorted ranges, and list its offsets."""
     for (queue, partition), of_partition in groupby(ranges, lambda each: each[:2]):
         rows = list(of_partition)

@@ -50,19 +50,14 @@ def load(disk: Disk, path: str = _PATH) -> dict[GroupId, ManifestEntry]:
     stored = small_file.load(disk, path, corrects=True)
     rows = cbor2.loads(stored) if stored is not None else []
     return {
-        group: ManifestEntry(
-            ReplicaId(replica), is_finished, incarnation, tuple(*rest[:1]), any(rest[1:])
-        )
+        group: ManifestEntry(ReplicaId(replica), is_finished, incarnation, tuple(*rest[:1]), any(rest[1:]))
         for group, replica, is_finished, incarnation, *rest in rows
     }
 
 
 def save(disk: Disk, entries: dict[GroupId, ManifestEntry], path: str = _PATH) -> None:
     """Write the manifest, durably on return. Raises: OSError."""
-    rows = [
-        [group, *(each if each.is_dropped else each[:-1])]
-        for group, each in sorted(entries.items())
-    ]
+    rows = [[group, *(each if each.is_dropped else each[:-1])] for group, each in sorted(entries.items())]
     small_file.save(disk, path, cbor2.dumps(rows))
 
 

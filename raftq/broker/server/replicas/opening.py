@@ -60,11 +60,7 @@ class LogOpener:
     """
 
     def __init__(
-        self,
-        context: NodeContext,
-        *,
-        is_led: Callable[[GroupId], bool],
-        fail: Callable[[OSError], None],
+        self, context: NodeContext, *, is_led: Callable[[GroupId], bool], fail: Callable[[OSError], None]
     ) -> None:
         self._context = context
         self._is_led = is_led
@@ -106,9 +102,7 @@ class LogOpener:
             return False
         return self._is_led(group)
 
-    def _stop_if_hopeless(
-        self, group: GroupId, failed: _FailedOpening, peers: Collection[str]
-    ) -> None:
+    def _stop_if_hopeless(self, group: GroupId, failed: _FailedOpening, peers: Collection[str]) -> None:
         now = self._context.now()
         connected = self._context.host.links.up()
         if self._is_led(group) or any(peer not in connected for peer in peers):

@@ -60,16 +60,7 @@ import cbor2
 
 from raftq.base import levels
 from raftq.base.env import Disk, Environment
-from raftq.base.ids import (
-    METADATA_GROUP,
-    RECOVERY_TERMS,
-    ClusterId,
-    GroupId,
-    Micros,
-    NodeIncarnation,
-    ReplicaId,
-    Term,
-)
+from raftq.base.ids import METADATA_GROUP, RECOVERY_TERMS, ClusterId, GroupId, Micros, NodeIncarnation, ReplicaId, Term
 from raftq.base.limits import FORMAT_VERSION, MIB
 from raftq.base.text.going_back import reused_offsets
 from raftq.broker.metadata import MetadataMachine
@@ -77,13 +68,7 @@ from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.server.replicas import copying, manifest, rejoin
 from raftq.broker.server.replicas.appending import append_entry, in_entries
 from raftq.broker.server.replicas.bodies import replayed, salvage_log
-from raftq.broker.server.replicas.inspection import (
-    Inspection,
-    ReplicaReport,
-    SalvagedReplica,
-    inspect_all,
-    loses_users,
-)
+from raftq.broker.server.replicas.inspection import Inspection, ReplicaReport, SalvagedReplica, inspect_all, loses_users
 from raftq.broker.server.replicas.losses import LostMessages
 from raftq.broker.server.replicas.manifest import ManifestEntry, amnesia_path
 from raftq.errors import Corrupted, InvalidArgument
@@ -164,9 +149,7 @@ def examine(environment: Environment) -> tuple[Identity | None, list[ReplicaRepo
 def examine_aside(environment: Environment, group: GroupId, name: str) -> ReplicaReport:
     """Inspect a directory that was moved aside. Raises: InvalidArgument, OSError."""
     prefix = f"{group_directory(group)}."
-    names = [
-        each for each in manifest.list_moved_aside(environment.disk) if each.startswith(prefix)
-    ]
+    names = [each for each in manifest.list_moved_aside(environment.disk) if each.startswith(prefix)]
     if name not in names:
         raise InvalidArgument(
             f"{name!r} is not a directory of group {group} that was moved aside here; there is "
@@ -202,16 +185,13 @@ def check(
     Raises: InvalidArgument.
     """
     if identity is None or identity.state != "active":
-        raise InvalidArgument(
-            "the data directory belongs to no cluster: there is nothing to recover"
-        )
+        raise InvalidArgument("the data directory belongs to no cluster: there is nothing to recover")
     by_group = {each.group: each for each in reports}
     if absent := [group for group in groups if group not in by_group]:
         raise InvalidArgument(f"group {absent[0]} has no replica here; others may have one")
     if METADATA_GROUP in groups and not set(whole_node(by_group.values())) <= {*groups, *skipped}:
         raise InvalidArgument(
-            "group 0 holds the cluster metadata and can only be recovered with all groups of "
-            "its node; use --all"
+            "group 0 holds the cluster metadata and can only be recovered with all groups of its node; use --all"
         )
     for group in groups:
         if by_group[group].obstacle:
@@ -282,11 +262,7 @@ def decide(
             ReplicaId(first + position),
             entropy.bits(64),
             # A replica that is recovered twice knows only itself as a member.
-            tuple(
-                sorted(
-                    {*each.membership.members(), *entries.get(each.group, manifest.NOTHING).former}
-                )
-            ),
+            tuple(sorted({*each.membership.members(), *entries.get(each.group, manifest.NOTHING).former})),
             source,
         )
         for position, each in enumerate(chosen)
@@ -309,9 +285,7 @@ def accept_losses(environment: Environment) -> list[ReplicaReport]:
         return []
     inspection = Inspection(disk, _identity(environment), manifest.load(disk))
     reports = [
-        inspection.moved_aside(row.group, row.source)
-        if row.source
-        else inspection.own_replica(row.group)
+        inspection.moved_aside(row.group, row.source) if row.source else inspection.own_replica(row.group)
         for row in decision.rows
         if row.source or row.group in manifest.groups_here(disk)
     ]
@@ -339,10 +313,7 @@ def _save(disk: Disk, decision: RecoveryDecision, reports: list[ReplicaReport]) 
     """Store the decision, with the outcome that these reports list."""
     decision = decision._replace(
         incomplete=tuple(each.group for each in reports if each.needs_consent),
-        listed=tuple(
-            ListedOutcome(each.group, each.last_index, each.losses.discarded_messages)
-            for each in reports
-        ),
+        listed=tuple(ListedOutcome(each.group, each.last_index, each.losses.discarded_messages) for each in reports),
     )
     small_file.save(disk, PATH, _encode(decision))
     return decision
@@ -424,11 +395,7 @@ class _ReplicaRebuild:
     """Steps 1 and 2 for one replica. `before` is its row in the manifest."""
 
     def __init__(
-        self,
-        environment: Environment,
-        decision: RecoveryDecision,
-        row: ReplicaRecovery,
-        before: ManifestEntry,
+        self, environment: Environment, decision: RecoveryDecision, row: ReplicaRecovery, before: ManifestEntry
     ) -> None:
         self._environment = environment
         self._disk = environment.disk
@@ -455,9 +422,7 @@ class _ReplicaRebuild:
             self._write_copy(salvaged)
             if self._directory in disk.names(""):
                 is_taken = aside in disk.names("")
-                manifest.move_aside(
-                    disk, row.group, self._environment.entropy.bits(64) if is_taken else old
-                )
+                manifest.move_aside(disk, row.group, self._environment.entropy.bits(64) if is_taken else old)
         if self._copy in disk.names(""):
             disk.rename(self._copy, self._directory)
             disk.sync_directory("")
@@ -509,9 +474,7 @@ class _ReplicaRebuild:
         log, identity = salvaged.log, self._identity
         replay: Replay[QueueMachine] | Replay[MetadataMachine]
         if salvaged.bodies is None:
-            replay = replayed(
-                log, MetadataMachine(identity.first_cluster, identity.first_members())
-            )
+            replay = replayed(log, MetadataMachine(identity.first_cluster, identity.first_members()))
         else:
             replay = salvaged.bodies.replay
         for entry in appended:
@@ -519,11 +482,7 @@ class _ReplicaRebuild:
         last = appended[-1]
         meta = SnapshotMeta(last.index, last.term, last.chain, last.log_time, self._alone(log))
         copying.write_snapshot(
-            self._disk,
-            self._copy,
-            meta,
-            replay.machine.snapshot(),
-            incarnation=self._row.incarnation,
+            self._disk, self._copy, meta, replay.machine.snapshot(), incarnation=self._row.incarnation
         )
 
     def _append(self, salvaged: SalvagedReplica, directory: str, incarnation: int) -> list[Entry]:
@@ -556,9 +515,7 @@ class _ReplicaRebuild:
 
     def _open(self, directory: str, incarnation: int) -> GroupLog:
         environment = self._environment
-        log = GroupLog.open(
-            self._disk, environment.clock, directory, incarnation=incarnation, boot=environment.boot
-        )
+        log = GroupLog.open(self._disk, environment.clock, directory, incarnation=incarnation, boot=environment.boot)
         if log.is_amnesiac or log.holes or log.contradictions or log.needs_snapshot:
             log.close()
             raise Corrupted(

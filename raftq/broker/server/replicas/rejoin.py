@@ -25,9 +25,7 @@ PATH: Final = "node.former"
 _MANIFEST: Final = "replicas.former"
 
 
-def become_replacement(
-    disk: Disk, identity: Identity, kept: Collection[GroupId], incarnation: NodeIncarnation
-) -> None:
+def become_replacement(disk: Disk, identity: Identity, kept: Collection[GroupId], incarnation: NodeIncarnation) -> None:
     """Give the directory a new identity, and move aside all replicas but those in `kept`.
 
     Durable on return, and safe to repeat after a crash. Raises: OSError.
@@ -49,9 +47,7 @@ def become_replacement(
     manifest.save(disk, {group: rows[group] for group in kept})
     if REFUSED in disk.names(""):
         disk.remove(REFUSED)  # The refusal applied to the previous identity.
-    empty = Identity(
-        identity.name, incarnation, identity.boot, ClusterId(0), "empty", identity.members
-    )
+    empty = Identity(identity.name, incarnation, identity.boot, ClusterId(0), "empty", identity.members)
     identities.save(disk, empty)
 
 

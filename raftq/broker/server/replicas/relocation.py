@@ -23,9 +23,7 @@ __all__ = ["Identity", "relocate", "relocated"]
 
 
 def relocate(
-    environment: Environment,
-    members: Iterable[Member],
-    approve: Callable[[Identity, Identity], bool],
+    environment: Environment, members: Iterable[Member], approve: Callable[[Identity, Identity], bool]
 ) -> tuple[Identity, Identity]:
     """Relocate a locked directory if `approve(before, after)` agrees, and return those two identities.
 

@@ -28,16 +28,7 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 
-from raftq.base.ids import (
-    GENERATION_TERMS,
-    METADATA_GROUP,
-    NOBODY,
-    RECOVERY_TERMS,
-    GroupId,
-    Index,
-    ReplicaId,
-    Term,
-)
+from raftq.base.ids import GENERATION_TERMS, METADATA_GROUP, NOBODY, RECOVERY_TERMS, GroupId, Index, ReplicaId, Term
 from raftq.base.limits import SECOND
 from raftq.base.observability.logs import logger
 from raftq.base.text.commands import raftq_command
@@ -272,9 +263,7 @@ class ReplicaStore:
         # A `generation` marks a lost group that restarts empty.
         return self.is_new(work) and not work.generation and not is_running
 
-    def create_later(
-        self, works: Sequence[ReplicaWork], done: Callable[[OSError | None], None]
-    ) -> None:
+    def create_later(self, works: Sequence[ReplicaWork], done: Callable[[OSError | None], None]) -> None:
         """Create the first of these plain replicas in the background, and more while that is quick.
 
         After `done`, `create` finds that they exist.
@@ -294,9 +283,7 @@ class ReplicaStore:
 
         self._in_background(write, finished)
 
-    def _in_background(
-        self, work: Callable[[], None], done: Callable[[OSError | None], None]
-    ) -> None:
+    def _in_background(self, work: Callable[[], None], done: Callable[[OSError | None], None]) -> None:
         assert not self.is_busy
 
         def finished(error: OSError | None) -> None:
@@ -326,15 +313,11 @@ class ReplicaStore:
             if entry.replica != NOBODY:
                 incarnation = self._context.environment.entropy.bits(64)
             self._vacate_directory(group, entry)
-            self._save_entry(
-                group, ManifestEntry(work.replica, is_finished=False, incarnation=incarnation)
-            )
+            self._save_entry(group, ManifestEntry(work.replica, is_finished=False, incarnation=incarnation))
             voters = () if work.joins else tuple(sorted(work.nodes))
             self._create_log(group, Membership((work.replica,) if first_commands else voters))
             self._begin_log(work, first_commands)
-        self._save_entry(
-            group, ManifestEntry(work.replica, is_finished=True, incarnation=incarnation)
-        )
+        self._save_entry(group, ManifestEntry(work.replica, is_finished=True, incarnation=incarnation))
 
     def _begin_log(self, work: ReplicaWork, headers: Sequence[bytes]) -> None:
         term, now = Term(work.generation * GENERATION_TERMS), self._context.environment.clock.wall()
@@ -359,11 +342,7 @@ class ReplicaStore:
             record = machine.group(group)
             if entry.is_dropped or record is None or entry.replica >= machine.next_replica:
                 continue
-            if (
-                group == METADATA_GROUP
-                or entry.former
-                or host.identity.name in record.nodes.values()
-            ):
+            if group == METADATA_GROUP or entry.former or host.identity.name in record.nodes.values():
                 continue
             is_busy = True
             if group not in host.groups:
@@ -381,9 +360,7 @@ class ReplicaStore:
     def _delete_dropped(self) -> bool:
         """Delete a few files of one dropped replica; whether there was one."""
         disk = self._context.environment.disk
-        dropped = {
-            group_directory(group) for group, entry in self._manifest.items() if entry.is_dropped
-        }
+        dropped = {group_directory(group) for group, entry in self._manifest.items() if entry.is_dropped}
         directory = min(dropped.intersection(disk.names("")), default=None) if dropped else None
         if directory is None:
             return False
@@ -448,9 +425,7 @@ class ReplicaStore:
         """Whether `run_later` can start this replica."""
         return work.replica in self._fresh and not self._is_stale(work) and self.exists(work.group)
 
-    def run_later(
-        self, works: Sequence[ReplicaWork], done: Callable[[OSError | None], None]
-    ) -> None:
+    def run_later(self, works: Sequence[ReplicaWork], done: Callable[[OSError | None], None]) -> None:
         """Open fresh replicas in the background, as many as `create_later` would, and then run them."""
         opened: deque[tuple[ReplicaWork, GroupLog]] = deque()
 
@@ -527,11 +502,7 @@ class ReplicaStore:
         """Record that a recovery is invalid: its group works without it, or has members it does not know."""
         if group not in self.void:
             self.void[group] = others
-            _log.error(
-                "recovery is void: the group continued on other replicas",
-                group=group,
-                replicas=others,
-            )
+            _log.error("recovery is void: the group continued on other replicas", group=group, replicas=others)
 
     def discard(self, group: GroupId, machine: MetadataMachine) -> None:
         """Move a recovered replica aside, so that the node can get a new one. Raises: OSError."""

@@ -61,8 +61,7 @@ def share_of(own: SurvivorReport, survivors: Sequence[SurvivorReport]) -> Recove
         )
     if foreign := [each.node for each in survivors if each.origin != own.origin]:
         raise InvalidArgument(
-            f"node {foreign[0]!r} belongs to another cluster than node {own.node!r}; leave its "
-            "report out"
+            f"node {foreign[0]!r} belongs to another cluster than node {own.node!r}; leave its report out"
         )
     if own.node not in names:
         raise InvalidArgument(
@@ -92,9 +91,7 @@ def _best(survivors: Sequence[SurvivorReport], group: GroupId, *, preferred: str
     Without damage, that is the newest log by Raft's rule. A replica loses the messages whose bodies it lacks,
     and what the newest log has beyond its own.
     """
-    holders = sorted(
-        (each for each in survivors if group in each.positions), key=lambda each: each.node
-    )
+    holders = sorted((each for each in survivors if group in each.positions), key=lambda each: each.node)
     if not holders:
         return ""
     newest = max(holders, key=lambda each: each.positions[group])

@@ -33,10 +33,7 @@ class AwaitingLeader:
     """One node's parked requests, by group."""
 
     def __init__(
-        self,
-        context: NodeContext,
-        is_reachable: Callable[[GroupId], bool],
-        resume: Callable[[Request], None],
+        self, context: NodeContext, is_reachable: Callable[[GroupId], bool], resume: Callable[[Request], None]
     ) -> None:
         self._context = context
         self._is_reachable = is_reachable

@@ -66,9 +66,7 @@ class NodeCalls:
 
     # --- With a callback, which gets the reply or the error, perhaps before these return ---------
 
-    def send_frame(
-        self, kind: int, body: Buffer, done: _Callback[bytes], *, node: str | None = None
-    ) -> Request | None:
+    def send_frame(self, kind: int, body: Buffer, done: _Callback[bytes], *, node: str | None = None) -> Request | None:
         """Send a request to the peer `node`, or else route it like a client's and return it."""
 
         def answered(kind: int, reply: Buffer | RaftqError) -> None:
@@ -85,11 +83,7 @@ class NodeCalls:
         return sent
 
     def send(
-        self,
-        fields: ops.Call[Reply],
-        done: _Callback[Reply] = lambda _: None,
-        *,
-        node: str | None = None,
+        self, fields: ops.Call[Reply], done: _Callback[Reply] = lambda _: None, *, node: str | None = None
     ) -> None:
         """`send_frame` for a CONTROL operation."""
 
@@ -192,9 +186,7 @@ class NodeCalls:
         results = await self._collect([(part, None) for part in parts])
         return [results[at] for at in range(len(parts))]
 
-    async def gather(
-        self, parts: Sequence[ops.Call[Reply]], *, writes: bool = False
-    ) -> list[Reply]:
+    async def gather(self, parts: Sequence[ops.Call[Reply]], *, writes: bool = False) -> list[Reply]:
         """Like `each`, but a failure is raised, as a WireError of the whole.
 
         With `writes`, its outcome is unknown if another part may have an effect. To learn that, a
@@ -220,9 +212,7 @@ class NodeCalls:
         results = await self.on_nodes(nodes, fields)
         return {name: each for name, each in results.items() if not isinstance(each, WireError)}
 
-    async def on_nodes(
-        self, nodes: Iterable[str], fields: ops.Call[Reply]
-    ) -> dict[str, Reply | WireError]:
+    async def on_nodes(self, nodes: Iterable[str], fields: ops.Call[Reply]) -> dict[str, Reply | WireError]:
         """Like `responding`, but with the errors of those that fail."""
         names, own = list(nodes), self._context.config.name
         results = await self._collect([(fields, None if name == own else name) for name in names])
@@ -250,9 +240,7 @@ class NodeCalls:
             nonlocal is_complete
             if not is_complete:
                 results[at] = result
-                if len(results) == len(requests) or (
-                    isinstance(result, WireError) and until(result)
-                ):
+                if len(results) == len(requests) or (isinstance(result, WireError) and until(result)):
                     is_complete = True
                     loop.call_soon(ended.set, None)
 

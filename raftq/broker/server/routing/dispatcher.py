@@ -40,8 +40,7 @@ from raftq.errors import Busy, QueueNotFound
 _log = logger("raftq.server")
 
 _LOOKUPS: Final = frozenset(
-    each.name
-    for each in (ops.READ_KEY, ops.READ_KEYS, ops.DEAD_LETTERS, ops.GROUP_LETTERS, ops.LOG_FIND)
+    each.name for each in (ops.READ_KEY, ops.READ_KEYS, ops.DEAD_LETTERS, ops.GROUP_LETTERS, ops.LOG_FIND)
 )
 """The operations that change nothing, and whose pages are usually almost empty."""
 
@@ -76,9 +75,7 @@ class serves(Generic[_Fields, _Reply]):  # noqa: N801
     @overload
     def __call__(self, handler: Handler[_Fields, _Reply]) -> Handler[_Fields, _Reply]: ...
     @overload
-    def __call__(
-        self, handler: _Method[_Owner, _Fields, _Reply]
-    ) -> _Method[_Owner, _Fields, _Reply]: ...
+    def __call__(self, handler: _Method[_Owner, _Fields, _Reply]) -> _Method[_Owner, _Fields, _Reply]: ...
     def __call__(self, handler: Any) -> Any:
         handler.operation, handler.check = self._operation, self._check
         handler.remote_need = self._remote_need
@@ -123,11 +120,7 @@ class OperationDispatcher:
         call.has_waited = True
 
     async def _serve(
-        self,
-        call: ServerCall,
-        operation: ops.AnyOperation,
-        handler: Handler[Any, Any],
-        fields: dict[str, Any],
+        self, call: ServerCall, operation: ops.AnyOperation, handler: Handler[Any, Any], fields: dict[str, Any]
     ) -> None:
         request = call.request
         try:
@@ -140,9 +133,7 @@ class OperationDispatcher:
                 request.queue = fields["queue"]
                 request.remote_need = partial(estimate, call.context, fields)
             route(call, operation, fields)
-            if operation.page_bytes and not call.router.reserve(
-                request, _page_need(call, operation)
-            ):
+            if operation.page_bytes and not call.router.reserve(request, _page_need(call, operation)):
                 return
             if operation.linearizable:
                 await call.read()
@@ -187,6 +178,4 @@ def _page_need(call: ServerCall, operation: ops.AnyOperation) -> MemoryNeed:
 
 def _remote_page_need(operation: ops.AnyOperation) -> MemoryNeed:
     size = operation.page_bytes
-    return MemoryNeed(
-        least=size, wanted=size, is_remote=True, may_try_small=operation.name in _LOOKUPS
-    )
+    return MemoryNeed(least=size, wanted=size, is_remote=True, may_try_small=operation.name in _LOOKUPS)

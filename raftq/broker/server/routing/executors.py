@@ -24,16 +24,7 @@ from raftq.broker.server.routing.server_call import ServerCall
 from raftq.errors import Busy, InvalidArgument, ProtocolError, QueueNotFound, UnsupportedVersion
 
 _OF_PARTITION: Final = (
-    Cancel
-    | Purge
-    | PurgeDead
-    | Redrive
-    | SetCursor
-    | SetFilter
-    | SetHold
-    | Subscribe
-    | Sweep
-    | Unsubscribe
+    Cancel | Purge | PurgeDead | Redrive | SetCursor | SetFilter | SetHold | Subscribe | Sweep | Unsubscribe
 )
 _OF_ANY_LOG: Final = {each.name for each in (ops.LOG_EXTENT, ops.LOG_ENTRIES, ops.LOG_SNAPSHOT)}
 

@@ -15,9 +15,7 @@ def by_group(queue: Queue) -> list[ops.InGroup]:
     numbers: dict[GroupId, list[int]] = {}
     for number, group in enumerate(queue.groups):
         numbers.setdefault(group, []).append(number)
-    return [
-        {"group": group, "queue": queue.queue, "partitions": numbers[group]} for group in numbers
-    ]
+    return [{"group": group, "queue": queue.queue, "partitions": numbers[group]} for group in numbers]
 
 
 def each_partition(queue: Queue, header: Callable[[Partition], bytes]) -> list[ops.Call[ops.Count]]:

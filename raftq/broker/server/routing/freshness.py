@@ -28,9 +28,7 @@ _RETRY_SECONDS: Final = 0.05
 class MetadataFreshness:
     """Repeats confirmations for the reads of one node, within their time limits."""
 
-    def __init__(
-        self, context: NodeContext, router: Router, confirmation: MetadataConfirmation
-    ) -> None:
+    def __init__(self, context: NodeContext, router: Router, confirmation: MetadataConfirmation) -> None:
         self._context = context
         self._router = router
         self._confirmation = confirmation

@@ -28,9 +28,7 @@ class LeaderDirectory:
     `on_replaced` is called with each node that is found to have lost a leadership.
     """
 
-    def __init__(
-        self, context: NodeContext, on_replaced: Callable[[str], None] = lambda _: None
-    ) -> None:
+    def __init__(self, context: NodeContext, on_replaced: Callable[[str], None] = lambda _: None) -> None:
         self._context = context
         self._on_replaced = on_replaced
         self._latest: dict[GroupId, tuple[str, int]] = {}
@@ -48,9 +46,7 @@ class LeaderDirectory:
         node = replica.leader_node if replica is not None and not replica.quarantined else None
         if replica and node and (replica.leading or host.links.link(node).is_up):
             # A replica that is catching up knows an old configuration.
-            return self._announced.get(group) or GroupLeadership(
-                node, replica.raft.term, voter_nodes(replica)
-            )
+            return self._announced.get(group) or GroupLeadership(node, replica.raft.term, voter_nodes(replica))
         return self._announced.get(group)
 
     def replace(self, announcer: str, groups: list[ops.LedGroup]) -> None:

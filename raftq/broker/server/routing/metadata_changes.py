@@ -29,8 +29,7 @@ _WAIT_SECONDS: Final = 2.0
 """How long a request waits for its change to take effect before it fails with Busy, at least."""
 
 LEADERLESS: Final = (
-    "the change is in progress, but one of its groups has no leader yet; see `raftq cluster "
-    "status`, then retry"
+    "the change is in progress, but one of its groups has no leader yet; see `raftq cluster status`, then retry"
 )
 
 

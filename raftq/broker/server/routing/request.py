@@ -267,9 +267,7 @@ class Request:
         """Whether its response may be large, and so has memory reserved, here or by a subrequest."""
         return self.reservation is not None or self.kind == FrameKind.RECEIVE
 
-    def reserve(
-        self, need: MemoryNeed, on_turn: Callable[[], None], *, in_front: bool = False
-    ) -> int:
+    def reserve(self, need: MemoryNeed, on_turn: Callable[[], None], *, in_front: bool = False) -> int:
         """Reserve memory for the response, as `Reservation.take` does. A caller that waits must set `on_cancel`."""
         if self.recipient is None:
             return need.wanted
@@ -295,9 +293,7 @@ def as_wire_error(error: BaseException) -> errors.WireError:
     if isinstance(error, Redirect):
         if error.outcome == "not_applied":
             return errors.NotLeader(error.leader)
-        return ConnectionFailed(
-            "the leader changed while the request was in its log; retry it", outcome="unknown"
-        )
+        return ConnectionFailed("the leader changed while the request was in its log; retry it", outcome="unknown")
     if isinstance(error, RaftqError | errors.NotLeader | errors.Moved):
         return error
     return RaftqError(f"internal error: {type(error).__name__}", outcome="unknown")

@@ -16,12 +16,7 @@ from raftq.broker.server.context import NodeContext
 
 
 def delivery_need(
-    partitions: Sequence[Partition],
-    subscription: str,
-    *,
-    max_messages: int,
-    max_bytes: int,
-    arriving_bytes: int,
+    partitions: Sequence[Partition], subscription: str, *, max_messages: int, max_bytes: int, arriving_bytes: int
 ) -> MemoryNeed:
     """Estimate a receive or lease. `arriving_bytes` is the queue's largest batch that is not applied yet."""
     batch_bytes = max(arriving_bytes, SMALL_BATCH_BYTES)
@@ -37,13 +32,7 @@ def delivery_need(
 
 
 def remote_delivery_need(
-    context: NodeContext,
-    group: GroupId,
-    queue: QueueId,
-    subscription: str,
-    *,
-    max_messages: int,
-    max_bytes: int,
+    context: NodeContext, group: GroupId, queue: QueueId, subscription: str, *, max_messages: int, max_bytes: int
 ) -> MemoryNeed:
     """Estimate a receive or lease that another node serves. Without a replica, assume the largest messages."""
     replica = context.host.groups.get(group)

@@ -147,9 +147,7 @@ class Router:
             request.user_id = NODE_USER
         self.handle(request)
 
-    def lead_partition(
-        self, request: Request, group: GroupId, queue: QueueId, partition: Partition
-    ) -> Group | None:
+    def lead_partition(self, request: Request, group: GroupId, queue: QueueId, partition: Partition) -> Group | None:
         """Return this node's replica if it leads, or else forward the request. Park it if its partition moves."""
         request.group, replica = group, self.leading(group)
         if self.awaiting_move.intercept(request, replica, (queue, partition)):
@@ -251,9 +249,7 @@ class Router:
                 request.answer(kind, body)
 
         lane = _ordering_key(request)
-        stream = link.request(
-            request.kind, request.hops + 1, request.body, answered, request.user_id, lane=lane
-        )
+        stream = link.request(request.kind, request.hops + 1, request.body, answered, request.user_id, lane=lane)
         if not request.is_answered:
             request.on_cancel = lambda: link.cancel(stream, lane=lane)
 

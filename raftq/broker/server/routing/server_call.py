@@ -199,18 +199,14 @@ class ServerCall:
     ) -> EagerSignal[object]:
         """Propose without waiting. The value is the reply or the error."""
         outcome = EagerSignal[object](loop=self.context.loop)
-        self.group.propose(
-            header, body, lambda reply, _: outcome.set(reply), reserve=reserve, rest=rest
-        )
+        self.group.propose(header, body, lambda reply, _: outcome.set(reply), reserve=reserve, rest=rest)
         return outcome
 
     async def propose(self, header: bytes, kind: type[_Reply] = object) -> _Reply:  # type: ignore[assignment]
         """Apply a command, even if the disk is full, and return its reply, which is a `kind`."""
         return _checked(await self.submit(header), kind)
 
-    async def write(
-        self, header: bytes, body: Buffer = b"", rest: _Rest = (), *, reserve: bool = False
-    ) -> None:
+    async def write(self, header: bytes, body: Buffer = b"", rest: _Rest = (), *, reserve: bool = False) -> None:
         """Like `propose`, for a command that stores data. Without `reserve`, a full disk raises StorageFull."""
         _checked(await self.submit(header, body, reserve=reserve, rest=rest), object)
 

@@ -15,9 +15,7 @@ class Subrequest:
     """A request made as the user of `parent`. The caller passes `request` to the router or to a handler."""
 
     def __init__(self, parent: Request | None, kind: int, *parts: Buffer) -> None:
-        self.response: asyncio.Future[tuple[int, bytes]] = (
-            asyncio.get_running_loop().create_future()
-        )
+        self.response: asyncio.Future[tuple[int, bytes]] = asyncio.get_running_loop().create_future()
         self.request: Request = Request(kind, memoryview(b"".join(parts)), self._answered)
         self.request.is_internal = True
         if parent is not None:

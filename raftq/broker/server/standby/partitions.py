@@ -46,9 +46,7 @@ class StandbyPartitions:
     @serves(ops.FOLLOW_PARTITION)
     async def _follow(self, call: ServerCall, fields: ops.FollowPartition) -> ops.FollowedPartition:
         # Standbys reuse the command of partition moves, with their own values in its fields (see `move.FOLLOW`).
-        command = _run_command(call, fields)._replace(
-            origin=fields["committed"], stream=fields["source_queue"]
-        )
+        command = _run_command(call, fields)._replace(origin=fields["committed"], stream=fields["source_queue"])
         await call.propose(move.encode_move(command))
         transit, standby = _standby(call, command)
         reply: ops.FollowedPartition = {
@@ -66,9 +64,7 @@ class StandbyPartitions:
         return reply
 
     @serves(ops.STANDBY_BATCHES)
-    async def _batches(
-        self, call: ServerCall, fields: ops.StandbyBatches
-    ) -> ops.StandbyImportProgress:
+    async def _batches(self, call: ServerCall, fields: ops.StandbyBatches) -> ops.StandbyImportProgress:
         command = _run_command(call, fields)
         transit, _ = _standby(call, command)
         admit = partial(self._room.admit, lacking_bytes=fields.get("lacking_bytes"))
@@ -80,17 +76,13 @@ class StandbyPartitions:
         ranges = fields["ranges"]
         are_pairs = all(len(each) == 2 and each[0] < each[1] <= OFFSET_MAX for each in ranges)
         if not are_pairs or len(ranges) > ops.MEASURED_RANGES_MAX:
-            raise InvalidArgument(
-                f"ranges are at most {ops.MEASURED_RANGES_MAX:,} ascending pairs of offsets"
-            )
+            raise InvalidArgument(f"ranges are at most {ops.MEASURED_RANGES_MAX:,} ascending pairs of offsets")
         queue, partition = QueueId(fields["queue"]), Partition(fields["partition"])
         transit = call.machine.transit(queue, partition)
         if transit is None or transit.standby is None:
             raise InvalidArgument(f"queue {queue} has no standby partition in this group")
         return {
-            "stored_bytes": call.group.log.extent.bytes_among(
-                queue, partition, union(ranges).covered
-            ),
+            "stored_bytes": call.group.log.extent.bytes_among(queue, partition, union(ranges).covered),
             "room_bytes": self._room.room_bytes(call.group),
         }
 
@@ -187,9 +179,7 @@ def _needed_end(standby: StandbyState, stop: int) -> int:
     return end
 
 
-def _stored_batch(
-    call: ServerCall, command: move.Move, offset: Offset
-) -> pieces.BatchFields | None:
+def _stored_batch(call: ServerCall, command: move.Move, offset: Offset) -> pieces.BatchFields | None:
     """The standby's batch with this offset, or None if it was compacted. Raises: ReplicaDamaged."""
     try:
         batches = call.group.log.batches(

@@ -124,14 +124,10 @@ async def _update(call: ServerCall, fields: ops.UpdateStandby) -> ops.OneStandby
         change = commands.UpdateQueue(queue.name, new.to_map(), queue.version, forwarding_user=user)
     else:
         avoid = _all_but(call.metadata, ties.groups[-1]) if ties and ties.groups else UNSET
-        change = commands.GrowQueue(
-            queue.name, new.to_map(), queue.version, avoid=avoid, forwarding_user=user
-        )
+        change = commands.GrowQueue(queue.name, new.to_map(), queue.version, avoid=avoid, forwarding_user=user)
     await _change_standby(call, commands.ChangeStandby(queue.queue, fields["run"], change))
     if ties and ties.reach:
-        used_with = (
-            QueueId(ties.used_with) if ties.used_with in call.metadata.standbys else queue.queue
-        )
+        used_with = QueueId(ties.used_with) if ties.used_with in call.metadata.standbys else queue.queue
         await call.change(commands.RecordTransaction((queue.queue, used_with), ties.reach))
     return {"standby": _status(call, queue.queue)}
 

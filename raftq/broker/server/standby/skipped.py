@@ -125,13 +125,9 @@ def _without_record(group: Group, partition: Partition) -> list[tuple[int, int]]
 
 def _commands(partition: Partition, unmarked: list[tuple[int, int]]) -> list[bytes]:
     """The commands that write markers for these ranges, and delete those that are no longer needed."""
-    encode = partial(
-        encode_set_cursor, SESSIONLESS, queue=partition.queue, partition=partition.number
-    )
+    encode = partial(encode_set_cursor, SESSIONLESS, queue=partition.queue, partition=partition.number)
     # A marker is no longer needed once the log is truncated past its offsets. The newest stay anyway.
-    truncated = [
-        (start, stop) for start, stop in markers(partition) if stop <= partition.bounds.released
-    ]
+    truncated = [(start, stop) for start, stop in markers(partition) if stop <= partition.bounds.released]
     outdated = truncated[:-_OLD_MARKERS]
     deletions = [encode(cursor=marker(start, stop), offset=None) for start, stop in outdated]
     # At the highest offset, no older release takes a marker for a reader that lags.

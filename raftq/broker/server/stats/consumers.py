@@ -97,9 +97,7 @@ class ConsumerActivity:
         return self._lease_polls.values()
 
 
-def facts_of(
-    receivers: Iterable[ConsumerActivity], led: Container[GroupId]
-) -> dict[str, list[object]]:
+def facts_of(receivers: Iterable[ConsumerActivity], led: Container[GroupId]) -> dict[str, list[object]]:
     """The consumer entries of this node's report to the others. `led` has the groups that it leads."""
     idle = defaultdict[SubscriptionKey, list[Consumer]](list)
     forwarded = defaultdict[SubscriptionKey, list[Consumer]](list)

@@ -12,9 +12,7 @@ from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.server.stats.hosted import hosted
 
 
-def discarded(
-    machine: QueueMachine, queue: QueueId, numbers: Iterable[int]
-) -> Counter[tuple[str, str]]:
+def discarded(machine: QueueMachine, queue: QueueId, numbers: Iterable[int]) -> Counter[tuple[str, str]]:
     """Messages by subscription and reason. Subscriptions that are gone have the empty name."""
     counts = Counter({("", why): count for why, count in machine.deleted_with(queue).items()})
     for partition in hosted(machine, queue, numbers):

@@ -70,9 +70,7 @@ class ElasticPartitions:
         if not least:
             return existing
         if size := queue.config.get("partition_size"):
-            least = max(
-                least, int(self._total(key(BACKLOG, queue.queue)) / (_UTILIZATION * size)) + 1
-            )
+            least = max(least, int(self._total(key(BACKLOG, queue.queue)) / (_UTILIZATION * size)) + 1)
         demand = self._total(key(DEMAND, queue.queue))
         capacity = _UTILIZATION * self._context.config.tuning.partition_bytes
         return min(max(int(demand / capacity) + 1, least), existing)

@@ -61,9 +61,7 @@ class ForwardedDeadLetters:
         self._deaths: OrderedDict[_SubscriptionInGroup, list[DeadLetterEvent]] = OrderedDict()
         """The subscription that has forwarded last is at the end."""
 
-    def add(
-        self, source: _SubscriptionInGroup, deaths: Iterable[DeadLetterEvent], now: int
-    ) -> None:
+    def add(self, source: _SubscriptionInGroup, deaths: Iterable[DeadLetterEvent], now: int) -> None:
         """Record forwarded dead letters, and forget the subscriptions that have no recent ones."""
         # `FAILURES` are the reasons for which a consumer is to blame.
         failed = [death for death in deaths if death.reason in FAILURES]
@@ -128,12 +126,7 @@ def is_failing(*, retrying: int, repeating: int, settle_rate: float, died: int =
 
 
 def failures_of(
-    partitions: Sequence[Partition],
-    name: str,
-    now: int,
-    forwarded: Sequence[DeadLetterEvent],
-    *,
-    queue_name: str,
+    partitions: Sequence[Partition], name: str, now: int, forwarded: Sequence[DeadLetterEvent], *, queue_name: str
 ) -> RecentFailures:
     """The failures of the subscription `name` in these partitions of one group, at the log time `now`.
 
@@ -180,17 +173,13 @@ def _add_delayed(failures: RecentFailures, subscription: Subscription, end: int,
     failures.add(sampled, (delayed.messages - _messages(complete)) / _messages(sampled))
 
 
-def _due_spans(
-    partition: Partition, subscription: Subscription, most: int
-) -> Iterator[MessageSpan]:
+def _due_spans(partition: Partition, subscription: Subscription, most: int) -> Iterator[MessageSpan]:
     """The oldest spans that are in flight or ready again after a failure."""
     in_flight = islice(subscription.in_flight.spans(), most)
     ready: Iterable[MessageSpan] = ()
     if (start := subscription.ready_queue.oldest()) is not None:
         # An end that limits the search to about `most` spans.
-        stop = subscription.reach(
-            start, partition.next_offset, partition.timers.scheduled.waiting, most
-        )
+        stop = subscription.reach(start, partition.next_offset, partition.timers.scheduled.waiting, most)
         ready = islice(subscription.ready_queue.tried(start, stop), most)
     for span in chain(in_flight, ready):
         # One crash or timeout fails all of a consumer's unacknowledged messages, and says nothing about them.

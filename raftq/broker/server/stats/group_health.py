@@ -64,9 +64,7 @@ class GroupHealth:
         return bool(self._responding - affected)
 
     def _tick(self, now: Micros) -> None:
-        self._leaderless = {
-            group.group: self._leaderless.get(group.group, now) for group in self._without_leader()
-        }
+        self._leaderless = {group.group: self._leaderless.get(group.group, now) for group in self._without_leader()}
         timeout = self._context.config.tuning.timing.election_min
         overdue = [group for group, since in self._leaderless.items() if now - since >= timeout]
         # A node that reaches no metadata leader may be the one that is cut off.
@@ -93,10 +91,7 @@ class GroupHealth:
             for group in self._queue_groups()
             if self._router.leaders.of(group.group) is None
             # At feature level 1, leaders do not announce themselves to nodes without a replica.
-            and (
-                levels.LEADER_ANNOUNCEMENTS.at(identity.level)
-                or group.replica_on(identity.name) is not None
-            )
+            and (levels.LEADER_ANNOUNCEMENTS.at(identity.level) or group.replica_on(identity.name) is not None)
         ]
 
     async def _find_dead(self, overdue: list[GroupId]) -> None:

@@ -24,9 +24,7 @@ def numbers_in(queue: Queue, group: GroupId) -> list[int]:
 def hosted(machine: QueueMachine, queue: QueueId, numbers: Iterable[int]) -> list[Partition]:
     """Return the partitions whose state is here: open, fenced, or completely arrived. Read only."""
     here = {each.number: each for each in machine.partitions_of(queue)}
-    found = (
-        here.get(each) or frozen(machine, queue, each) for each in map(PartitionNumber, numbers)
-    )
+    found = (here.get(each) or frozen(machine, queue, each) for each in map(PartitionNumber, numbers))
     return [each for each in found if each is not None]
 
 
@@ -59,9 +57,7 @@ def check_available(machine: QueueMachine, queue: QueueId, numbers: Iterable[int
 def check_count(machine: QueueMachine, queue: QueueId, count: int) -> None:
     """Make the caller retry a queue-wide operation that would miss new partitions. Raises: Busy."""
     if any(each.config.partitions > count for each in machine.partitions_of(queue)):
-        raise Busy(
-            f"partitions are being added to queue {queue}", outcome="unknown", retry_after=0.1
-        )
+        raise Busy(f"partitions are being added to queue {queue}", outcome="unknown", retry_after=0.1)
 
 
 def open_partitions(machine: QueueMachine, queue: QueueId, numbers: list[int]) -> list[Partition]:

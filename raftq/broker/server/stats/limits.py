@@ -8,11 +8,7 @@ from raftq.broker.queue.state.throttle import DELIVERY_RATE, PAUSED
 
 def holding_limit(subscription: Subscription, log_time: int) -> str:
     """Return "paused", the name of the option that keeps ready messages waiting, or ""."""
-    limit, throttle, ready = (
-        subscription.limit_reached(),
-        subscription.throttle,
-        subscription.ready_queue,
-    )
+    limit, throttle, ready = (subscription.limit_reached(), subscription.throttle, subscription.ready_queue)
     if limit != PAUSED and not ready.messages:
         return ""
     rate = throttle.limits.rate if throttle else None

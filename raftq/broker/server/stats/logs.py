@@ -39,9 +39,7 @@ def cursor_lags(partition: Partition, queue: str) -> dict[str, int]:
 
 def _reader_cursors(partition: Partition, queue: str) -> dict[str, int]:
     return {
-        name: offset
-        for name, offset in partition.cursors.items()
-        if not is_internal_cursor(queue=queue, cursor=name)
+        name: offset for name, offset in partition.cursors.items() if not is_internal_cursor(queue=queue, cursor=name)
     }
 
 
@@ -60,11 +58,7 @@ def needing(partition: Partition, queue: str, before: int, expected: Iterable[st
     positions = [("cursor", name, offset) for name, offset in cursors.items()]
     positions += [("cursor", name, 0) for name in expected if name not in partition.cursors]
     positions += [
-        (
-            "subscription",
-            name,
-            each.finished.first_missing(max(each.start, partition.bounds.earliest)),
-        )
+        ("subscription", name, each.finished.first_missing(max(each.start, partition.bounds.earliest)))
         for name, each in partition.subscriptions.items()
         if name != DEFAULT_SUBSCRIPTION or not _default_is_unused(partition, may_scan=True)
     ]

@@ -116,9 +116,7 @@ class NodeStats:
         if self._replica is not None and not self._context.stopped:
             self._replica.receive(node, body)
 
-    def published(
-        self, queue: QueueId, partition: Partition, messages: int, payload_bytes: int
-    ) -> None:
+    def published(self, queue: QueueId, partition: Partition, messages: int, payload_bytes: int) -> None:
         """Count messages that this node accepted as leader."""
         self.counts.published(queue, partition, messages)
         self.elastic.published(queue, messages, payload_bytes)
@@ -191,9 +189,7 @@ class NodeStats:
         """This node's row, the most important entries first."""
         context = self._context
         receivers = self.receivers()
-        rates = {
-            partition: each for partition, each in self.counts.by_partition().items() if any(each)
-        }
+        rates = {partition: each for partition, each in self.counts.by_partition().items() if any(each)}
         led = {group.group for group in context.host.groups.values() if group.leading}
         load = NodeLoadFact(
             connections=len(self._clients.connections) if self._clients else 0,
@@ -207,9 +203,7 @@ class NodeStats:
             settled=rounded(sum(each.settled for each in rates.values())),
         )
         busiest = sorted(rates.items(), key=lambda item: max(item[1]), reverse=True)
-        troubles = {
-            each.group: each.maintenance.repair.health for each in context.host.groups.values()
-        }
+        troubles = {each.group: each.maintenance.repair.health for each in context.host.groups.values()}
         return {
             LOAD: list(load),
             **self._own_slowness(),
@@ -218,10 +212,7 @@ class NodeStats:
             **{key(TROUBLE, group): text[:TEXT_MAX] for group, text in troubles.items() if text},
             **consumers.facts_of(receivers, led),
             **self.elastic.facts(),
-            **{
-                key(RATES, *partition): [rounded(value) for value in each]
-                for partition, each in busiest
-            },
+            **{key(RATES, *partition): [rounded(value) for value in each] for partition, each in busiest},
         }
 
     def _own_slowness(self) -> dict[str, str]:
@@ -295,27 +286,17 @@ class NodeStats:
         }
         return shown | {own: StatusTableRow(0, self._facts())}
 
-    def overview(
-        self, up: Container[str]
-    ) -> tuple[dict[str, ops.NodeLoad | None], list[ops.BusyPartition]]:
+    def overview(self, up: Container[str]) -> tuple[dict[str, ops.NodeLoad | None], list[ops.BusyPartition]]:
         """Each node's load and its age (or None), and the busiest partitions on nodes that are `up`."""
         rows = self.rows()
         loads: dict[str, ops.NodeLoad | None] = {}
         for name, row in rows.items():
             load = load_of(row.facts)
-            loads[name] = (
-                None
-                if load is None
-                else cast("ops.NodeLoad", {"age_us": row.age_micros, **load._asdict()})
-            )
+            loads[name] = None if load is None else cast("ops.NodeLoad", {"age_us": row.age_micros, **load._asdict()})
         # After a change of leader two nodes report a partition. The newer report replaces the older.
         reports = [row for name, row in rows.items() if name in up]
         reports.sort(key=lambda row: row.age_micros or 0, reverse=True)
-        rates = {
-            (number, partition): each
-            for row in reports
-            for number, partition, each in rates_in(row.facts)
-        }
+        rates = {(number, partition): each for row in reports for number, partition, each in rates_in(row.facts)}
         ranked = sorted(rates, key=lambda key: max(rates[key]), reverse=True)
         machine = self._context.metadata.machine
         busiest = []

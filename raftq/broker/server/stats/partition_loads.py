@@ -43,11 +43,7 @@ def stored_bytes(partition: PartitionState) -> int:
     # A partition that restarts empty after a loss begins at a multiple of `GENERATION_OFFSETS`.
     count = end % GENERATION_OFFSETS or 1
     settled = min(partition.bounds.truncatable, count)
-    needed = (
-        sizes.between(partition.bounds.needed_from, end)
-        if partition.bounds.needed_from < end
-        else 0
-    )
+    needed = sizes.between(partition.bounds.needed_from, end) if partition.bounds.needed_from < end else 0
     # `end_position` is the size of all messages so far.
     return needed + sizes.end_position * settled // count
 
@@ -69,9 +65,7 @@ class PartitionLoads:
 
     def _traffic(self) -> dict[Part, float]:
         share = min((self._context.now() - self._averaged_at) / _WINDOW_MICROS, 1) / _WINDOWS
-        found = {
-            key: rate * (1 - share) for key, rate in self._averages.items() if rate >= _TRAFFIC_MIN
-        }
+        found = {key: rate * (1 - share) for key, rate in self._averages.items() if rate >= _TRAFFIC_MIN}
         for key, rates in self._rates.by_partition().items():
             found[key] = found.get(key, 0) + (rates.published + rates.delivered) * share
         return found
@@ -83,9 +77,7 @@ class PartitionLoads:
             start: int | None = queues.start if queues else 0
             while start is not None:
                 request = ops.PARTITION_LOADS(start=start, stop=queues.stop if queues else None)
-                page = await (
-                    self._calls.call(request) if node == own else self._calls.peer(node, request)
-                )
+                page = await (self._calls.call(request) if node == own else self._calls.peer(node, request))
                 for queue, number, size, traffic in page["partitions"]:
                     key = (QueueId(queue), Partition(number))
                     loads.stored_bytes[key] = max(loads.stored_bytes[key], size)

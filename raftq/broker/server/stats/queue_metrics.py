@@ -26,13 +26,7 @@ from raftq.broker.server.stats.discards import discarded
 from raftq.broker.server.stats.hosted import hosted, numbers_in
 from raftq.broker.server.stats.logs import cursor_lags
 from raftq.broker.server.stats.node_stats import NodeStats
-from raftq.broker.server.stats.queues import (
-    ConsumerCounts,
-    QueueSample,
-    SubscriptionSample,
-    published_at,
-    sample_queue,
-)
+from raftq.broker.server.stats.queues import ConsumerCounts, QueueSample, SubscriptionSample, published_at, sample_queue
 from raftq.broker.server.stats.rates import DELIVERED, PUBLISHED, SETTLED, Totals
 from raftq.log.host import Group
 
@@ -63,10 +57,7 @@ _SUBSCRIPTION_GAUGES: Final[dict[str, tuple[str, Callable[[SubscriptionSample], 
         ),
         lambda sample: sample.deliverable,
     ),
-    "raftq_queue_paused": (
-        "1 while the queue is paused; aggregate with max.",
-        lambda sample: sample.limit == PAUSED,
-    ),
+    "raftq_queue_paused": ("1 while the queue is paused; aggregate with max.", lambda sample: sample.limit == PAUSED),
     "raftq_queue_delivery_limit_reached": (
         "1 while a limit in flight or a delivery rate holds ready messages back; aggregate with max.",
         lambda sample: sample.limit not in ("", PAUSED),
@@ -117,8 +108,7 @@ _HELP: Final = {
     "raftq_queue_retained_bytes": "Size of the messages that a log retains.",
     "raftq_queue_keys": "Keys that a queue with index_keys has a version for.",
     "raftq_queue_key_limit_ratio": (
-        "Keys of the fullest partition, as a share of the limit at which it refuses new ones; "
-        "aggregate with max."
+        "Keys of the fullest partition, as a share of the limit at which it refuses new ones; aggregate with max."
     ),
     "raftq_queue_keep_last_lag": "Messages to which keep_last has yet to be applied.",
     "raftq_queue_cursor_lag": "Retained messages from a reader's cursor on, in the partitions where it is committed.",
@@ -201,13 +191,9 @@ class QueueMetrics:
             sampled = map(machine.partitions_of, machine.queues() & queues)
             rest += machine.partition_count() - sum(map(len, sampled))
             await asyncio.sleep(0)
-        return queues, QueueSample(
-            rest, subscriptions={OTHER: SubscriptionSample()} if rest else {}
-        )
+        return queues, QueueSample(rest, subscriptions={OTHER: SubscriptionSample()} if rest else {})
 
-    async def _sample(
-        self, queue: Queue, consumers: ConsumerCounts
-    ) -> tuple[QueueSample, _Discards, _Lags]:
+    async def _sample(self, queue: Queue, consumers: ConsumerCounts) -> tuple[QueueSample, _Discards, _Lags]:
         total, discards = QueueSample(), _Discards()
         lags: _Lags = {}
         for number in dict.fromkeys(queue.groups):
@@ -219,12 +205,7 @@ class QueueMetrics:
             if group is not None and group.leading and not group.stopped:
                 numbers = numbers_in(queue, number)
                 sample = sample_queue(
-                    group,
-                    queue.queue,
-                    queue.name,
-                    numbers,
-                    self._stats.lease_activity,
-                    self._stats.deaths,
+                    group, queue.queue, queue.name, numbers, self._stats.lease_activity, self._stats.deaths
                 )
                 if number == queue.groups[0]:
                     consumers.fill(queue.queue, sample)
@@ -259,9 +240,7 @@ def _add_lag(lags: _Lags, name: str, lag: tuple[int, int]) -> None:
 def _drop_unused(sample: QueueSample, discards: _Discards) -> None:
     """Leave out an unused "default" subscription of a `retain="log"` queue: in a sum, it would look stuck."""
     if (found := sample.subscriptions.get(DEFAULT_SUBSCRIPTION)) and found.is_unused:
-        sample.subscriptions[DEFAULT_SUBSCRIPTION] = SubscriptionSample(
-            dead=found.dead, limit=found.limit
-        )
+        sample.subscriptions[DEFAULT_SUBSCRIPTION] = SubscriptionSample(dead=found.dead, limit=found.limit)
         for key in [key for key in discards if key[0] == DEFAULT_SUBSCRIPTION]:
             del discards[key]
 
@@ -313,9 +292,7 @@ class _MetricsPage:
             self._put("raftq_queue_retained_messages", of_queue, sample.retained_messages)
             self._put("raftq_queue_retained_bytes", of_queue, sample.retained_bytes)
             if found := sample.subscriptions.get(DEFAULT_SUBSCRIPTION):
-                self._put(
-                    "raftq_queue_unused", f'{of_queue},subscription="default"', found.is_unused
-                )
+                self._put("raftq_queue_unused", f'{of_queue},subscription="default"', found.is_unused)
         if sample.indexed_partitions:
             self._put("raftq_queue_keys", of_queue, sample.keys)
             self._put("raftq_queue_key_limit_ratio", of_queue, sample.most_keys / MAX_INDEXED_KEYS)

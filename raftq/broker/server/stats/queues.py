@@ -154,9 +154,7 @@ def sample_queue(
     """Sample these partitions of the queue, or all that are open, in a group that this node leads."""
     total = QueueSample()
     machine = machine_of(group)
-    partitions = (
-        machine.partitions_of(queue) if numbers is None else hosted(machine, queue, numbers)
-    )
+    partitions = machine.partitions_of(queue) if numbers is None else hosted(machine, queue, numbers)
     for partition in partitions:
         total.partitions += 1
         total.backlog_bytes += partition.backlog.message_bytes
@@ -212,9 +210,7 @@ def sample_queue(
     return total
 
 
-def published_at(
-    group: Group, queue: QueueId, partition: Partition, offset: int | None
-) -> Micros | None:
+def published_at(group: Group, queue: QueueId, partition: Partition, offset: int | None) -> Micros | None:
     """When a message was published, if this replica can read its entry."""
     if offset is None:
         return None

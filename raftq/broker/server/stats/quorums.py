@@ -10,14 +10,7 @@ fields, so each of those has a fallback.
 from collections.abc import Mapping
 
 from raftq.base.ids import ReplicaId
-from raftq.base.placement.quorum import (
-    DOWN,
-    NO_RESPONSE,
-    QUARANTINED,
-    REPLACEMENT_WAITS,
-    STARTING,
-    Quorum,
-)
+from raftq.base.placement.quorum import DOWN, NO_RESPONSE, QUARANTINED, REPLACEMENT_WAITS, STARTING, Quorum
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Group
 
@@ -28,35 +21,24 @@ class QuorumReport:
     def __init__(self, statuses: Mapping[str, ops.Status]) -> None:
         self.nodes = frozenset(statuses)
         self.facts = {name: status.get("facts") for name, status in statuses.items()}
-        self._replicas = {
-            name: {row["group"]: row for row in status["groups"]}
-            for name, status in statuses.items()
-        }
+        self._replicas = {name: {row["group"]: row for row in status["groups"]} for name, status in statuses.items()}
         self._lost = {name: status.get("lost", ()) for name, status in statuses.items()}
         members = [node for status in statuses.values() for node in status["nodes"]]
         self._up = {node["name"] for node in members if node["up"]}
         self._empty = {node["name"] for node in members if node.get("replacement")}
         cuts = [{*cut["nodes"]} for each in statuses.values() for cut in each.get("cut_links", ())]
         self.neighbours = {
-            name: [other for other in statuses if {name, other} not in cuts]
-            for name in (statuses if cuts else ())
+            name: [other for other in statuses if {name, other} not in cuts] for name in (statuses if cuts else ())
         }
         self._led = {
-            row["group"]
-            for status in statuses.values()
-            for row in status.get("placement", ())
-            if row["leader"]
+            row["group"] for status in statuses.values() for row in status.get("placement", ()) if row["leader"]
         }
 
     def quorum(self, group: Group) -> Quorum:
         rows = [each[group.group] for each in self._replicas.values() if group.group in each]
         rows = [row for row in rows if not row["quarantined"]]
         nodes, majorities = _configuration(group, rows)
-        obstacles = {
-            replica: why
-            for replica, node in nodes.items()
-            if (why := self._obstacle(group, replica, node))
-        }
+        obstacles = {replica: why for replica, node in nodes.items() if (why := self._obstacle(group, replica, node))}
         has_leader = group.group in self._led or any(row["role"] == "leader" for row in rows)
         return Quorum(group.group, nodes, majorities, obstacles, has_leader, self.neighbours)
 

@@ -53,14 +53,10 @@ class RateCounters:
     def published(self, queue: QueueId, partition: Partition, messages: int) -> None:
         self._count((queue, partition, ""), PUBLISHED, messages)
 
-    def delivered(
-        self, queue: QueueId, partition: Partition, subscription: str, messages: int
-    ) -> None:
+    def delivered(self, queue: QueueId, partition: Partition, subscription: str, messages: int) -> None:
         self._count((queue, partition, subscription), DELIVERED, messages)
 
-    def settled(
-        self, queue: QueueId, partition: Partition, subscription: str, messages: int
-    ) -> None:
+    def settled(self, queue: QueueId, partition: Partition, subscription: str, messages: int) -> None:
         self._count((queue, partition, subscription), SETTLED, messages)
 
     def _count(self, key: _Key, column: int, messages: int) -> None:
@@ -106,6 +102,4 @@ class RateCounters:
 
 
 def _rates(counts: Iterable[Iterable[float]]) -> PartitionRates:
-    return PartitionRates(
-        *(round(sum(column) / WINDOW_SECONDS, 1) for column in zip(*counts, strict=True))
-    )
+    return PartitionRates(*(round(sum(column) / WINDOW_SECONDS, 1) for column in zip(*counts, strict=True)))

@@ -16,9 +16,7 @@ def wanted_rate(counters: RateCounters, partition: Partition, name: str) -> floa
         return 0.0
     published = counters.rates(partition.queue, partition.number, name).published
     stop = partition.next_offset
-    recorded_from = partition.bounds.skip_truncated(
-        max(subscription.start, subscription.filtered_from)
-    )
+    recorded_from = partition.bounds.skip_truncated(max(subscription.start, subscription.filtered_from))
     start = max(stop - round(published * WINDOW_SECONDS), recorded_from)
     if start >= stop:  # It has finished all of them, so they leave as fast as they arrive.
         return min(published, counters.rates(partition.queue, partition.number, name).settled)

@@ -66,9 +66,7 @@ async def with_matches(group: Group, header: bytes) -> bytes:
     )
 
 
-def _as_published(
-    mask: int, histories: dict[int, FilterHistory], offset: int, encoded: bytes
-) -> int:
+def _as_published(mask: int, histories: dict[int, FilterHistory], offset: int, encoded: bytes) -> int:
     """Correct the mask's bits of the subscriptions whose filter has changed since the message was published.
 
     If the former filter is forgotten, the message counts as matched, because it may have been acknowledged.
@@ -83,9 +81,7 @@ def _as_published(
     return mask
 
 
-def _stored_headers(
-    group: Group, partition: Partition, offsets: list[int]
-) -> Iterator[tuple[int, bytes]]:
+def _stored_headers(group: Group, partition: Partition, offsets: list[int]) -> Iterator[tuple[int, bytes]]:
     """The encoded headers of the unfinished messages among these ascending offsets.
 
     The batches of finished messages may have been freed.
@@ -104,7 +100,6 @@ def _stored_headers(
 
 def _is_unfinished(partition: Partition, offset: int) -> bool:
     return any(
-        subscription.start <= offset < partition.next_offset
-        and not subscription.finished.overlaps(offset, offset + 1)
+        subscription.start <= offset < partition.next_offset and not subscription.finished.overlaps(offset, offset + 1)
         for subscription in partition.subscriptions.values()
     )

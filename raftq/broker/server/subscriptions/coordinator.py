@@ -43,14 +43,7 @@ from raftq.broker.server.routing.server_call import ServerCall
 from raftq.broker.server.subscriptions import filter_label, plan
 from raftq.broker.server.subscriptions.filtered import check_not_federated, check_same_filter
 from raftq.broker.server.subscriptions.plan import ChangeStep, SubscriptionCopy
-from raftq.errors import (
-    RETRY_SOON_SECONDS,
-    Busy,
-    InvalidArgument,
-    NoQuorum,
-    QueueNotFound,
-    RaftqError,
-)
+from raftq.errors import RETRY_SOON_SECONDS, Busy, InvalidArgument, NoQuorum, QueueNotFound, RaftqError
 from raftq.log.host import Group
 
 _STEPS_MAX: Final = 8
@@ -113,9 +106,7 @@ def _leaderless_error(queue: QueueId, name: str) -> NoQuorum:
 
 
 def ended_error(queue: QueueId, name: str) -> InvalidArgument:
-    return InvalidArgument(
-        f"the subscription {name!r} of queue {queue} has ended; subscribe again to continue"
-    )
+    return InvalidArgument(f"the subscription {name!r} of queue {queue} has ended; subscribe again to continue")
 
 
 def _queue(context: NodeContext, queue_id: QueueId) -> Queue:
@@ -173,9 +164,7 @@ class SubscriptionCoordinator:
 class _SubscriptionChange:
     """One request to change a subscription."""
 
-    def __init__(
-        self, call: ServerCall, fields: ops.ChangeSubscription, label_locks: KeyedLocks[QueueId]
-    ) -> None:
+    def __init__(self, call: ServerCall, fields: ops.ChangeSubscription, label_locks: KeyedLocks[QueueId]) -> None:
         self._call = call
         self._label_locks = label_locks
         self._cluster = call.cluster
@@ -190,8 +179,7 @@ class _SubscriptionChange:
         if len(fields["starts"]) != partition_count:
             raise Busy("partitions are being added to the queue", retry_after=RETRY_SOON_SECONDS)
         self._parts = [
-            ops.OfCopies(**part, count=partition_count, subscription=self.spec.name)
-            for part in by_group(self._queue)
+            ops.OfCopies(**part, count=partition_count, subscription=self.spec.name) for part in by_group(self._queue)
         ]
         """For each group of the queue, the request fields that name the copies in it."""
 
@@ -238,9 +226,7 @@ class _SubscriptionChange:
         if goal in {"create", "complete"} and "joining" in states and "absent" not in states:
             raise still_joining(self._queue.queue, self.spec.name)
 
-    def _check_filter(
-        self, step: ChangeStep | None, reports: Sequence[ops.SubscriptionSurvey]
-    ) -> None:
+    def _check_filter(self, step: ChangeStep | None, reports: Sequence[ops.SubscriptionSurvey]) -> None:
         """Refuse a creation that would end with another filter than its caller expects."""
         if step is not None and step.action in {"mark", "delete"}:
             return  # The copies are those of an interrupted change, and may yet be deleted.
@@ -316,9 +302,7 @@ class _SubscriptionChange:
     async def _take(self, step: ChangeStep, change: ops.ChangeSubscription) -> None:
         requests = []
         for part in self._parts:
-            copies = [
-                copy for copy in step.copies if self._queue.groups[copy.partition] == part["group"]
-            ]
+            copies = [copy for copy in step.copies if self._queue.groups[copy.partition] == part["group"]]
             if not copies:
                 continue
             partitions = [copy.partition for copy in copies]

@@ -117,11 +117,7 @@ class SubscriptionCopies:
         if queue not in call.context.metadata.standbys:
             check_available(call.machine, queue, numbers)
         partitions = call.machine.partitions_of(queue)
-        holds = {
-            name: target
-            for partition in partitions
-            for name, (_offset, target) in partition.holds.items()
-        }
+        holds = {name: target for partition in partitions for name, (_offset, target) in partition.holds.items()}
         requested = hosted(call.machine, queue, numbers)
         specs = confirmed([*requested, *partitions])
         reply: ops.Subscribed = {"subscriptions": [spec.row() for spec in specs]}
@@ -147,9 +143,7 @@ def _copy(partition: Partition, name: str) -> SubscriptionCopy:
         state = "joining"
     else:
         state = "present"
-    return SubscriptionCopy(
-        partition=partition.number, state=state, token=token_of(partition, name)
-    )
+    return SubscriptionCopy(partition=partition.number, state=state, token=token_of(partition, name))
 
 
 def _can_mark(partition: Partition, name: str) -> bool:
@@ -171,9 +165,7 @@ def _changing(queue: QueueId, name: str) -> Busy:
     return Busy(text, retry_after=RETRY_SOON_SECONDS)
 
 
-def _subscription_commands(
-    step: ops.SubscriptionStep, partitions: Iterable[Partition]
-) -> list[bytes]:
+def _subscription_commands(step: ops.SubscriptionStep, partitions: Iterable[Partition]) -> list[bytes]:
     spec = SubscriptionSpec.of_row(step["spec"])
     action = step["action"]
     if action == "create":

@@ -33,16 +33,12 @@ async def renew_if_complete(call: ServerCall, queue: Queue, wanted: Subscription
     if not expiring:
         return bool(confirmed)
     header = encode_renew_subscription(queue.queue, name)
-    await call.cluster.gather(
-        [ops.GROUP_PROPOSE(group=group, header=header) for group in expiring], writes=True
-    )
+    await call.cluster.gather([ops.GROUP_PROPOSE(group=group, header=header) for group in expiring], writes=True)
     # It may have begun to expire before the use was recorded.
     return bool(await _confirmed_specs(call, queue, name))
 
 
-async def _confirmed_specs(
-    call: ServerCall, queue: Queue, name: str
-) -> dict[GroupId, SubscriptionSpec]:
+async def _confirmed_specs(call: ServerCall, queue: Queue, name: str) -> dict[GroupId, SubscriptionSpec]:
     """Return the settings in each group that responds, or nothing unless all their copies are confirmed."""
     parts = [part for part in by_group(queue) if call.cluster.can_reach([part["group"]])]
     count = len(queue.groups) + len(queue.adding)  # New partitions inherit confirmed copies.

@@ -45,27 +45,21 @@ class _PartitionFilter(NamedTuple):
 
 
 @serves(ops.UPDATE_SUBSCRIPTION)
-async def _update_subscription(
-    call: ServerCall, fields: ops.UpdateSubscription
-) -> ops.UpdatedSubscription:
+async def _update_subscription(call: ServerCall, fields: ops.UpdateSubscription) -> ops.UpdatedSubscription:
     queue = call.queue(fields["name"])
     name = fields["subscription"]
     wanted = canonical_filter(fields["filter"])
     copies = await _query_copies(call.cluster, queue, name, wanted)
     specs = [copy.spec for copy in copies]
     if not specs:
-        raise InvalidArgument(
-            f"queue {queue.name!r} has no subscription {name!r}; create it with `subscribe`"
-        )
+        raise InvalidArgument(f"queue {queue.name!r} has no subscription {name!r}; create it with `subscribe`")
     if not all(spec.filter for spec in specs):
         raise unfiltered_error(queue.name, name)
     present = newest(specs)
     # A spec is a subscription's settings. Its `revision` rises with each change of the filter.
     target = with_filter(specs, wanted)
     behind = [copy for copy in copies if copy.spec != target]
-    is_outdated = (
-        fields.get("revision") not in {None, present.revision} and wanted != present.filter
-    )
+    is_outdated = fields.get("revision") not in {None, present.revision} and wanted != present.filter
     proceeds = not (is_outdated or fields.get("dry_run"))
     if proceeds and behind:
         try:
@@ -94,12 +88,7 @@ async def finish_change(cluster: NodeCalls, queue: Queue, name: str) -> None:
 
 
 async def _change(
-    cluster: NodeCalls,
-    queue: Queue,
-    behind: list[_PartitionFilter],
-    target: SubscriptionSpec,
-    *,
-    is_new: bool,
+    cluster: NodeCalls, queue: Queue, behind: list[_PartitionFilter], target: SubscriptionSpec, *, is_new: bool
 ) -> None:
     async def propose(copies: Iterable[_PartitionFilter], *, checks_limits: bool) -> None:
         requests = []
@@ -115,9 +104,7 @@ async def _change(
     await _query_copies(cluster, queue, target.name)  # Rule 4.
 
 
-async def _query_copies(
-    cluster: NodeCalls, queue: Queue, name: str, wanted: str = ""
-) -> list[_PartitionFilter]:
+async def _query_copies(cluster: NodeCalls, queue: Queue, name: str, wanted: str = "") -> list[_PartitionFilter]:
     """Return the subscription's copies, ordered by partition. Raises: WireError."""
     if not cluster.can_reach(queue.groups):  # Rule 1.
         raise NoQuorum(
@@ -125,16 +112,13 @@ async def _query_copies(
             f"{queue.name!r}, and one has no leader; see `raftq cluster status`"
         )
     requests = [
-        ops.SURVEY_FILTER(**part, count=len(queue.groups), subscription=name, wanted=wanted)
-        for part in by_group(queue)
+        ops.SURVEY_FILTER(**part, count=len(queue.groups), subscription=name, wanted=wanted) for part in by_group(queue)
     ]
     copies = []
     for report in await cluster.gather(requests):
         specs = [SubscriptionSpec.of_row(row) for row in report["specs"]]
         copies += [
-            _PartitionFilter(
-                Partition(number), start, specs[index], queue.groups[number], report["level"]
-            )
+            _PartitionFilter(Partition(number), start, specs[index], queue.groups[number], report["level"])
             for number, start, index in report["copies"]
         ]
     return sorted(copies)
@@ -160,11 +144,7 @@ async def _report_filter(call: ServerCall, fields: ops.SurveyFilter) -> ops.Filt
             raise refusal
         index = indexes.setdefault(subscription.spec, len(indexes))
         copies.append((partition.number, subscription.start, index))
-    return {
-        "specs": [spec.row() for spec in indexes],
-        "copies": copies,
-        "level": call.machine.level,
-    }
+    return {"specs": [spec.row() for spec in indexes], "copies": copies, "level": call.machine.level}
 
 
 @serves(ops.SUBSCRIPTION_FILTER)

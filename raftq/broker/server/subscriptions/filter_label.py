@@ -45,9 +45,7 @@ def _with_bits(config: dict[str, Any], bits: int) -> dict[str, Any]:
     bits |= filter_bits(config)
     changed = config | {FILTERS_KEY: b64encode(bits.to_bytes(_BYTES)).decode()}
     if sum(key.startswith(LABEL_PREFIX) for key in changed) > MAX_LABELS:
-        raise InvalidArgument(
-            f"a queue with filters has room for {MAX_LABELS - 1} labels; remove one"
-        )
+        raise InvalidArgument(f"a queue with filters has room for {MAX_LABELS - 1} labels; remove one")
     return QueueConfig.from_map(changed).to_map()  # This puts the keys in their stored order.
 
 

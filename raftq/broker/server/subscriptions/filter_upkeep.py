@@ -96,9 +96,7 @@ class FilterUpkeep:
             comparisons.running += 1
             self._calls.spawn(self._compare(comparisons, queue, _copies_to_compare(group, queue)))
 
-    async def _compare(
-        self, comparisons: _GroupComparisons, queue_id: QueueId, copies: set[_FilterVersion]
-    ) -> None:
+    async def _compare(self, comparisons: _GroupComparisons, queue_id: QueueId, copies: set[_FilterVersion]) -> None:
         metadata = self._context.metadata.machine
         queue = None if metadata is None else metadata.queue_by_id(queue_id)
         new_copies = copies - comparisons.compared.get(queue_id, set())
@@ -114,9 +112,7 @@ class FilterUpkeep:
 def _copies_to_compare(group: Group, queue: QueueId) -> set[_FilterVersion]:
     may_have_lost_entries = group.raft.term >= RECOVERY_TERMS
     return {
-        _FilterVersion(
-            name, partition.number, partition.arrival, each.start, each.filter_revision, each.filter
-        )
+        _FilterVersion(name, partition.number, partition.arrival, each.start, each.filter_revision, each.filter)
         for partition in machine_of(group).partitions_of(queue)
         if partition.has_filtered
         for name, each in partition.subscriptions.items()

@@ -125,10 +125,7 @@ class SubscriptionUpkeep:
     """
 
     def __init__(
-        self,
-        context: NodeContext,
-        calls: NodeCalls,
-        waiters: Callable[[GroupId, QueueId, str], object],
+        self, context: NodeContext, calls: NodeCalls, waiters: Callable[[GroupId, QueueId, str], object]
     ) -> None:
         self._context = context
         self._calls = calls
@@ -178,9 +175,7 @@ class SubscriptionUpkeep:
         self._leaderships[group].queues[queue].visit_at = 0
         return self._context.now() >= use.renew_at
 
-    def start(
-        self, work: Work, group: Group, queue: QueueId, name: str, done: Done | None = None
-    ) -> None:
+    def start(self, work: Work, group: Group, queue: QueueId, name: str, done: Done | None = None) -> None:
         """Do the work, unless it is under way, and then call `done` with its error or None."""
         job = _UpkeepJob(work, group, queue, name)
 
@@ -297,9 +292,7 @@ class SubscriptionUpkeep:
 
     def _leadership(self, group: Group) -> _LeaderState:
         if group not in self._leaderships:
-            self._leaderships[group] = _LeaderState(
-                since=self._context.now(), unseen=list(machine_of(group).queues())
-            )
+            self._leaderships[group] = _LeaderState(since=self._context.now(), unseen=list(machine_of(group).queues()))
         return self._leaderships[group]
 
     def _tick(self, now: Micros) -> None:
@@ -352,12 +345,7 @@ class SubscriptionUpkeep:
         watched.visit_at = min(visit_times)
 
     def _recover_if_due(
-        self,
-        group: Group,
-        queue: QueueId,
-        watched: _WatchedQueue,
-        unfinished: dict[str, Work],
-        now: int,
+        self, group: Group, queue: QueueId, watched: _WatchedQueue, unfinished: dict[str, Work], now: int
     ) -> None:
         """Start the recovery of a queue's changes once its copies have stayed pending for too long (rule 4)."""
         if now < watched.recover_at:

@@ -25,11 +25,7 @@ class OutboxTask(models.Model):
         """Operators query the table by this name."""
 
         db_table = "raftq_outbox"
-        indexes = (
-            models.Index(
-                fields=["backend", "queue_name", "relay_at", "id"], name="raftq_outbox_due"
-            ),
-        )
+        indexes = (models.Index(fields=["backend", "queue_name", "relay_at", "id"], name="raftq_outbox_due"),)
 
     def __str__(self) -> str:
         return f"{self.task_path}, id {self.task_id}"

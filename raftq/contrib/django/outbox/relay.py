@@ -18,11 +18,7 @@ from django import db
 from raftq.base.backoff import Backoff
 from raftq.contrib.django.outbox.records import record_of_row
 from raftq.contrib.django.outbox.rows import UNSENDABLE, OutboxRows
-from raftq.contrib.django.outbox.sending import (
-    RELAY_AFTER_SECONDS,
-    QueueCircuitBreakers,
-    QueueUnavailable,
-)
+from raftq.contrib.django.outbox.sending import RELAY_AFTER_SECONDS, QueueCircuitBreakers, QueueUnavailable
 from raftq.contrib.django.queues import BackendQueues
 from raftq.contrib.django.results import ResultStore
 from raftq.errors import QueueFull, RaftqError
@@ -184,10 +180,7 @@ class OutboxRelay:
     def _refuse(self, row: Any, error: Exception) -> None:
         pause = _REFUSAL_SECONDS.pause(row.refusals)
         log.error(
-            "the task %s, id %s, was refused, and stays in the outbox: %s",
-            row.task_path,
-            row.task_id,
-            str(error),
+            "the task %s, id %s, was refused, and stays in the outbox: %s", row.task_path, row.task_id, str(error)
         )
         if self._keeps_order(row) and not isinstance(error, UNSENDABLE):
             log.warning("later tasks with the key of the task %s wait in the outbox", row.task_id)
@@ -200,9 +193,7 @@ class OutboxRelay:
         self._reported_at = time.monotonic()
         if backlog.oldest_seconds > RELAY_AFTER_SECONDS:
             log.warning(
-                "the outbox holds %d tasks, and the oldest has waited %d s",
-                backlog.rows,
-                backlog.oldest_seconds,
+                "the outbox holds %d tasks, and the oldest has waited %d s", backlog.rows, backlog.oldest_seconds
             )
         for alias in self._rows.neglected_backends(overdue_seconds=_NEGLECT_SECONDS):
             log.warning(

@@ -111,9 +111,7 @@ class OutboxRows:
 
     def refuse(self, task_id: str, error: Exception, *, relay_after_seconds: float) -> None:
         self._all().filter(task_id=task_id).update(
-            relay_at=Now() + timedelta(seconds=relay_after_seconds),
-            refusals=F("refusals") + 1,
-            error=_storable(error),
+            relay_at=Now() + timedelta(seconds=relay_after_seconds), refusals=F("refusals") + 1, error=_storable(error)
         )
 
     def due_queues(self) -> list[str]:

@@ -96,9 +96,7 @@ _outages: Final = WeakKeyDictionary[BackendQueues, QueueCircuitBreakers]()
 class Outbox:
     """The outbox as `enqueue` uses it. `announce` sends `task_enqueued` for a result."""
 
-    def __init__(
-        self, rows: OutboxRows, cluster: BackendQueues, announce: Callable[[Any], object]
-    ) -> None:
+    def __init__(self, rows: OutboxRows, cluster: BackendQueues, announce: Callable[[Any], object]) -> None:
         self._rows = rows
         self._cluster = cluster
         self._announce = announce

@@ -46,9 +46,7 @@ _LOOK_SECONDS: Final = Backoff(first=0.02, limit=0.25)
 _ABORTS_AT_ONCE: Final = 32
 
 
-async def abort_flow(
-    journal: FlowJournal, plan: FlowPlan, receipt: Receipt, *, seconds: float | None
-) -> AbortState:
+async def abort_flow(journal: FlowJournal, plan: FlowPlan, receipt: Receipt, *, seconds: float | None) -> AbortState:
     """Abort the flow with this receipt, and wait up to `seconds` for it to stop. Raises: RaftqError."""
     [status] = await journal.client.message_status(journal.flow.queue, receipt)
     if status.state not in UNFINISHED:
@@ -79,9 +77,7 @@ async def grants_to_abort_flow(journal: FlowJournal, plan: FlowPlan) -> list[Nee
     return needed
 
 
-async def _finish_abort(
-    journal: FlowJournal, plan: FlowPlan, receipt: Receipt, *, seconds: float | None
-) -> AbortState:
+async def _finish_abort(journal: FlowJournal, plan: FlowPlan, receipt: Receipt, *, seconds: float | None) -> AbortState:
     await stop_members(journal, plan)
     await stop_members_in_doubt(journal, plan)
     state = await _try_to_cancel(journal, plan, receipt)
@@ -151,9 +147,7 @@ async def _stop(journal: FlowJournal, members: list[FlowMember]) -> None:
 async def _abort_member(journal: FlowJournal, member: FlowMember) -> None:
     client, receipt = journal.client, member.receipt
     with suppress(QueueNotFound):
-        stored = await read_stored(
-            client, member.queue, partition=receipt.partition, offset=receipt.offset
-        )
+        stored = await read_stored(client, member.queue, partition=receipt.partition, offset=receipt.offset)
         job = None if stored is None else JobRef.of_message(stored.message)
         if job is not None:
             await abort(abort_log(client, journal.application), job, receipt, seconds=0)

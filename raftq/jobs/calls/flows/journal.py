@@ -49,9 +49,7 @@ class _Row(NamedTuple):
 class FlowJournal:
     """One flow's journal. `state` includes the deferred records. Its methods raise `RaftqError`."""
 
-    def __init__(
-        self, client: BaseClient[Any], application: ApplicationInfo, log: QueueSummary, flow: JobId
-    ) -> None:
+    def __init__(self, client: BaseClient[Any], application: ApplicationInfo, log: QueueSummary, flow: JobId) -> None:
         self.client = client
         self.application = application  # Decides the names and the encryption of its logs.
         self.log = log
@@ -65,9 +63,7 @@ class FlowJournal:
         """When the oldest of the deferred records was added, by the event loop's clock."""
 
     @classmethod
-    async def open(
-        cls, client: BaseClient[Any], flow: JobId, application: ApplicationInfo | None = None
-    ) -> Self:
+    async def open(cls, client: BaseClient[Any], flow: JobId, application: ApplicationInfo | None = None) -> Self:
         """Find the journal of a flow, and read it."""
         if application is None:
             application = await find_application(client, flow.queue)

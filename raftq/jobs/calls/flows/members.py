@@ -58,9 +58,7 @@ class FlowMember(NamedTuple):
         return JobId(self.queue, self.receipt.partition, self.receipt.offset, token)
 
 
-def members_of(
-    journal: FlowJournal, plan: FlowPlan, receipts: Mapping[int, Receipt] | None = None
-) -> list[FlowMember]:
+def members_of(journal: FlowJournal, plan: FlowPlan, receipts: Mapping[int, Receipt] | None = None) -> list[FlowMember]:
     """Return the members with these receipts, in order. By default, those that are sent and have not succeeded."""
     placed = journal.state.placed if receipts is None else receipts
     prefix = journal.application.prefix
@@ -78,9 +76,7 @@ def by_queue(members: Iterable[FlowMember]) -> dict[str, list[FlowMember]]:
     return groups
 
 
-async def acked_among(
-    client: BaseClient[Any], members: Iterable[FlowMember]
-) -> set[MessageLocation]:
+async def acked_among(client: BaseClient[Any], members: Iterable[FlowMember]) -> set[MessageLocation]:
     """Return the locations of those members that are acknowledged. They may be of several flows.
 
     Raises: RaftqError.
@@ -94,9 +90,7 @@ async def acked_among(
     return acked
 
 
-async def statuses_of(
-    journal: FlowJournal, members: Iterable[FlowMember]
-) -> dict[int, MessageStatus]:
+async def statuses_of(journal: FlowJournal, members: Iterable[FlowMember]) -> dict[int, MessageStatus]:
     """Return the status of each member, by its number. It needs the send permission. Raises: RaftqError."""
     statuses: dict[int, MessageStatus] = {}
     for queue, claimed in by_queue(members).items():
@@ -185,9 +179,7 @@ async def _compare(journal: FlowJournal, queue: str, members: list[FlowMember]) 
                 continue
             body = letter.message.body
         call = call_in(body)
-        is_member[member.number] = (
-            call is not None and call.id == member.id.token and is_sent_by(journal.flow, call)
-        )
+        is_member[member.number] = call is not None and call.id == member.id.token and is_sent_by(journal.flow, call)
     return is_member
 
 
@@ -230,9 +222,7 @@ async def _search_queue(
         since = await messages.retained(partition, since=intent.first_at - _SEND_SECONDS)
         later = await messages.retained(partition, since=intent.last_at + _SEND_SECONDS)
         offsets = range(since.start, later.start)
-        pages = messages.walk(
-            partition, offsets, tried=None, keeps=lambda row: row.reason not in FORMER_DEAD_LETTERS
-        )
+        pages = messages.walk(partition, offsets, tried=None, keeps=lambda row: row.reason not in FORMER_DEAD_LETTERS)
         async for page in pages:
             for found in page.found:
                 call = call_in(found.message.body)

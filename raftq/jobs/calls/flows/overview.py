@@ -143,9 +143,7 @@ def plan_overview(plan: FlowPlan, state: Literal["succeeded", "unknown"]) -> Flo
     return FlowOverview(steps=steps, on_failure=_on_failure_of(plan))
 
 
-async def read_overview(
-    journal: FlowJournal, plan: FlowPlan, *, has_succeeded: bool
-) -> FlowOverview:
+async def read_overview(journal: FlowJournal, plan: FlowPlan, *, has_succeeded: bool) -> FlowOverview:
     """Describe a flow. Raises: RaftqError, MalformedTask.
 
     A worker records successes in bulk, so the queues are asked too. A user who may not send to them
@@ -179,14 +177,10 @@ async def read_overview(
         for member in failing[:_MEMBERS_MAX]
     ]
     return FlowOverview(
-        steps=[
-            _step(plan, index + 1, step, state, statuses) for index, step in enumerate(plan.steps)
-        ],
+        steps=[_step(plan, index + 1, step, state, statuses) for index, step in enumerate(plan.steps)],
         failed=failed or list(recorded.values())[:_MEMBERS_MAX],
         unfinished=[
-            UnfinishedMember(
-                str(each.id), each.planned.abridged_call.task, state_of(statuses[each.number])
-            )
+            UnfinishedMember(str(each.id), each.planned.abridged_call.task, state_of(statuses[each.number]))
             for each in unfinished[:_MEMBERS_MAX]
         ],
         on_failure=_on_failure_of(plan),
@@ -240,11 +234,7 @@ def _has_failed(status: MessageStatus, state: FlowState) -> bool:
 
 
 def _step(
-    plan: FlowPlan,
-    number: int,
-    members: range,
-    state: FlowState,
-    statuses: Mapping[int, MessageStatus],
+    plan: FlowPlan, number: int, members: range, state: FlowState, statuses: Mapping[int, MessageStatus]
 ) -> StepOverview:
     known = [statuses[member] for member in members if member in statuses]
     recorded = sum(member in state.succeeded for member in members)

@@ -89,9 +89,7 @@ async def plan_retry(client: AsyncClient, flow: SeenJob) -> FlowRetry | None:
         return None  # A worker decides what becomes of such a flow.
 
 
-async def _sort_members(
-    client: AsyncClient, journal: FlowJournal, members: list[FlowMember]
-) -> FlowRetry:
+async def _sort_members(client: AsyncClient, journal: FlowJournal, members: list[FlowMember]) -> FlowRetry:
     assert journal.state.death is not None
     statuses = await statuses_of(journal, members)
     retry = FlowRetry(journal)
@@ -163,9 +161,7 @@ async def _return_forwarded(
     return copies, lost
 
 
-async def _find_forwarded(
-    client: AsyncClient, queue: str, members: list[FlowMember]
-) -> dict[JobId, SeenJob]:
+async def _find_forwarded(client: AsyncClient, queue: str, members: list[FlowMember]) -> dict[JobId, SeenJob]:
     """Find each member in the dead-letter queue, or else the copy that an earlier retry has sent."""
     wanted = {member.id for member in members}
     jobs: dict[JobId, SeenJob] = {}

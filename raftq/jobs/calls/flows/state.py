@@ -46,8 +46,7 @@ class MemberReceipts(msgspec.Struct, frozen=True):
 
     def receipts(self) -> dict[int, Receipt]:
         return {
-            member: receipt_at(partition, offset, self.batches[batch])
-            for member, partition, offset, batch in self.rows
+            member: receipt_at(partition, offset, self.batches[batch]) for member, partition, offset, batch in self.rows
         }
 
 
@@ -140,9 +139,7 @@ class Aborted(_BaseRecord, frozen=True, kw_only=True):
     """Records an abort, after which no further step may begin."""
 
 
-JournalRecord = (
-    Intent | Sent | Succeeded | Blocked | Waiting | Unrecorded | Died | Reported | Retried | Aborted
-)
+JournalRecord = Intent | Sent | Succeeded | Blocked | Waiting | Unrecorded | Died | Reported | Retried | Aborted
 
 
 class OpenIntent(NamedTuple):

@@ -88,9 +88,7 @@ class CopyGuard:
             return None
         member = identity.member(node)
         # An incarnation is the random id that a data directory gets when it is created.
-        expects = (
-            ExpectedMember(node, member.host, member.port, member.incarnation) if member else None
-        )
+        expects = ExpectedMember(node, member.host, member.port, member.incarnation) if member else None
         seen = self._seen(member.incarnation) if member else None
         linked = self._links.link(node).run if member else 0
         return DirectoryLineage(self.run, self._store.history, expects, seen, linked, is_probe)
@@ -231,8 +229,7 @@ class CopyGuard:
         if earlier is not None:
             if not all(responses):
                 raise ClusterMismatch(
-                    f"{earlier['reason']}. If all nodes were restored from one backup, start "
-                    f"{earlier['node']!r} first"
+                    f"{earlier['reason']}. If all nodes were restored from one backup, start {earlier['node']!r} first"
                 )
             self._disk.remove(REFUSED)
 

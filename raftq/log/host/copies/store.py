@@ -76,11 +76,7 @@ class GenerationStore:
         self.history = history
 
     def write_seen(
-        self,
-        incarnation: int,
-        recoveries: int,
-        generation: DirectoryGeneration,
-        members: Collection[int],
+        self, incarnation: int, recoveries: int, generation: DirectoryGeneration, members: Collection[int]
     ) -> None:
         """Record a peer's generation, in memory even if the write fails.
 

@@ -71,9 +71,7 @@ class NodeDelays(NamedTuple):
 class DelayMonitor:
     """One node's measurements. `on_change` is called when `current` has changed."""
 
-    def __init__(
-        self, clock: Clock, loop: AbstractEventLoop, tuning: Tuning = DEFAULT_TUNING
-    ) -> None:
+    def __init__(self, clock: Clock, loop: AbstractEventLoop, tuning: Tuning = DEFAULT_TUNING) -> None:
         self.clock = clock
         self.loop = loop
         self.timing = tuning.timing
@@ -163,9 +161,7 @@ class DelayMonitor:
 class AdaptiveTimer:
     """A timer that adapts to the measured delays, and pauses while a link that it needs has a backlog."""
 
-    def __init__(
-        self, monitor: DelayMonitor, micros: int, callback: Callable[[], object], needed: Needed
-    ) -> None:
+    def __init__(self, monitor: DelayMonitor, micros: int, callback: Callable[[], object], needed: Needed) -> None:
         self._monitor, self._micros = monitor, micros
         self._callback, self._needed = callback, needed
         self._began, self._backlogged = monitor.clock.monotonic(), monitor.backlogged.copy()

@@ -31,19 +31,13 @@ class Slowness(NamedTuple):
     """What a link delivers, if that is known."""
 
     def __str__(self) -> str:
-        seconds = (
-            f"{self.micros / SECOND:.2g} s"
-            if self.micros < 10 * SECOND
-            else f"{self.micros // SECOND} s"
-        )
+        seconds = f"{self.micros / SECOND:.2g} s" if self.micros < 10 * SECOND else f"{self.micros // SECOND} s"
         if self.kind == "disk":
             return f"node {self.node} has a slow disk (a sync takes {seconds})"
         if self.kind == "process":
             return f"node {self.node} is a starved process (short of CPU, it runs {seconds} late)"
         rate = f", at {self.bytes_per_second * 8 / 1e6:.3g} Mbit/s" if self.bytes_per_second else ""
-        return (
-            f"node {self.node} has a slow link to {self.peer} (a round trip takes {seconds}{rate})"
-        )
+        return f"node {self.node} has a slow link to {self.peer} (a round trip takes {seconds}{rate})"
 
 
 def find(monitor: DelayMonitor, node: str, *, sync_age: int) -> Iterator[Slowness]:

@@ -68,13 +68,7 @@ class Eraser:
         within_micros = self._machine.erase_within_us
         return within_micros > 0 and self.rounds.is_due(now, within_micros)
 
-    def begin(
-        self,
-        start: RoundStart,
-        *,
-        asked_at: Micros,
-        obsolete: Collection[tuple[QueueId, Partition]],
-    ) -> None:
+    def begin(self, start: RoundStart, *, asked_at: Micros, obsolete: Collection[tuple[QueueId, Partition]]) -> None:
         """Begin a round. `obsolete` has the partitions of rule 5, as of the cutoff or later."""
         self._restart_if_old_data_arrived()
         self._obsolete = obsolete
@@ -215,9 +209,7 @@ class Eraser:
             return "the disk is full"
         return ""
 
-    def _close_long_segment(
-        self, cutoff: Micros, retentions: AuditRetentions
-    ) -> Iterator[_RoundWait]:
+    def _close_long_segment(self, cutoff: Micros, retentions: AuditRetentions) -> Iterator[_RoundWait]:
         """Start a new segment, and take a snapshot from which it can be replayed."""
         group = self._group
         active_segment, _position = group.log.tail

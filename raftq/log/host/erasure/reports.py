@@ -51,9 +51,7 @@ class ErasureReports:
 
     def retain(self, replicas: Mapping[ReplicaId, str]) -> None:
         """Forget the reports of all other replicas."""
-        self._reports = {
-            replica: report for replica, report in self._reports.items() if replica in replicas
-        }
+        self._reports = {replica: report for replica, report in self._reports.items() if replica in replicas}
 
     def period(self, recorded_micros: int, replicas: Mapping[ReplicaId, str]) -> int:
         """Return the period that the group should record, or 0 for none (rule 1)."""

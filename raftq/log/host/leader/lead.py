@@ -46,9 +46,7 @@ class LeadRecorder:
             return
         if ahead > LOG_TIME_ALARM_MICROS:
             _log.warning(
-                "log time is ahead of the clocks; timers keep working",
-                group=self._group.group,
-                seconds=ahead // SECOND,
+                "log time is ahead of the clocks; timers keep working", group=self._group.group, seconds=ahead // SECOND
             )
         self._is_in_flight = True
         lead = ClockLead(log_time, wall) if ahead > TOLERANCE_MICROS else NO_LEAD

@@ -3,10 +3,7 @@
 from collections.abc import Callable
 
 from raftq.base.env import Clock
-from raftq.base.ids import (
-    Index,
-    Micros,
-)
+from raftq.base.ids import Index, Micros
 from raftq.base.observability.histogram import Histogram
 from raftq.errors import RaftqError
 from raftq.log.host.alarms import LogTimeAlarm
@@ -24,12 +21,7 @@ class Leadership:
     """One replica's state as a leader. It outlives a term, because its metrics are cumulative."""
 
     def __init__(
-        self,
-        group: ReplicaView,
-        clock: Clock,
-        propose: Propose,
-        transfer: LeadershipTransfer,
-        window: CommitWindow,
+        self, group: ReplicaView, clock: Clock, propose: Propose, transfer: LeadershipTransfer, window: CommitWindow
     ) -> None:
         self._group = group
         self._clock = clock

@@ -79,11 +79,7 @@ class LeadershipTransfer:
     """Starts one replica's leadership transfers, on request or because its disk is stalled or full."""
 
     def __init__(
-        self,
-        group: ReplicaView,
-        *,
-        transfer: Callable[[str], None],
-        on_disk_full: Callable[[], None],
+        self, group: ReplicaView, *, transfer: Callable[[str], None], on_disk_full: Callable[[], None]
     ) -> None:
         self._group = group
         self._transfer = transfer
@@ -107,8 +103,7 @@ class LeadershipTransfer:
         """Whether the replica on `node` has caught up and could lead at once."""
         group = self._group
         return group.leading and any(
-            group.nodes.get(each.replica) == node and each.caught_up
-            for each in _healthy_voters(group.raft)
+            group.nodes.get(each.replica) == node and each.caught_up for each in _healthy_voters(group.raft)
         )
 
     def check_disk(self, now: Micros) -> None:

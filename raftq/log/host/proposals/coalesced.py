@@ -38,9 +38,7 @@ class CoalescedProposals(Protocol):
         """Remove the members that have timed out, and fail them with `too_late`. It runs before `enter`."""
         ...
 
-    def prepare(
-        self, replies: Sequence[object], position: LogPosition
-    ) -> Sequence[PreparedResponse]:
+    def prepare(self, replies: Sequence[object], position: LogPosition) -> Sequence[PreparedResponse]:
         """Encode the responses, given each member's predicted reply. `complete` still follows."""
         ...
 

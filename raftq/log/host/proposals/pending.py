@@ -26,13 +26,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from raftq.base.ids import NEVER, Index, Micros, Term
-from raftq.base.limits import (
-    HOLD_BYTES,
-    HOLD_MICROS,
-    IN_LOG_BYTES_MAX,
-    MAX_COMMANDS,
-    TARGET_ENTRY_BYTES,
-)
+from raftq.base.limits import HOLD_BYTES, HOLD_MICROS, IN_LOG_BYTES_MAX, MAX_COMMANDS, TARGET_ENTRY_BYTES
 from raftq.errors import RaftqError
 from raftq.log.host.proposals.acks import APPLIED, Done, EarlyAcks, LogPosition, respond
 from raftq.log.host.proposals.coalesced import CoalescedProposals, too_late
@@ -56,8 +50,7 @@ class Redirect(RaftqError):
 
     def __init__(self, leader: str | None, *, applied: bool = False) -> None:
         super().__init__(
-            f"not the leader; try {leader or 'another node'}",
-            outcome="unknown" if applied else "not_applied",
+            f"not the leader; try {leader or 'another node'}", outcome="unknown" if applied else "not_applied"
         )
         self.leader = leader
 
@@ -223,12 +216,7 @@ class Proposals:
             respond(proposal.done, too_late(), None)
 
     def take(
-        self,
-        admission: Admission,
-        *,
-        index: Index,
-        log_time: Micros,
-        position: Callable[[Index], LogPosition | None],
+        self, admission: Admission, *, index: Index, log_time: Micros, position: Callable[[Index], LogPosition | None]
     ) -> list[Command]:
         """Validate pending proposals and return the commands for the entry at `index`.
 
@@ -252,9 +240,7 @@ class Proposals:
                 break
             verdict = admission.admit(proposal.header, body, index, log_time, rest)
             if isinstance(verdict, Later):
-                assert batch or verdict.index < index, (
-                    "cannot wait for an entry that is never built"
-                )
+                assert batch or verdict.index < index, "cannot wait for an entry that is never built"
                 self._blocked_by = verdict.index
                 break
             self._pending.popleft()
@@ -289,9 +275,7 @@ class Proposals:
         self._taken_bytes, self._taken_commands = size, batch
         return batch
 
-    def _join_original(
-        self, done: Done, verdict: DuplicateOf, position: LogPosition | None
-    ) -> None:
+    def _join_original(self, done: Done, verdict: DuplicateOf, position: LogPosition | None) -> None:
         if position is not None:
             respond(done, verdict.reply, position)
         else:
@@ -317,11 +301,7 @@ class Proposals:
         return self._in_log[0].candidate if self._in_log and self._in_log[0].at == index else None
 
     def applied(
-        self,
-        entry: Entry,
-        replies: list[object],
-        position: LogPosition,
-        refusal: Callable[[], RaftqError],
+        self, entry: Entry, replies: list[object], position: LogPosition, refusal: Callable[[], RaftqError]
     ) -> None:
         """Complete the proposals in `entry`, and their duplicates.
 

@@ -74,10 +74,7 @@ class PredictableEntry(NamedTuple):
 
 
 def as_candidate(
-    position: LogPosition,
-    commands: Sequence[Command],
-    coalesced: CoalescedProposals | None,
-    waiters: Sequence[Done],
+    position: LogPosition, commands: Sequence[Command], coalesced: CoalescedProposals | None, waiters: Sequence[Done]
 ) -> PredictableEntry | None:
     """Return the entry as one to predict, if it is short and ends with an urgent command or has coalesced ones."""
     if len(commands) > PREDICTED_COMMANDS_MAX:
@@ -126,9 +123,7 @@ class Predictor:
     def _predict(self, candidate: PredictableEntry) -> None:
         position = candidate.position
         index = position.index
-        is_waiting = (
-            self._candidate_at(index) is candidate and index > self._group.raft.commit_index
-        )
+        is_waiting = self._candidate_at(index) is candidate and index > self._group.raft.commit_index
         is_next = index == self._group.applied_index + 1  # Rule 1.
         if not is_waiting or not is_next or self._machine is None or self.mismatches:
             return

@@ -26,10 +26,7 @@ class PendingReads:
         self.waiting.append((index, done))
 
     def serve(
-        self,
-        confirmed: Iterable[tuple[Done, Index]],
-        applied: Index,
-        position: Callable[[Index], LogPosition | None],
+        self, confirmed: Iterable[tuple[Done, Index]], applied: Index, position: Callable[[Index], LogPosition | None]
     ) -> None:
         """Add the reads that the core has `confirmed`, and complete those whose index is applied."""
         for done, index in confirmed:

@@ -61,12 +61,7 @@ class RepairCoordinator:
         self._snapshot_soon = snapshot_soon
         self._snapshot_now = snapshot_now
         self.fetcher = RepairFetcher(
-            group,
-            self,
-            environment.clock,
-            self._send,
-            environment.entropy.below,
-            finish_snapshot=finish_snapshot,
+            group, self, environment.clock, self._send, environment.entropy.below, finish_snapshot=finish_snapshot
         )
         self._kept_fetcher = KeptFetcher(group, self._send)
         self._server = RepairServer(group, self._send, CatchUpShare(budget), propose)

@@ -337,9 +337,7 @@ class RepairFetcher:
     def _next_peer(self) -> ReplicaId | None:
         group = self._group
         peers = [
-            replica
-            for replica in sorted(group.nodes)
-            if replica != group.replica and replica not in self._lacking
+            replica for replica in sorted(group.nodes) if replica != group.replica and replica not in self._lacking
         ]
         if self._last_supplier in peers:
             return self._last_supplier
@@ -533,9 +531,7 @@ class RepairFetcher:
             return  # It would not skip the hole.
         # The index of this log's own snapshot is committed, so every replica has the same history there.
         # At any other index, the chain value must prove that.
-        has_same_history = (
-            message.index == log.snapshot.index or log.chain(message.index) == message.chain
-        )
+        has_same_history = message.index == log.snapshot.index or log.chain(message.index) == message.chain
         if not has_same_history:
             return
         try:

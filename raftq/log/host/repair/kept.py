@@ -33,12 +33,7 @@ from raftq.base.observability.logs import logger
 from raftq.errors import RaftqError
 from raftq.log.host.history import AuditHistory
 from raftq.log.host.repair.fetch import may_be_in_flight
-from raftq.log.host.transport.repair_messages import (
-    RANGES_MAX,
-    BatchesRequest,
-    BatchesResponse,
-    RepairMessage,
-)
+from raftq.log.host.transport.repair_messages import RANGES_MAX, BatchesRequest, BatchesResponse, RepairMessage
 from raftq.log.host.view import ReplicaView
 from raftq.log.machine import Retaining
 from raftq.log.storage.kept.format import PlacementKey
@@ -185,11 +180,7 @@ class KeptFetcher:
         if self._must_wait_for_voters(held_for_mirror, began_at):
             return
         if held_for_mirror:
-            _log.warning(
-                "settled messages that a mirror may need are gone",
-                group=group.group,
-                first=held_for_mirror,
-            )
+            _log.warning("settled messages that a mirror may need are gone", group=group.group, first=held_for_mirror)
         declare_complete()
 
     def _must_wait_for_voters(self, held_for_mirror: str, began_at: Micros) -> bool:
@@ -202,11 +193,7 @@ class KeptFetcher:
         other_voters = {voter for voter in voters if group.nodes[voter] != own_node}
         awaited = self._may_have_more & other_voters
         may_still_read = bool(other_voters) or self._now - began_at < _SOLE_REREAD_MICROS
-        if (
-            awaited == other_voters
-            and may_still_read
-            and group.log.below.lacks_unreadable_batches()
-        ):
+        if awaited == other_voters and may_still_read and group.log.below.lacks_unreadable_batches():
             self.lacks = group.log.kept.files.read_error
             return True
         if held_for_mirror and awaited:
@@ -249,9 +236,7 @@ class KeptFetcher:
                 self._may_have_more.add(peer)
                 _log.warning("cannot write kept files", group=group.group, error=str(error))
 
-    def _store(
-        self, fetched: Iterator[_ReceivedBatches | None], find_live: FindLive
-    ) -> Iterator[int]:
+    def _store(self, fetched: Iterator[_ReceivedBatches | None], find_live: FindLive) -> Iterator[int]:
         """Write the batches in files of about half a segment, so that an error wastes at most that much."""
         store = self._group.log.kept
         while True:
@@ -273,9 +258,7 @@ class KeptFetcher:
             if not is_file_full:
                 return
 
-    def _fetch(
-        self, peer: ReplicaId, machine: Retaining, history: AuditHistory
-    ) -> Iterator[_ReceivedBatches | None]:
+    def _fetch(self, peer: ReplicaId, machine: Retaining, history: AuditHistory) -> Iterator[_ReceivedBatches | None]:
         """Yield the batches that a peer has for the gaps, and None wherever a step should end."""
         # The peer has sent all that it has below these offsets. One of its batches can span several
         # gaps between this replica's one-message batches, and must not be fetched for each.
@@ -295,9 +278,7 @@ class KeptFetcher:
                 fetched_to[gaps.key] = response.stop
             yield None
 
-    def _wanted_ranges(
-        self, gaps: _OffsetGaps, machine: Retaining, history: AuditHistory
-    ) -> list[tuple[int, int]]:
+    def _wanted_ranges(self, gaps: _OffsetGaps, machine: Retaining, history: AuditHistory) -> list[tuple[int, int]]:
         """The parts of the gaps that are worth requesting."""
         kept = machine.kept_of(gaps.key.queue, gaps.key.partition)
         has_audit_retention = kept is not None and kept.audit_micros != 0

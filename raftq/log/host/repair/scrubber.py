@@ -74,8 +74,6 @@ class Scrubber:
         self.passes += 1
         self.deadline = Micros(now + SCRUB_EVERY_MICROS)
         group = self._group
-        new_damage = [
-            reason for reason in group.log.damage if reason not in self._damage_before_pass
-        ]
+        new_damage = [reason for reason in group.log.damage if reason not in self._damage_before_pass]
         if new_damage:
             _log.error("scrub found damage", group=group.group, found=new_damage)

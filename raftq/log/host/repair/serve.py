@@ -50,11 +50,7 @@ class RepairServer:
     """Serves the repair requests of one group's other replicas. `share` is its handle on that budget."""
 
     def __init__(
-        self,
-        group: ReplicaView,
-        send: Callable[[RepairMessage], None],
-        share: CatchUpShare,
-        propose: Propose,
+        self, group: ReplicaView, send: Callable[[RepairMessage], None], share: CatchUpShare, propose: Propose
     ) -> None:
         self._group = group
         self._propose = propose
@@ -179,9 +175,7 @@ class RepairServer:
             group.log.snapshots.suspects.add(meta.index)
         if request.index in {0, meta.index}:
             with suppress(LookupError, Corrupted, OSError):
-                data, done = group.log.snapshots.read_bytes(
-                    meta.index, request.position, SNAPSHOT_CHUNK_BYTES
-                )
+                data, done = group.log.snapshots.read_bytes(meta.index, request.position, SNAPSHOT_CHUNK_BYTES)
         if done:
             self._sent_snapshots[request.sender] = meta.index
         if group.log.snapshots.suspects:

@@ -37,11 +37,7 @@ class SnapshotChecker:
     """
 
     def __init__(
-        self,
-        group: ReplicaView,
-        *,
-        snapshot_now: Callable[[], None],
-        transfer_leadership: Callable[[], None],
+        self, group: ReplicaView, *, snapshot_now: Callable[[], None], transfer_leadership: Callable[[], None]
     ) -> None:
         self._group = group
         self._snapshot_now = snapshot_now
@@ -66,9 +62,7 @@ class SnapshotChecker:
             pause = next(self._check, None)
             if pause is None:
                 self._check = None
-            self._next_step = (
-                NEVER if pause is None and not suspects else Micros(now + (pause or 0))
-            )
+            self._next_step = NEVER if pause is None and not suspects else Micros(now + (pause or 0))
         self._replace_lost(now, has_state=has_state)
 
     def _check_steps(self, index: Index) -> Iterator[int]:
@@ -95,20 +89,13 @@ class SnapshotChecker:
     def _reject(self, index: Index, error: Exception) -> None:
         group = self._group
         if group.log.reject_snapshot(index, str(error)):
-            _log.error(
-                "snapshot is damaged, replacing it",
-                group=group.group,
-                index=index,
-                reason=str(error),
-            )
+            _log.error("snapshot is damaged, replacing it", group=group.group, index=index, reason=str(error))
 
     def _replace_lost(self, now: Micros, *, has_state: bool) -> None:
         group = self._group
         log = group.log
         # A snapshot of an earlier state, as during a replay, would not take the lost one's place.
-        if not (
-            log.lost_snapshot and has_state and group.applied_index >= max(log.snapshots.corrupted)
-        ):
+        if not (log.lost_snapshot and has_state and group.applied_index >= max(log.snapshots.corrupted)):
             self._next_replacement = NEVER
             self._replacement_pauses = _REPLACE_BACKOFF_MICROS.pauses()
         elif self._next_replacement == NEVER or now >= self._next_replacement:

@@ -151,9 +151,7 @@ class LogQueueExpiry:
         # This cost ends the step. `_continue` checks rule 4 again before the next one.
         while self._proposer.is_in_flight("expire by size"):
             yield _HURRY_MAX * _STEP_BYTES
-        command = self._machine.expire_command(
-            (RetentionBound(needs.queue, needs.partition, floor),)
-        )
+        command = self._machine.expire_command((RetentionBound(needs.queue, needs.partition, floor),))
         self._proposer.propose(command, "expire by size")
 
 

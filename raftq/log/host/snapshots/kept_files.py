@@ -250,9 +250,7 @@ class KeptFileMaintainer:
         def live(key: PlacementKey, start: int, stop: int) -> list[tuple[int, int]]:
             if (key.queue, key.partition) in erasure.obsolete:
                 # The state machine has the last word, because the partition may have come back.
-                settled = self._machine.settled(
-                    key.queue, key.partition, Offset(start), Offset(stop)
-                )
+                settled = self._machine.settled(key.queue, key.partition, Offset(start), Offset(stop))
                 return complement(settled, start, stop)
             return history.live(key, start, stop)
 
@@ -287,9 +285,7 @@ class KeptFileMaintainer:
         base = self._next_base()
         if base is None or self._awaits_repair(base.through):
             return
-        partitions = (
-            PlacementKey(needs.queue, needs.partition, needs.arrival) for needs in machine.kept()
-        )
+        partitions = (PlacementKey(needs.queue, needs.partition, needs.arrival) for needs in machine.kept())
         # A copy that follows a split must not add batches which that would have split.
         live = AuditHistory(self._group, machine, not_before=self._split_cutoff).live
         is_copied = yield from log.copier.copy(base.through, partitions, live)

@@ -73,13 +73,7 @@ def choose(weights: Sequence[TruncationGain], tuning: Tuning, *, has_room: bool)
 
 
 def weigh(
-    log: GroupLog,
-    machine: Retaining,
-    history: AuditHistory,
-    *,
-    after: Index,
-    old_for_all: Index,
-    old_for_some: Index,
+    log: GroupLog, machine: Retaining, history: AuditHistory, *, after: Index, old_for_all: Index, old_for_some: Index
 ) -> Generator[int, None, list[TruncationGain]]:
     """Weigh the entries from `after` to the last that this replica's snapshots let it delete, in steps.
 
@@ -138,9 +132,7 @@ def weigh(
 def _saved_by_splitting(run: BatchRun, live: LiveOffsets, policy: SplitPolicy) -> int:
     """Estimate the dead bytes that a copy would leave out of the run's partly live batches."""
     return sum(
-        estimated_saving(
-            run.lengths[batch.row], count=run.counts[batch.row], live_count=batch.live_count
-        )
+        estimated_saving(run.lengths[batch.row], count=run.counts[batch.row], live_count=batch.live_count)
         for batch in live.partly_live(run.bases, run.counts)
         if policy.allows(is_first_live=batch.is_first_live)
     )

@@ -31,13 +31,7 @@ class SpaceReclaimer:
     """Lets one replica's compaction reach the end of the log when the disk is short of space."""
 
     def __init__(
-        self,
-        group: ReplicaView,
-        clock: Clock,
-        tuning: Tuning,
-        *,
-        propose: Propose,
-        snapshot_soon: Callable[[], None],
+        self, group: ReplicaView, clock: Clock, tuning: Tuning, *, propose: Propose, snapshot_soon: Callable[[], None]
     ) -> None:
         self._group = group
         self._clock = clock

@@ -175,9 +175,7 @@ class ReplicaRetention:
             del self.paused_by[owner]
             self._deadline = Micros(0)
 
-    def erase_kept_files(
-        self, cutoff: Micros, obsolete: Collection[tuple[QueueId, Partition]] = ()
-    ) -> KeptErasure:
+    def erase_kept_files(self, cutoff: Micros, obsolete: Collection[tuple[QueueId, Partition]] = ()) -> KeptErasure:
         """Have every kept file rewritten that holds a dead message, and return the progress to poll.
 
         The leader's log time has reached `cutoff`, so audit retentions that end by then are over.
@@ -324,18 +322,14 @@ class ReplicaRetention:
         assert self._keeper is not None
         assert self._truncator is not None
         # An arrival is a partition's move into this group.
-        log.compaction.forget_arrivals(
-            is_deleted=lambda queue, partition: machine.kept_of(queue, partition) is None
-        )
+        log.compaction.forget_arrivals(is_deleted=lambda queue, partition: machine.kept_of(queue, partition) is None)
         history = AuditHistory(group, machine)
         listing: _PartitionListing = {}
         listed_at = group.applied_index
         audit_limits: set[Index] = set()
         unneeded_through = self._pass_bound
         for needs in machine.kept():
-            audit_bytes_from = log.extent.begin_of_newest(
-                needs.queue, needs.partition, self._tuning.sizes.audit_bytes
-            )
+            audit_bytes_from = log.extent.begin_of_newest(needs.queue, needs.partition, self._tuning.sizes.audit_bytes)
             listed = _ListedPartition(needs, audit_bytes_from)
             listing[needs.queue, needs.partition] = listed
             audit_limits.add(self._audit_limit(listed, history))

@@ -48,9 +48,7 @@ _DOUBLINGS_MAX: Final = 4
 class Snapshotter:
     """Schedules and writes one replica's snapshots."""
 
-    def __init__(
-        self, group: ReplicaView, loop: AbstractEventLoop, tuning: Tuning, stepper: Stepper
-    ) -> None:
+    def __init__(self, group: ReplicaView, loop: AbstractEventLoop, tuning: Tuning, stepper: Stepper) -> None:
         self._stepper = stepper
         self._is_digesting = False
         self._group = group

@@ -50,9 +50,7 @@ class _OutgoingTransfer:
 class SnapshotTransfers:
     """One replica's outgoing and incoming snapshots. `finish` loads a received one and stores it."""
 
-    def __init__(
-        self, group: ReplicaView, share: CatchUpShare, finish: Callable[[SnapshotWriter], None]
-    ) -> None:
+    def __init__(self, group: ReplicaView, share: CatchUpShare, finish: Callable[[SnapshotWriter], None]) -> None:
         self._group = group
         self._finish = finish
         self._share = share
@@ -149,9 +147,7 @@ class SnapshotTransfers:
         group = self._group
         try:
             meta = group.log.snapshots.meta(request.index)
-            data, is_last = group.log.snapshots.read_bytes(
-                request.index, request.position, SNAPSHOT_CHUNK_BYTES
-            )
+            data, is_last = group.log.snapshots.read_bytes(request.index, request.position, SNAPSHOT_CHUNK_BYTES)
         except (LookupError, Corrupted, OSError) as error:
             _log.warning("snapshot cannot be sent", group=group.group, reason=str(error))
             group.raft.snapshot_gone(request.to, request.index)

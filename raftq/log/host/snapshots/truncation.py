@@ -93,9 +93,7 @@ class Truncator:
         """
         passing_point = Index(0)
         if unneeded_through < compaction_bound:  # Otherwise passing could get no further.
-            passing_point = yield from self._passing_point(
-                unneeded_through, audit_limits, history, now
-            )
+            passing_point = yield from self._passing_point(unneeded_through, audit_limits, history, now)
         # A group with erasure is above the feature level that passing needs.
         passing_point = max(passing_point, at_least)
         is_passing = passing_point > unneeded_through or self._machine.passing is not None
@@ -129,12 +127,7 @@ class Truncator:
         self._last_weighing = _LastScan(time=now, bytes_written=log.bytes_written)
         # Up to the lowest limit no partition's audit wants an entry, and after the highest all do.
         weights = yield from passing.weigh(
-            log,
-            machine,
-            history,
-            after=after,
-            old_for_all=min(audit_limits),
-            old_for_some=max(audit_limits),
+            log, machine, history, after=after, old_for_all=min(audit_limits), old_for_some=max(audit_limits)
         )
         through = passing.choose(weights, self._tuning, has_room=not log.is_pressed)
         # `activation_command` returns None once the level is active. It is asked again after the
@@ -157,12 +150,7 @@ class Truncator:
         return has_grown or now - last.time >= self._tuning.retention_micros
 
     def _propose_through(
-        self,
-        through: Index,
-        partitions: Iterable[PartitionRetention],
-        history: AuditHistory,
-        *,
-        is_passing: bool,
+        self, through: Index, partitions: Iterable[PartitionRetention], history: AuditHistory, *, is_passing: bool
     ) -> Iterator[int]:
         machine = self._machine
         group = self._group
@@ -192,20 +180,13 @@ class Truncator:
             if is_passing:
                 command = machine.release_past_command(last, chain, bounds)
             else:
-                ordinary = [
-                    RetentionBound(bound.queue, bound.partition, bound.offset) for bound in bounds
-                ]
+                ordinary = [RetentionBound(bound.queue, bound.partition, bound.offset) for bound in bounds]
                 command = machine.release_command(last, chain, tuple(ordinary))
             yield from self._proposer.propose_and_wait(command, "release")
             expected_point = last
 
     def _plan_partition(
-        self,
-        plan: TruncationPlan,
-        needs: PartitionRetention,
-        history: AuditHistory,
-        *,
-        is_passing: bool,
+        self, plan: TruncationPlan, needs: PartitionRetention, history: AuditHistory, *, is_passing: bool
     ) -> None:
         """Add a partition's new bounds to the plan. Most idle partitions have none, and cost no command.
 
@@ -231,9 +212,7 @@ class Truncator:
         # for every compaction pass.
         is_empty_and_unchanged = first_remaining is None and gone_below == needs.released
         passes_messages = passed > needs.passed
-        is_named = drops_messages or (
-            has_new_entries and (is_empty_and_unchanged or passes_messages)
-        )
+        is_named = drops_messages or (has_new_entries and (is_empty_and_unchanged or passes_messages))
         if not is_named:
             return
         first_stored = extent.first_offset_after(needs.queue, needs.partition, plan.after)

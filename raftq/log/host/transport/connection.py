@@ -332,13 +332,9 @@ class PeerConnection(BufferedProtocol):
         if (
             isinstance(tls, SSLObject)
             and member is not None
-            and not any(
-                covers(peer_hosts(tls), each.host) for each in self._peers.addresses_of(member)
-            )
+            and not any(covers(peer_hosts(tls), each.host) for each in self._peers.addresses_of(member))
         ):
-            raise AuthenticationFailed(
-                f"the TLS certificate of node {node!r} is not valid for its host {member.host}"
-            )
+            raise AuthenticationFailed(f"the TLS certificate of node {node!r} is not valid for its host {member.host}")
 
     def _tick(self) -> None:
         """Close the connection if the peer is silent, and send a PING if this end sent no heartbeats."""

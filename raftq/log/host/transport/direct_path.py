@@ -47,9 +47,7 @@ class DirectPath:
         self.skips_filler = peer_pads
         self.is_in_doubt = False
         self.drops_large_packets = False
-        follows_silence = (
-            self._silent_loss_at is not None and now - self._silent_loss_at < _AT_ONCE_MICROS
-        )
+        follows_silence = self._silent_loss_at is not None and now - self._silent_loss_at < _AT_ONCE_MICROS
         self.is_on_trial = not peer_pads and (follows_silence or self._failed_trials > 0)
 
     def trial_passed(self) -> None:

@@ -148,14 +148,7 @@ class Link:
             self.flush()
 
     def request(
-        self,
-        kind: int,
-        hops: int,
-        body: Buffer,
-        callback: OnResponse,
-        user_id: int = 0,
-        *,
-        lane: Hashable = None,
+        self, kind: int, hops: int, body: Buffer, callback: OnResponse, user_id: int = 0, *, lane: Hashable = None
     ) -> int:
         """Forward a client's request and return its stream number. `callback` runs exactly once."""
         if self._connection is None:
@@ -205,9 +198,7 @@ class Link:
         if self._heartbeat_replies:
             self.has_sent_beat = True
             replies, self._heartbeat_replies = self._heartbeat_replies, []
-            out += encode_frame(
-                FrameKind.HEARTBEAT_REPLIES, 0, raft_messages.encode_heartbeat_replies(replies)
-            )
+            out += encode_frame(FrameKind.HEARTBEAT_REPLIES, 0, raft_messages.encode_heartbeat_replies(replies))
         if out and self._connection is not None:
             self._connection.write(out)
         if self._lanes:
@@ -258,10 +249,7 @@ class Link:
         self._heartbeat_replies.clear()
         callbacks, self._callbacks = self._callbacks, {}
         for callback in callbacks.values():
-            callback(
-                FrameKind.ERROR,
-                ConnectionFailed(f"the link to node {self.node} broke", outcome="unknown"),
-            )
+            callback(FrameKind.ERROR, ConnectionFailed(f"the link to node {self.node} broke", outcome="unknown"))
         return True
 
     def on_response(self, stream: int, body: memoryview) -> None:

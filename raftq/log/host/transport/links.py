@@ -101,9 +101,7 @@ class Links(Peers):
         self._dial_members()
         self._dial_back([])
 
-    async def probe(
-        self, member: Member, size: GreetingSize = GreetingSize.SMALL
-    ) -> handshake.PeerWelcome | None:
+    async def probe(self, member: Member, size: GreetingSize = GreetingSize.SMALL) -> handshake.PeerWelcome | None:
         """The member's handshake, without a link; None if it refuses or does not respond."""
         probe = ProbeConnection(self.hello(member.name, size, is_probe=True), self.loop)
         seconds = PROBE_SECONDS if size is GreetingSize.SMALL else HANDSHAKE_MICROS / SECOND
@@ -153,9 +151,7 @@ class Links(Peers):
         """Connect to the member, within a timeout that varies by attempt. Raises: OSError, also TimeoutError."""
         timeouts = self._timeouts.get(member.name, 0)
         # `delays` has the node's measurements. Its `slowdown` scales timeouts that are tuned for slow links.
-        round_trip = self.delays.link(member.name).round_trips.expected(
-            self.delays.clock.monotonic()
-        )
+        round_trip = self.delays.link(member.name).round_trips.expected(self.delays.clock.monotonic())
         seconds = CONNECT_SECONDS[timeouts % len(CONNECT_SECONDS)] * self.delays.slowdown
         seconds = max(seconds, min(2 * round_trip / SECOND, max(CONNECT_SECONDS)))
         try:
@@ -188,9 +184,7 @@ class Links(Peers):
                 identity.state == "empty" or levels.REVERSE_DIALS.at(identity.level)
             ):
                 self._dial(node)
-        self._timers[identity.name] = self.loop.call_later(
-            REVERSE_DIAL_SECONDS, self._dial_back, down
-        )
+        self._timers[identity.name] = self.loop.call_later(REVERSE_DIAL_SECONDS, self._dial_back, down)
 
     def members_changed(self) -> None:
         """Close the links to nodes that were replaced or removed, and dial new members."""

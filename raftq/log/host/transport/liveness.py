@@ -21,14 +21,7 @@ from typing import Final
 
 from raftq.base.env import Buffer
 from raftq.base.env.pauses import BRIEF_MICROS
-from raftq.base.limits import (
-    DELAY_MEASURED_MICROS_MAX,
-    HEARTBEAT_MICROS,
-    IDLE_GROUP_MICROS,
-    KIB,
-    SECOND,
-    SLOW_MICROS,
-)
+from raftq.base.limits import DELAY_MEASURED_MICROS_MAX, HEARTBEAT_MICROS, IDLE_GROUP_MICROS, KIB, SECOND, SLOW_MICROS
 from raftq.base.wire.frames import FrameKind
 from raftq.errors import RaftqError
 from raftq.log.host.delays.monitor import DelayMonitor
@@ -54,9 +47,7 @@ class PeerLiveness:
     `delayed` gets the peer's name, and a time in which its beats were stuck behind other data.
     """
 
-    def __init__(
-        self, link: Link, monitor: DelayMonitor, delayed: Callable[[str, int], None]
-    ) -> None:
+    def __init__(self, link: Link, monitor: DelayMonitor, delayed: Callable[[str, int], None]) -> None:
         self._link = link
         self._monitor = monitor
         self._delayed = delayed
@@ -106,9 +97,7 @@ class PeerLiveness:
             self._excused_until = now + HEARTBEAT_MICROS
             return
         self._bytes_since_beat += nbytes
-        if now - self._excused_until >= HEARTBEAT_MICROS and (
-            is_mid_frame or nbytes >= _BULK_BYTES
-        ):
+        if now - self._excused_until >= HEARTBEAT_MICROS and (is_mid_frame or nbytes >= _BULK_BYTES):
             micros, self._excused_until = now - self._excused_until, now
             self._delayed(self._link.node, micros)
 

@@ -27,9 +27,7 @@ PADDING_MICROS: Final = 2 * SECOND
 
 PADDED_PING: Final = b"".join(encode_frame(FrameKind.PING, 0, bytes(PADDING_BYTES)))
 
-_FORWARDED_PING: Final = b"".join(
-    encode_frame(FrameKind.FORWARD, 0, *forwarding.encode_forward(FrameKind.PING))
-)
+_FORWARDED_PING: Final = b"".join(encode_frame(FrameKind.FORWARD, 0, *forwarding.encode_forward(FrameKind.PING)))
 PING_BURST: Final = _FORWARDED_PING * (PADDING_BYTES // len(_FORWARDED_PING))
 """The padding for a peer that sends none itself. It responds to all in one write, which is as large."""
 
@@ -38,9 +36,7 @@ TRIAL_BURST: Final = PING_BURST * 5
 
 _FILLER_FRAMES: Final = 2
 _FILLER_FRAME_BYTES: Final = 3_600
-FILLER: Final = (
-    b"".join(encode_frame(FrameKind.PING, 0, bytes(_FILLER_FRAME_BYTES))) * _FILLER_FRAMES
-)
+FILLER: Final = b"".join(encode_frame(FrameKind.PING, 0, bytes(_FILLER_FRAME_BYTES))) * _FILLER_FRAMES
 
 
 class GreetingSize(Enum):

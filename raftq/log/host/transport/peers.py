@@ -239,9 +239,7 @@ class Peers:
             return
         if member is None and hello.cluster and hello.cluster == identity.cluster:
             self._unknown_peer_at = self._environment.clock.monotonic()
-            raise ClusterMismatch(
-                f"node {hello.node!r} is not a member, as far as {identity.name!r} knows yet"
-            )
+            raise ClusterMismatch(f"node {hello.node!r} is not a member, as far as {identity.name!r} knows yet")
         if member is None or hello.node == identity.name:
             source = "given to" if identity.state == "empty" else "stored on"
             names = ", ".join(each.name for each in identity.members)

@@ -120,9 +120,7 @@ def _encode_append_reply(message: AppendReply) -> list[Buffer]:
 def _encode_vote_request(message: VoteRequest) -> list[Buffer]:
     sender, to, term, last_index, last_term, pre, link_lost = message
     flags = pre | link_lost << 1
-    return [
-        _VOTE_REQUEST.pack(_VOTE_REQUEST_TYPE, flags, 0, sender, to, term, last_index, last_term)
-    ]
+    return [_VOTE_REQUEST.pack(_VOTE_REQUEST_TYPE, flags, 0, sender, to, term, last_index, last_term)]
 
 
 def _encode_vote_reply(message: VoteReply) -> list[Buffer]:

@@ -150,12 +150,7 @@ def encode_repair(group: GroupId, message: RepairMessage) -> list[Buffer]:
         known = bool(message.previous_chain)
         parts.append(
             _ENTRIES_RESPONSE.pack(
-                2,
-                known,
-                0,
-                *message[:4],
-                message.previous_chain or _UNKNOWN_CHAIN,
-                len(message.entries),
+                2, known, 0, *message[:4], message.previous_chain or _UNKNOWN_CHAIN, len(message.entries)
             )
         )
         parts += [vector for entry in message.entries for vector in entry.vectors]
@@ -165,13 +160,8 @@ def encode_repair(group: GroupId, message: RepairMessage) -> list[Buffer]:
         parts.append(_BATCHES_REQUEST.pack(5, 0, 0, *message[:6]))
         parts.append(b"".join([_RANGE.pack(*each) for each in message.ranges]))
     elif isinstance(message, BatchesResponse):
-        data = b"".join(
-            [_BATCH.pack(*each[:4], len(each[4])) + each[4] for each in message.batches]
-        )
-        parts += [
-            _BATCHES_RESPONSE.pack(6, message.is_whole, 0, *message[:7], _checksum(data)),
-            data,
-        ]
+        data = b"".join([_BATCH.pack(*each[:4], len(each[4])) + each[4] for each in message.batches])
+        parts += [_BATCHES_RESPONSE.pack(6, message.is_whole, 0, *message[:7], _checksum(data)), data]
     else:
         head = message[:8]
         parts.append(_SNAPSHOT_RESPONSE.pack(4, message.done, 0, *head, len(message.membership)))
@@ -207,9 +197,7 @@ def decode_repair(body: memoryview) -> tuple[GroupId, RepairMessage]:
         return group, SnapshotRequest(*fields)
     if kind == 2:
         *_, chain, count = fields
-        return group, EntriesResponse._make(
-            (*fields[:4], chain if flags else b"", _entries(rest, count))
-        )
+        return group, EntriesResponse._make((*fields[:4], chain if flags else b"", _entries(rest, count)))
     if kind == 5:
         if len(rest) % _RANGE.size or not 0 < len(rest) <= RANGES_MAX * _RANGE.size:
             raise ProtocolError(f"a request for batches cannot have {len(rest)} bytes of ranges")

@@ -114,13 +114,7 @@ class KeptBatchCopier:
     """Copies batches from one replica's log to its kept files."""
 
     def __init__(
-        self,
-        store: KeptStore,
-        *,
-        contents: LogContents,
-        files: LogFiles,
-        patches: PatchStore,
-        damage: LogDamage,
+        self, store: KeptStore, *, contents: LogContents, files: LogFiles, patches: PatchStore, damage: LogDamage
     ) -> None:
         self._store = store
         self._contents = contents
@@ -190,9 +184,7 @@ class KeptBatchCopier:
 
     def _has_hole(self, selection: _CopySelection) -> bool:
         holes = self._contents.entries.holes
-        return any(
-            hole.first <= selection.through and hole.last > selection.after for hole in holes
-        )
+        return any(hole.first <= selection.through and hole.last > selection.after for hole in holes)
 
     def _batch_from(self, key: PlacementKey, offset: int) -> _IndexedBatch | None:
         """The batch that holds `offset`, or else the next one."""
@@ -207,9 +199,7 @@ class KeptBatchCopier:
         assert entry is not None, "a batch is part of an entry"
         return _IndexedBatch(start=start, stop=start + count, entry=entry)
 
-    def _select_partition(
-        self, selection: _CopySelection, key: PlacementKey, find_live: FindLive
-    ) -> Iterator[int]:
+    def _select_partition(self, selection: _CopySelection, key: PlacementKey, find_live: FindLive) -> Iterator[int]:
         """Add one partition to the selection. It yields its work in lookups, to let the caller pause."""
         scan_stop = 0
         marked_to = 0
@@ -284,18 +274,14 @@ class KeptBatchCopier:
             step_bytes = _next_step_bytes(step_entries)
             yield _ReadStep(step_entries, met_hole)
 
-    def _has_intact_batches(
-        self, entries: list[Entry], live: dict[PlacementKey, LiveOffsets]
-    ) -> bool:
+    def _has_intact_batches(self, entries: list[Entry], live: dict[PlacementKey, LiveOffsets]) -> bool:
         """Whether each live batch passes its checksum, and is where the batch index says."""
         try:
             for key, batches in live_batches(entries, live).items():
                 for stored in batches:
                     start = stored.base_offset
                     check_batch(stored.data, start, stored.count)
-                    claimed = _IndexedBatch(
-                        start=start, stop=start + stored.count, entry=stored.index
-                    )
+                    claimed = _IndexedBatch(start=start, stop=start + stored.count, entry=stored.index)
                     if self._batch_from(key, start) != claimed:
                         return False
         except RaftqError:
@@ -343,9 +329,7 @@ def _in_steps(entries: list[Entry]) -> Iterator[list[_EntryCommands]]:
     yield parts
 
 
-def live_batches(
-    entries: list[Entry], live: dict[PlacementKey, LiveOffsets]
-) -> dict[PlacementKey, list[StoredBatch]]:
+def live_batches(entries: list[Entry], live: dict[PlacementKey, LiveOffsets]) -> dict[PlacementKey, list[StoredBatch]]:
     """Copy the published batches that have a live offset out of `entries`."""
     parts = [_EntryCommands(entry, commands(entry)) for entry in entries if entry.kind == COMMANDS]
     return _live_batches_of(parts, live)

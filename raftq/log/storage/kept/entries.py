@@ -21,9 +21,7 @@ def as_entry(key: PlacementKey, batch: StoredBatch) -> Entry:
         # with the move or was published here later, so every batch is stamped as imported.
         flags = key.arrival | IMPORTED
         appended_at = batch.log_time
-    stamp = encode_stamp(
-        key.queue, key.partition, batch.base_offset, batch.count, flags, appended_at
-    )
+    stamp = encode_stamp(key.queue, key.partition, batch.base_offset, batch.count, flags, appended_at)
     return build(
         previous_chain=GENESIS,
         index=batch.index,

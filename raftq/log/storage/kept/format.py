@@ -224,8 +224,8 @@ def _encode_row(piece: KeptPiece) -> bytes:
 
 
 def _decode_row(rows: bytes, row_position: int, file: int) -> KeptPiece:
-    start, stop, queue, partition, arrival, batches, messages, size, newest, position, checksum = (
-        _ROW.unpack_from(rows, row_position)
+    start, stop, queue, partition, arrival, batches, messages, size, newest, position, checksum = _ROW.unpack_from(
+        rows, row_position
     )
     return KeptPiece(
         start=start,
@@ -272,18 +272,13 @@ def rows_bytes(file: ReadableFile) -> int:
     """The size of a file's rows and trailer, as far as its unverified end tells. Raises: OSError."""
     size = file.size()
     end_bytes = _TRAILER.size + _U64.size
-    magic, _, count = _TRAILER.unpack(
-        file.read(max(size - end_bytes, 0), _TRAILER.size).ljust(_TRAILER.size)
-    )
+    magic, _, count = _TRAILER.unpack(file.read(max(size - end_bytes, 0), _TRAILER.size).ljust(_TRAILER.size))
     stated = end_bytes + int(count) * _ROW.size
     return stated if magic == _MAGIC and stated <= size else min(end_bytes, size)
 
 
 def encode_manifest(manifest: KeptManifest) -> bytes:
-    listed = [
-        _LISTED_FILE.pack(number, checksum)
-        for number, checksum in sorted(manifest.checksums.items())
-    ]
+    listed = [_LISTED_FILE.pack(number, checksum) for number, checksum in sorted(manifest.checksums.items())]
     return b"".join((_U64.pack(manifest.complete_through), *listed))
 
 

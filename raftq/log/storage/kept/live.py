@@ -66,11 +66,7 @@ class LiveOffsets:
         # The range before the first one that starts inside may reach in.
         first = max(bisect_left(self.ranges, (start, 0)) - 1, 0)
         after = bisect_left(self.ranges, (stop, 0))
-        return [
-            (max(low, start), min(high, stop))
-            for low, high in self.ranges[first:after]
-            if high > start
-        ]
+        return [(max(low, start), min(high, stop)) for low, high in self.ranges[first:after] if high > start]
 
     def partly_live(self, bases: Sequence[int], counts: Sequence[int]) -> list[PartlyLiveBatch]:
         """Find the partly live ones among ascending batches, given their first offsets and their counts.

@@ -108,13 +108,7 @@ class KeptLookup:
                 self._store.lose(damage)
 
     def batches(
-        self,
-        key: PlacementKey,
-        start: int,
-        stop: int,
-        max_bytes: int,
-        *,
-        records_damage: bool = True,
+        self, key: PlacementKey, start: int, stop: int, max_bytes: int, *, records_damage: bool = True
     ) -> KeptBatches:
         """Read the kept batches that overlap [start, stop), up to `max_bytes`.
 
@@ -150,9 +144,7 @@ class KeptLookup:
             offset = damage.bases[0] if damage.bases else max(start, damage.piece.start)
             raise UnrecordedLossError(key, offset, damage) from damage
 
-    def first_needed(
-        self, queue: QueueId, partition: Partition, start: int, stop: int
-    ) -> Offset | None:
+    def first_needed(self, queue: QueueId, partition: Partition, start: int, stop: int) -> Offset | None:
         """The first offset in [start, stop) that must be in a kept file, or None."""
         machine = self._store.machine
         # `passing` records the group's first truncation that went past needed messages. While it is
@@ -174,9 +166,7 @@ class KeptLookup:
             return None
         return needed
 
-    def check_gaps(
-        self, key: PlacementKey, gaps: Sequence[tuple[int, int]], *, records_damage: bool = True
-    ) -> None:
+    def check_gaps(self, key: PlacementKey, gaps: Sequence[tuple[int, int]], *, records_damage: bool = True) -> None:
         """Check that a read may skip these ranges of offsets, for which it found no batch.
 
         It may not skip a needed message. During a repair, it may not skip a damaged batch either, even
@@ -190,9 +180,7 @@ class KeptLookup:
                 if not self._is_in_repair(key, start, stop):
                     continue
                 offset = Offset(start)
-            error = Corrupted(
-                f"offset {offset} of queue {key.queue}, partition {key.partition} is missing"
-            )
+            error = Corrupted(f"offset {offset} of queue {key.queue}, partition {key.partition} is missing")
             # If a repair is running, recording the loss again would undo its progress. If the log
             # has a hole, the batch may be in that hole, and the repair of the log brings it back.
             is_new_loss = self._store.is_complete and not self._contents.entries.holes
@@ -221,9 +209,7 @@ class KeptLookup:
         stop = min(end, self._log_start(key.queue, key.partition))
         yield from self.gaps_within(key, kept.released, stop)
 
-    def gaps_within(
-        self, key: PlacementKey, start: int, stop: int
-    ) -> Iterator[list[tuple[int, int]]]:
+    def gaps_within(self, key: PlacementKey, start: int, stop: int) -> Iterator[list[tuple[int, int]]]:
         """Yield, in steps, the ranges in [start, stop) that no kept file has.
 
         It stops if a later arrival appears between two steps, because this one no longer matters then.
@@ -319,9 +305,7 @@ class KeptLookup:
         return self._recording_damage(lambda: self._files.begin_of_newest(key, stop, budget))
 
 
-def _spanning(
-    one: tuple[Offset, Offset] | None, other: tuple[Offset, Offset] | None
-) -> tuple[Offset, Offset] | None:
+def _spanning(one: tuple[Offset, Offset] | None, other: tuple[Offset, Offset] | None) -> tuple[Offset, Offset] | None:
     """The smallest range of offsets that contains both, where None is the empty range."""
     if one is None:
         return other

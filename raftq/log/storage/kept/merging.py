@@ -92,9 +92,7 @@ def _similar_small_files(sizes: Mapping[int, int], limit: int) -> list[int]:
     return small[:chosen]
 
 
-def merge(
-    store: KeptStore, numbers: Sequence[int], find_live: FindLive, *, erases: bool = False
-) -> Iterator[int]:
+def merge(store: KeptStore, numbers: Sequence[int], find_live: FindLive, *, erases: bool = False) -> Iterator[int]:
     """Replace files by one with their live messages, or by none. Raises: OSError.
 
     With `erases`, it splits every partly dead batch, even if the singles take more space.
@@ -131,13 +129,10 @@ def merge(
         yield from store.commit(writer, replaced=numbers)
 
 
-def _wanted_copies(
-    batches: list[StoredBatch], live: LiveOffsets, shadowed: set[int]
-) -> list[StoredBatch]:
+def _wanted_copies(batches: list[StoredBatch], live: LiveOffsets, shadowed: set[int]) -> list[StoredBatch]:
     """Copy the live batches, so that buffering one does not hold the whole read in memory."""
     return [
         batch.copied()
         for batch in batches
-        if live.overlaps(batch.base_offset, batch.base_offset + batch.count)
-        and batch.base_offset not in shadowed
+        if live.overlaps(batch.base_offset, batch.base_offset + batch.count) and batch.base_offset not in shadowed
     ]

@@ -61,8 +61,6 @@ class MessageNeeds(Protocol):
         """One partition, or None if it is deleted or unknown."""
         ...
 
-    def first_needed(
-        self, queue: QueueId, partition: Partition, start: Offset, stop: Offset
-    ) -> Offset | None:
+    def first_needed(self, queue: QueueId, partition: Partition, start: Offset, stop: Offset) -> Offset | None:
         """The first offset in [start, stop) whose loss would be the loss of a message."""
         ...

@@ -19,13 +19,7 @@ from raftq.errors import Corrupted, RaftqError
 from raftq.log.storage.bit_flips import correct_bit
 from raftq.log.storage.entry_search import read_around_errors
 from raftq.log.storage.kept import format as formats
-from raftq.log.storage.kept.format import (
-    KeptFile,
-    KeptPiece,
-    PieceBuilder,
-    PieceTable,
-    PlacementKey,
-)
+from raftq.log.storage.kept.format import KeptFile, KeptPiece, PieceBuilder, PieceTable, PlacementKey
 from raftq.log.storage.kept.writer import PIECE_BATCHES, PIECE_BYTES
 from raftq.log.storage.offline import OfflineFile
 from raftq.log.storage.reading import StoredBatch
@@ -108,9 +102,7 @@ def _piece_at(file: _FileInMemory, position: int, number: int) -> KeptPiece | No
             header = batch.verify_checksum(first)
             is_ascending = all(map(le, table.stops, table.bases[1:]))
             if is_ascending and xxh3_64_intdigest(first) == table.checksums[0]:
-                return piece._replace(
-                    queue=header.queue, partition=header.partition, size=sum(table.lengths)
-                )
+                return piece._replace(queue=header.queue, partition=header.partition, size=sum(table.lengths))
     return None
 
 
@@ -139,9 +131,7 @@ def _without_table(file: _FileInMemory, piece: KeptPiece) -> list[StoredBatch]:
     while start >= 0:
         stop = start + 1
         with suppress(RaftqError):
-            payload_bytes = int.from_bytes(
-                data[start : start + batch.HEADER_BYTES][_PAYLOAD_BYTES], "little"
-            )
+            payload_bytes = int.from_bytes(data[start : start + batch.HEADER_BYTES][_PAYLOAD_BYTES], "little")
             size = batch.HEADER_BYTES + payload_bytes
             header = batch.verify_checksum(data[start : start + size])
             if (header.queue, header.partition) == (piece.queue, piece.partition):
@@ -167,10 +157,7 @@ def _without_table(file: _FileInMemory, piece: KeptPiece) -> list[StoredBatch]:
 
 
 def write_files(
-    disk: Disk,
-    directory: str,
-    first_number: int,
-    batches: Iterable[tuple[PlacementKey, StoredBatch]],
+    disk: Disk, directory: str, first_number: int, batches: Iterable[tuple[PlacementKey, StoredBatch]]
 ) -> list[KeptFile]:
     """Store batches in new kept files. Their names are durable after a directory sync. Raises: OSError."""
     files: list[KeptFile] = []
@@ -195,9 +182,7 @@ def _continues(piece: PieceBuilder, stored: StoredBatch) -> bool:
     return has_room and stored.base_offset >= piece.stop
 
 
-def _write_file(
-    disk: Disk, directory: str, number: int, builders: Iterable[list[PieceBuilder]]
-) -> KeptFile:
+def _write_file(disk: Disk, directory: str, number: int, builders: Iterable[list[PieceBuilder]]) -> KeptFile:
     name = formats.file_name(number)
     temporary = f"{directory}/{name}{TEMPORARY}"
     if name + TEMPORARY in disk.names(directory):

@@ -57,9 +57,7 @@ def is_all_split(store: KeptStore, find_live: FindLive) -> Generator[int, None, 
     return not store.is_unsaved
 
 
-def _needs_rewrite(
-    store: KeptStore, meter: KeptUsageMeter, file: KeptFile
-) -> Generator[int, None, bool]:
+def _needs_rewrite(store: KeptStore, meter: KeptUsageMeter, file: KeptFile) -> Generator[int, None, bool]:
     for piece in file.pieces:
         if piece.messages == piece.batches:
             continue
@@ -70,9 +68,7 @@ def _needs_rewrite(
     return False
 
 
-def _has_sparse_batch(
-    store: KeptStore, piece: KeptPiece, live: LiveOffsets
-) -> Generator[int, None, bool]:
+def _has_sparse_batch(store: KeptStore, piece: KeptPiece, live: LiveOffsets) -> Generator[int, None, bool]:
     """Whether this piece (one partition's part of a file) has a batch to split or drop.
 
     It reads the partly live batches, because an estimate is wrong if their messages differ in size.

@@ -89,18 +89,14 @@ class BatchSplitter:
         self._erases = erases
         self._work_bytes = 0
 
-    def add_rewritten(
-        self, key: PlacementKey, batches: list[StoredBatch], live: LiveOffsets
-    ) -> Iterator[int]:
+    def add_rewritten(self, key: PlacementKey, batches: list[StoredBatch], live: LiveOffsets) -> Iterator[int]:
         """Add batches of a file that the new one replaces. Each has a live message."""
         if not batches or _are_wholly_live(batches, live):
             return self._writer.add(key, batches)
         policy = policy_of(self._store, key)
         return self._add(key, batches, partial(self._add_if_sparse, key, live, policy))
 
-    def add_copied(
-        self, key: PlacementKey, batches: list[StoredBatch], live: LiveOffsets
-    ) -> Iterator[int]:
+    def add_copied(self, key: PlacementKey, batches: list[StoredBatch], live: LiveOffsets) -> Iterator[int]:
         """Add batches from the log. Each has a live message."""
         if not any(self._store.files.pieces(key, *_span(batches))):
             return self.add_rewritten(key, batches, live)
@@ -114,9 +110,7 @@ class BatchSplitter:
 
         return self._add(key, batches, add_singles)
 
-    def add_fetched(
-        self, key: PlacementKey, batches: Iterable[StoredBatch], find_live: FindLive
-    ) -> Iterator[int]:
+    def add_fetched(self, key: PlacementKey, batches: Iterable[StoredBatch], find_live: FindLive) -> Iterator[int]:
         """Add batches from a peer.
 
         Only rule 4 splits these. While older batches are missing, `find_live` cannot tell where the audit
@@ -157,9 +151,7 @@ class BatchSplitter:
             if (yield from self._add_singles(key, stored, _positions(ranges, base))):
                 return True
             self._writer.residue.dead_messages += stored.count - live_count
-        self._writer.residue.size += estimated_saving(
-            len(stored.data), count=stored.count, live_count=live_count
-        )
+        self._writer.residue.size += estimated_saving(len(stored.data), count=stored.count, live_count=live_count)
         yield from self._spend(_SINGLE_COST_BYTES)
         return False
 
@@ -171,9 +163,7 @@ class BatchSplitter:
         parts = self._stored_parts(key, stored)
         if not parts or any(part.table.counts[part.low] > 1 for part in parts):
             return False
-        present = {
-            offset - base for part in parts for offset in part.table.bases[part.low : part.high]
-        }
+        present = {offset - base for part in parts for offset in part.table.bases[part.low : part.high]}
         live_positions = _positions(live_within(base, base + stored.count), base)
         missing = [position for position in live_positions if position not in present]
         if 0 in missing and not policy_of(self._store, key).splits_first:
@@ -207,9 +197,7 @@ class BatchSplitter:
             whole = Batch(stored.data)
         except RaftqError:
             return False  # Rule 5.
-        yield from self._spend(
-            _SINGLE_COST_BYTES + len(whole.data) // _UNPACKED_BYTES_PER_COST_BYTE
-        )
+        yield from self._spend(_SINGLE_COST_BYTES + len(whole.data) // _UNPACKED_BYTES_PER_COST_BYTE)
         for position in positions:
             data = whole.single(position)
             single = stored.single(stored.base_offset + position, data)

@@ -264,9 +264,7 @@ class KeptStore:
         number = self._last_number
         # Writing a file frees space in the end, so it may use half of the disk's reserve.
         reserve = self.sizes.reserve_bytes // 2
-        writer = KeptWriter(
-            self._disk, self._directory, number, reserve_bytes=reserve, is_occupied=is_occupied
-        )
+        writer = KeptWriter(self._disk, self._directory, number, reserve_bytes=reserve, is_occupied=is_occupied)
         self._writers.append(writer)
         may_delete = True
         try:
@@ -283,11 +281,7 @@ class KeptStore:
                 writer.abandon()
 
     def commit(
-        self,
-        writer: KeptWriter,
-        *,
-        replaced: Collection[int] = (),
-        copied: CopiedEntries | None = None,
+        self, writer: KeptWriter, *, replaced: Collection[int] = (), copied: CopiedEntries | None = None
     ) -> Iterator[int]:
         """List the writer's file, unless it is empty, in place of the `replaced` files."""
         # Whatever the writer left out as dead was made dead by an entry up to this one.

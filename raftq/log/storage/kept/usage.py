@@ -106,9 +106,7 @@ class KeptUsageMeter:
                 continue
             count = table.counts[batch.row]
             usage.dead_messages += count - batch.live_count
-            usage.saving += estimated_saving(
-                table.lengths[batch.row], count=count, live_count=batch.live_count
-            )
+            usage.saving += estimated_saving(table.lengths[batch.row], count=count, live_count=batch.live_count)
         yield from self._spend(2 * len(live.ranges))  # Each range has two ends to look up.
 
     def shadowed(self, piece: KeptPiece) -> set[int]:

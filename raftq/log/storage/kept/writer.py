@@ -153,9 +153,7 @@ class KeptWriter:
         self._path = final_path
         sync_directory = partial(self._disk.sync_directory, self._directory)
         yield from wait_for(partial(self._disk.in_background, sync_directory))
-        return KeptFile(
-            number=self._number, checksum=checksum, size=self._written_bytes, pieces=self._pieces
-        )
+        return KeptFile(number=self._number, checksum=checksum, size=self._written_bytes, pieces=self._pieces)
 
     def close(self) -> None:
         if self._file is not None:

@@ -37,15 +37,7 @@ from raftq.base.batch import Batch, column, read_header
 from raftq.base.limits import MIB
 from raftq.errors import NotInstalled, ProtocolError
 from raftq.log.storage.kept.format import PlacementKey
-from raftq.log.storage.keys.runs import (
-    PAGE_BYTES,
-    PAGE_ROWS,
-    ROW,
-    KeyRun,
-    Rows,
-    RunFiles,
-    matching_rows,
-)
+from raftq.log.storage.keys.runs import PAGE_BYTES, PAGE_ROWS, ROW, KeyRun, Rows, RunFiles, matching_rows
 from raftq.log.storage.reading import StoredBatch
 from raftq.log.storage.small_file import TEMPORARY
 from raftq.log.storage.waiting import Done, wait_for
@@ -245,9 +237,7 @@ class KeyIndex:
 
     # --- Merging --------------------------------------------------------------------------------
 
-    def merge_step(
-        self, first: int, gone: OffsetRangeSet, removed: OffsetRangeSet, reserve_bytes: int
-    ) -> bool:
+    def merge_step(self, first: int, gone: OffsetRangeSet, removed: OffsetRangeSet, reserve_bytes: int) -> bool:
         """Do one step of a merge, if one is running or due, and return whether there was one.
 
         A merge drops the dead rows: those below offset `first`, and those whose offsets are in `gone` or `removed`.
@@ -270,13 +260,9 @@ class KeyIndex:
         self._merging = None
         self._first_source = None
 
-    def _runs_to_merge(
-        self, first: int, gone: OffsetRangeSet, removed: OffsetRangeSet
-    ) -> list[KeyRun]:
+    def _runs_to_merge(self, first: int, gone: OffsetRangeSet, removed: OffsetRangeSet) -> list[KeyRun]:
         """Choose adjacent runs by rule 3, or none."""
-        dead = _DeadOffsets(
-            first_retained=first, gone_count=gone.count(), removed_count=removed.count()
-        )
+        dead = _DeadOffsets(first_retained=first, gone_count=gone.count(), removed_count=removed.count())
         if self._has_changed_much(dead):
             for run in self.runs:
                 if _is_mostly_dead(run, first, gone) or _is_mostly_dead(run, first, removed):
@@ -350,9 +336,7 @@ class KeyIndex:
             end_seen = self.end
             yield rows
 
-    def _write_rows(
-        self, path: str, run: KeyRun, steps: Iterator[list[bytes]]
-    ) -> Generator[int, None, int]:
+    def _write_rows(self, path: str, run: KeyRun, steps: Iterator[list[bytes]]) -> Generator[int, None, int]:
         """Write the rows of each step to a file, and return how many there were."""
         pending: list[bytes] = []
         written_rows = 0

@@ -78,19 +78,14 @@ class KeyRun(NamedTuple):
 
     @property
     def name(self) -> str:
-        return (
-            f"keys-{self.queue}-{self.partition}-{self.arrival}"
-            f"-{self.start}-{self.stop}-{self.checksum}-{self.rows}"
-        )
+        return f"keys-{self.queue}-{self.partition}-{self.arrival}-{self.start}-{self.stop}-{self.checksum}-{self.rows}"
 
     @property
     def pages(self) -> int:
         return (self.rows + PAGE_ROWS - 1) // PAGE_ROWS
 
     def page_checksum(self, number: int, rows: bytes) -> bytes:
-        seed = _PAGE_SEED.pack(
-            self.queue, self.partition, self.arrival, self.start, self.stop, self.checksum, number
-        )
+        seed = _PAGE_SEED.pack(self.queue, self.partition, self.arrival, self.start, self.stop, self.checksum, number)
         return xxh3_64_digest(rows, xxh3_64_intdigest(seed))
 
     def encode(self, rows: Sequence[bytes], first_page: int = 0) -> bytes:
@@ -256,9 +251,7 @@ class RunFiles:
         with self._open(run) as opened:
             return b"".join(map(opened.page, range(first, min(first + count, run.pages))))
 
-    def offsets(
-        self, run: KeyRun, key_hash: int, start: int, stop: int, *, reverse: bool
-    ) -> Iterator[int]:
+    def offsets(self, run: KeyRun, key_hash: int, start: int, stop: int, *, reverse: bool) -> Iterator[int]:
         """Yield the offsets in [start, stop) that have this key hash, descending if `reverse`."""
         if not run.rows:
             return  # It has no page that `seek` could read.

@@ -57,20 +57,14 @@ def _check_repeats(history: History, verdict: Verdict, call: Call) -> None:
         is_spent = run.ending == "rejected" or len(counted) >= DELIVERY_LIMIT
         if not run.has_succeeded and not is_spent:
             continue
-        is_explained = (
-            following is None
-            or causes.is_disturbed(history, run)
-            or causes.may_be_lost(history, following)
-        )
+        is_explained = following is None or causes.is_disturbed(history, run) or causes.may_be_lost(history, following)
         if following is not None and not is_explained:
             is_explained = _is_repeat_wanted(history, verdict, run, following)
         rule = "a success is not repeated" if run.has_succeeded else "attempts are limited"
         verdict.require(rule, is_explained, call, f"{following} follows {run}")
 
 
-def _is_repeat_wanted(
-    history: History, verdict: Verdict, run: RecordedRun, following: RecordedRun
-) -> bool:
+def _is_repeat_wanted(history: History, verdict: Verdict, run: RecordedRun, following: RecordedRun) -> bool:
     call = history.calls[run.token]
     is_retried = causes.is_retried(history, call, run.began, following.began)
     if not run.has_succeeded or not is_retried:

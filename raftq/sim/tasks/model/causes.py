@@ -45,9 +45,7 @@ def has_gap(history: History, start: float, end: float, *, seconds: float) -> bo
 def has_worker(history: History, call: Call, start: float, end: float) -> bool:
     """Return whether a worker may have had the call's job at some moment of this time."""
     return any(
-        worker.service == call.declared.service
-        and worker.began <= end
-        and start <= worker.ended + RECOVERY_SECONDS
+        worker.service == call.declared.service and worker.began <= end and start <= worker.ended + RECOVERY_SECONDS
         for worker in history.workers
     )
 

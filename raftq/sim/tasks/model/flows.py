@@ -34,27 +34,20 @@ def _check_steps(history: History, verdict: Verdict, flow: Call) -> None:
     for before, step in itertools.pairwise([(), *flow.steps]):
         for run in (run for token in step for run in history.runs_of(token)):
             results = [
-                [
-                    each.result
-                    for each in history.runs_of(token)
-                    if each.has_succeeded and each.ended <= run.began
-                ]
+                [each.result for each in history.runs_of(token) if each.has_succeeded and each.ended <= run.began]
                 for token in before
             ]
             verdict.require("a step follows the last one's success", all(results), flow, run)
             if run.previous is not None and all(results):
                 is_right = len(run.previous) == len(results) and all(
-                    result in possible
-                    for result, possible in zip(run.previous, results, strict=True)
+                    result in possible for result, possible in zip(run.previous, results, strict=True)
                 )
                 verdict.require("previous has the last step's results", is_right, run, run.previous)
 
 
 def _check_sent_once(history: History, verdict: Verdict, member: Call) -> None:
     first_runs = {run.job_id: run for run in reversed(history.runs_of(member.token))}
-    for earlier, later in itertools.pairwise(
-        sorted(first_runs.values(), key=lambda run: run.number)
-    ):
+    for earlier, later in itertools.pairwise(sorted(first_runs.values(), key=lambda run: run.number)):
         is_retried = causes.is_retried(history, member, member.began, later.began)
         verdict.require("a member is enqueued once", is_retried, earlier, later)
 
@@ -95,9 +88,7 @@ def _check_present_step(history: History, verdict: Verdict, command: Command) ->
 def _check_later_steps(history: History, verdict: Verdict, command: Command) -> None:
     flow = history.calls[command.token]
     for before, step in itertools.pairwise(flow.steps):
-        if all(
-            causes.has_succeeded(history, history.calls[token], command.ended) for token in before
-        ):
+        if all(causes.has_succeeded(history, history.calls[token], command.ended) for token in before):
             continue
         # An abort does nothing to a dead flow, so a retry may continue that.
         runs = [
@@ -116,18 +107,12 @@ def _check_outcome(history: History, verdict: Verdict, look: Look) -> None:
     if look.outcome == "succeeded":
         verdict.require("a flow succeeds after its members", is_done, look)
         results = [run.result for run in history.runs_of(members[-1].token) if run.has_succeeded]
-        verdict.require(
-            "a flow has its last call's result", look.result in results, look, look.result
-        )
+        verdict.require("a flow has its last call's result", look.result in results, look, look.result)
     elif look.outcome == "failed":
-        verdict.require(
-            "a flow's death has a cause", _may_have_died(history, verdict, flow, look.ended), look
-        )
+        verdict.require("a flow's death has a cause", _may_have_died(history, verdict, flow, look.ended), look)
     elif look.outcome == "forgotten":
         has_ended = is_done or causes.is_asked_to_stop(history, flow, look.ended)
-        verdict.require(
-            "a job is remembered", has_ended and look.ended - flow.began >= DAY, flow, look
-        )
+        verdict.require("a job is remembered", has_ended and look.ended - flow.began >= DAY, flow, look)
 
 
 def _sent_members(history: History, flow: Call, by: float) -> list[Call]:
@@ -143,21 +128,16 @@ def _may_have_died(history: History, verdict: Verdict, flow: Call, by: float) ->
     members = history.members(flow)
     tokens = {member.token for member in members}
     is_member_stopped = any(
-        command.is_stop and command.token in tokens and command.began <= by
-        for command in history.commands
+        command.is_stop and command.token in tokens and command.began <= by for command in history.commands
     )
     # A member is sent no earlier than its flow, so its deadlines are no earlier than the model takes them to be.
     sent = _sent_members(history, flow, by)
     if is_member_stopped or any(may_be_dead(history, verdict, member, by) for member in sent):
         return True
     has_success = any(causes.has_succeeded(history, member, by - DAY) for member in members)
-    has_crash = any(
-        fault.kind in {"crash", "restore"}
-        for fault in causes.faults_between(history, flow.began, by)
-    )
+    has_crash = any(fault.kind in {"crash", "restore"} for fault in causes.faults_between(history, flow.began, by))
     return verdict.allows(Allowance.SUCCESS_FORGOTTEN, has_success) or verdict.allows(
-        Allowance.CALLS_IN_DOUBT,
-        has_crash and causes.has_gap(history, flow.began, by, seconds=DAY / 2),
+        Allowance.CALLS_IN_DOUBT, has_crash and causes.has_gap(history, flow.began, by, seconds=DAY / 2)
     )
 
 
@@ -167,22 +147,13 @@ def _check_alarms(history: History, verdict: Verdict, flow: Call) -> None:
         is_dead = alarm.job_id == flow.job_id and _may_have_died(history, verdict, flow, alarm.at)
         verdict.require("a flow's on_failure needs a failure", is_dead, flow, alarm)
     deaths = sum(
-        command.kind == "retry" and command.is_confirmed and command.token == flow.token
-        for command in history.commands
+        command.kind == "retry" and command.is_confirmed and command.token == flow.token for command in history.commands
     )
     sends = len({alarm.own_job_id for alarm in alarms})
     is_repeated = sends > deaths and not verdict.allows(
         Allowance.FLOW_ON_FAILURE_TWICE, causes.has_gap(history, flow.began, math.inf, seconds=DAY)
     )
     if sends:
-        verdict.require(
-            "a flow's on_failure is sent once", not is_repeated, flow, f"{deaths} deaths", *alarms
-        )
+        verdict.require("a flow's on_failure is sent once", not is_repeated, flow, f"{deaths} deaths", *alarms)
     if deaths:
-        verdict.require(
-            "a dead flow has its on_failure",
-            len(alarms) >= deaths,
-            flow,
-            f"{deaths} deaths",
-            *alarms,
-        )
+        verdict.require("a dead flow has its on_failure", len(alarms) >= deaths, flow, f"{deaths} deaths", *alarms)

@@ -12,14 +12,7 @@ from raftq.sim.tasks.model.views import check_views
 
 def judge(history: History) -> Verdict:
     verdict = Verdict()
-    for check in (
-        check_attempts,
-        check_stops,
-        check_progress,
-        check_sharing,
-        check_views,
-        check_flows,
-    ):
+    for check in (check_attempts, check_stops, check_progress, check_sharing, check_views, check_flows):
         check(history, verdict)
     has_success = any(look.outcome == "succeeded" for look in history.looks)
     verdict.require("something happens", has_success, "no job was seen to succeed")

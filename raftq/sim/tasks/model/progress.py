@@ -42,21 +42,15 @@ def _surely_stored(history: History, run: RecordedRun, by: float) -> float:
     return max((report.done for at, report in run.reports if at <= safe_until), default=0)
 
 
-def _check_resumption(
-    history: History, verdict: Verdict, run: RecordedRun, earlier: list[RecordedRun]
-) -> None:
+def _check_resumption(history: History, verdict: Verdict, run: RecordedRun, earlier: list[RecordedRun]) -> None:
     call = history.calls[run.token]
-    verdict.require(
-        "progress is the job's own", _is_reported(history.runs_of(run.token), run.resumed), run
-    )
+    verdict.require("progress is the job's own", _is_reported(history.runs_of(run.token), run.resumed), run)
     reporting = [each for each in earlier if each.reports]
     if not reporting or any(causes.may_be_lost(history, each) for each in (*earlier, run)):
         return
     last = reporting[-1]
     is_replacement = call.flow is not None and causes.is_asked_to_stop(history, call, run.began)
-    if last.job_id != run.job_id and (
-        is_replacement or causes.has_gap(history, last.ended, run.began, seconds=DAY)
-    ):
+    if last.job_id != run.job_id and (is_replacement or causes.has_gap(history, last.ended, run.began, seconds=DAY)):
         return  # A flow has replaced a cancelled or forgotten member with a new job.
     done = run.resumed.done if run.resumed else 0
     has_resumed = done == last.reports[-1][1].done or verdict.allows(
@@ -66,9 +60,7 @@ def _check_resumption(
     verdict.require("a run resumes", has_resumed, run, f"it began at row {done}", f"after {last}")
 
 
-def _check_overlap(
-    history: History, verdict: Verdict, run: RecordedRun, later: RecordedRun
-) -> None:
+def _check_overlap(history: History, verdict: Verdict, run: RecordedRun, later: RecordedRun) -> None:
     end = min(run.reports[-1][0], later.reports[-1][0])
     if end <= later.began:
         return
@@ -79,9 +71,7 @@ def _check_overlap(
         if fault.kind in {"freeze", "outage"}
     ]
     start = max([later.reports[0][0], *(fault.ended for fault in faults)])
-    is_brief = verdict.allows(
-        Allowance.ATTEMPTS_OVERLAP, faults and end - start <= _OVERLAP_SECONDS
-    )
+    is_brief = verdict.allows(Allowance.ATTEMPTS_OVERLAP, faults and end - start <= _OVERLAP_SECONDS)
     verdict.require("a superseded run stops", is_brief, run, later, f"both report at {end:.3f} s")
 
 
@@ -94,9 +84,5 @@ def _check_stored(history: History, verdict: Verdict, look: Look) -> None:
     newest = reporting[-1]
     stored = _surely_stored(history, newest, look.began)
     if stored and not causes.may_be_lost(history, newest):
-        is_current = (
-            look.progress and look.progress.run >= newest.number and look.progress.done >= stored
-        )
-        verdict.require(
-            "the newest run's progress is stored", is_current, look, look.progress, newest
-        )
+        is_current = look.progress and look.progress.run >= newest.number and look.progress.done >= stored
+        verdict.require("the newest run's progress is stored", is_current, look, look.progress, newest)

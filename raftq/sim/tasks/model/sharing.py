@@ -33,23 +33,19 @@ def _check_own_job(history: History, verdict: Verdict, call: Call) -> None:
     strangers = [
         other
         for other in history.sharing_job(call)
-        if other is not call
-        and not (may_share and (other.task, other.group) == (call.task, call.group))
+        if other is not call and not (may_share and (other.task, other.group) == (call.task, call.group))
     ]
     verdict.require("a call gets its own job", not strangers, call, *strangers)
 
 
 def _check_key(history: History, verdict: Verdict, earlier: Call, later: Call) -> None:
     is_ordered = earlier.flow is None and earlier.ended < later.began
-    for first, second in itertools.product(
-        history.runs_of(earlier.token), history.runs_of(later.token)
-    ):
+    for first, second in itertools.product(history.runs_of(earlier.token), history.runs_of(later.token)):
         is_retried = causes.is_retried(history, earlier, earlier.began, first.began)
         may_be_second = not is_ordered or is_retried
         is_in_turn = first.ended <= second.began or (may_be_second and second.ended <= first.began)
         is_in_turn = is_in_turn or verdict.allows(
-            Allowance.LOST_ATTEMPT_RUNS_ON,
-            causes.may_be_lost(history, first) or causes.may_be_lost(history, second),
+            Allowance.LOST_ATTEMPT_RUNS_ON, causes.may_be_lost(history, first) or causes.may_be_lost(history, second)
         )
         verdict.require("a key's jobs run in turn", is_in_turn, first, second)
 
@@ -97,9 +93,7 @@ def _check_absorption(history: History, verdict: Verdict, call: Call, group: lis
         if not is_equal or has_begun or is_touched or (call.delay and is_due):
             continue
         is_mixed = any(
-            other.version != call.version
-            and waiting.began <= other.ended
-            and other.began <= call.ended
+            other.version != call.version and waiting.began <= other.ended and other.began <= call.ended
             for other in group
         )
         is_excused = (

@@ -27,9 +27,7 @@ def check_stops(history: History, verdict: Verdict) -> None:
             check(history, verdict, command)
 
 
-def check_stopped(
-    history: History, verdict: Verdict, command: Command, runs: list[RecordedRun]
-) -> None:
+def check_stopped(history: History, verdict: Verdict, command: Command, runs: list[RecordedRun]) -> None:
     """Require that none of the runs outlasts a stop that was confirmed."""
     late = [run for run in runs if run.ended > command.ended]
     is_stopped = not late or verdict.allows(
@@ -69,10 +67,7 @@ def _is_surely_unfinished(history: History, command: Command) -> bool:
         causes.may_have_expired(history, call, command.ended)
         or causes.has_waited_out(history, call, command.ended)
         or causes.has_spent_attempts(history, call, command.ended)
-        or any(
-            each is not command and each.began <= command.ended
-            for each in causes.commands_for(history, call)
-        )
+        or any(each is not command and each.began <= command.ended for each in causes.commands_for(history, call))
     )
 
 
@@ -82,9 +77,7 @@ def _check_refused_cancel(history: History, verdict: Verdict, command: Command) 
     may_be_delivered = causes.first_due(history, call) <= command.ended and causes.has_worker(
         history, call, command.began, command.ended
     )
-    is_right = has_begun or verdict.allows(
-        Allowance.PREFETCHED_JOB_IS_NOT_CANCELLED, may_be_delivered
-    )
+    is_right = has_begun or verdict.allows(Allowance.PREFETCHED_JOB_IS_NOT_CANCELLED, may_be_delivered)
     verdict.require("a waiting job is cancelled", is_right, command)
 
 
@@ -95,16 +88,10 @@ def _check_pending_abort(history: History, verdict: Verdict, command: Command) -
             continue
         is_in_time = run.ended <= command.ended + LEARNING_SECONDS
         if not is_in_time:
-            is_stopped = verdict.allows(
-                Allowance.LOST_ATTEMPT_RUNS_ON, causes.may_be_lost(history, run)
-            )
+            is_stopped = verdict.allows(Allowance.LOST_ATTEMPT_RUNS_ON, causes.may_be_lost(history, run))
         elif run.ending == "interrupted":
             is_stopped = True
         else:
-            allowance = (
-                Allowance.SUCCESS_BEATS_ABORT
-                if run.has_succeeded
-                else Allowance.FAILURE_BEATS_ABORT
-            )
+            allowance = Allowance.SUCCESS_BEATS_ABORT if run.has_succeeded else Allowance.FAILURE_BEATS_ABORT
             is_stopped = verdict.allows(allowance, is_in_time)
         verdict.require("an abort stands", is_stopped, command, run)

@@ -12,9 +12,7 @@ _ERROR_NAMES: Final = {"failed": "ConnectionError", "rejected": "PermissionError
 
 
 def check_views(history: History, verdict: Verdict) -> None:
-    verdict.require(
-        "a lost job's id finds no other", not history.found_lost_jobs, *history.found_lost_jobs
-    )
+    verdict.require("a lost job's id finds no other", not history.found_lost_jobs, *history.found_lost_jobs)
     for position, look in enumerate(history.looks):
         call = history.calls[look.token]
         faults = causes.faults_between(history, look.began, look.ended)
@@ -39,9 +37,7 @@ def _check_agreement(history: History, verdict: Verdict, look: Look) -> None:
         return
     if "forgotten" in {look.outcome, after} and look.ended - call.began >= DAY:
         return  # The queue, the dead-letter queue and the results each forget at their own time.
-    has_copy = history.configuration.has_dead_letter_queue and causes.is_retried(
-        history, call, 0, look.ended
-    )
+    has_copy = history.configuration.has_dead_letter_queue and causes.is_retried(history, call, 0, look.ended)
     agrees = (
         look.outcome == after
         or _is_awaiting_outcome(history, verdict, look)
@@ -79,9 +75,7 @@ def _is_awaiting_outcome(history: History, verdict: Verdict, look: Look) -> bool
         )
         for run in history.runs_of_job(look.job_id)
     )
-    return verdict.allows(
-        Allowance.EARLY_ACK_HAS_NO_OUTCOME, look.outcome == "forgotten" and is_open
-    )
+    return verdict.allows(Allowance.EARLY_ACK_HAS_NO_OUTCOME, look.outcome == "forgotten" and is_open)
 
 
 def _check_finality(history: History, verdict: Verdict, look: Look, earlier: list[Look]) -> None:
@@ -92,15 +86,9 @@ def _check_finality(history: History, verdict: Verdict, look: Look, earlier: lis
     for command in history.commands:
         is_before = command.job_id == look.job_id and command.ended < look.began
         if is_before and command.is_stop and command.is_confirmed and not has_copy:
-            verdict.require(
-                "a stopped job is cancelled", look.outcome == "cancelled", command, look
-            )
+            verdict.require("a stopped job is cancelled", look.outcome == "cancelled", command, look)
     for other in earlier:
-        if (
-            other.job_id == look.job_id
-            and other.ended < look.began
-            and other.outcome == "succeeded"
-        ):
+        if other.job_id == look.job_id and other.ended < look.began and other.outcome == "succeeded":
             is_same = look.outcome == "succeeded" and (
                 look.result == other.result or _has_lost_success(history, verdict, look)
             )
@@ -118,40 +106,28 @@ def _check_outcome(history: History, verdict: Verdict, look: Look) -> None:
     if look.outcome == "succeeded":
         _check_result(history, verdict, look)
     elif look.outcome == "failed":
-        verdict.require(
-            "a death has a cause", may_be_dead(history, verdict, call, look.ended), call, look
-        )
+        verdict.require("a death has a cause", may_be_dead(history, verdict, call, look.ended), call, look)
         _check_on_failure(history, verdict, look)
         _check_error(history, verdict, look)
     elif look.outcome == "forgotten":
-        is_lapsed = _is_awaiting_outcome(history, verdict, look) or _has_lapsed(
-            history, verdict, look
-        )
+        is_lapsed = _is_awaiting_outcome(history, verdict, look) or _has_lapsed(history, verdict, look)
         verdict.require("a job is remembered", is_lapsed, call, look)
 
 
 def _check_result(history: History, verdict: Verdict, look: Look) -> None:
     call = history.calls[look.token]
-    successes = [
-        run
-        for run in causes.runs_for(history, call)
-        if run.has_succeeded and run.ended <= look.ended
-    ]
+    successes = [run for run in causes.runs_for(history, call) if run.has_succeeded and run.ended <= look.ended]
     verdict.require("a success has run", successes, call, look)
     # A flow stores the result of every member, and a copy's success may stand for a job.
     results = [run.result if call.declared.keeps_result else None for run in successes]
-    verdict.require(
-        "a result is the task's", look.result in results or not successes, look, look.result
-    )
+    verdict.require("a result is the task's", look.result in results or not successes, look, look.result)
 
 
 def may_be_dead(history: History, verdict: Verdict, call: Call, by: float) -> bool:
     return (
         causes.has_spent_attempts(history, call, by)
         or causes.may_have_expired(history, call, by)
-        or verdict.allows(
-            Allowance.UNFIT_JOB_FAILS_IN_THE_END, causes.has_waited_out(history, call, by)
-        )
+        or verdict.allows(Allowance.UNFIT_JOB_FAILS_IN_THE_END, causes.has_waited_out(history, call, by))
     )
 
 
@@ -160,12 +136,8 @@ def _has_lapsed(history: History, verdict: Verdict, look: Look) -> bool:
     call = history.calls[look.token]
     by = look.ended - DAY if call.declared.keeps_result else look.ended
     is_old = any(each.began <= look.ended - DAY for each in history.sharing_job(call))
-    has_acked = any(
-        run.may_have_acked and run.began <= by for run in causes.runs_for(history, call)
-    )
-    is_forwarded = history.configuration.has_dead_letter_queue and may_be_dead(
-        history, verdict, call, look.ended
-    )
+    has_acked = any(run.may_have_acked and run.began <= by for run in causes.runs_for(history, call))
+    is_forwarded = history.configuration.has_dead_letter_queue and may_be_dead(history, verdict, call, look.ended)
     return is_old and (
         causes.has_succeeded(history, call, by)
         or has_acked
@@ -185,13 +157,11 @@ def _check_error(history: History, verdict: Verdict, look: Look) -> None:
         return
     is_rejected = runs[-1].ending == "rejected"
     has_error = _ERROR_NAMES.get(runs[-1].ending, "") in look.error or verdict.allows(
-        Allowance.FORWARDING_LOSES_ERROR,
-        look.reason == "forwarded" and not call.declared.keeps_result,
+        Allowance.FORWARDING_LOSES_ERROR, look.reason == "forwarded" and not call.declared.keeps_result
     )
-    has_reason = look.reason in {
-        "forwarded",
-        "rejected" if is_rejected else "delivery_limit",
-    } or verdict.allows(Allowance.OWN_LIMIT_READS_AS_REJECTED, look.reason == "rejected")
+    has_reason = look.reason in {"forwarded", "rejected" if is_rejected else "delivery_limit"} or verdict.allows(
+        Allowance.OWN_LIMIT_READS_AS_REJECTED, look.reason == "rejected"
+    )
     verdict.require("a dead job tells why", has_error and has_reason, look, runs[-1])
 
 
@@ -206,12 +176,7 @@ def _check_on_failure(history: History, verdict: Verdict, look: Look) -> None:
             Allowance.EXPIRY_HAS_NO_ON_FAILURE,
             causes.may_have_expired(history, call, look.ended) and look.reason != "rejected",
         )
-        or verdict.allows(
-            Allowance.UNKNOWN_TASK_HAS_NO_ON_FAILURE,
-            causes.has_waited_out(history, call, look.ended),
-        )
-        or verdict.allows(
-            Allowance.ABORTED_JOB_IS_DEAD, causes.is_asked_to_stop(history, call, look.ended)
-        )
+        or verdict.allows(Allowance.UNKNOWN_TASK_HAS_NO_ON_FAILURE, causes.has_waited_out(history, call, look.ended))
+        or verdict.allows(Allowance.ABORTED_JOB_IS_DEAD, causes.is_asked_to_stop(history, call, look.ended))
     )
     verdict.require("a death has its on_failure", is_told, call, look)

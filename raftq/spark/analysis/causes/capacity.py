@@ -12,15 +12,7 @@ from typing import Final, NamedTuple
 
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import Activity, Bucket, Neighbor, activity_of
-from raftq.spark.analysis.causes.evidence import (
-    FACTOR,
-    GOOD_PART,
-    HALF,
-    MOST,
-    SAMPLE_MIN,
-    EpisodeEvidence,
-    total,
-)
+from raftq.spark.analysis.causes.evidence import FACTOR, GOOD_PART, HALF, MOST, SAMPLE_MIN, EpisodeEvidence, total
 from raftq.spark.analysis.causes.kinds import (
     CONSUMERS_BUSY,
     CONSUMERS_GONE,
@@ -89,9 +81,7 @@ def _fewer_consumers(evidence: EpisodeEvidence) -> Cause | None:
     # SQS-style leases have no session, so each counts as one consumer.
     subject = "Consumers' sessions" if evidence.close_up.lives else "The leases at work"
     change = f"from {figures.number(normal.sessions)} to {figures.number(sessions)}"
-    return Cause(
-        CONSUMERS_GONE, "consumers went away", f"{subject} fell {change}. {_rates(evidence)}"
-    )
+    return Cause(CONSUMERS_GONE, "consumers went away", f"{subject} fell {change}. {_rates(evidence)}")
 
 
 def _fewer_slots(evidence: EpisodeEvidence) -> Cause | None:
@@ -138,12 +128,7 @@ def _has_long_jobs(evidence: EpisodeEvidence, normal: Activity) -> bool:
     is_stopped = strain.handling_rate < GOOD_PART * normal.handling_rate
     steps = evidence.phases.strain
     is_slow = total(evidence.timeline, steps, "slow") >= HALF * strain.in_flight * len(steps) > 0
-    return (
-        is_stopped
-        and is_slow
-        and strain.in_flight >= normal.in_flight
-        and not slots_taken(evidence)
-    )
+    return is_stopped and is_slow and strain.in_flight >= normal.in_flight and not slots_taken(evidence)
 
 
 def _times(timeline: Sequence[Bucket], evidence: EpisodeEvidence) -> _MeanTimesInFlight:
@@ -263,15 +248,9 @@ def _slow_group(evidence: EpisodeEvidence) -> Cause | None:
     if own not in telling or len(queues) < 2 or not all(map(_has_slowed, telling)):
         return None
     text = f"In its Raft group, all {len(queues):,} queues whose jobs could show it slowed down."
-    others = [
-        each
-        for each in evidence.close_up.neighbors
-        if each not in near and _would_show(each, added)
-    ]
+    others = [each for each in evidence.close_up.neighbors if each not in near and _would_show(each, added)]
     if all(own.sessions.keys() & each.sessions.keys() for each in telling):
-        text += (
-            " They have consumers in common, so look at those, and then at the node that led it."
-        )
+        text += " They have consumers in common, so look at those, and then at the node that led it."
     elif sum(map(_has_slowed, others)) >= MOST * len(others):
         text += " Look at the node that led it and the network, or at what all their handlers use."
     else:
@@ -281,9 +260,7 @@ def _slow_group(evidence: EpisodeEvidence) -> Cause | None:
 
 def _would_show(neighbor: Neighbor, added_seconds: float) -> bool:
     is_busy = min(neighbor.before.deliveries, neighbor.during.deliveries) >= SAMPLE_MIN
-    return is_busy and (
-        added_seconds > (FACTOR - 1) * neighbor.before.mean_seconds or _has_slowed(neighbor)
-    )
+    return is_busy and (added_seconds > (FACTOR - 1) * neighbor.before.mean_seconds or _has_slowed(neighbor))
 
 
 def _has_slowed(neighbor: Neighbor) -> bool:
@@ -300,6 +277,4 @@ def _in_own_groups(evidence: EpisodeEvidence) -> Iterator[Neighbor]:
     """The subscriptions that share a Raft group with this one. Session ids are comparable only within a group."""
     groups = evidence.circumstances.groups
     own = evidence.circumstances.own_groups
-    return (
-        each for each in evidence.close_up.neighbors if own & groups.get(each.name, frozenset())
-    )
+    return (each for each in evidence.close_up.neighbors if own & groups.get(each.name, frozenset()))

@@ -25,13 +25,7 @@ from raftq.spark.analysis.causes.evidence import (
     total,
     with_most,
 )
-from raftq.spark.analysis.causes.kinds import (
-    JOB_CRASHED,
-    JOBS_HELD,
-    TIMED_OUT,
-    WORKERS_CRASHED,
-    Cause,
-)
+from raftq.spark.analysis.causes.kinds import JOB_CRASHED, JOBS_HELD, TIMED_OUT, WORKERS_CRASHED, Cause
 from raftq.spark.analysis.phases import pick
 
 _HOLD_FACTOR: Final = 5
@@ -97,14 +91,10 @@ def _crash_loop(evidence: EpisodeEvidence) -> Cause | None:
     return cause if first is not None and evidence.came_first(first) else None
 
 
-def crashes_in(
-    close_up: CloseUp, steps: Sequence[int], circumstances: Circumstances
-) -> Cause | None:
+def crashes_in(close_up: CloseUp, steps: Sequence[int], circumstances: Circumstances) -> Cause | None:
     """Detect that workers kept dying in these consecutive steps, even those that replaced the first."""
     buckets = pick(close_up.timeline, steps)
-    crashes = [
-        each for each in close_up.crashes if buckets[0].start <= each.time < buckets[-1].stop
-    ]
+    crashes = [each for each in close_up.crashes if buckets[0].start <= each.time < buckets[-1].stop]
     deaths = circumstances.deaths(crashes)
     if deaths < SAMPLE_MIN:
         return None
@@ -118,9 +108,7 @@ def crashes_in(
     if recurrences < SAMPLE_MIN - 1:  # The first crash is no recurrence.
         return None
     lost = endings_of(buckets).lost
-    text = (
-        f"Workers vanished at least {deaths:,} times, and {lost:,} deliveries were lost with them."
-    )
+    text = f"Workers vanished at least {deaths:,} times, and {lost:,} deliveries were lost with them."
     task = _task_in_crashes(close_up, steps, [each.tasks for each in crashes])
     if task is None:
         return Cause(WORKERS_CRASHED, "workers kept vanishing", text)
@@ -134,9 +122,7 @@ def crashes_in(
     )
 
 
-def _task_in_crashes(
-    close_up: CloseUp, steps: Sequence[int], crashes: Sequence[frozenset[str]]
-) -> str | None:
+def _task_in_crashes(close_up: CloseUp, steps: Sequence[int], crashes: Sequence[frozenset[str]]) -> str | None:
     """Find the one task that is to blame for the crashes, if there is one.
 
     A common task is in most crashes as a bystander, so most of its own deliveries must be lost too.
@@ -157,9 +143,7 @@ def _timeouts(evidence: EpisodeEvidence) -> Cause | None:
     takes_time = timing_out >= GOOD_PART * evidence.count(evidence.timeline, "in_flight")
     matters = timed_out >= GOOD_PART * evidence.late or takes_time
     is_common = timed_out >= GOOD_PART * evidence.endings.ended
-    first = next(
-        (each.start for each in evidence.whole if each.will_time_out), evidence.period.start
-    )
+    first = next((each.start for each in evidence.whole if each.will_time_out), evidence.period.start)
     if not (matters or is_common) or not evidence.came_first(first):
         return None
     return timeouts_in(evidence.close_up, evidence.phases.whole)
@@ -211,9 +195,7 @@ def _hang(evidence: EpisodeEvidence) -> Cause | None:
     stuck = total(timeline, strain, "stuck")
     takes_time = stuck >= GOOD_PART * total(timeline, strain, "in_flight")
     # In a slowdown that lasts, the newest jobs are unfinished too. But earlier ones of their tasks have ended.
-    holding = [
-        evidence.close_up.tasks.get(task, timeline) for task in {each.task for each in holds}
-    ]
+    holding = [evidence.close_up.tasks.get(task, timeline) for task in {each.task for each in holds}]
     slow = sum(evidence.count(own, "slow") for own in holding)
     if slow > GOOD_PART * evidence.count(timeline, "stuck"):
         return None

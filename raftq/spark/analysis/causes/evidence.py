@@ -11,16 +11,7 @@ from itertools import groupby, pairwise
 from typing import Final, NamedTuple, TypeVar
 
 from raftq.spark.analysis import figures
-from raftq.spark.analysis.aggregates import (
-    Bucket,
-    CloseUp,
-    Crash,
-    Crasher,
-    Silence,
-    Stretch,
-    activity_of,
-    endings_of,
-)
+from raftq.spark.analysis.aggregates import Bucket, CloseUp, Crash, Crasher, Silence, Stretch, activity_of, endings_of
 from raftq.spark.analysis.limits_reached import held_back_in, limits_at
 from raftq.spark.analysis.phases import phases_of, pick
 from raftq.spark.analysis.queue_limits import LimitsChange
@@ -86,9 +77,7 @@ class EpisodeEvidence:
         self.stretch = stretch
         self.circumstances = circumstances
         self.slo_seconds = circumstances.slo_seconds
-        self.phases = phases = phases_of(
-            timeline, stretch, self.slo_seconds, circumstances.troubles
-        )
+        self.phases = phases = phases_of(timeline, stretch, self.slo_seconds, circumstances.troubles)
         self.whole = pick(timeline, phases.whole)
         self.period = Stretch(self.whole[0].start, self.whole[-1].stop)
         self.late = sum(bucket.late for bucket in self.whole)
@@ -167,9 +156,7 @@ class EpisodeEvidence:
     def longest_halt(self, halts: Sequence[Stretch]) -> Stretch | None:
         """Of some times without deliveries, the longest that can have made the messages late."""
         longest_wait = max(bucket.longest_wait for bucket in self.whole)
-        seconds_min = max(
-            HALF * self.slo_seconds, GOOD_PART * min(longest_wait, self.stretch.seconds)
-        )
+        seconds_min = max(HALF * self.slo_seconds, GOOD_PART * min(longest_wait, self.stretch.seconds))
         long_enough = (halt for halt in halts if halt.overlap(self.stretch) >= seconds_min)
         candidates = (halt for halt in long_enough if self.came_first(halt.start))
         return max(candidates, key=self.stretch.overlap, default=None)
@@ -179,9 +166,7 @@ def total(timeline: Sequence[Bucket], steps: Sequence[int], field: str) -> float
     return sum(getattr(timeline[step], field) for step in steps)
 
 
-def with_most(
-    amounts: Mapping[Label, float], whole: float, least: float = SAMPLE_MIN
-) -> Label | None:
+def with_most(amounts: Mapping[Label, float], whole: float, least: float = SAMPLE_MIN) -> Label | None:
     """The label that accounts for most of the whole, and for at least `least`, if one does."""
     needed = max(MOST * whole, least)
     return next((label for label, amount in amounts.items() if amount >= needed), None)

@@ -12,15 +12,7 @@ from typing import Final
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import Bucket, CloseUp
 from raftq.spark.analysis.causes import load
-from raftq.spark.analysis.causes.evidence import (
-    GOOD_PART,
-    HALF,
-    MOST,
-    SAMPLE_MIN,
-    EpisodeEvidence,
-    total,
-    with_most,
-)
+from raftq.spark.analysis.causes.evidence import GOOD_PART, HALF, MOST, SAMPLE_MIN, EpisodeEvidence, total, with_most
 from raftq.spark.analysis.causes.kinds import JOBS_FAILED, JOBS_POSTPONED, Cause
 from raftq.spark.analysis.phases import pick
 from raftq.worker.error_texts import UNKNOWN_TASK
@@ -37,9 +29,7 @@ def failures(evidence: EpisodeEvidence) -> Cause | None:
     transient = _TRANSIENT_FACTOR * usual_share * evidence.count(timeline, "handled")
     excess = evidence.endings.raised - transient
     # A few slow failures, or the load of the retries, can make many more messages late than failed.
-    takes_time = total(timeline, phases.strain, "failing") > HALF * total(
-        timeline, phases.strain, "in_flight"
-    )
+    takes_time = total(timeline, phases.strain, "failing") > HALF * total(timeline, phases.strain, "in_flight")
     matters = excess >= HALF * evidence.late or takes_time or load.retries(evidence) is not None
     if excess < SAMPLE_MIN or not matters:
         return None
@@ -87,9 +77,7 @@ def failures_in(close_up: CloseUp, steps: Sequence[int], *, normal: Sequence[int
         text += f" Only {consumers} failed often."
     general_title = "jobs failed"
     errors = close_up.errors.items()
-    unknown = sum(
-        total(own, steps, "raised") for name, own in errors if name.startswith(UNKNOWN_TASK)
-    )
+    unknown = sum(total(own, steps, "raised") for name, own in errors if name.startswith(UNKNOWN_TASK))
     if unknown > MOST * raised:
         title = f"workers did not know {task or 'some tasks'}"
         general_title = "workers did not know some tasks"

@@ -80,17 +80,13 @@ def stall(evidence: EpisodeEvidence) -> Cause | None:
 
 def absence(evidence: EpisodeEvidence) -> Cause | None:
     """Detect that deliverable messages were due while no consumer had or took any."""
-    if not evidence.circumstances.has_attempts and not evidence.count(
-        evidence.timeline, "in_flight"
-    ):
+    if not evidence.circumstances.has_attempts and not evidence.count(evidence.timeline, "in_flight"):
         text = (
             "Nothing was delivered in the whole span. Start a consumer, or unsubscribe. "
             "If this is a dead-letter queue, return or purge its messages instead."
         )
         return Cause(CONSUMERS_GONE, "no consumer took any message", text, is_absence=True)
-    runs = evidence.runs(
-        lambda step: _is_unserved(evidence.timeline[step]) and not evidence.is_gated(step)
-    )
+    runs = evidence.runs(lambda step: _is_unserved(evidence.timeline[step]) and not evidence.is_gated(step))
     gap = evidence.longest_halt(runs)
     if gap is None:
         return None
@@ -100,16 +96,8 @@ def absence(evidence: EpisodeEvidence) -> Cause | None:
     middle = gap.start + HALF * gap.seconds
     if any(life.start < middle < life.stop for life in evidence.close_up.lives.values()):
         text += " The same clients went on afterwards. They may have been busy with other queues, or cut off."
-        return Cause(
-            CONSUMERS_GONE,
-            "consumers stopped taking messages",
-            text,
-            may_be_elsewhere=True,
-            is_absence=True,
-        )
-    crashes = [
-        each for each in evidence.close_up.crashes if evidence.period.start <= each.time <= middle
-    ]
+        return Cause(CONSUMERS_GONE, "consumers stopped taking messages", text, may_be_elsewhere=True, is_absence=True)
+    crashes = [each for each in evidence.close_up.crashes if evidence.period.start <= each.time <= middle]
     if vanished := evidence.circumstances.deaths(crashes):
         text += f" {figures.counted(vanished, 'consumer')} had vanished with messages in flight."
     return Cause(CONSUMERS_GONE, "consumers went away", text, is_absence=True)

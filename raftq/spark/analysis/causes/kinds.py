@@ -27,9 +27,7 @@ ARRIVALS_ROSE: Final = "arrivals_rose"
 RETRIES_ROSE: Final = "retries_rose"
 OVERLOADED: Final = "overloaded"
 
-_OF_CAPACITY: Final = frozenset(
-    (CONSUMERS_GONE, FEWER_SLOTS, JOBS_SLOWED, SLOTS_TAKEN, ARRIVALS_ROSE, OVERLOADED)
-)
+_OF_CAPACITY: Final = frozenset((CONSUMERS_GONE, FEWER_SLOTS, JOBS_SLOWED, SLOTS_TAKEN, ARRIVALS_ROSE, OVERLOADED))
 OF_FAILURE: Final = frozenset((JOB_CRASHED, WORKERS_CRASHED, TIMED_OUT, JOBS_FAILED, KEY_BLOCKED))
 """These account for the failed attempts of their period."""
 

@@ -61,9 +61,7 @@ def _binding(evidence: EpisodeEvidence) -> list[LimitedBacklog]:
         return sum(sum(each.backlogs.values()) for each in parts)
 
     largest = max(by_limit.values(), key=backlog, default=[])
-    return (
-        largest if backlog(largest) >= HALF * evidence.count(evidence.timeline, "backlog") else []
-    )
+    return largest if backlog(largest) >= HALF * evidence.count(evidence.timeline, "backlog") else []
 
 
 def blocked_key(evidence: EpisodeEvidence) -> Cause | None:
@@ -83,21 +81,14 @@ def blocked_key(evidence: EpisodeEvidence) -> Cause | None:
         return None
     blocked = with_most(waiting, behind_failures, least=0)
     general_title = "failing messages blocked their keys"
-    title = (
-        general_title
-        if blocked is None
-        else f"a failing message blocked the key {quoted_key(blocked)}"
-    )
+    title = general_title if blocked is None else f"a failing message blocked the key {quoted_key(blocked)}"
     text = (
         "The queue is ordered by key, so later messages waited for an earlier one's retries. "
         f"{figures.counted(failed, 'attempt')} failed or timed out."
     )
     text += commonest_error(evidence.close_up, evidence.phases.whole)
     tasks = evidence.close_up.tasks.items()
-    by_task = {
-        task: evidence.count(own, "raised") + evidence.count(own, "timed_out")
-        for task, own in tasks
-    }
+    by_task = {task: evidence.count(own, "raised") + evidence.count(own, "timed_out") for task, own in tasks}
     task = with_most(by_task, failed, least=1)
     return Cause(KEY_BLOCKED, title, text, task, blocked, general_title=general_title)
 

@@ -9,14 +9,7 @@ from collections.abc import Mapping, Sequence
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import Bucket, endings_of
 from raftq.spark.analysis.causes import halts
-from raftq.spark.analysis.causes.evidence import (
-    HALF,
-    MOST,
-    EpisodeEvidence,
-    Label,
-    total,
-    with_most,
-)
+from raftq.spark.analysis.causes.evidence import HALF, MOST, EpisodeEvidence, Label, total, with_most
 from raftq.spark.analysis.causes.kinds import ARRIVALS_ROSE, OVERLOADED, RETRIES_ROSE, Cause
 
 
@@ -37,9 +30,7 @@ def burst(evidence: EpisodeEvidence) -> Cause | None:
     return Cause(ARRIVALS_ROSE, title, text, task, key, general_title="arrivals rose")
 
 
-def _source_of(
-    excess: float, parts: Mapping[Label, Sequence[Bucket]], evidence: EpisodeEvidence
-) -> Label | None:
+def _source_of(excess: float, parts: Mapping[Label, Sequence[Bucket]], evidence: EpisodeEvidence) -> Label | None:
     excesses = {label: evidence.excess(own, "arrived") for label, own in parts.items()}
     return with_most(excesses, excess)
 

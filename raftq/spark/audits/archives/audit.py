@@ -44,12 +44,7 @@ from raftq.spark.audits.archives.cache import ResultCache
 from raftq.spark.audits.archives.evidence import ArchiveEvidence, CheckedInterval
 from raftq.spark.audits.archives.expectations import Expectations
 from raftq.spark.audits.archives.results import IntervalResults
-from raftq.spark.audits.intervals import (
-    IntervalSummary,
-    JoinedResults,
-    LedgerCheck,
-    audit_intervals,
-)
+from raftq.spark.audits.intervals import IntervalSummary, JoinedResults, LedgerCheck, audit_intervals
 from raftq.spark.ledger import Ledgers
 from raftq.spark.report import AuditReport, AuditSummary
 from raftq.spark.tasks import TaskRunner
@@ -244,8 +239,7 @@ class ArchiveAudit:
             return None
         newest_intervals = (log.current for log in self._contents.logs.values())
         ends = {
-            int(interval.group): LogEnd(index=interval.end.index, term=interval.term)
-            for interval in newest_intervals
+            int(interval.group): LogEnd(index=interval.end.index, term=interval.term) for interval in newest_intervals
         }
         return LedgerCheck(
             ledgers=self._ledgers,
@@ -315,25 +309,14 @@ class ArchiveAudit:
             # Otherwise a run that has checked nothing would pass.
             missing.append("none of the chosen audits can run on a log archive")
         if self._strays:
+            notes.append(f"{describe_strays(self._strays)}; they are left from a kill, or newer than this audit")
+        if any(checked.part.is_locked and not checked.has_summary for checked in self._checked.values()):
             notes.append(
-                f"{describe_strays(self._strays)}; they are left from a kill, or newer than this audit"
-            )
-        if any(
-            checked.part.is_locked and not checked.has_summary for checked in self._checked.values()
-        ):
-            notes.append(
-                "the metadata group's log is encrypted; without the passphrase, only its checksums "
-                "are verified"
+                "the metadata group's log is encrypted; without the passphrase, only its checksums are verified"
             )
         if self._cache.problem:
-            notes.append(
-                f"results were not saved, so the next audit repeats this work: {self._cache.problem}"
-            )
-        return Coverage(
-            missing=tuple(missing),
-            conflicts=tuple(self._violations_in_lost_intervals),
-            notes=tuple(notes),
-        )
+            notes.append(f"results were not saved, so the next audit repeats this work: {self._cache.problem}")
+        return Coverage(missing=tuple(missing), conflicts=tuple(self._violations_in_lost_intervals), notes=tuple(notes))
 
     def _ledger_coverage(self, ledgers: Ledgers, audits: Sequence[AuditSummary]) -> Coverage:
         """Report ledgers of another cluster, and rows that the user wanted checked but that were not."""

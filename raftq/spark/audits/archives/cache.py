@@ -54,19 +54,14 @@ class ResultCache:
     """
 
     def __init__(
-        self,
-        store: Store,
-        versions: Mapping[str, str],
-        is_trusted: Callable[[ArchivedInterval], bool],
+        self, store: Store, versions: Mapping[str, str], is_trusted: Callable[[ArchivedInterval], bool]
     ) -> None:
         self.problem = ""
         """Why results cannot be saved, as in a read-only archive. The audit goes on without saving."""
         self._is_trusted = is_trusted
         self._store = store
         self._versions = versions
-        self._stored_names = {
-            f"{_FOLDER}/{name}" for name in store.names(_FOLDER) if _RESULT_NAME.fullmatch(name)
-        }
+        self._stored_names = {f"{_FOLDER}/{name}" for name in store.names(_FOLDER) if _RESULT_NAME.fullmatch(name)}
         self._own_digests: dict[str, bytes] = {}
         """The SHA-256 of each result that this audit has saved."""
 

@@ -68,9 +68,7 @@ class ArchiveEvidence:
         now: The auditor's clock.
     """
 
-    def __init__(
-        self, chain: RecordChain, contents: ArchiveContents, expectations: Expectations, now: int
-    ) -> None:
+    def __init__(self, chain: RecordChain, contents: ArchiveContents, expectations: Expectations, now: int) -> None:
         self.coverage = Coverage()
         self._chain = chain
         self._contents = contents
@@ -128,8 +126,7 @@ class ArchiveEvidence:
     def _without_future(self, span: Span) -> Span:
         written_at = self._contents.written_at
         return span._replace(
-            since=self._not_in_the_future(span.since, written_at),
-            until=self._not_in_the_future(span.until, written_at),
+            since=self._not_in_the_future(span.since, written_at), until=self._not_in_the_future(span.until, written_at)
         )
 
     def _add_missing(self, text: str) -> None:
@@ -237,9 +234,7 @@ class ArchiveEvidence:
             return [lost]
         return [whole._replace(until=lost_since), lost]
 
-    def _damaged_spans(
-        self, whole: Span, interval: ArchivedInterval, outcome: IntervalOutcome
-    ) -> list[Span]:
+    def _damaged_spans(self, whole: Span, interval: ArchivedInterval, outcome: IntervalOutcome) -> list[Span]:
         """Report an interval whose files cannot be read. The damage reaches only to its last entry.
 
         The records show that the group was idle after that. An idle group's newest interval reaches to the
@@ -249,15 +244,11 @@ class ArchiveEvidence:
         text = f"group {whole.group}: gap from {utc(whole.since)} to {utc(last_entry_at)}: "
         text = self._with_queues(whole.group, text + outcome.problem)
         self._report(text, since=whole.since, until=last_entry_at, is_missing=outcome.is_missing)
-        damaged = whole._replace(
-            state="gap" if outcome.is_missing else "failed", until=last_entry_at
-        )
+        damaged = whole._replace(state="gap" if outcome.is_missing else "failed", until=last_entry_at)
         idle = whole._replace(since=last_entry_at)
         return [damaged, idle] if last_entry_at < whole.until else [damaged]
 
-    def _check_span_is_covered(
-        self, begins_at: int, ends_at: int, *, has_all_history: bool
-    ) -> None:
+    def _check_span_is_covered(self, begins_at: int, ends_at: int, *, has_all_history: bool) -> None:
         """Check that the chosen span lies within the time that the archive covers."""
         since = self._expectations.since
         until = self._expectations.until
@@ -288,9 +279,7 @@ class ArchiveEvidence:
             return
         for span in spans:
             if span.state == "lost" and self._expectations.overlaps(span.since, span.until):
-                self._add_missing(
-                    f"group {span.group}: the entries from {utc(span.since)} on are marked as lost"
-                )
+                self._add_missing(f"group {span.group}: the entries from {utc(span.since)} on are marked as lost")
                 return
 
     def _check_age(self) -> None:

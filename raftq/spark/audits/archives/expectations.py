@@ -25,13 +25,7 @@ class Expectations(NamedTuple):
     """The digest from an earlier report. The archive's hash chain of records (manifests) must still contain it."""
 
     @classmethod
-    def parse(
-        cls,
-        since: Moment | None,
-        until: Moment | None,
-        max_age: Duration | None,
-        extends: str | None,
-    ) -> Self:
+    def parse(cls, since: Moment | None, until: Moment | None, max_age: Duration | None, extends: str | None) -> Self:
         """Parse the options' values. Raises InvalidArgument for a wrong one."""
         span = TimeSpan.parse(since, until)
         return cls(

@@ -63,9 +63,7 @@ class IntervalResults:
         with ThreadPoolExecutor(_THREADS) as pool:
             not_current = self.pending.keys() | self._damaged.keys()
             windows = tasks.windows(part for part in self.parts if part.key not in not_current)
-            saved_results = (
-                saved for window in windows for saved in pool.map(self._cache.load, window)
-            )
+            saved_results = (saved for window in windows for saved in pool.map(self._cache.load, window))
             for part in self.parts:
                 if part.key in self._damaged:
                     outcome = self._damaged[part.key]
@@ -79,9 +77,7 @@ class IntervalResults:
                 yield part, outcome
         progress("joining intervals", done)
 
-    def _outcome_of_saved(
-        self, part: IntervalPart, saved: CachedResult, tasks: TaskRunner
-    ) -> IntervalOutcome:
+    def _outcome_of_saved(self, part: IntervalPart, saved: CachedResult, tasks: TaskRunner) -> IntervalOutcome:
         if saved.is_current:
             assert saved.summary is not None, "only a usable result is current"
             return IntervalOutcome(summary=saved.summary)

@@ -167,9 +167,7 @@ class _SimulatedConsumer:
     def _share_time(self, in_sequence: list[int], now: int) -> None:
         """Divide a slot's time among messages that it handled in sequence. The first one's start is known."""
         start = self.started[in_sequence[0]]
-        self.observations.append(
-            _HandlingObservation((now - start) / len(in_sequence), len(in_sequence))
-        )
+        self.observations.append(_HandlingObservation((now - start) / len(in_sequence), len(in_sequence)))
         for turn, position in enumerate(in_sequence):
             start = max(start, _delivered(self._attempts[position]))
             self.started[position] = start
@@ -216,9 +214,7 @@ def _local_entropy(consumer: _SimulatedConsumer) -> float:
     deviations = []
     for position, observation in enumerate(observations[1:], start=1):
         expected = median(times[max(position - _TREND_OBSERVATIONS, 0) : position])
-        deviations.append(
-            _HandlingObservation(observation.handling - expected, observation.messages)
-        )
+        deviations.append(_HandlingObservation(observation.handling - expected, observation.messages))
     exceptions = _OVERTAKING_NATS * consumer.overtakings / len(observations)
     return (within_windows + _entropy(deviations)) / 2 + exceptions
 
@@ -235,9 +231,7 @@ def _most_in_flight(attempts: Iterable[RecordedAttempt]) -> int:
 def _sample(attempts: Sequence[RecordedAttempt]) -> Sequence[RecordedAttempt]:
     """The consecutive attempts with the most messages in flight. Where few are, all models agree."""
     starts = range(0, max(len(attempts) - _SAMPLE_ATTEMPTS, 0) + 1, _SAMPLE_ATTEMPTS)
-    return max(
-        (attempts[start : start + _SAMPLE_ATTEMPTS] for start in starts), key=_most_in_flight
-    )
+    return max((attempts[start : start + _SAMPLE_ATTEMPTS] for start in starts), key=_most_in_flight)
 
 
 def _is_in_step(attempts: Sequence[RecordedAttempt]) -> bool:
@@ -359,15 +353,11 @@ def _choose_model(attempts: Sequence[RecordedAttempt]) -> _ModelChoice:
             fewer = [model for model in exact if model.slots < best.slots]
             fewer.sort(key=lambda model: -model.slots)
             best = _fitted_to_unqueued(best, fewer, attempts[:_SAMPLE_ATTEMPTS])
-    is_doubtful = any(
-        _are_very_different(total_handling[best], total_handling[rival]) for rival in rivals
-    )
+    is_doubtful = any(_are_very_different(total_handling[best], total_handling[rival]) for rival in rivals)
     return _ModelChoice(best, is_doubtful or _has_slow_start(best, attempts[:_SAMPLE_ATTEMPTS]))
 
 
-def _estimate_with(
-    choice: _ModelChoice, attempts: Sequence[RecordedAttempt]
-) -> list[RecordedAttempt]:
+def _estimate_with(choice: _ModelChoice, attempts: Sequence[RecordedAttempt]) -> list[RecordedAttempt]:
     consumer = _SimulatedConsumer(attempts, choice.model)
     return [
         attempt._replace(
@@ -379,9 +369,7 @@ def _estimate_with(
     ]
 
 
-def _without_deferral(
-    attempts: Sequence[RecordedAttempt], positions: list[int]
-) -> list[RecordedAttempt]:
+def _without_deferral(attempts: Sequence[RecordedAttempt], positions: list[int]) -> list[RecordedAttempt]:
     """The attempts of one group, with each ack at the time when it was probably sent."""
     of_group = [attempts[position] for position in positions]
     deferred = deferred_micros(of_group)
@@ -422,9 +410,7 @@ def _without_other_groups(attempts: list[RecordedAttempt]) -> list[RecordedAttem
         started = attempts[position].started
         assert started is not None
         excess = round(handling * excess_share)
-        corrected[position] = attempts[position]._replace(
-            started=started + excess, handling=handling - excess
-        )
+        corrected[position] = attempts[position]._replace(started=started + excess, handling=handling - excess)
     return corrected
 
 
@@ -433,12 +419,7 @@ def _doubted_if_waiting(attempt: RecordedAttempt) -> RecordedAttempt:
 
     A wait shows that the slots were all busy, and the log does not say with which group's messages.
     """
-    if (
-        not attempt.session
-        or attempt.due is None
-        or attempt.started is None
-        or not attempt.handling
-    ):
+    if not attempt.session or attempt.due is None or attempt.started is None or not attempt.handling:
         return attempt
     with_wait = attempt.started - attempt.due + attempt.handling
     if _are_very_different(attempt.handling, with_wait):
@@ -459,8 +440,7 @@ def _with_known_slots(estimated: list[RecordedAttempt], slots: int) -> list[Reco
     handled = [estimated[position] for position in positions]
     pooled = _estimate_with(_ModelChoice(_pooled_model(handled, slots)), handled)
     is_contradicted = not any(attempt.is_doubtful for attempt in handled) and _are_very_different(
-        sum(attempt.handling or 0 for attempt in handled),
-        sum(attempt.handling or 0 for attempt in pooled),
+        sum(attempt.handling or 0 for attempt in handled), sum(attempt.handling or 0 for attempt in pooled)
     )
     corrected = list(estimated)
     for position, attempt in zip(positions, pooled, strict=True):
@@ -481,9 +461,7 @@ def _pooled_model(attempts: Sequence[RecordedAttempt], slots: int) -> _ConsumerM
     return _most_predictable(entropies)
 
 
-def estimate(
-    attempts: Sequence[RecordedAttempt], slots: int | None = None
-) -> list[RecordedAttempt]:
+def estimate(attempts: Sequence[RecordedAttempt], slots: int | None = None) -> list[RecordedAttempt]:
     """Add the estimates to the attempts of one subscription, which must be in the order of delivery.
 
     `slots` is the number that all its consumers had together, if that is known.
@@ -497,9 +475,7 @@ def estimate(
     estimated = list(attempts)
     for positions in by_group.values():
         sessions = defaultdict[object, dict[int, RecordedAttempt]](dict)
-        for position, attempt in zip(
-            positions, _without_deferral(attempts, positions), strict=True
-        ):
+        for position, attempt in zip(positions, _without_deferral(attempts, positions), strict=True):
             # An SQS-style lease has no session. Only the messages of one receive are known to share a consumer.
             consumer = attempt.session or (attempt.partition, attempt.delivery)
             sessions[consumer][position] = attempt
@@ -522,9 +498,7 @@ def estimate_after(
     start = _delivered(attempts[0])
     # What these waited for is left out, so each is taken as delivered when its wait was over.
     in_flight = [
-        attempt._replace(
-            delivered=start if attempt.started is None else min(attempt.started, start)
-        )
+        attempt._replace(delivered=start if attempt.started is None else min(attempt.started, start))
         for attempt in earlier
         if attempt.ended is None or attempt.ended > start
     ]

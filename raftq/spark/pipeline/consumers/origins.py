@@ -58,19 +58,13 @@ class MessageOrigins:
         self._database.executescript(_SCHEMA)
         for block in blocks:
             rows = pickle.loads(block)  # noqa: S301 - from our tasks.
-            self._database.executemany(
-                "INSERT INTO attempts VALUES (?,?,?,?,?,?,?,?,?,?,?,?)", rows
-            )
-        self._database.execute(
-            "CREATE INDEX by_message ON attempts (queue, subscription, partition, position)"
-        )
+            self._database.executemany("INSERT INTO attempts VALUES (?,?,?,?,?,?,?,?,?,?,?,?)", rows)
+        self._database.execute("CREATE INDEX by_message ON attempts (queue, subscription, partition, position)")
 
     def close(self) -> None:
         self._database.close()
 
-    def attempts(
-        self, queue: str, subscription: str, partition: int, offset: int
-    ) -> list[RecordedAttempt]:
+    def attempts(self, queue: str, subscription: str, partition: int, offset: int) -> list[RecordedAttempt]:
         """What happened to a message of the source, in order."""
         rows = self._database.execute(
             "SELECT outcome, sent, due, delivered, ended, error, started, handling FROM attempts "

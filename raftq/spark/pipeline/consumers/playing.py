@@ -33,14 +33,7 @@ from raftq.spark.headers import addressees
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.consumers.figures import SubscriptionTally
 from raftq.spark.pipeline.consumers.origins import MessageOrigins, SentMessage
-from raftq.spark.pipeline.consumers.scripts import (
-    RecordedAttempt,
-    ScriptStep,
-    due_from,
-    own_delay,
-    scaled,
-    script_of,
-)
+from raftq.spark.pipeline.consumers.scripts import RecordedAttempt, ScriptStep, due_from, own_delay, scaled, script_of
 from raftq.spark.pipeline.consumers.slot_counts import SlotCounts
 from raftq.spark.pipeline.consumers.slots import ConsumerSlots, ScriptedMessage
 from raftq.spark.pipeline.measurements import LatencyHistogram, SubscriptionReport
@@ -155,9 +148,7 @@ class PlayedConsumers:
         self._published = asyncio.Event()
         self._noted = asyncio.Event()
         """Wakes the slots that wait for the origin of a message."""
-        self._by_queue: dict[str, list[_PlayedSubscription]] = {
-            name: [] for name in recording.queues
-        }
+        self._by_queue: dict[str, list[_PlayedSubscription]] = {name: [] for name in recording.queues}
         for source in fleet.subscriptions:
             if source.queue in recording.queues:
                 slots = ConsumerSlots(
@@ -171,9 +162,7 @@ class PlayedConsumers:
                 )
                 self._by_queue[source.queue].append(_PlayedSubscription(source, slots))
         self._filters = {
-            queue: SubscriptionFilters(
-                {one.source.name: one.source.filter for one in subscriptions}
-            )
+            queue: SubscriptionFilters({one.source.name: one.source.filter for one in subscriptions})
             for queue, subscriptions in self._by_queue.items()
         }
 
@@ -205,16 +194,12 @@ class PlayedConsumers:
                 consumed.problems.append(f"{where} dropped {missing:,} replayed messages, {cause}")
         return consumed
 
-    def _script(
-        self, source: RecordedSubscription, attempts: list[RecordedAttempt]
-    ) -> list[ScriptStep]:
+    def _script(self, source: RecordedSubscription, attempts: list[RecordedAttempt]) -> list[ScriptStep]:
         return script_of(attempts, typical=source.typical_us, speed=self._fleet.speed)
 
     # --- What the publisher reports ------------------------------------------------------------
 
-    def divide(
-        self, queue: str, partition: int, rows: pa.RecordBatch
-    ) -> tuple[pa.RecordBatch, pa.RecordBatch]:
+    def divide(self, queue: str, partition: int, rows: pa.RecordBatch) -> tuple[pa.RecordBatch, pa.RecordBatch]:
         """The rows of the backlog, and those of the span. The other earlier ones are left out."""
         is_earlier = self._is_earlier(rows)
         if not is_earlier.any():
@@ -231,9 +216,7 @@ class PlayedConsumers:
     def _is_earlier(self, rows: pa.RecordBatch) -> np.ndarray:
         return blocks.micros(rows["log_time"]) < (self._fleet.backlog_before or 0)
 
-    def sending(
-        self, first: NumberedMessage, rows: pa.RecordBatch, *, is_stored: bool
-    ) -> list[int] | None:
+    def sending(self, first: NumberedMessage, rows: pa.RecordBatch, *, is_stored: bool) -> list[int] | None:
         """Note the origins of the rows, and return their delays as the column `due` of a batch."""
         # A flow is the messages from one source partition to one target partition, numbered by their producer.
         if not self._by_queue[first.flow.queue]:
@@ -271,28 +254,18 @@ class PlayedConsumers:
         return uninterested
 
     def _add(
-        self,
-        flow: ReplayFlow,
-        offset: int,
-        uninterested: frozenset[str],
-        *,
-        is_stored: bool,
-        lead_us: int | None,
+        self, flow: ReplayFlow, offset: int, uninterested: frozenset[str], *, is_stored: bool, lead_us: int | None
     ) -> int:
         """Count a message in the recorded figures, and return the delay to publish it with.
 
         A message of the backlog has a `lead_us`, which is the time until the schedule starts.
         """
-        subscriptions = [
-            one for one in self._by_queue[flow.queue] if one.source.name not in uninterested
-        ]
+        subscriptions = [one for one in self._by_queue[flow.queue] if one.source.name not in uninterested]
         delays = []
         retry_delay_us = 0
         for subscription in subscriptions:
             source = subscription.source
-            attempts = self._origins.attempts(
-                flow.queue, source.name, flow.source_partition, offset
-            )
+            attempts = self._origins.attempts(flow.queue, source.name, flow.source_partition, offset)
             if lead_us is not None:
                 attempts = due_from(attempts, self._fleet.backlog_before or 0)
             script = self._script(source, attempts)
@@ -331,9 +304,7 @@ class PlayedConsumers:
             if self._published.is_set():
                 raise _foreign(message)
             await self._next_note()
-        attempts = self._origins.attempts(
-            source.queue, source.name, numbered.flow.source_partition, sent.offset
-        )
+        attempts = self._origins.attempts(source.queue, source.name, numbered.flow.source_partition, sent.offset)
         return ScriptedMessage(self._script(source, attempts), sent.delay_us)
 
     async def _find_number(self, queue: str, message: Message) -> NumberedMessage:
@@ -369,9 +340,7 @@ class PlayedConsumers:
             header = read_header(batch.data)
             if header.producer in source_partitions:
                 flow = ReplayFlow(
-                    queue,
-                    source_partition=source_partitions[header.producer],
-                    target_partition=message.partition,
+                    queue, source_partition=source_partitions[header.producer], target_partition=message.partition
                 )
                 offsets = range(batch.base_offset, batch.base_offset + header.count)
                 self.stored(NumberedMessage(flow, header.sequence), offsets)
@@ -399,11 +368,7 @@ async def rehearse(
 
 
 async def play(
-    target: ReplayTarget,
-    schedule: ReplaySchedule | None,
-    fleet: Fleet,
-    recording: Recording,
-    attempts: Iterable[bytes],
+    target: ReplayTarget, schedule: ReplaySchedule | None, fleet: Fleet, recording: Recording, attempts: Iterable[bytes]
 ) -> ConsumerResults:
     """Publish the queues of a recording, and consume them until their subscriptions are empty."""
     with closing(MessageOrigins(attempts)) as origins:

@@ -67,9 +67,7 @@ _BLOCKS: Final = (
 
 
 @contextmanager
-def open_logs(
-    source: Source, queues: Sequence[str], *, allow_gaps: bool, span: TimeSpan
-) -> Iterator[Recording]:
+def open_logs(source: Source, queues: Sequence[str], *, allow_gaps: bool, span: TimeSpan) -> Iterator[Recording]:
     """Open a source that has deliveries as well as messages.
 
     A cluster is read from its log files, because a queue no longer serves what its consumers have settled.
@@ -174,9 +172,7 @@ def read_attempts(
         yield RecordedAttempts(subscriptions, notes, backlog, executors, blocks)
 
 
-def _with_filters(
-    subscriptions: list[RecordedSubscription], history: History
-) -> list[RecordedSubscription]:
+def _with_filters(subscriptions: list[RecordedSubscription], history: History) -> list[RecordedSubscription]:
     """Add each subscription's recorded filter. Raises InvalidArgument if one name has had several."""
     filters = defaultdict[tuple[str, str], list[str]](list)
     for row in history.filters.collect():
@@ -206,9 +202,7 @@ class _EarlierMessages(NamedTuple):
     first_send_us: int | None
 
 
-def _earlier_messages(
-    rows: DataFrame, subscriptions: list[RecordedSubscription], since: int
-) -> list[_EarlierMessages]:
+def _earlier_messages(rows: DataFrame, subscriptions: list[RecordedSubscription], since: int) -> list[_EarlierMessages]:
     sent = sql.col("sent")
     message = sql.struct("partition", "offset")
     counts = (
@@ -356,9 +350,7 @@ def blocks_of(rows: DataFrame, recorded: SlotCounts | None = None) -> DataFrame:
     that were in flight then, and would take the wait behind them for handling time.
     """
     names = ("queue_name", "subscription")
-    in_order = rows.repartition(*names).sortWithinPartitions(
-        *names, "delivered", "partition", "delivery", "offset"
-    )
+    in_order = rows.repartition(*names).sortWithinPartitions(*names, "delivered", "partition", "delivery", "offset")
     return in_order.mapInArrow(partial(_blocks, recorded or SlotCounts()), _BLOCKS)
 
 
@@ -375,9 +367,7 @@ def _take_names(row: dict[str, Any]) -> tuple[str, str]:
     return row.pop("queue_name"), row.pop("subscription")
 
 
-def estimated_blocks(
-    attempts: Iterator[RecordedAttempt], slots: int | None = None
-) -> Iterator[list[RecordedAttempt]]:
+def estimated_blocks(attempts: Iterator[RecordedAttempt], slots: int | None = None) -> Iterator[list[RecordedAttempt]]:
     """The attempts of a subscription with their estimates. They come in the order of delivery."""
     estimated: list[RecordedAttempt] = []
     for block in iter(partial(_next_block, attempts), []):
@@ -409,8 +399,7 @@ def _block_row(queue: str, subscription: str, block: list[RecordedAttempt]) -> d
 def _subscriptions(blocks: DataFrame, recorded: SlotCounts) -> list[RecordedSubscription]:
     summed = ("deliveries", "handled", "handling", "doubtful", *KeyContention._fields)
     totals = blocks.groupBy("queue", "subscription").agg(
-        *(sql.sum(name).alias(name) for name in summed),
-        sql.max("slots").alias("slots"),
+        *(sql.sum(name).alias(name) for name in summed), sql.max("slots").alias("slots")
     )
     subscriptions = [
         RecordedSubscription(

@@ -100,9 +100,7 @@ def own_delay(attempts: Sequence[RecordedAttempt]) -> int | None:
 
 def due_from(attempts: Sequence[RecordedAttempt], start: int) -> list[RecordedAttempt]:
     """The attempts of a message that was sent before `start`, as if it had been sent then."""
-    return [
-        attempt._replace(sent=start, due=max(attempt.due or start, start)) for attempt in attempts
-    ]
+    return [attempt._replace(sent=start, due=max(attempt.due or start, start)) for attempt in attempts]
 
 
 def scaled(micros: int, speed: float | None) -> int:
@@ -110,9 +108,7 @@ def scaled(micros: int, speed: float | None) -> int:
     return 0 if speed is None else round(micros / speed)
 
 
-def script_of(
-    attempts: Sequence[RecordedAttempt], *, typical: int, speed: float | None
-) -> list[ScriptStep]:
+def script_of(attempts: Sequence[RecordedAttempt], *, typical: int, speed: float | None) -> list[ScriptStep]:
     """The script for a message's attempts, which are in order and have their estimates."""
     steps: list[ScriptStep] = []
     waiting_since: int | None = None
@@ -164,9 +160,7 @@ def _delivered(attempt: RecordedAttempt, typical: int) -> ScriptStep:
     )
 
 
-def _retry_delay(
-    attempt: RecordedAttempt, following: RecordedAttempt, hold: int, speed: float | None
-) -> int:
+def _retry_delay(attempt: RecordedAttempt, following: RecordedAttempt, hold: int, speed: float | None) -> int:
     """The delay before the next attempt. The recorded one includes a consumer's own backoff, unlike any option."""
     # Waiting for a retry that the recording never made could keep a replay running for days.
     if following.delivered is None or following.due is None or attempt.ended is None:

@@ -35,9 +35,7 @@ class _QueuesOfSplit(NamedTuple):
         async with aclosing(self.split.read(client, resume)) as windows:
             async for window in windows:
                 own = {
-                    (queue, partition): found
-                    for (queue, partition), found in window.items()
-                    if queue in self.queues
+                    (queue, partition): found for (queue, partition), found in window.items() if queue in self.queues
                 }
                 if own:
                     yield own

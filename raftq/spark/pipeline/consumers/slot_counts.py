@@ -44,10 +44,7 @@ class SlotCounts:
         by_name = given if isinstance(given, Mapping) else {OTHERS: given}
         if not by_name or not all(isinstance(name, str) and name for name in by_name):
             raise InvalidArgument(f"{argument} needs names like QUEUE or QUEUE~SUBSCRIPTION")
-        amounts = {
-            name: _amount(amount, argument, has_multiples=has_multiples)
-            for name, amount in by_name.items()
-        }
+        amounts = {name: _amount(amount, argument, has_multiples=has_multiples) for name, amount in by_name.items()}
         return cls(amounts, given=dict(given) if isinstance(given, Mapping) else given)
 
     @property
@@ -97,9 +94,7 @@ def _amount(given: object, argument: str, *, has_multiples: bool) -> int | Fract
     if has_multiples and is_multiple and (multiple := Fraction(str(given).removesuffix("x"))):
         return multiple
     alternative = " or a multiple like 2x" if has_multiples else ""
-    raise InvalidArgument(
-        f"{argument} must be a whole number from 1 to {SLOTS_MAX:,}{alternative}, not {given!r:.100}"
-    )
+    raise InvalidArgument(f"{argument} must be a whole number from 1 to {SLOTS_MAX:,}{alternative}, not {given!r:.100}")
 
 
 def amounts_of_flags(values: Sequence[str]) -> Amounts | None:

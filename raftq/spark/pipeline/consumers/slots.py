@@ -121,9 +121,7 @@ class ConsumerSlots:
         self._consumer.isolate_after(None)
         # This is no `async with` block, because that would nack a foreign message on the way out.
         try:
-            await together(
-                [self._close_when_empty(published), *(self._slot() for _ in range(self._count))]
-            )
+            await together([self._close_when_empty(published), *(self._slot() for _ in range(self._count))])
         finally:
             await self._consumer.close()
 
@@ -132,9 +130,7 @@ class ConsumerSlots:
         self.expect_at(self._client.wall_us())
         while True:
             if not self._busy:
-                description = await self._client.describe_queue(
-                    self._queue.name, subscription=self._subscription
-                )
+                description = await self._client.describe_queue(self._queue.name, subscription=self._subscription)
                 if not description.depth:
                     await self._consumer.close()
                     return
@@ -152,9 +148,7 @@ class ConsumerSlots:
         """How long a healthy queue may deliver nothing: a lost delivery expires, and a rate refills."""
         limit_us = self._queue.visibility_us + self._client.timeout * SECOND
         config = self._queue.config
-        for rate in filter(
-            None, (config.get("delivery_rate"), config.get("delivery_rate_per_key"))
-        ):
+        for rate in filter(None, (config.get("delivery_rate"), config.get("delivery_rate_per_key"))):
             limit_us += SECOND / float(parse_rate(rate, "delivery_rate"))
         return limit_us
 

@@ -21,11 +21,7 @@ from raftq.spark.pipeline.measurements import SubscriptionReport
 from raftq.spark.pipeline.replaying.player import ReplayTarget
 from raftq.spark.replay_names import prefixed
 
-_DROPS_KEPT: Final = {
-    "max_messages": "max_messages",
-    "max_bytes": "max_bytes",
-    "message_ttl_us": "message_ttl",
-}
+_DROPS_KEPT: Final = {"max_messages": "max_messages", "max_bytes": "max_bytes", "message_ttl_us": "message_ttl"}
 """The options under which `REPLAY_SUBSCRIPTION` would fill the queue or lose messages, by their stored names."""
 
 
@@ -66,15 +62,11 @@ def _unsuitable_option(queue: QueueInfo, played: set[str], *, verify: bool) -> s
         return "its dead letters would go to a queue that is replayed too"
     for stored_name, name in _DROPS_KEPT.items():
         if config.get(stored_name) and verify and _needs_keeper(queue):
-            return (
-                f"with {name} it cannot keep the messages for verification (--no-verify skips that)"
-            )
+            return f"with {name} it cannot keep the messages for verification (--no-verify skips that)"
     return None
 
 
-async def _other_use(
-    queue: str, recorded: RecordedSubscription, client: PartitionClient
-) -> str | None:
+async def _other_use(queue: str, recorded: RecordedSubscription, client: PartitionClient) -> str | None:
     subscription = recorded.name
     if subscription not in (await client.describe_queue(queue)).subscriptions:
         return None
@@ -93,9 +85,7 @@ def _needs_keeper(queue: QueueInfo) -> bool:
 
 
 @contextmanager
-def subscribed(
-    target: ReplayTarget, subscriptions: Sequence[RecordedSubscription], *, verify: bool
-) -> Iterator[None]:
+def subscribed(target: ReplayTarget, subscriptions: Sequence[RecordedSubscription], *, verify: bool) -> Iterator[None]:
     """Create the subscriptions, and for the length of the block the `REPLAY_SUBSCRIPTION` of each of their queues."""
     queues = [target.queues[name] for name in sorted({one.queue for one in subscriptions})]
     kept = [queue.name for queue in queues if verify and _needs_keeper(queue)]
@@ -136,9 +126,7 @@ def dead_letters(target: ReplayTarget) -> dict[tuple[str, str], int]:
 
 
 def with_dead_letters(
-    target: ReplayTarget,
-    reports: Sequence[SubscriptionReport],
-    before: Mapping[tuple[str, str], int],
+    target: ReplayTarget, reports: Sequence[SubscriptionReport], before: Mapping[tuple[str, str], int]
 ) -> list[SubscriptionReport]:
     """The reports with the target's own count of new dead letters, which outlives a killed task.
 

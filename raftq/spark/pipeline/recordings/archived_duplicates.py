@@ -28,9 +28,7 @@ from raftq.spark.archived_logs.parts import IntervalPart, with_indexed_offsets
 from raftq.spark.archived_logs.selection import ArchivedLogs
 from raftq.spark.pipeline.recordings.duplicate_records import DuplicateRecord, read_machine
 
-_FORGETTING: Final = frozenset(
-    (layout.RELEASE_HISTORY, layout.RELEASE_PAST, layout.DROP, layout.MOVE)
-)
+_FORGETTING: Final = frozenset((layout.RELEASE_HISTORY, layout.RELEASE_PAST, layout.DROP, layout.MOVE))
 """The kinds of command after which a group can lack a record that it had."""
 
 Records = dict[tuple[int, int], DuplicateRecord]
@@ -45,9 +43,7 @@ def read_duplicate_records(
     for group, selected in parts.items():
         hosted = [queue for queue in queues if group in logs.catalog.groups_of(queue)]
         by_start = {int(part.start.index): part for part in logs.parts.get(group, ())}
-        needed = {
-            part.key: set(_needing_records(logs, hosted, part, selected[0])) for part in selected
-        }
+        needed = {part.key: set(_needing_records(logs, hosted, part, selected[0])) for part in selected}
         newest_first = [part for part in reversed(selected) if needed[part.key]]
         for part, ranges in with_indexed_offsets(newest_first):
             with suppress(Corrupted):
@@ -70,9 +66,7 @@ class _DuplicateCollector:
     def __init__(self, logs: ArchivedLogs) -> None:
         self.records: Records = {}
         self._deduplicating = {
-            queue_id
-            for queue_id, queue in logs.catalog.queues.items()
-            if queue.config.get("dedup_window_us")
+            queue_id for queue_id, queue in logs.catalog.queues.items() if queue.config.get("dedup_window_us")
         }
         """The queues that have a `dedup_window` now, or had one in a state that was read."""
 

@@ -15,13 +15,7 @@ from raftq.spark.backups import shares
 from raftq.spark.backups.location import BackupLocation
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings import duplicate_records
-from raftq.spark.pipeline.recordings.recording import (
-    QueuePartition,
-    RecordedQueue,
-    Recording,
-    Window,
-    select,
-)
+from raftq.spark.pipeline.recordings.recording import QueuePartition, RecordedQueue, Recording, Window, select
 
 
 class _BackupSplit(NamedTuple):
@@ -59,10 +53,7 @@ class _BackupSplit(NamedTuple):
                 found = await asyncio.to_thread(shares.read_piece, repository, self.place, piece)
             except Corrupted as error:
                 raise shares.damaged(str(self.location.name), self.place, error) from error
-            stored = (
-                StoredBatch(number, offset, Micros(time), memoryview(data))
-                for (offset, time, data), _ in found
-            )
+            stored = (StoredBatch(number, offset, Micros(time), memoryview(data)) for (offset, time, data), _ in found)
             for block in blocks.decode(stored):
                 yield {self.key: [block]}
 
@@ -91,11 +82,6 @@ def open_backup(location: BackupLocation, wanted: Sequence[str]) -> Recording:
             absent[place.partition] = own
             splits.append(_BackupSplit(location, place, saved.pieces, start=own.known_from))
         queues[name] = RecordedQueue(
-            f"{manifest.cluster}/{queue.id}",
-            len(queue.partitions),
-            queue.config,
-            {},
-            repeats,
-            absent=absent,
+            f"{manifest.cluster}/{queue.id}", len(queue.partitions), queue.config, {}, repeats, absent=absent
         )
     return Recording(where, queues, splits, has_deliveries=False)

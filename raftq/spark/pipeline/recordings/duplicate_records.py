@@ -46,8 +46,7 @@ class DuplicateRecord(NamedTuple):
 
     def merged(self, other: "DuplicateRecord") -> "DuplicateRecord":
         return DuplicateRecord(
-            known=list(union([*self.known, *other.known])),
-            repeated=list(union([*self.repeated, *other.repeated])),
+            known=list(union([*self.known, *other.known])), repeated=list(union([*self.repeated, *other.repeated]))
         )
 
 
@@ -75,9 +74,7 @@ def _record_of(records: DuplicateRecords, truncated_below: int) -> DuplicateReco
     return DuplicateRecord(known=list(union(known)), repeated=list(union(repeated)))
 
 
-async def read_cluster(
-    client: PartitionClient, name: str, partitions: int
-) -> dict[int, DuplicateRecord]:
+async def read_cluster(client: PartitionClient, name: str, partitions: int) -> dict[int, DuplicateRecord]:
     """Return the records by partition, except where the node is too old or the user may not read them."""
 
     async def records_of(partition: int) -> DuplicateRecords | None:
@@ -119,10 +116,7 @@ def read_replica(planned: PlannedReplica) -> dict[tuple[int, int], DuplicateReco
         _, machine = deque(states, maxlen=1).pop()  # Only the last state is wanted.
     except (Corrupted, FileNotFoundError):
         return {}  # A running node may replace a snapshot while it is read.
-    return {
-        (queue, partition): read_machine(machine, queue, partition)
-        for queue, partition, _ in machine.partitions()
-    }
+    return {(queue, partition): read_machine(machine, queue, partition) for queue, partition, _ in machine.partitions()}
 
 
 def read_partition(partition: PartitionState) -> DuplicateRecord:

@@ -104,8 +104,7 @@ class ExportedQueue(msgspec.Struct):
 
     def absent_in(self, partition: int) -> AbsentOffsets:
         return AbsentOffsets(
-            skipped=OffsetSet(self.skipped.get(partition, ())),
-            removed=OffsetSet(self.removed.get(partition, ())),
+            skipped=OffsetSet(self.skipped.get(partition, ())), removed=OffsetSet(self.removed.get(partition, ()))
         )
 
 
@@ -260,9 +259,7 @@ def exported_partitions(root: Location, name: str, queue: ExportedQueue) -> list
     files: dict[int, list[ExportedFile]] = {partition: [] for partition in queue.offsets}
     for path in parquet_files(root, name):
         if match := _NAME.fullmatch(path.name):
-            files.setdefault(int(match[1]), []).append(
-                ExportedFile(int(match[2]), int(match[3]), path)
-            )
+            files.setdefault(int(match[1]), []).append(ExportedFile(int(match[2]), int(match[3]), path))
     found = []
     for partition, parts in sorted(files.items()):
         edges = [*queue.offsets.get(partition, ()), *(at for part in parts for at in part[:2])]
@@ -320,10 +317,7 @@ class PartWriter:
     """
 
     def __init__(
-        self,
-        root: Location,
-        key: QueuePartition,
-        is_removed: Callable[[range], bool] = lambda _offsets: False,
+        self, root: Location, key: QueuePartition, is_removed: Callable[[range], bool] = lambda _offsets: False
     ) -> None:
         self.finished: list[range] = []
         """The offsets of each file that it has finished."""

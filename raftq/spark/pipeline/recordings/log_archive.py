@@ -18,20 +18,8 @@ from raftq.spark.archived_logs.parts import PartKey, with_indexed_offsets
 from raftq.spark.archived_logs.selection import ArchivedLogs, ArchiveGap
 from raftq.spark.archived_logs.source import ArchiveSource
 from raftq.spark.pipeline.recordings.archived_duplicates import read_duplicate_records
-from raftq.spark.pipeline.recordings.log_files import (
-    GroupSplit,
-    SplitPart,
-    group_splits,
-    queue_names,
-    recorded_queues,
-)
-from raftq.spark.pipeline.recordings.recording import (
-    GAP_ADVICE,
-    Failures,
-    QueuePartition,
-    Recording,
-    isolated,
-)
+from raftq.spark.pipeline.recordings.log_files import GroupSplit, SplitPart, group_splits, queue_names, recorded_queues
+from raftq.spark.pipeline.recordings.recording import GAP_ADVICE, Failures, QueuePartition, Recording, isolated
 from raftq.spark.time_span import TimeSpan
 
 
@@ -62,13 +50,9 @@ def open_log_archive(
     records = read_duplicate_records(logs, source.parts_with_batches, names.keys())
     cluster = logs.contents.origin.owner
     queues = recorded_queues(logs.catalog, cluster, names, records, source.copies.absent)
-    unbounded = (
-        _interval_splits(source, names) if by_interval else group_splits(source, names, queues)
-    )
+    unbounded = _interval_splits(source, names) if by_interval else group_splits(source, names, queues)
     splits = [split._replace(span=span) for split in unbounded]
-    return Recording(
-        logs.name, queues, splits, is_ordered=not by_interval, gaps=[gap.text for gap in gaps]
-    )
+    return Recording(logs.name, queues, splits, is_ordered=not by_interval, gaps=[gap.text for gap in gaps])
 
 
 def _missing_files(source: ArchiveSource) -> dict[PartKey, ArchiveGap]:
@@ -107,8 +91,7 @@ def _without_gaps(
         with isolated(name, failures):
             if gaps:
                 raise OffsetOutOfRange(
-                    f"the log archive {logs.name} may lack messages of queue {name!r}: "
-                    f"{gaps[0].text}; {GAP_ADVICE}"
+                    f"the log archive {logs.name} may lack messages of queue {name!r}: {gaps[0].text}; {GAP_ADVICE}"
                 )
             whole[queue_id] = name
     return whole

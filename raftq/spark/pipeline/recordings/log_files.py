@@ -41,13 +41,7 @@ from raftq.spark.logs.skipped import AbsentInLogs
 from raftq.spark.logs.source import LogSource
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings.duplicate_records import DuplicateRecord, read_replica
-from raftq.spark.pipeline.recordings.recording import (
-    QueuePartition,
-    RecordedQueue,
-    Recording,
-    Window,
-    select,
-)
+from raftq.spark.pipeline.recordings.recording import QueuePartition, RecordedQueue, Recording, Window, select
 from raftq.spark.time_span import ALL_TIME, TimeSpan
 
 _WINDOW_BYTES: Final = MIB
@@ -93,9 +87,7 @@ class GroupSplit(NamedTuple):
         for chunk in part.chunks:
             for entry in entry_rows(chunk):
                 if entry.error or entry.chain_ok is False:
-                    raise _corrupted(
-                        chunk, entry.error or f"entry {entry.index} breaks the hash chain"
-                    )
+                    raise _corrupted(chunk, entry.error or f"entry {entry.index} breaks the hash chain")
                 for row in batch_rows(entry, check=False, queues=queues):
                     if row.error:
                         raise _corrupted(chunk, row.error)
@@ -119,9 +111,7 @@ class GroupSplit(NamedTuple):
                         stored = StoredBatch(stamp.partition, stamp.base_offset, time, row.data)
                         yield _PartitionBatch(key, stored, stamp.base_offset + stamp.count)
 
-    def _batches(
-        self, resume: Mapping[QueuePartition, int]
-    ) -> Iterator[tuple[QueuePartition, StoredBatch]]:
+    def _batches(self, resume: Mapping[QueuePartition, int]) -> Iterator[tuple[QueuePartition, StoredBatch]]:
         unread: dict[QueuePartition, RangeSet] = {}
         for series, offsets in self.choice.offsets.items():
             key = (self.names.get(series.queue, ""), series.partition)
@@ -217,17 +207,14 @@ def _with_copies(
         wanted = {
             series: stored.indexes
             for series, stored in log.series.items()
-            if (split.names.get(series.queue), series.partition) in split.offsets
-            and split.choice.offsets.get(series)
+            if (split.names.get(series.queue), series.partition) in split.offsets and split.choice.offsets.get(series)
         }
         originals = [series for series in wanted if not series.is_imported and log.group != group]
         for together in (originals, *([series] for series in wanted if series.is_imported)):
             if together:
                 first = min(wanted[series].start for series in together)
                 stop = max(wanted[series].stop for series in together)
-                parts.append(
-                    SplitPart(_within(chunks(log.group), first, stop), frozenset(together))
-                )
+                parts.append(SplitPart(_within(chunks(log.group), first, stop), frozenset(together)))
     return split._replace(parts=split.parts + parts)
 
 
@@ -236,8 +223,7 @@ def _with_kept(split: GroupSplit, kept: Sequence[KeptChunk]) -> GroupSplit:
     parts = [
         SplitPart(list(chunks), frozenset([series]))
         for series, chunks in groupby(
-            kept,
-            lambda each: CopySeries._make((each.group, *each.kept.piece.key, each.is_arriving)),
+            kept, lambda each: CopySeries._make((each.group, *each.kept.piece.key, each.is_arriving))
         )
         if (split.names.get(series.queue), series.partition) in split.offsets
     ]
@@ -259,14 +245,10 @@ def _corrupted(chunk: Chunk, problem: str) -> Corrupted:
 
 
 def _corrupted_replica(directory: object, problem: str) -> Corrupted:
-    return Corrupted(
-        f"{directory} is corrupt ({problem}); name only the data directories of the other nodes"
-    )
+    return Corrupted(f"{directory} is corrupt ({problem}); name only the data directories of the other nodes")
 
 
-def queue_names(
-    catalog: Catalog, wanted: Sequence[str], where: str, until: int | None = None
-) -> dict[int, str]:
+def queue_names(catalog: Catalog, wanted: Sequence[str], where: str, until: int | None = None) -> dict[int, str]:
     """The wanted queues by id, or all. Raises: QueueNotFound.
 
     A name stands for the newest queue that had it before `until`, even if that queue was deleted since.
@@ -302,9 +284,7 @@ def open_directories(paths: Sequence[Path], wanted: Sequence[str]) -> Recording:
     try:
         nodes = open_nodes(paths)
     except InvalidArgument as error:
-        raise InvalidArgument(
-            f"{error}, or one export or log archive, or a raftq:// URL"
-        ) from error
+        raise InvalidArgument(f"{error}, or one export or log archive, or a raftq:// URL") from error
     return recording_of(nodes, wanted, ", ".join(map(str, paths)))
 
 
@@ -329,9 +309,7 @@ def recording_of(nodes: Sequence[NodeFiles], wanted: Sequence[str], where: str) 
     for queue in (catalog.queues[queue_id] for queue_id in names):
         for partition, group in enumerate(queue.groups):
             if group not in source.groups:
-                raise InvalidArgument(
-                    f"no replica of group {group} was found; name every data directory"
-                )
+                raise InvalidArgument(f"no replica of group {group} was found; name every data directory")
             # If its options never changed, `dedup_window` tells the duplicates. Otherwise the records must.
             if queue.version != 1 and (record := records_in(group).get((queue.queue, partition))):
                 records[int(queue.queue), partition] = record

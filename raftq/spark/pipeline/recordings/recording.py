@@ -184,18 +184,12 @@ class RecordingCursor:
         for key, offsets in known.items():
             self._advance(key, offsets.stop)
 
-    async def _old_gaps(
-        self, known: Mapping[QueuePartition, range]
-    ) -> dict[QueuePartition, blocks.OldGaps]:
+    async def _old_gaps(self, known: Mapping[QueuePartition, range]) -> dict[QueuePartition, blocks.OldGaps]:
         if (client := self._client) is None or not self._skips_old_gaps:
             return {}
         return {
             key: blocks.OldGaps(
-                client,
-                await client.queue_info(key[0]),
-                key[1],
-                offsets.stop,
-                self._interrupted.get(key, range(0)),
+                client, await client.queue_info(key[0]), key[1], offsets.stop, self._interrupted.get(key, range(0))
             )
             for key, offsets in known.items()
             if offsets and (key not in self.positions or key in self._interrupted)

@@ -90,9 +90,7 @@ def locked(root: S3Path, warn: Callable[[str], None]) -> Iterator[S3Path]:
     store, name, ended = root.store, f"export-{secrets.token_hex(16)}", threading.Event()
     _remove_abandoned(store)
     now = RealClock().wall
-    lock = StoreLock(
-        store, f"{LOCKS}/{name}", excludes="export", command="export", now=now, warn=warn
-    )
+    lock = StoreLock(store, f"{LOCKS}/{name}", excludes="export", command="export", now=now, warn=warn)
     root = replace(root, lock=lock.name)
 
     def keep_renewing() -> None:

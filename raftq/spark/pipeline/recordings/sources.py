@@ -21,12 +21,7 @@ from raftq.spark.pipeline.recordings import duplicate_records, export_files, log
 from raftq.spark.pipeline.recordings.backup_files import open_backup
 from raftq.spark.pipeline.recordings.live_partition import LivePartition
 from raftq.spark.pipeline.recordings.log_archive import open_log_archive
-from raftq.spark.pipeline.recordings.recording import (
-    Failures,
-    RecordedQueue,
-    Recording,
-    isolated,
-)
+from raftq.spark.pipeline.recordings.recording import Failures, RecordedQueue, Recording, isolated
 from raftq.spark.pipeline.recordings.s3_files import S3Path
 from raftq.spark.places import is_url, local_path
 from raftq.spark.time_span import ALL_TIME, TimeSpan
@@ -63,12 +58,7 @@ def open_recording(
     opened = _opened(source)
     if isinstance(opened, ArchiveRepository):
         found = open_log_archive(
-            opened,
-            queues,
-            span,
-            allow_gaps=allow_gaps,
-            failures=failures,
-            by_interval=by_interval,
+            opened, queues, span, allow_gaps=allow_gaps, failures=failures, by_interval=by_interval
         )
     elif span.is_bounded:
         raise InvalidArgument("--since and --until apply only if the source is a log archive")
@@ -83,9 +73,7 @@ def open_recording(
     return replace(found, allow_gaps=allow_gaps)
 
 
-def _opened(
-    source: Source,
-) -> Connection | ArchiveRepository | BackupLocation | Path | S3Path | list[Path]:
+def _opened(source: Source) -> Connection | ArchiveRepository | BackupLocation | Path | S3Path | list[Path]:
     """Identify the source. Returns a single path for an export, and a list for data directories."""
     if isinstance(source, Connection | BackupLocation):
         return source
@@ -108,9 +96,7 @@ async def _open_cluster(
     client: PartitionClient, connection: Connection, names: Sequence[str], failures: Failures | None
 ) -> Recording:
     cluster, queues, splits = await client.cluster_id(), {}, []
-    for name in sorted(
-        set(names) or {each.name for each in require_complete(await client.list_queues())}
-    ):
+    for name in sorted(set(names) or {each.name for each in require_complete(await client.list_queues())}):
         with isolated(name, failures):  # It records the queue's error in `failures`, if given.
             info = await client.queue_info(name)
             partitions = range(len(info.groups))

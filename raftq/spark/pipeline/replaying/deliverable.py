@@ -27,11 +27,7 @@ class SubscriptionOutcomes(NamedTuple):
 
 
 async def find_problem(
-    client: PipelineClient,
-    queue: QueueInfo,
-    partition: int,
-    replayed: list[range],
-    outcomes: SubscriptionOutcomes,
+    client: PipelineClient, queue: QueueInfo, partition: int, replayed: list[range], outcomes: SubscriptionOutcomes
 ) -> str | None:
     """Why consumers may not get the messages at the offsets `replayed`, or None."""
     if not replayed:

@@ -42,11 +42,7 @@ from raftq.spark.pipeline.recordings.recording import (
 )
 from raftq.spark.pipeline.replaying import deliverable
 from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT, DuplicateMarker, TargetIds
-from raftq.spark.pipeline.replaying.publish_listener import (
-    NumberedMessage,
-    PublishListener,
-    ReplayFlow,
-)
+from raftq.spark.pipeline.replaying.publish_listener import NumberedMessage, PublishListener, ReplayFlow
 from raftq.spark.pipeline.replaying.time_order import TimeOrder
 from raftq.spark.pipeline.replaying.wanted import SubscriptionFilters
 
@@ -144,9 +140,7 @@ class _PartitionFeed:
             # The target does not sort by timestamp, so this does.
             self._order = TimeOrder(source.config["reorder_window_us"])
 
-    def rows(
-        self, found: Iterable[pa.RecordBatch], log_time: int | None
-    ) -> Iterator[pa.RecordBatch]:
+    def rows(self, found: Iterable[pa.RecordBatch], log_time: int | None) -> Iterator[pa.RecordBatch]:
         """Yield the rows that are ready. `log_time` is how far the split has been read, or None at its end."""
         for block in map(self.repeats.mark, found):
             if not self._sends_repeats and block[IS_REPEAT].true_count:
@@ -227,11 +221,7 @@ class _FlowPublisher:
             on_stored = partial(self._listener.stored, first)
         count = len(rows)
         sent = time.time()
-        self.writer.write(
-            columns,
-            lambda: self._measurements.record_ack(sent, time.time(), count),
-            on_stored=on_stored,
-        )
+        self.writer.write(columns, lambda: self._measurements.record_ack(sent, time.time(), count), on_stored=on_stored)
 
     def _number(self, rows: pa.RecordBatch) -> NumberedMessage:
         """Count the rows as the producer does, and return the first."""
@@ -295,10 +285,7 @@ class _ReplayPublisher:
                 begun |= {key: feeds[key] for key in window}
                 last = (found[-1]["log_time"] for found in window.values() if found)
                 log_time = max((int(blocks.micros(times)[-1]) for times in last), default=0)
-                await together(
-                    self._play(key, feed.rows(window.get(key, ()), log_time))
-                    for key, feed in begun.items()
-                )
+                await together(self._play(key, feed.rows(window.get(key, ()), log_time)) for key, feed in begun.items())
         await together(self._play(key, feed.rows((), None)) for key, feed in begun.items())
         self._played.doubts += [key for key, feed in begun.items() if feed.repeats.is_doubtful]
 
@@ -311,9 +298,7 @@ class _ReplayPublisher:
                 await self._route(source, ahead, None)
             await self._route(source, timed, self._schedule)
 
-    async def _route(
-        self, source: QueuePartition, block: pa.RecordBatch, schedule: ReplaySchedule | None
-    ) -> None:
+    async def _route(self, source: QueuePartition, block: pa.RecordBatch, schedule: ReplaySchedule | None) -> None:
         if not len(block):
             return
         name, partition = source
@@ -327,11 +312,7 @@ class _ReplayPublisher:
             await together(self._publish(source, *each, schedule) for each in routed)
 
     async def _publish(
-        self,
-        source: QueuePartition,
-        partition: int,
-        rows: pa.RecordBatch,
-        schedule: ReplaySchedule | None,
+        self, source: QueuePartition, partition: int, rows: pa.RecordBatch, schedule: ReplaySchedule | None
     ) -> None:
         name, source_partition = source
         if name in self._filters:
@@ -385,10 +366,7 @@ async def read_until(log_time_us: int, recording: Recording) -> None:
 
 
 async def play(
-    target: ReplayTarget,
-    schedule: ReplaySchedule | None,
-    recording: Recording,
-    listener: PublishListener | None = None,
+    target: ReplayTarget, schedule: ReplaySchedule | None, recording: Recording, listener: PublishListener | None = None
 ) -> PublishResults:
     """Publish a part of a recording; without a schedule, as fast as possible."""
     await warm_up(None)
@@ -436,9 +414,7 @@ async def _compare(client: PipelineClient, check: TargetCheck) -> str | None:
     if {producer: each.fingerprint() for producer, each in hashers.items()} == check.expected:
         if check.outcomes is None:
             return None
-        problem = await deliverable.find_problem(
-            client, check.queue, check.partition, replayed, check.outcomes
-        )
+        problem = await deliverable.find_problem(client, check.queue, check.partition, replayed, check.outcomes)
         return problem and f"{where}: {problem}"
     found = sum(each.messages for each in hashers.values())
     wanted = sum(each.messages for each in check.expected.values())

@@ -50,9 +50,7 @@ def _plot_publishing(all_axes: Sequence[Axes], report: ReplayReport) -> None:
     latency.set(title="Publish to acknowledgement", ylabel="ms", ymargin=0.1)
 
 
-def _plot_subscription(
-    row: SubFigure, subscription: SubscriptionReport, speed: float | str
-) -> None:
+def _plot_subscription(row: SubFigure, subscription: SubscriptionReport, speed: float | str) -> None:
     backlog, waits = row.subplots(1, 2, width_ratios=(2, 1))
     # The recorded time is scaled like the arrivals, so that a burst is at the same position in both curves.
     recorded_scale = 1 if isinstance(speed, str) else speed

@@ -27,14 +27,10 @@ class NumberedMessage(NamedTuple):
 class PublishListener(Protocol):
     """Is told of each batch that a replay publishes. `first` is the first of some consecutive messages of a flow."""
 
-    def divide(
-        self, queue: str, partition: int, rows: pa.RecordBatch
-    ) -> tuple[pa.RecordBatch, pa.RecordBatch]:
+    def divide(self, queue: str, partition: int, rows: pa.RecordBatch) -> tuple[pa.RecordBatch, pa.RecordBatch]:
         """Of the rows of a source partition, those to publish ahead of the schedule, and those on it."""
 
-    def sending(
-        self, first: NumberedMessage, rows: pa.RecordBatch, *, is_stored: bool
-    ) -> list[int] | None:
+    def sending(self, first: NumberedMessage, rows: pa.RecordBatch, *, is_stored: bool) -> list[int] | None:
         """The rows are about to be sent, unless an earlier attempt of the task has stored them.
 
         Returns the delay of each in microseconds, or None if none has one.

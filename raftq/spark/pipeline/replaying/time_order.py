@@ -32,10 +32,7 @@ class TimeOrder:
         self._times.append(np.clip(times, arrived - window, arrived + window))
         # A long window can hold more than the 2 GiB of a binary array.
         self._schema = block.schema
-        large = [
-            each.with_type(pa.large_binary()) if each.type == pa.binary() else each
-            for each in block.schema
-        ]
+        large = [each.with_type(pa.large_binary()) if each.type == pa.binary() else each for each in block.schema]
         self._buffered.append(pa.Table.from_batches([block]).cast(pa.schema(large)))
         self._bytes += block.nbytes
 
@@ -56,6 +53,4 @@ class TimeOrder:
         self._bytes = self._sorted_bytes = kept.nbytes
         step = max(len(buffered) * _SMALL_BYTES // buffered.nbytes, 1)
         for at in range(0, count, step):
-            yield from (
-                buffered.take(order[at : min(at + step, count)]).cast(self._schema).to_batches()
-            )
+            yield from (buffered.take(order[at : min(at + step, count)]).cast(self._schema).to_batches())

@@ -62,9 +62,7 @@ def producer_name(prefix: str, task: int) -> str:
 class RunFence:
     """Fences the write `name` for the run with `token`. Without a token it stops nothing."""
 
-    def __init__(
-        self, client: PipelineClient, queue: QueueInfo, name: str, token: int | None
-    ) -> None:
+    def __init__(self, client: PipelineClient, queue: QueueInfo, name: str, token: int | None) -> None:
         self._client = client
         self._queue = queue
         self._name = name
@@ -140,9 +138,7 @@ class RunFence:
         assert self._token is not None
         epoch = 0
         while True:
-            state = await self._client.open_producer(
-                self._queue, partition, name, opener=self._token, epoch=epoch
-            )
+            state = await self._client.open_producer(self._queue, partition, name, opener=self._token, epoch=epoch)
             if state["opened"]:
                 return state["last_offset"]
             # This run's tasks open the same producers once it is ready, and must not be fenced. An

@@ -48,9 +48,7 @@ def warn_of_near_misses(queue: str, near_misses: Mapping[str, NearMiss]) -> None
         if "text" in miss.wanted:
             advice = 'write with .option("headersAsText", "true")'
         else:
-            advice = (
-                "write that type; to copy a queue with its types, pass its raw_headers as headers"
-            )
+            advice = "write that type; to copy a queue with its types, pass its raw_headers as headers"
         warnings.warn(
             f"subscription {subscription!r} of queue {queue!r} does not get some rows of this "
             f"write, because {miss}; {advice}",

@@ -10,10 +10,7 @@ from typing import Any, Final, NamedTuple
 from pyspark import TaskContext
 from pyspark.sql import SparkSession
 
-_STREAM_SETTINGS: Final = (
-    "spark.sql.cbo.enabled",
-    "spark.sql.requireAllClusterKeysForDistribution",
-)
+_STREAM_SETTINGS: Final = ("spark.sql.cbo.enabled", "spark.sql.requireAllClusterKeysForDistribution")
 """Spark sets these to false in the session of a stream. Tasks see only settings that were set."""
 
 _CONNECT_JOB_TAG: Final = "SparkConnect_OperationTag"

@@ -38,12 +38,7 @@ from raftq.spark.pipeline.writing import identity, stored_rows
 from raftq.spark.pipeline.writing.fencing import DRIVER, take_token
 from raftq.spark.pipeline.writing.filter_check import FilterCheck, filters_of, warn_of_near_misses
 from raftq.spark.pipeline.writing.stored_rows import Runs, StoredRows
-from raftq.spark.pipeline.writing.write_history import (
-    QUERY_ID_ADVICE,
-    ROWS_PER_VERSION,
-    WriteHistory,
-    WriteRun,
-)
+from raftq.spark.pipeline.writing.write_history import QUERY_ID_ADVICE, ROWS_PER_VERSION, WriteHistory, WriteRun
 from raftq.spark.versions import DataSourceStreamArrowWriter
 
 _VERSIONS: Final = 1 << 30
@@ -131,12 +126,8 @@ def _raw_headers(headers: pa.Array, *, as_text: bool) -> pa.Array:
             try:
                 return decode_headers(value)
             except ProtocolError as error:
-                raise InvalidArgument(
-                    f"binary headers must come from raw_headers: {error}"
-                ) from error
-        pairs = [
-            each if isinstance(each, tuple) else tuple(each.values()) for each in value if each
-        ]
+                raise InvalidArgument(f"binary headers must come from raw_headers: {error}") from error
+        pairs = [each if isinstance(each, tuple) else tuple(each.values()) for each in value if each]
         found: dict[str, Any] = dict(pairs)
         if len(found) != len(pairs):
             raise InvalidArgument("a row has two headers of the same name")
@@ -150,9 +141,7 @@ def _raw_headers(headers: pa.Array, *, as_text: bool) -> pa.Array:
 class _TaskAttempt:
     """One attempt of one task."""
 
-    def __init__(
-        self, client: PipelineClient, queue: QueueInfo, write: WriteRun, task: int
-    ) -> None:
+    def __init__(self, client: PipelineClient, queue: QueueInfo, write: WriteRun, task: int) -> None:
         self._client = client
         self._queue = queue
         self._task = task
@@ -179,10 +168,7 @@ class _TaskAttempt:
         )
         await self._fence.check()
         self._own = await self._history.own_rows(
-            [
-                ProducerPosition(each.producer, each.first_sequence, each.previous_offset)
-                for each in self._writers
-            ]
+            [ProducerPosition(each.producer, each.first_sequence, each.previous_offset) for each in self._writers]
         )
 
     async def _other_rows(self) -> StoredRows:
@@ -255,8 +241,7 @@ async def _publish_surplus(
     written = await attempt.finish()
     if written.published + written.skipped < surplus.sum():
         raise OffsetOutOfRange(
-            f"retention removed messages of queue {queue.name!r} while they were matched with rows; "
-            "run the write again"
+            f"retention removed messages of queue {queue.name!r} while they were matched with rows; run the write again"
         )
     return written
 
@@ -264,9 +249,7 @@ async def _publish_surplus(
 class _SinkBase:
     """What batch and streaming writes share. It is pickled for the executors."""
 
-    def __init__(
-        self, options: DataSourceOptions, schema: types.StructType, *, can_rerun: bool
-    ) -> None:
+    def __init__(self, options: DataSourceOptions, schema: types.StructType, *, can_rerun: bool) -> None:
         self._columns = _input_columns(schema)
         self._connection = Connection.of(options)
         self._is_idempotent = options.flag("idempotent")
@@ -302,9 +285,7 @@ class _SinkBase:
         arrays = [
             given.get("key", nothing).cast(pa.binary()),
             given["body"].cast(pa.binary()),
-            _raw_headers(given["headers"], as_text=self._has_text_headers)
-            if "headers" in given
-            else nothing,
+            _raw_headers(given["headers"], as_text=self._has_text_headers) if "headers" in given else nothing,
         ]
         return pa.record_batch(arrays, names=blocks.CONTENT)
 
@@ -329,9 +310,7 @@ class _SinkBase:
         first = next(contents, None)
         if first is None:
             return WriteResult()
-        write = WriteRun(
-            write_id, version, stream, self._ends, self._token, former_stream, is_query_unknown
-        )
+        write = WriteRun(write_id, version, stream, self._ends, self._token, former_stream, is_query_unknown)
         check = FilterCheck(self._filters)
         with self._connection.on_thread() as (thread, client):
             attempt = _TaskAttempt(client, self._queue, write, task)
@@ -354,9 +333,7 @@ class _SinkBase:
         if len(np.unique(matched)) < len(matched):
             assert write.ends is not None, "tasks share only the messages of earlier runs"
             queue = self._queue._replace(groups=self._queue.groups[: len(write.ends)])
-            surplus = self._connection.call(
-                lambda client: _publish_surplus(client, queue, write, matched)
-            )
+            surplus = self._connection.call(lambda client: _publish_surplus(client, queue, write, matched))
             matched = np.concatenate([matched, stored_rows.from_runs(surplus.matched)])
         if write.token is not None:
             self._connection.call(lambda client: write.fence(client, self._queue).commit())
@@ -387,22 +364,12 @@ def _task() -> TaskContext:
 class QueueWriter(_SinkBase, DataSourceArrowWriter):
     """`DataFrame.write`. Messages are visible as they are published; a failed job removes none."""
 
-    def __init__(
-        self, options: Mapping[str, str], schema: types.StructType, overwrite: bool = False
-    ) -> None:
+    def __init__(self, options: Mapping[str, str], schema: types.StructType, overwrite: bool = False) -> None:
         if overwrite:
             raise InvalidArgument('a queue cannot be overwritten; use .mode("append")')
         parsed = DataSourceOptions(options)
         parsed.warn_unknown(
-            (
-                *LIVE,
-                "idempotent",
-                "headersAsText",
-                "writeId",
-                "writeVersion",
-                "queryId",
-                "trustWriteId",
-            )
+            (*LIVE, "idempotent", "headersAsText", "writeId", "writeVersion", "queryId", "trustWriteId")
         )
         self._id = parsed.text("writeId") or secrets.token_hex(16)
         self._version = parsed.number("writeVersion", minimum=0)
@@ -419,16 +386,9 @@ class QueueWriter(_SinkBase, DataSourceArrowWriter):
     def write(self, iterator: Iterator[pa.RecordBatch]) -> WriteResult:
         task = _task()
         stream = self._stream(task)
-        is_query_unknown = (
-            stream is None and not self._trusts_id and identity.may_be_in_stream(task)
-        )
+        is_query_unknown = stream is None and not self._trusts_id and identity.may_be_in_stream(task)
         return self.write_task(
-            iterator,
-            self._id,
-            self._version or 0,
-            task.partitionId(),
-            stream,
-            is_query_unknown=is_query_unknown,
+            iterator, self._id, self._version or 0, task.partitionId(), stream, is_query_unknown=is_query_unknown
         )
 
     def _stream(self, task: TaskContext) -> str | None:

@@ -41,9 +41,7 @@ _OFFSET_MODULUS: Final = 1 << 31
 """A mark holds the version, the offset modulo this, and a last bit of 1."""
 _SEARCH_MESSAGES: Final = 10_000
 _ADVICE: Final = "run once with the option idempotent set to false, which publishes them again"
-QUERY_ID_ADVICE: Final = (
-    "set the option queryId to the id in the file `metadata` of the query's checkpoint"
-)
+QUERY_ID_ADVICE: Final = "set the option queryId to the id in the file `metadata` of the query's checkpoint"
 
 
 class WriteRun(NamedTuple):
@@ -77,9 +75,7 @@ class WriteRun(NamedTuple):
 class WriteHistory:
     """What was stored before one attempt of one task. Call `locate` first."""
 
-    def __init__(
-        self, client: PipelineClient, queue: QueueInfo, write: WriteRun, task: int
-    ) -> None:
+    def __init__(self, client: PipelineClient, queue: QueueInfo, write: WriteRun, task: int) -> None:
         self._client = client
         self._queue = queue
         self._write = write
@@ -126,9 +122,7 @@ class WriteHistory:
             self._prefix = f"{self._root}/again/{version}"
             self._earlier_prefixes.append(self._prefix)
         is_repeat = self._is_superseded or max(marks) > version * ROWS_PER_VERSION
-        ends = await self._fence.take_over(
-            self._earlier_prefixes, planned_ends, is_repeat=is_repeat
-        )
+        ends = await self._fence.take_over(self._earlier_prefixes, planned_ends, is_repeat=is_repeat)
         starts = [0] * len(ends)
         if not self._is_superseded:
             starts = await together(map(self._start, range(len(ends)), marks, ends))
@@ -288,9 +282,7 @@ class WriteHistory:
         while stop > first:
             offsets, is_passed = range(max(stop - step, first), stop), False
             stored: list[tuple[int, int]] = []
-            async with aclosing(
-                self._client.raw_batches(self._queue, partition, offsets)
-            ) as responses:
+            async with aclosing(self._client.raw_batches(self._queue, partition, offsets)) as responses:
                 async for response in responses:
                     ours = []
                     for each in response:
@@ -322,6 +314,4 @@ class WriteHistory:
 def _producers(prefixes: tuple[str, ...]) -> frozenset[int]:
     """The ids of all producers that the tasks of a write can have had."""
     tasks = range(DRIVER, MAX_PRODUCERS)  # The driver publishes as task -1.
-    return frozenset(
-        producer_id(producer_name(prefix, task)) for prefix in prefixes for task in tasks
-    )
+    return frozenset(producer_id(producer_name(prefix, task)) for prefix in prefixes for task in tasks)

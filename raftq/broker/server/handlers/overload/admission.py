@@ -70,18 +70,11 @@ class WriteAdmission:
             end(None)
             return
         waiter = WaitingWrite(
-            sender=sender,
-            size=size,
-            has_body=True,
-            deadline=deadline,
-            end=end,
-            is_transaction=is_transaction,
+            sender=sender, size=size, has_body=True, deadline=deadline, end=end, is_transaction=is_transaction
         )
         self._queue_of(group).enter(waiter)
 
-    def must_wait(
-        self, request: Request, group: GroupId, *, sender: int, timeout_ms: int = 0
-    ) -> bool:
+    def must_wait(self, request: Request, group: GroupId, *, sender: int, timeout_ms: int = 0) -> bool:
         """Whether a write for another node must wait. If so, it is refused, or starts over later."""
         is_known = group in self._forwarded or self._context.metadata.nodes_of(group)
         if not (request.is_for_own_client and is_known):
@@ -121,9 +114,7 @@ class WriteAdmission:
     async def wait_for_room(self, call: ServerCall, fields: ops.WaitForRoom) -> ops.RoomGrant:
         number = self._context.metadata.group_of(fields["queue"], Partition(fields["partition"]))
         if number is None:
-            raise QueueNotFound(
-                f"partition {fields['partition']} of queue {fields['queue']} was not found"
-            )
+            raise QueueNotFound(f"partition {fields['partition']} of queue {fields['queue']} was not found")
         if call.request.is_for_own_client and self._router.leading(number) is None:
             return await self._wait_here_and_at_leader(call.request, number, fields)
         group = call.lead(number)
@@ -133,9 +124,7 @@ class WriteAdmission:
             raise group.redirect()
         return grant
 
-    async def _wait(
-        self, request: Request, destination: WriteDestination, fields: ops.WaitForRoom
-    ) -> ops.RoomGrant:
+    async def _wait(self, request: Request, destination: WriteDestination, fields: ops.WaitForRoom) -> ops.RoomGrant:
         ended = EagerSignal[Busy | None](loop=self._context.loop)
         waiter = WaitingWrite(
             sender=fields["sender"],
@@ -212,9 +201,7 @@ class WriteAdmission:
     def _forwarded_to(self, group: GroupId) -> ForwardedWrites:
         if group not in self._forwarded:
             context = self._context
-            self._forwarded[group] = ForwardedWrites(
-                context.config.name, group, context.now, self._advance_soon
-            )
+            self._forwarded[group] = ForwardedWrites(context.config.name, group, context.now, self._advance_soon)
         return self._forwarded[group]
 
     def _queue_of(self, destination: WriteDestination) -> AdmissionQueue:

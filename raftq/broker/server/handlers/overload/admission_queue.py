@@ -26,14 +26,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple, Protocol
 
 from raftq.base.ids import NEVER
-from raftq.base.limits import (
-    HOLD_BYTES,
-    IN_LOG_BYTES_MAX,
-    MIB,
-    PENDING_BYTES_MAX,
-    SECOND,
-    SMALL_WRITE_BYTES,
-)
+from raftq.base.limits import HOLD_BYTES, IN_LOG_BYTES_MAX, MIB, PENDING_BYTES_MAX, SECOND, SMALL_WRITE_BYTES
 from raftq.errors import Busy
 from raftq.log.host import CommitWindow
 
@@ -131,10 +124,7 @@ class AdmissionQueue:
     """
 
     def __init__(
-        self,
-        destination: WriteDestination,
-        now: Callable[[], int],
-        memory_shortage: Callable[[int], Busy | None],
+        self, destination: WriteDestination, now: Callable[[], int], memory_shortage: Callable[[int], Busy | None]
     ) -> None:
         self.promised_bytes = 0
         self._promised_small_bytes = 0
@@ -184,9 +174,7 @@ class AdmissionQueue:
 
     def _add_promise(self, waiter: WaitingWrite) -> None:
         lapses_at = self._now() + PROMISE_MICROS
-        self._promises.append(
-            _CapacityPromise(waiter.sender, size=waiter.size, lapses_at=lapses_at)
-        )
+        self._promises.append(_CapacityPromise(waiter.sender, size=waiter.size, lapses_at=lapses_at))
         self.promised_bytes += waiter.size
         if waiter.size <= SMALL_WRITE_BYTES:
             self._promised_small_bytes += waiter.size

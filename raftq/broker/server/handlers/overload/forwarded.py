@@ -20,11 +20,7 @@ class ForwardedWrites:
     pending_bytes = 0
 
     def __init__(
-        self,
-        node: str,
-        group: GroupId,
-        now: Callable[[], Micros],
-        on_response: Callable[["ForwardedWrites"], None],
+        self, node: str, group: GroupId, now: Callable[[], Micros], on_response: Callable[["ForwardedWrites"], None]
     ) -> None:
         self.window = CommitWindow()
         self.backlog_bytes = 0
@@ -44,9 +40,7 @@ class ForwardedWrites:
     def add(self, request: Request) -> None:
         """Count the request until its response."""
         size = len(request.body)
-        sent = self.window.appended(
-            self._now(), bytes_before=self.backlog_bytes, bytes_after=self.backlog_bytes + size
-        )
+        sent = self.window.appended(self._now(), bytes_before=self.backlog_bytes, bytes_after=self.backlog_bytes + size)
         self.backlog_bytes += size
         self.requests.add(request)
 

@@ -47,12 +47,7 @@ class RelayedCommit:
     """One COMMIT request of a client, in a group that a move concerns."""
 
     def __init__(
-        self,
-        relay: RequestRelay,
-        group: Group,
-        request: Request,
-        commit: Commit,
-        published: list[Key],
+        self, relay: RequestRelay, group: Group, request: Request, commit: Commit, published: list[Key]
     ) -> None:
         self._relay = relay
         self._group = group
@@ -72,9 +67,7 @@ class RelayedCommit:
             if machine.next_offset(*key) is None and relay.is_from(group, *key):
                 return False
         origin = relay.origin(group)  # Identifies this cluster and group in its guests' ids.
-        return not any(
-            machine.session_exists(guest_id(origin, session.id, *key)) for key in self._keys[:1]
-        )
+        return not any(machine.session_exists(guest_id(origin, session.id, *key)) for key in self._keys[:1])
 
     async def run(self, commit_here: Callable[[], bool]) -> None:
         """Relay the commit, with retries. Each attempt first tries `commit_here`, which says if it served it."""

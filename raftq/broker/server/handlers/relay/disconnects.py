@@ -37,9 +37,7 @@ def _partitions(relay: RequestRelay, group: Group, fields: ops.Release) -> list[
     return found
 
 
-async def _attempt(
-    relay: RequestRelay, group: Group, fields: ops.Release, left: dict[Key, None]
-) -> None:
+async def _attempt(relay: RequestRelay, group: Group, fields: ops.Release, left: dict[Key, None]) -> None:
     # Guests learn that the client has reconnected (a new attachment) only when they are used.
     attachment = machine_of(group).attachment(fields["session"])
     if attachment is not None and fields["attachment"] < attachment < CLOSED:
@@ -64,8 +62,6 @@ async def _attempt(
         for key in keys:
             del left[key]
 
-    await finish_all(
-        requeue_in(target, keys) for target, keys in targets.items() if target is not None
-    )
+    await finish_all(requeue_in(target, keys) for target, keys in targets.items() if target is not None)
     if fenced is not None:
         raise fenced

@@ -83,9 +83,7 @@ class GuestOperations:
     async def _abort(self, call: ServerCall, fields: ops.AbortAsGuest) -> ops.Aborted:
         """Abort a transaction by a nack under its command number, so that no attempt at it can be applied later."""
         queue, partition = fields["queue"], fields["partition"]
-        by = CommandSender(
-            fields["session"], fields["attachment"], fields["number"], fields["wanted"]
-        )
+        by = CommandSender(fields["session"], fields["attachment"], fields["number"], fields["wanted"])
         owners = call.machine.owners
         allowed = (0, owners.session(fields["session"]))
         items = [

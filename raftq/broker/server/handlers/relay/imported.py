@@ -50,9 +50,7 @@ def _may_settle(call: ServerCall, queue: str, guest: Session) -> bool:
     return bool(held) and all(user.may("receive", queue, each) for each in held)
 
 
-def _guests(
-    machine: QueueMachine, cluster: ClusterId, fields: ops.ReleaseImported, user: int
-) -> list[Session]:
+def _guests(machine: QueueMachine, cluster: ClusterId, fields: ops.ReleaseImported, user: int) -> list[Session]:
     """Return the guests of the named sessions that are this user's or have no owner.
 
     An import clears a guest's owner, so whoever may receive can settle its deliveries anyway.

@@ -128,11 +128,7 @@ class RelayedLeases:
         return list(places), fenced
 
     async def _send_to(
-        self,
-        operation: ops.Operation[..., Any, ops.Reply],
-        target: GroupId,
-        fields: Any,
-        queue: Queue,
+        self, operation: ops.Operation[..., Any, ops.Reply], target: GroupId, fields: Any, queue: Queue
     ) -> ops.Reply:
         if target != self._group.group:
             relayed = operation(**{**fields, "group": target, "placement": queue.placement})

@@ -132,9 +132,7 @@ class RelayedReceives:
             return [each for each in own if not receive.partitions or each in receive.partitions]
         if receive.partitions:
             return list(receive.partitions)
-        homes = [
-            Partition(at) for at, home in enumerate(self._relay.homes(queue)) if home == group.group
-        ]
+        homes = [Partition(at) for at, home in enumerate(self._relay.homes(queue)) if home == group.group]
         if homes:
             return homes
         return self._relay.own_partitions(group, queue) + machine_of(group).away(queue.queue)
@@ -171,17 +169,13 @@ class RelayedReceives:
             await self._watch(group, request, receive._replace(wait_us=until - now()))
         request.answer(FrameKind.DELIVERED, *(NOTHING if found is None else [found]))
 
-    async def _take(
-        self, group: Group, request: Request, receive: Receive, waits_until: int
-    ) -> Buffer | None:
+    async def _take(self, group: Group, request: Request, receive: Receive, waits_until: int) -> Buffer | None:
         """Make one attempt to take messages. Return the body of a DELIVERED that has some, or None."""
         queue, now = self._relay.queue(receive.queue), self._relay.context.now()
         if _is_outdated(receive, queue):
             return None
         caller = self._relay.caller(group, receive.session, receive.attachment)
-        states, problem = await self._query_groups(
-            group, receive, caller, self._wanted(group, receive, queue)
-        )
+        states, problem = await self._query_groups(group, receive, caller, self._wanted(group, receive, queue))
         if (delivered := _already_delivered(states)) is not None:
             return b"".join(requests.encode_delivered(delivered, with_failures=receive.failures))
         key = (group.group, queue.queue)
@@ -193,9 +187,7 @@ class RelayedReceives:
         elif keeps_waiting and not receive.placement and queue.placement:
             raise problem  # An earlier attempt may have taken messages there.
         for target, partitions in self._candidates(group, receive, states):
-            relayed = receive._replace(
-                group=target, partitions=partitions, placement=queue.placement, wait_us=0
-            )
+            relayed = receive._replace(group=target, partitions=partitions, placement=queue.placement, wait_us=0)
             body = await self._take_from(group, request, caller, relayed)
             if body is not None and requests.decode_delivered(body).deliveries:
                 return body
@@ -230,9 +222,7 @@ class RelayedReceives:
                 problems.append(Moved())
             if state["missing"] and not state["delivered"]:  # Partitions lack the subscription.
                 # A short watch creates or renews the subscription, as the receive itself would.
-                watch = _as_watch(
-                    receive._replace(wait_us=1), target, asked, self._relay.queue(receive.queue)
-                )
+                watch = _as_watch(receive._replace(wait_us=1), target, asked, self._relay.queue(receive.queue))
                 await _body(self._send(group, None, watch))
                 state["ready"] += state["missing"]
 
@@ -245,9 +235,7 @@ class RelayedReceives:
         """Where messages are ready, in the order to try. A guest takes from one partition only."""
         period = self._relay.context.now() // _PREFERENCE_MICROS
         ready = [(each, target) for target, state in states.items() for each in state["ready"]]
-        ready.sort(
-            key=lambda each: xxh3_64_intdigest(_ORDER.pack(period, receive.session, each[0]))
-        )
+        ready.sort(key=lambda each: xxh3_64_intdigest(_ORDER.pack(period, receive.session, each[0])))
         here = tuple(states[group.group]["hosted"]) if group.group in states else ()
         found = ((target, here if target == group.group else (each,)) for each, target in ready)
         return list(dict.fromkeys(found))
@@ -289,9 +277,7 @@ class RelayedReceives:
         The watch in this group ends with Moved when the placement changes or the queue grows.
         """
         queue = self._relay.queue(receive.queue)
-        by_group, fenced = self._relay.places(
-            group, queue.queue, self._wanted(group, receive, queue)
-        )
+        by_group, fenced = self._relay.places(group, queue.queue, self._wanted(group, receive, queue))
         by_group.setdefault(group.group, [_NO_PARTITION])
         if fenced:
             receive = receive._replace(wait_us=min(receive.wait_us, _FENCED_WATCH_MICROS))
@@ -334,9 +320,7 @@ def _is_guest(group: Group, receive: Receive) -> bool:
     return session is None or session.guest is not None
 
 
-def _as_watch(
-    receive: Receive, target: GroupId, partitions: list[Partition], queue: Queue
-) -> Receive:
+def _as_watch(receive: Receive, target: GroupId, partitions: list[Partition], queue: Queue) -> Receive:
     # In a watch, `prefetch` and `wanted` ask for Moved when the queue grows.
     return receive._replace(
         group=target, partitions=tuple(partitions), placement=queue.placement, notify_only=True,

@@ -239,11 +239,7 @@ class RequestRelay:
         return RelayCaller(self.origin(group), session, attachment, found.owner)
 
     async def as_guest(
-        self,
-        caller: RelayCaller,
-        target: GroupId,
-        key: Key,
-        send: Callable[[SessionId], Awaitable[Result]],
+        self, caller: RelayCaller, target: GroupId, key: Key, send: Callable[[SessionId], Awaitable[Result]]
     ) -> Result:
         """Call `send` with the caller's guest in a partition, which is opened or attached if need be."""
         origin, session, attachment, owner = caller

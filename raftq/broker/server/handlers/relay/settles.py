@@ -61,9 +61,7 @@ async def settle_away(
     return [item for some in stale for item in some]
 
 
-async def _attempt(
-    relay: RequestRelay, group: Group, request: Request, settle: Settle
-) -> tuple[SettleItem, ...]:
+async def _attempt(relay: RequestRelay, group: Group, request: Request, settle: Settle) -> tuple[SettleItem, ...]:
     key = (settle.queue, settle.items[0].partition)
 
     async def send(guest: SessionId) -> tuple[SettleItem, ...]:

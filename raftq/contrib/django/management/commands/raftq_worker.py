@@ -65,10 +65,7 @@ _WORKER_FLAGS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     "visibility_timeout": ("Time until an unreachable worker's tasks run elsewhere.", _DURATION),
     "admin_listen": ("Serve /health and /metrics here.", {"metavar": "HOST:PORT"}),
     "burst": ("Exit once no task is ready or running.", {"action": "store_true"}),
-    "prefetch": (
-        "Most unacknowledged tasks per queue; 0 fetches only for free slots.",
-        {"type": int},
-    ),
+    "prefetch": ("Most unacknowledged tasks per queue; 0 fetches only for free slots.", {"type": int}),
 }
 """Arguments of `Worker`, which has their defaults."""
 
@@ -145,14 +142,10 @@ class Command(BaseCommand):
                 self._check_deployment(flags)
                 return
             with _exiting_on_signals():
-                worker = _prepare(
-                    flags, stack, owns_process=self._called_from_command_line, service=service
-                )
+                worker = _prepare(flags, stack, owns_process=self._called_from_command_line, service=service)
             db.connections.close_all()  # Tasks open connections of their own.
             report = partial(self._report, worker.stats, as_json=flags["json"])
-            worker.run_as_command(
-                report, must_return=not self._called_from_command_line, service=service
-            )
+            worker.run_as_command(report, must_return=not self._called_from_command_line, service=service)
         except (RaftqError, ImproperlyConfigured, BadFlag) as error:
             raise CommandError(f"{type(error).__name__}: {error}") from error
         finally:
@@ -247,11 +240,7 @@ def _plan(flags: dict[str, Any], *, owns_process: bool) -> _WorkerSetup:
 
 
 def _prepare(
-    flags: dict[str, Any],
-    stack: ExitStack,
-    *,
-    owns_process: bool = False,
-    service: ServiceManager | None = None,
+    flags: dict[str, Any], stack: ExitStack, *, owns_process: bool = False, service: ServiceManager | None = None
 ) -> Worker:
     """Validate the flags and settings, then create the queues, start the outbox's relay and return the worker."""
     worker, handler, deployment = _plan(flags, owns_process=owns_process)
@@ -272,9 +261,7 @@ def _prepare(
     return worker
 
 
-def _prepare_queues(
-    backend: RaftqBackend, work: Workload, service: ServiceManager
-) -> dict[str, float]:
+def _prepare_queues(backend: RaftqBackend, work: Workload, service: ServiceManager) -> dict[str, float]:
     cluster = backend.cluster
 
     async def prepare() -> dict[str, float]:
@@ -308,11 +295,7 @@ def _alias(wanted: str | None) -> str:
 
 
 def _project_queues() -> list[str]:
-    return [
-        backend.settings.queue(name)
-        for backend in raftq_backends()
-        for name in _queue_names(backend, None)
-    ]
+    return [backend.settings.queue(name) for backend in raftq_backends() for name in _queue_names(backend, None)]
 
 
 def _queue_names(backend: RaftqBackend, given: list[str] | str | None) -> list[str]:

@@ -27,8 +27,6 @@ class Migration(migrations.Migration):
         ),
         migrations.AddIndex(
             model_name="OutboxTask",
-            index=models.Index(
-                fields=["backend", "queue_name", "relay_at", "id"], name="raftq_outbox_due"
-            ),
+            index=models.Index(fields=["backend", "queue_name", "relay_at", "id"], name="raftq_outbox_due"),
         ),
     )
