@@ -15,7 +15,7 @@ pytestmark = pytest.mark.cluster
 
 TOOLS = "raftq.cli raftq.gateway raftq.sim raftq.spark raftq.bench raftq.copies.backup raftq.federation"
 LIBRARIES = "structlog prometheus_client h11 typer rich scramp pydantic opentelemetry"
-SERVER = "raftq.broker.server raftq.log.host raftq.log.storage raftq.log.raft raftq.broker.queue raftq.broker.metadata cryptography"
+SERVER = "raftq.broker raftq.log cryptography"
 WORKER = "raftq.worker.worker raftq.worker.dispatch raftq.jobs.handler raftq.jobs.checking.gather"
 TASKS = "raftq.jobs raftq.jobs.calls raftq.worker"
 

@@ -1,4 +1,4 @@
-"""Embedded nodes that form a cluster on real sockets. `tests/broker/server/test_server_seeds.py` simulates the faults."""
+"""Embedded nodes that form a cluster on real sockets. `test_server_seeds.py` simulates the faults."""
 
 import asyncio
 import shutil

@@ -4,8 +4,8 @@ A standby may have the only copy of messages that the primary has lost in a reco
 
 Rules:
 
-1. A standby keeps a message that it needs unless `copies/backup/comparison.py` proves that the primary had it too, or the
-   primary has not gone back since the standby's last checkpoint. Otherwise the primary may have finished another
+1. A standby keeps a message that it needs unless `copies/backup/comparison.py` proves that the primary had it too, or
+   the primary has not gone back since the standby's last checkpoint. Otherwise the primary may have finished another
    message at the same offset.
 2. A standby is deleted only if the primary has not gone back since then. Otherwise the id that the primary has
    deleted may be that of another queue.

@@ -1,7 +1,7 @@
 """The basic commands of the queue state machine, and the encoders with which the server proposes them.
 
-The docstring of `raftq.broker.queue` describes the commands, and `layout` their bytes. An encoder raises InvalidArgument
-for a value that does not fit its field; `reader` does all other validation.
+The docstring of `raftq.broker.queue` describes the commands, and `layout` their bytes. An encoder raises
+InvalidArgument for a value that does not fit its field; `reader` does all other validation.
 """
 
 from collections.abc import Iterable, Sequence
@@ -127,7 +127,7 @@ class DeliverRequest(NamedTuple):
     visibility_us: int = 0
     partitions: tuple[Partition, ...] = ()
     prefetch: bool = False
-    """Whether the consumer fetches ahead of its handler; see `raftq.broker.queue.state.suspects`. Needs feature level 2."""
+    """Whether the consumer fetches ahead of its handler; see `state/suspects.py`. Needs feature level 2."""
 
 
 class Deliver(NamedTuple):

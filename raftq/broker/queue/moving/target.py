@@ -1,7 +1,8 @@
 """Applies the steps of a partition's move in the group at which it arrives.
 
 BEGIN starts the import, BATCHES and STATE bring the data, VERIFY checks it, and ACTIVATE puts the partition into
-service. ABORT cancels the move. The docstring of `raftq.broker.queue.moving` has the whole protocol and the numbered rules.
+service. ABORT cancels the move. The docstring of `raftq.broker.queue.moving` has the whole protocol and the numbered
+rules.
 """
 
 from itertools import islice
