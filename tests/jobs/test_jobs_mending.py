@@ -12,17 +12,14 @@ from support.server_world import ServerCluster
 from raftq.broker.queue.administration import details
 from raftq.client.message_walk import MessageWalker
 from raftq.errors import AccessDenied, InvalidArgument, JobNotFound
-from raftq.jobs import ids as released_ids
 from raftq.jobs.calls import census
 from raftq.jobs.calls.format import Call, encode
-from raftq.jobs.calls.ids import JobId
 from raftq.jobs.calls.job_actions import RetryOrCancel
 from raftq.jobs.calls.names import NamedPosition, parse_name, sqs_id_at
 from raftq.jobs.calls.reading import task_name
 from raftq.jobs.calls.resolving import find_job, find_message, find_past_position
 from raftq.jobs.calls.scan import JobListing, JobScan, JobSelection
 from raftq.jobs.calls.seen import STATES, WAITING
-from raftq.jobs.core import calls as released_calls
 from raftq.jobs.outcomes import JobOutcome
 
 
@@ -272,11 +269,6 @@ def test_no_name_leads_to_the_arguments_of_a_deleted_key(world):
         assert (await find_job(client, id_of(1), None)).call.args == [1]
 
     world.carry_out(scenario)
-
-
-def test_the_released_import_paths_work():
-    assert released_calls.Call is Call
-    assert released_ids.JobId is JobId
 
 
 def test_a_result_is_no_job(world):

@@ -13,7 +13,7 @@ def timers_left(world):
     return sorted(
         callback.__qualname__
         for callback in callbacks
-        if callback.__module__.startswith(("raftq.server", "raftq.host"))
+        if callback.__module__.startswith(("raftq.broker.server", "raftq.log.host"))
     )
 
 

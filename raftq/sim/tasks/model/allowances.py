@@ -59,8 +59,8 @@ class Allowance(Enum):
     # Deploys.
     UNFIT_JOB_FAILS_IN_THE_END = _TASKS, "Then it fails like any other"
     NEW_PARAMETER_TAKES_ARGUMENT = _TASKS, "because that looks like a new name"
-    REMOVAL_UNSEEN_WITHOUT_LIST = _TASKS, "has no list, so the third and fourth jobs run"
-    UNNAMED_ARGUMENTS_GO_BY_POSITION = _TASKS, "Its arguments go by position"
+    REMOVAL_UNSEEN_WITHOUT_LIST = _TASKS, "names, but no list | the third and fourth jobs run"
+    UNNAMED_ARGUMENTS_GO_BY_POSITION = _TASKS, "its arguments go by position"
     DECORATED_ARGUMENTS_GO_BY_POSITION = _TASKS, "that a decorator keeps for itself"
     CHANGED_VALIDATOR_FAILS_JOB = _TASKS, "After a changed validator, it fails"
     REMOTE_MEMBER_READ_BY_VALUE = _TASKS, "do not give a removed member's number"
@@ -77,7 +77,7 @@ class Allowance(Enum):
     JOBS_PAGE_COUNTS_FAILURE = _JOB_VIEWS, "counted by their acks alone"
     FORWARDING_LOSES_ERROR = _TASKS, "only `keep_result` preserves its error"
     OLD_JOB_STAYS_DEAD = _TASKS, "stays dead until the copy succeeds"
-    OLD_JOB_MISSES_SUCCESS = _TASKS, "sees the success only if"
+    OLD_JOB_MISSES_SUCCESS = _TASKS, "| no `keep_result` | stays dead |"
     OLD_JOB_FORGETS_SUCCESS = _TASKS, "is dead again once the copy's result has expired"
     RECOVERY_REUSES_POSITION = _GUARANTEES, "a forced recovery can give a lost job's position"
 
