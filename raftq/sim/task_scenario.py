@@ -16,6 +16,7 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from raftq.base.task_groups import together
+from raftq.jobs import handler
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.loop import SimLoop
@@ -361,7 +362,9 @@ def run_tasks(seed: int, episodes: tuple[Episode, ...] | None = None, *, table: 
     episodes = _draw_episodes(seed) if episodes is None else episodes
     # Closing the loop ends the tasks of killed workers, each of which would log an error.
     silence = patch.object(logging.getLogger("raftq"), "handlers", [logging.NullHandler()])
-    with silence, simulation(seed, table=table) as loop:
+    # Jobs store their tracebacks. With paths and line numbers, a seed would run differently in each checkout.
+    short_tracebacks = patch.object(handler, "trace_of", lambda error: type(error).__name__)
+    with silence, short_tracebacks, simulation(seed, table=table) as loop:
         run = TaskRun(loop, seed)
         playing = watched(loop.create_task(run.play(episodes)))
         seconds = int(max(_GAPS_SECONDS) + 1_000) * (len(episodes) + 1)

@@ -1,6 +1,7 @@
 """The task layer keeps its guarantees in the simulator, and the model finds the planted bugs that break them."""
 
 import re
+import traceback
 from collections import Counter
 from pathlib import Path
 
@@ -52,6 +53,13 @@ def test_a_seed_repeats_its_run():
     episodes = (TaskRun.faults,)
     first, second = run_tasks(1, episodes), run_tasks(1, episodes, table=True)
     assert (first.trace_hash, first.counters) == (second.trace_hash, second.counters)
+
+
+def test_a_seed_runs_the_same_in_another_checkout(monkeypatch):
+    episodes = (TaskRun.faults,)
+    here = run_tasks(1, episodes)
+    monkeypatch.setattr(traceback, "format_exception", lambda *_: ['File "/another/checkout.py", line 1'])
+    assert run_tasks(1, episodes).trace_hash == here.trace_hash
 
 
 def test_a_run_in_which_nothing_happens_fails():
