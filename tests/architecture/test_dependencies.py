@@ -27,6 +27,7 @@ LOADED_BY_NAME = {
     "confluent_kafka",
     "nats",
     "pika",
+    "yaml",
 }
 """Optional modules that are loaded through importlib, so their names appear as strings."""
 

@@ -49,17 +49,12 @@ def test_a_campaign_is_clean_and_reaches_every_rule():
     assert [rule for rule in rules if not counters[f"checked {rule}"]] == []
 
 
-def test_a_seed_repeats_its_run():
+def test_a_seed_repeats_its_run(monkeypatch):
     episodes = (TaskRun.faults,)
-    first, second = run_tasks(1, episodes), run_tasks(1, episodes, table=True)
-    assert (first.trace_hash, first.counters) == (second.trace_hash, second.counters)
-
-
-def test_a_seed_runs_the_same_in_another_checkout(monkeypatch):
-    episodes = (TaskRun.faults,)
-    here = run_tasks(1, episodes)
+    first = run_tasks(1, episodes)
     monkeypatch.setattr(traceback, "format_exception", lambda *_: ['File "/another/checkout.py", line 1'])
-    assert run_tasks(1, episodes).trace_hash == here.trace_hash
+    second = run_tasks(1, episodes, table=True)
+    assert (first.trace_hash, first.counters) == (second.trace_hash, second.counters)
 
 
 def test_a_run_in_which_nothing_happens_fails():
