@@ -27,7 +27,7 @@ CONTRACT_TYPES = {
     "acyclic_siblings": AcyclicSiblingsContract,
 }
 FORBIDDEN = {
-    "raftq.base.ids": ["raftq.errors"],
+    "raftq.base.ids": ["raftq.base.limits"],
     "raftq.errors": ["raftq.base.limits"],
     "raftq.log.machine": ["raftq.base.batch"],
     "raftq.base.batch": ["raftq.base.env"],
@@ -88,7 +88,7 @@ FORBIDDEN = {
     "raftq.broker.server.stats.node_stats": ["raftq.broker.server.controller.leader_balance"],
     "raftq.broker.server.controller.reconcile": ["raftq.broker.server.admin.queues"],
     "raftq.log.host.repair.fetch": ["raftq.log.host.group"],
-    "raftq.jobs.task": ["raftq.client.transport.routing"],
+    "raftq.jobs.task": ["raftq.client.transport.routing", "raftq.embedded"],
     "raftq.jobs.calls.scan": ["raftq.client.results"],
     "raftq.worker.pool": ["raftq.client.consuming.scheduler", "raftq.jobs.calls.format"],
     "raftq.gateway.app": ["raftq.client.partitions"],
