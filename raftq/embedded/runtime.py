@@ -42,6 +42,7 @@ from raftq.embedded.address import (
     reserve_given_port,
     with_peer_advertise,
 )
+from raftq.embedded.cluster_link import dial
 from raftq.embedded.monitor import ReadinessLog
 from raftq.embedded.questions import answer
 from raftq.embedded.readiness import not_ready
@@ -374,10 +375,7 @@ class LoopRuntime:
         return AsyncClient(url, timeout=seconds, tls_ca=tls_ca)
 
     async def _dial(self, url: str, token: str, cluster: str) -> "Router":
-        """Connect to another cluster. Few nodes do, so another thread imports the client on first use."""
-        await offload(import_module, "raftq.embedded.cluster_link")
-        from raftq.embedded.cluster_link import dial  # noqa: PLC0415
-
+        """Connect to another cluster."""
         return await dial(url, token, cluster, tls_ca=self._options.tls_ca)
 
     async def _open_admin_port(self, environment: Environment) -> None:

@@ -32,6 +32,27 @@ with Node(data="data", run_in="process", max_feature_level={LEVELS[RELEASES[-1]]
         time.sleep(0.05)
     node.ready()
 """
+DIALER = """
+import asyncio
+from types import SimpleNamespace
+from raftq.embedded.runtime import LoopRuntime
+
+print("running", flush=True)
+input()
+node = SimpleNamespace(_options=SimpleNamespace(tls_ca=None))
+asyncio.run(LoopRuntime._dial(node, "raftq://127.0.0.1:1", "token", "ab"))  # This connects only on first use.
+"""
+SUPERVISOR = """
+import subprocess, sys
+from raftq.cli.servers.node_processes import children_of
+from raftq.cli.servers.node_settings import NodeSettings
+
+[child] = children_of([NodeSettings(name="n1", data="data", listen="127.0.0.1:0", peer_listen="127.0.0.1:0")], None)
+print("running", flush=True)
+input()
+program = "from raftq.cli.servers.node_processes import read_assignment; assert read_assignment().settings.name == 'n1'"
+subprocess.run([sys.executable, "-c", program], input=child.settings(None), check=True)
+"""
 HANDLER = """
 import os, pathlib
 
@@ -116,6 +137,24 @@ def test_an_application_restarts_its_embedded_node(installed):
         print(file=holder.stdin, flush=True)
         installed.wait_for("the new node", lambda: holder.poll() is not None)
         assert holder.returncode == 0, installed.log()
+
+
+def test_a_node_loads_its_link_to_other_clusters(installed):
+    with installed.running("-c", DIALER) as dialer:
+        installed.wait_for("the imports", lambda: "running" in installed.log())
+        installed.switch()
+        print(file=dialer.stdin, flush=True)
+        installed.wait_for("the link", lambda: dialer.poll() is not None)
+        assert dialer.returncode == 0, installed.log()
+
+
+def test_a_child_of_a_node_reads_the_settings_of_its_supervisor(installed):
+    with installed.running("-c", SUPERVISOR) as supervisor:
+        installed.wait_for("the settings", lambda: "running" in installed.log())
+        installed.switch()
+        print(file=supervisor.stdin, flush=True)
+        installed.wait_for("the child", lambda: supervisor.poll() is not None)
+        assert supervisor.returncode == 0, installed.log()
 
 
 def test_a_worker_replaces_a_handler_process(installed):
