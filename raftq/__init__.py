@@ -7,7 +7,7 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from raftq.compat import find_moved
+from raftq.compat import NESTED, find_moved
 from raftq.version import VERSION as __version__  # noqa: N811 - the name that Python gives it.
 
 if TYPE_CHECKING:
@@ -252,7 +252,8 @@ sys.meta_path.insert(0, _ReleasedPaths())
 if not TYPE_CHECKING:  # A type checker that saw this would accept any misspelt name.
 
     def __getattr__(name: str) -> object:
-        if name in {"client", "errors"}:  # Programs reach these after only `import raftq.embedded`.
+        # Programs reach these modules after only `import raftq.embedded` or `import raftq.jobs`.
+        if name in {"client", "errors", "worker"} or f"raftq.{name}" in NESTED:
             return import_module(f"raftq.{name}")
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -6,7 +6,7 @@ same module object as the new one, and only when it is imported.
 
 import sys
 from importlib import import_module
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Final
 
@@ -67,10 +67,11 @@ RENAMED: Final = {
     "raftq.client.stats": "raftq.client.administration.stats",
     "raftq.client.task_names": "raftq.jobs.calls.task_names",
     "raftq.client.transaction": "raftq.client.transactions.transaction",
+    "raftq.client.transport.cluster_link": "raftq.embedded.cluster_link",
     "raftq.client.url": "raftq.client.transport.url",
     "raftq.client.users": "raftq.client.administration.users",
 }
-"""The current path of each module that held a public class or function, or a class that a public pickle names."""
+"""The current path of each module that held a public or pickled name, or that a running release imports late."""
 
 _OFFERED: Final = frozenset(("raftq.storage", "raftq.storage.reader"))
 """These stay real modules, so that type checkers and editors find them."""
@@ -97,23 +98,34 @@ def released_path(current: str) -> str:
 
 
 class _AliasLoader:
+    """Gives Python the target itself. A placeholder in `sys.modules` would reach other threads that import it."""
+
     def __init__(self, target: str) -> None:
         self._target = target
+        self._target_spec: ModuleSpec | None = None
 
-    def create_module(self, _spec: ModuleSpec) -> None:
-        return None
+    def create_module(self, _spec: ModuleSpec) -> ModuleType:
+        module = import_module(self._target)
+        self._target_spec = module.__spec__
+        return module
 
     def exec_module(self, module: ModuleType) -> None:
-        sys.modules[module.__name__] = import_module(self._target)
+        module.__spec__ = self._target_spec  # Python has replaced it by that of the alias.
+
+
+def _exists(name: str) -> bool:
+    """Look for a module without importing its packages, as `importlib.util.find_spec` would.
+
+    A finder runs under Python's global import lock, so an import in it can deadlock with one in another thread.
+    """
+    _raftq, *packages, module = name.split(".")
+    folders = ["/".join((root, *packages)) for root in sys.modules["raftq"].__path__]
+    return name in sys.modules or PathFinder.find_spec(module, folders) is not None
 
 
 def find_moved(name: str) -> ModuleSpec | None:
     """Find an old path. A running process of an earlier release calls this too, after an upgrade in place."""
     target = current_path(name)
-    if target is None:
-        return None
-    from importlib.util import find_spec  # noqa: PLC0415 - few programs use an old path.
-
-    if find_spec(target) is None:
+    if target is None or not _exists(target):
         return None
     return ModuleSpec(name, _AliasLoader(target))  # type: ignore[arg-type]  # `importlib.abc` is slow to import.

@@ -9,7 +9,7 @@ from typing import get_type_hints
 
 import pytest
 from compat_pickles import contents
-from compat_processes import CURRENT, HERE, LAST_TWO, RELEASES, run_script
+from compat_processes import CURRENT, HERE, LAST_TWO, RELEASES, run_script, spawn
 
 import raftq
 from raftq.compat import NESTED, RENAMED, current_path, released_path
@@ -59,6 +59,43 @@ def test_a_module_that_never_existed_is_missing_under_an_old_path():
     assert find_spec("raftq.queue.nothing") is None
     with pytest.raises(ModuleNotFoundError, match=r"raftq\.queue\.nothing"):
         import_module("raftq.queue.nothing")
+
+
+def run_fresh(program):
+    with spawn(CURRENT, "-c", program) as process:
+        assert process.wait() == 0
+
+
+def test_finding_an_old_path_imports_nothing():
+    """A finder holds the global import lock, so it would deadlock with a thread that imports the same package."""
+    run_fresh("""
+import sys, raftq.compat
+loaded = set(sys.modules)
+for old in (*raftq.compat.NESTED, *raftq.compat.RENAMED, "raftq.storage.sizes"):
+    assert raftq.compat.find_moved(old) or old == "raftq.storage", old
+assert set(sys.modules) == loaded
+""")
+
+
+def test_other_threads_never_find_a_placeholder_under_an_old_path():
+    run_fresh("""
+import sys, raftq
+seen = []
+class Watching:
+    def find_spec(self, *_):
+        seen.append(sys.modules.get("raftq.batch"))
+sys.meta_path.insert(0, Watching())
+import raftq.batch
+assert len(seen) > 2 and set(seen) <= {None, raftq.batch}, seen
+""")
+
+
+def test_the_modules_that_an_import_used_to_load_are_attributes():
+    run_fresh("""
+import raftq.jobs
+raftq.jobs.testing.Recorded, raftq.worker.Worker, raftq.limits.FEATURE_LEVEL
+assert not hasattr(raftq.jobs, "nothing") and not hasattr(raftq, "nothing")
+""")
 
 
 def test_every_package_of_a_release_keeps_its_path(tree):
