@@ -12,11 +12,16 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from functools import partial
 from itertools import count
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from raftq import AsyncClient
-from raftq.env.loop import run
-from raftq.launcher.processes import Processes
+
+if TYPE_CHECKING:
+    from raftq.base.env.loop import run
+    from raftq.embedded.launcher.processes import Processes
+else:  # Either side may be a release, and every version has these paths.
+    from raftq.env.loop import run
+    from raftq.launcher.processes import Processes
 
 Step = Callable[[], Awaitable[int]]
 """Does a small part of a workload, and returns the number of its messages."""

@@ -17,7 +17,7 @@ from ending_scene import Case, scene
 
 from raftq.base.endings import ENDINGS
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 
 
 def rows_of(page):
@@ -71,7 +71,7 @@ def test_every_ending_has_a_whole_row():
     assert TABLE.keys() == CAUSES.keys()
     assert all(row.keys() == {"in", *OBSERVERS} for row in TABLE.values())
     without_row = {reason for reason in ENDINGS if not rows_with(reason)}
-    assert without_row == TESTED_ELSEWHERE.keys(), "see the end of tests/base/table.md"
+    assert without_row == TESTED_ELSEWHERE.keys(), "see the end of tests/base/endings/table.md"
     for test in TESTED_ELSEWHERE.values():
         file, function = test.split("::")
         assert f"def {function}(" in (ROOT / "tests" / file).read_text()
