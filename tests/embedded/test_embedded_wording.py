@@ -158,6 +158,7 @@ def test_logs_and_reasons_name_arguments(tmp_path, caplog):
     members = {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2"}  # Both are ignored, and never dialled.
     with Node(data=tmp_path, members=members, groups=4) as node:
         until(lambda: "client.cluster.configure(groups=4)" in caplog.text)
+        until(lambda: len(node.not_ready()) == 1)  # The queue group may still be electing its leader.
         [reason] = node.not_ready()
     assert "`seeds` in place of `members`" in reason
     assert "the `members` list" in caplog.text
