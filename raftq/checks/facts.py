@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Final, NamedTuple, TypeVar
 
+from raftq.base.addresses import Address
 from raftq.base.ids import GroupId, ReplicaId
 from raftq.base.placement.hosts import host_of
 from raftq.base.placement.quorum import DOWN, Quorum
@@ -15,7 +16,6 @@ from raftq.base.placement.trial import TrialResults
 from raftq.base.text.plurals import abridged
 from raftq.base.wire import operations as ops
 from raftq.checks.report import SHOWN_MAX
-from raftq.client.transport.url import Address
 
 BEHIND: Final = "is catching up"
 

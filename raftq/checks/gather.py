@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Final, TypeVar
 
 from raftq.base import levels
+from raftq.base.addresses import Address
 from raftq.base.ids import METADATA_GROUP
 from raftq.base.placement.hosts import host_of
 from raftq.base.placement.trial import TrialResults
@@ -19,7 +20,6 @@ from raftq.checks.replication import is_stopped
 from raftq.checks.trial import TRIAL_SECONDS, run_trials
 from raftq.client.client import AsyncClient
 from raftq.client.compat import older_nodes
-from raftq.client.transport.url import Address
 from raftq.errors import RaftqError
 
 _RETRIES: Final = 4

@@ -29,14 +29,12 @@ from hashlib import sha256
 from importlib import import_module
 from typing import Any, Final, Protocol
 
+from raftq.base.connection_variables import KEY_BYTES
 from raftq.base.env import Entropy
 from raftq.base.env.entropy import secure_bytes
 from raftq.base.wire import operations as ops
 from raftq.errors import AccessDenied, InvalidArgument, NotInstalled, ProtocolError
 
-KEYS_VARIABLE: Final = "RAFTQ_ENCRYPTION_KEYS"
-"""`Jobs` reads this variable, but a client does not. No flag takes keys: other users can read flags."""
-KEY_BYTES: Final = 32
 FORMAT: Final = 1
 OVERHEAD_BYTES: Final = 45
 """How many bytes encryption adds to a body."""
@@ -266,28 +264,6 @@ class Keyring:
                 self._ciphers.clear()
             found = self._ciphers[number + half] = _cipher(self._keys[number], half)
         return found
-
-
-def read_keys(text: str) -> dict[str, list[bytes]]:
-    """Parse RAFTQ_ENCRYPTION_KEYS: comma-separated entries `queue=64 hex digits`.
-
-    Raises: InvalidArgument.
-    """
-    keys: dict[str, list[bytes]] = {}
-    for position, part in enumerate(filter(str.strip, text.split(",")), 1):
-        queue, _, digits = part.partition("=")
-        try:
-            key = bytes.fromhex(digits)
-        except ValueError:
-            key = b""
-        if len(key) != KEY_BYTES or not queue.strip():
-            # Any part of a malformed entry may be the secret, so none is shown.
-            raise InvalidArgument(
-                f"entry {position} of RAFTQ_ENCRYPTION_KEYS is not QUEUE=KEY, with a key of "
-                f"{2 * KEY_BYTES} hexadecimal digits; separate entries with commas"
-            )
-        keys.setdefault(queue.strip(), []).append(key)
-    return keys
 
 
 def _id(key: bytes) -> bytes:

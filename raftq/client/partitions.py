@@ -15,6 +15,7 @@ from functools import partial
 from operator import attrgetter
 from typing import Final, NamedTuple
 
+from raftq.base.addresses import Address
 from raftq.base.batch import EncodedHeaders, encode, read_header
 from raftq.base.ids import Offset, Partition, QueueId
 from raftq.base.limits import OFFSET_MAX, PRODUCER_WINDOW
@@ -36,7 +37,6 @@ from raftq.client.reading.requests import QueueReads, Stretch
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
-from raftq.client.transport.url import Address
 from raftq.errors import InvalidArgument, RaftqError, SequenceGap
 
 __all__ = [

@@ -18,6 +18,7 @@ POSSIBLY_INCOMPLETE: Final = (
 )
 
 _Item = TypeVar("_Item")
+_Items = TypeVar("_Items", bound=Iterable[object])
 
 
 class Listing(list[_Item]):
@@ -49,7 +50,7 @@ def is_possibly_incomplete(items: object) -> bool:
     return isinstance(items, Listing) and items.possibly_incomplete
 
 
-def require_complete(items: list[_Item]) -> list[_Item]:
+def require_complete(items: _Items) -> _Items:
     """Return a listing to a caller that draws conclusions from what it lacks. Raises: NoQuorum."""
     if is_possibly_incomplete(items):
         raise NoQuorum(POSSIBLY_INCOMPLETE, outcome="not_applied")

@@ -9,8 +9,9 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
+from raftq.base.addresses import Address
 from raftq.base.env import Entropy, Network
-from raftq.base.env.network import Address, is_wildcard, parse_address, process_slot, reserved_port
+from raftq.base.env.network import is_wildcard, parse_address, process_slot, reserved_port
 from raftq.errors import InvalidArgument
 
 __all__ = ["Address", "format_address", "free_addresses", "parse_address"]

@@ -7,6 +7,7 @@
     protocol, memory, hosts, tls  limits on connections and memory, the Host check, the certificate
     clients, federation, listing  the connections to a cluster or a federation, and its queue names
     readiness, metrics, usage     the health check, Prometheus metrics and the usage log
+    unused_backlog                a log's figures without the backlog that nobody consumes
     settings                      configuration
 
 Everything that outlives a request is stored in the cluster. Needs the extra `gateway`.

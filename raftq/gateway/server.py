@@ -18,9 +18,10 @@ from typing import Final, cast
 import uvicorn
 from starlette.applications import Starlette
 
+from raftq.base.addresses import Address
 from raftq.base.env import loop
 from raftq.base.env.descriptors import raise_open_file_limit
-from raftq.base.env.network import Address, listening_socket
+from raftq.base.env.network import listening_socket
 from raftq.base.env.service_manager import ServiceManager
 from raftq.base.env.service_output import buffer_output
 from raftq.base.env.signals import exit_after, stop_on_signal

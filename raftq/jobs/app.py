@@ -14,11 +14,11 @@ from uuid import UUID
 from weakref import WeakSet
 
 import raftq.worker
+from raftq.base.connection_variables import KEYS_VARIABLE, URL_VARIABLE, read_keys
 from raftq.base.env.offload import offload
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.text.parsing import Duration, parse_duration
-from raftq.client.internal.settings import KEYS_VARIABLE, ClientOptions, read_keys
-from raftq.client.internal.settings import VARIABLE as URL_VARIABLE
+from raftq.client.internal.settings import ClientOptions
 from raftq.client.internal.threads import process_lock
 from raftq.errors import InvalidArgument, InvalidQueueName
 from raftq.jobs.batch import Batch

@@ -19,7 +19,7 @@ from raftq import QueueSummary
 from raftq.base.env import ambient
 from raftq.base.limits import SECOND
 from raftq.base.task_groups import at_most, together
-from raftq.client.internal.settings import read_options
+from raftq.client.internal.sending import check_send
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 from raftq.jobs.absorbing import originals_in_batch
 from raftq.jobs.core.queues import OutgoingCall, TaskQueues, check_delay
@@ -115,7 +115,8 @@ class BulkSend:
         try:
             check_call_size(call, queue.config)
             check_delay(call, queue.name, queue.config)
-            read_options(self._queues.message_in(queue, call).options, int(ambient.wall_seconds() * SECOND))
+            options = self._queues.message_in(queue, call).options
+            check_send(options=options, now_us=int(ambient.wall_seconds() * SECOND))
         except (InvalidArgument, MessageTooLarge) as error:
             return error
         return None

@@ -5,7 +5,8 @@ import socket
 from contextlib import suppress
 from typing import Final
 
-from raftq.client.internal.settings import DEFAULT_PORT, VARIABLE, Address
+from raftq.base.addresses import DEFAULT_PORT, Address
+from raftq.base.connection_variables import URL_VARIABLE
 from raftq.errors import InvalidArgument
 
 ADDRESSES: Final = tuple(Address("127.0.0.1", DEFAULT_PORT + node) for node in range(3))
@@ -25,6 +26,6 @@ def dev_cluster_url() -> str:
             _log.warning("Jobs has no URL and RAFTQ_URL is not set, so it uses %s", address)
             return f"raftq://{address}"
     raise InvalidArgument(
-        f"no server URL: pass one like raftq://host:{DEFAULT_PORT}, set {VARIABLE}, or start a "
+        f"no server URL: pass one like raftq://host:{DEFAULT_PORT}, set {URL_VARIABLE}, or start a "
         "local cluster with `raftq dev`"
     )

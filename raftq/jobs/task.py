@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from raftq.base.env import ambient
 from raftq.base.limits import MAX_KEY_BYTES, SECOND
 from raftq.base.text.parsing import Duration, Moment, duration_us, parse_timestamp_us, shown
-from raftq.client.internal.settings import checked_key
+from raftq.client.internal.sending import check_send
 from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.calls.format import Call, encode, shortest_body, with_arguments_of
 from raftq.jobs.calls.value_limits import NestedTooDeeply, check_values
@@ -237,7 +237,7 @@ def _given_key(key: object) -> bytes | None:
     except InvalidArgument:
         pass  # The error below must not have this one as its context.
     else:
-        checked_key(encoded)
+        check_send(key=encoded)
         return encoded
     raise InvalidArgument(f"key must be Unicode text, not this {type(key).__name__}")
 

@@ -19,7 +19,6 @@ from raftq.base.ids import Offset
 from raftq.base.limits import SECOND
 from raftq.base.text.parsing import duration_us
 from raftq.client.internal.messages import NackOptions
-from raftq.client.internal.results import MessageState
 from raftq.errors import InvalidArgument, InvalidCall, Timeout
 from raftq.jobs.absorbing import (
     JOBS_COMPARED_MAX,
@@ -131,7 +130,7 @@ class _RecordedJob:
         self._control = RecordedControl(None)  # The attempt's abort flag and latest progress.
         self.outcome: JobOutcome | None = None
         self._expires_at = (outgoing.call.run_after or ambient.wall_seconds()) + (outgoing.expires or math.inf)
-        self._expired_state: MessageState = "discarded" if discards_expired else "dead"
+        self._discards_expired = discards_expired
 
     def skip_wait(self) -> None:
         """Skip the job's delay for `drain`. The skipped time still counts toward the job's expiry."""
@@ -140,7 +139,7 @@ class _RecordedJob:
 
     def expire_if_due(self) -> None:
         if self.now.state in _WAITING and ambient.wall_seconds() >= self._expires_at:
-            self.now = MessageStatus(self._expired_state, "expired", self.now.error)
+            self.now = MessageStatus("discarded" if self._discards_expired else "dead", "expired", self.now.error)
 
     async def status(self) -> MessageStatus:
         self.expire_if_due()

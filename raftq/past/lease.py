@@ -15,12 +15,12 @@ from collections.abc import Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from typing import Any, Final, Protocol, Self, runtime_checkable
 
+from raftq.base.addresses import Address
 from raftq.base.ids import GroupId, Index
 from raftq.base.task_groups import cancel_all, together
 from raftq.base.wire import operations as ops
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.routing import Router
-from raftq.client.transport.url import Address
 from raftq.errors import RaftqError
 
 _RENEW_SECONDS: Final = 5.0

@@ -12,10 +12,11 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Final
 
+from raftq.base.connection_variables import KEY_BYTES
 from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.queue_options import OPTIONS
 from raftq.client.client import AsyncClient
-from raftq.client.encryption import KEY_BYTES, Keyring
+from raftq.client.encryption import Keyring
 from raftq.errors import InvalidArgument, NotInstalled, UnsupportedVersion
 from raftq.jobs.calls.waking import MessageWaker
 from raftq.log.host.tuning import DEFAULT_TUNING

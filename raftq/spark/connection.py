@@ -12,12 +12,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
+from raftq.base.connection_variables import URL_VARIABLE, read_keys
 from raftq.base.text.parsing import Duration, parse_duration, parse_path
 from raftq.client.blocking.bridge import Bridge, loop_thread, on_thread
 from raftq.client.client import DEFAULT_TIMEOUT
-from raftq.client.encryption import Keys, read_keys
+from raftq.client.encryption import Keys
 from raftq.client.transport.credentials import Credentials, get_credentials
-from raftq.client.transport.url import VARIABLE, default_tls_ca, parse_url
+from raftq.client.transport.url import default_tls_ca, parse_url
 from raftq.errors import InvalidArgument
 from raftq.spark.client import PipelineClient
 from raftq.spark.options import DataSourceOptions
@@ -54,9 +55,9 @@ class Connection:
 
         Raises: InvalidArgument for a missing or malformed URL or an unreadable CA file.
         """
-        url = url or os.environ.get(VARIABLE)
+        url = url or os.environ.get(URL_VARIABLE)
         if not url:
-            raise InvalidArgument(f'no cluster is named: set .option("servers", "raftq://HOST:7400") or {VARIABLE}')
+            raise InvalidArgument(f'no cluster is named: set .option("servers", "raftq://HOST:7400") or {URL_VARIABLE}')
         servers = parse_url(url).with_login(user, password, token, credentials=credentials, token_file=token_file)
         if servers.provider is not None:  # Executors may not have the file.
             with loop_thread() as thread:

@@ -8,10 +8,10 @@ from datetime import UTC, datetime, timedelta, tzinfo
 from difflib import get_close_matches
 from typing import Any, Final, NamedTuple
 
+from raftq.base.connection_variables import read_keys
 from raftq.base.limits import TIMESTAMP_MICROS_MAX
 from raftq.base.text.parsing import normalize_choice, parse_local_timestamp, parse_timestamp_us
 from raftq.client.client import DEFAULT_TIMEOUT
-from raftq.client.encryption import read_keys
 from raftq.errors import InvalidArgument
 from raftq.spark.time_span import TimeSpan
 

@@ -11,8 +11,9 @@ from prometheus_client import CollectorRegistry, ProcessCollector, generate_late
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from raftq.base.addresses import Address
 from raftq.base.env.descriptors import open_file_limit
-from raftq.base.env.network import Address, RealNetwork
+from raftq.base.env.network import RealNetwork
 from raftq.base.env.service_output import dropped_lines
 from raftq.base.limits import SECOND
 from raftq.base.observability.admin_port import METRICS_TYPE, AdminPort, HttpResponse, health_pages

@@ -8,7 +8,7 @@ from raftq import QueueSummary, Receipt
 from raftq.base.limits import DEDUP_MICROS_MAX, SECOND
 from raftq.base.text.parsing import Duration, duration_us, shown
 from raftq.base.wire.control import check_queue_name
-from raftq.client.internal.settings import checked_headers, checked_key, read_options
+from raftq.client.internal.sending import check_send
 from raftq.errors import InvalidArgument
 from raftq.worker.timing import Timing, micros_of
 
@@ -116,7 +116,5 @@ def _message_headers(
     """Return a copy of the headers, after refusing now what each send would refuse."""
     if not isinstance(body, bytes):
         raise InvalidArgument(f"body is bytes, not {type(body).__name__}; encode it first")
-    read_options({"priority": priority}, 0)
-    checked_key(key)
-    checked_headers(headers)
+    check_send(key=key, headers=headers, options={"priority": priority})
     return dict(headers or {})

@@ -8,7 +8,7 @@ import raftq
 
 ROOT = Path(raftq.__file__).parent
 USERS = ("jobs", "worker", "gateway", "contrib")
-NAMES_MAX = 112
+NAMES_MAX = 100
 
 
 def interface():

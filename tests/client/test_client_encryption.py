@@ -5,7 +5,8 @@ import asyncio
 import pytest
 from fake_server import run
 
-from raftq.client.encryption import KEY_BYTES, Keyring, ScopedKeys, _cipher, read_keys
+from raftq.base.connection_variables import KEY_BYTES, read_keys
+from raftq.client.encryption import Keyring, ScopedKeys, _cipher
 from raftq.errors import AccessDenied, InvalidArgument, ProtocolError, QueueNotFound
 
 KEY, OTHER = b"k" * KEY_BYTES, b"o" * KEY_BYTES

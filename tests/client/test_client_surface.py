@@ -11,11 +11,12 @@ import pytest
 from fake_server import FakeCluster, K, run
 
 import raftq
+from raftq.base.addresses import Address
 from raftq.base.wire.frames import HEADER
 from raftq.base.wire.handshake import Hello
 from raftq.client.ports import real_outside
 from raftq.client.transport.connection import open_connection
-from raftq.client.transport.url import Address, parse_url
+from raftq.client.transport.url import parse_url
 from raftq.errors import (
     TABLE,
     ConnectionFailed,

@@ -10,8 +10,9 @@ from jobs_world import working
 from support.waiting import until
 
 import raftq
+from raftq.base.addresses import Address
 from raftq.client.transport import outage_notice
-from raftq.client.transport.url import Address, parse_url
+from raftq.client.transport.url import parse_url
 from raftq.jobs import Failure, JobFailed, Jobs, Timeout, current, dev_cluster
 
 cluster, prefix = world.cluster, world.prefix

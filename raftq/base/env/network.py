@@ -21,10 +21,11 @@ import socket
 from asyncio.proactor_events import BaseProactorEventLoop
 from collections import Counter
 from collections.abc import Iterator
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
 
 import aiohappyeyeballs
 
+from raftq.base.addresses import Address
 from raftq.base.env import Listener, ProtocolFactory
 from raftq.base.env.resolver import DnsLookup, HostName
 from raftq.errors import InvalidArgument
@@ -46,16 +47,6 @@ count against a container's memory but not against the node's budget, and which 
 
 NEXT_ADDRESS_SECONDS = 0.1
 """How long one address of a name is tried before the next is tried as well (RFC 8305)."""
-
-
-class Address(NamedTuple):
-    """A host and a port."""
-
-    host: str
-    port: int
-
-    def __str__(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
 def parse_address(text: str) -> Address:

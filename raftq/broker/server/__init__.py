@@ -49,7 +49,7 @@ Invariants:
    Only requests for partitions that are moving or have moved use tasks (`handlers/relay`).
 """
 
-from raftq.base.env.network import Address
+from raftq.base.addresses import Address
 from raftq.broker.server.admin.discovery import REQUEST_SECONDS as SEED_SECONDS
 from raftq.broker.server.buffers import read_buffer_memory
 from raftq.broker.server.context import NodeConfig

@@ -6,8 +6,9 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from raftq.base import levels
+from raftq.base.addresses import Address
 from raftq.base.env import Environment
-from raftq.base.env.network import Address, is_wildcard, own_host
+from raftq.base.env.network import is_wildcard, own_host
 from raftq.base.ids import Micros
 from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.wire.operations import TlsFacts

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from raftq.base.env.network import Address
+from raftq.base.addresses import Address
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,8 +17,8 @@ from dataclasses import replace
 from typing import assert_never
 
 from raftq.base import levels
+from raftq.base.addresses import Address
 from raftq.base.env import Environment
-from raftq.base.env.network import Address
 from raftq.base.ids import METADATA_GROUP
 from raftq.base.observability.logs import logger
 from raftq.base.security.permissions import SYSTEM_QUEUES

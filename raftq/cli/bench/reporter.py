@@ -10,13 +10,13 @@ from typing import Any, Final
 
 from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
+from raftq.base.connection_variables import URL_VARIABLE
 from raftq.base.env import loop
 from raftq.base.env.signals import exit_after
 from raftq.bench.results import Row, append_rows
 from raftq.cli.bench.tables import print_results
 from raftq.cli.framework.output import print_json, print_note, print_warning
 from raftq.cli.framework.progress import transient_bars
-from raftq.client.transport.url import VARIABLE as URL_VARIABLE
 
 _CLEANUP_SECONDS: Final = 25.0
 

@@ -9,12 +9,12 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, context
 from typing import Any, Final, TypeVar
 from urllib.parse import unquote
 
+from raftq.base.connection_variables import KEYS_VARIABLE, read_keys
 from raftq.base.env import loop
 from raftq.cli.framework.options import DEFAULT_URL, ServerOptions
 from raftq.cli.framework.output import is_terminal, print_note
 from raftq.cli.framework.similar_queues import suggestion
 from raftq.client.client import AsyncClient
-from raftq.client.encryption import KEYS_VARIABLE, read_keys
 from raftq.client.transport.outage_notice import DEV_QUESTION, are_local
 from raftq.client.transport.url import parse_url
 from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, QueueNotFound, TlsError

@@ -6,10 +6,11 @@ The default URL lists three local ports, and the nodes on them may belong to dif
 import asyncio
 from typing import Final
 
+from raftq.base.addresses import Address
 from raftq.base.env import loop
 from raftq.client.ports import real_outside
 from raftq.client.transport.routing import Router
-from raftq.client.transport.url import Address, Servers, parse_url
+from raftq.client.transport.url import Servers, parse_url
 from raftq.errors import ConnectionFailed, RaftqError, TlsError
 
 PROBE_SECONDS: Final = 1.0

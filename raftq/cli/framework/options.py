@@ -7,6 +7,7 @@ from typing import Annotated, Any, Final, NamedTuple
 
 import typer
 
+from raftq.base.connection_variables import CA_VARIABLE, TOKEN_FILE_VARIABLE
 from raftq.base.redaction import redact
 from raftq.base.text.parsing import (
     normalize_choice,
@@ -18,7 +19,7 @@ from raftq.base.text.parsing import (
 )
 from raftq.cli.framework.output import note_json
 from raftq.client.transport.credentials import TokenFile
-from raftq.client.transport.url import CA_VARIABLE, TOKEN_FILE_VARIABLE, parse_url
+from raftq.client.transport.url import parse_url
 from raftq.errors import InvalidArgument
 
 FIRST_NODE_URL = "raftq://127.0.0.1:7400"

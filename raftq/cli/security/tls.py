@@ -5,12 +5,12 @@ from typing import Annotated
 
 import typer
 
+from raftq.base.connection_variables import CA_VARIABLE
 from raftq.base.env.tls import DEFAULT_DAYS
 from raftq.base.text.commands import quoted
 from raftq.cli.framework.declared import App
 from raftq.cli.framework.options import DIRECTORY, JsonOption
 from raftq.cli.framework.output import print_json, print_text
-from raftq.client.transport.url import CA_VARIABLE
 
 app = App(help="Create and renew TLS certificates.")
 

@@ -25,6 +25,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final, TypeVar, cast, get_args
 
+from raftq.base.addresses import Address
 from raftq.base.env import Buffer, Network, Transport
 from raftq.base.env.entropy import secure_bytes
 from raftq.base.env.lent_socket import LentSocket
@@ -43,7 +44,6 @@ from raftq.base.wire.progress import decode_progress, ping_frame
 from raftq.client.transport.borrowed_connection import BorrowedConnection, ReturnedConnection
 from raftq.client.transport.stream_quotas import CLASS_OF_KIND, RequestClass, StreamQuota
 from raftq.client.transport.timeouts import AdaptiveTimeouts
-from raftq.client.transport.url import Address
 from raftq.client.transport.watchdog import Stopwatch, Watchdog
 from raftq.errors import ConnectionFailed, ProtocolError, RaftqError, Timeout, TlsError
 

@@ -5,8 +5,8 @@ import logging
 from collections.abc import Sequence
 from typing import Final
 
+from raftq.base.addresses import Address
 from raftq.base.env.network import parse_ip
-from raftq.client.transport.url import Address
 from raftq.errors import CredentialsExpired
 
 _SILENT_SECONDS: Final = 1.5

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
+from raftq.base.addresses import Address
 from raftq.base.env import Network
 from raftq.base.ids import ClusterId
 from raftq.base.wire.handshake import (
@@ -45,7 +46,7 @@ from raftq.client.transport.overflow import OverflowConnections
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.timeouts import AdaptiveTimeouts
 from raftq.client.transport.tls import is_certificate_date_error, network_for
-from raftq.client.transport.url import Address, Servers
+from raftq.client.transport.url import Servers
 from raftq.errors import (
     AuthenticationFailed,
     CertificateExpired,

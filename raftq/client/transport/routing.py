@@ -15,6 +15,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from raftq.base.addresses import Address
 from raftq.base.backoff import Backoff
 from raftq.base.env import Network
 from raftq.base.env.network import is_wildcard
@@ -34,7 +35,7 @@ from raftq.client.transport.leaders import LeaderCache
 from raftq.client.transport.pool import SLOW_SECONDS, ConnectionPool
 from raftq.client.transport.queue_info import QueueInfo, SubscriptionList, queue_info
 from raftq.client.transport.retry import RetryDeadline
-from raftq.client.transport.url import Address, Servers
+from raftq.client.transport.url import Servers
 from raftq.errors import ConnectionFailed, ProtocolError, QueueFull, QueueNotFound, RaftqError, Throttled
 
 Result = TypeVar("Result")

@@ -12,16 +12,14 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
 
+from raftq.base.addresses import DEFAULT_PORT, Address
+from raftq.base.connection_variables import CA_VARIABLE, TOKEN_FILE_VARIABLE, URL_VARIABLE
 from raftq.base.redaction import redact
 from raftq.base.security.permissions import check_user_name
 from raftq.base.security.scram import TOKEN
 from raftq.client.transport.credentials import Credentials, Provider, TokenFile, provider_for
 from raftq.errors import InvalidArgument
 
-VARIABLE: Final = "RAFTQ_URL"
-CA_VARIABLE: Final = "RAFTQ_TLS_CA"
-TOKEN_FILE_VARIABLE: Final = "RAFTQ_TOKEN_FILE"  # noqa: S105
-DEFAULT_PORT: Final = 7400
 _SCHEME: Final = re.compile(r"([a-z][a-z0-9+.-]*)://", re.IGNORECASE)
 _NEXT_URL: Final = re.compile(r"[,;\s](?=[a-z]+://)", re.IGNORECASE)
 _NEXT_HOST: Final = re.compile(r" ?[,;] ?| ")
@@ -29,16 +27,6 @@ _ADDRESS: Final = re.compile(
     r"(?:\[(?P<bracketed>[\w:.%-]+)\]|(?P<host>[\w.-]+|[0-9a-fA-F]*:[0-9a-fA-F:]+(?=:)))"
     r"(?::(?P<port>[0-9]{1,5}))?/*"
 )
-
-
-class Address(NamedTuple):
-    """A host name or IP literal, and a port."""
-
-    host: str
-    port: int
-
-    def __str__(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
 class Servers(NamedTuple):
@@ -136,9 +124,9 @@ def default_admin_password() -> str | None:
 def parse_url(url: str | None) -> Servers:
     """Parse `url`, or RAFTQ_URL if it is None. Raises: InvalidArgument."""
     if url is None:
-        url = os.environ.get(VARIABLE)
+        url = os.environ.get(URL_VARIABLE)
         if not url:
-            raise InvalidArgument(f"no server URL: pass one like raftq://host:{DEFAULT_PORT}, or set {VARIABLE}")
+            raise InvalidArgument(f"no server URL: pass one like raftq://host:{DEFAULT_PORT}, or set {URL_VARIABLE}")
     if not isinstance(url, str):
         raise InvalidArgument(f"a url is a string like raftq://host:{DEFAULT_PORT}")
     addresses: list[Address] = []

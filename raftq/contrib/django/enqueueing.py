@@ -10,7 +10,7 @@ from typing import Any
 from django.utils import timezone
 
 from raftq.base.limits import SECOND
-from raftq.client.internal.settings import read_options
+from raftq.client.internal.sending import check_send
 from raftq.contrib.django.api import InvalidTask, base
 from raftq.contrib.django.messages import to_seconds
 from raftq.contrib.django.queues import BackendQueues
@@ -68,7 +68,7 @@ class OutgoingTask:
     def check(self) -> None:
         """Refuse now what `send` would refuse after the commit. Raises: RaftqError."""
         now_us = int(to_seconds(self.result.enqueued_at) * SECOND)
-        read_options({"deliver_at": self.call.run_after}, now_us)
+        check_send(options={"deliver_at": self.call.run_after}, now_us=now_us)
         self._cluster.check_size(self.result.task.queue_name, self.body)
 
     def send(self, *, is_repeatable: bool = False) -> None:

@@ -7,7 +7,7 @@ from eventsourcing.persistence import InfrastructureFactory, InfrastructureFacto
 from eventsourcing.utils import Environment, EnvType, resolve_topic, strtobool
 
 from raftq import Client, QueueSummary
-from raftq.client.internal.settings import KEYS_VARIABLE
+from raftq.base.connection_variables import KEYS_VARIABLE
 from raftq.contrib.eventsourcing import settings
 from raftq.contrib.eventsourcing.recorders import (
     RaftqAggregateRecorder,

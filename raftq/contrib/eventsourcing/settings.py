@@ -8,14 +8,8 @@ import os
 
 from eventsourcing.utils import Environment
 
-from raftq.client.internal.settings import (
-    CA_VARIABLE,
-    KEYS_VARIABLE,
-    TOKEN_FILE_VARIABLE,
-    ClientOptions,
-    parse_url,
-    read_keys,
-)
+from raftq.base.connection_variables import CA_VARIABLE, KEYS_VARIABLE, TOKEN_FILE_VARIABLE, read_keys
+from raftq.client.internal.settings import ClientOptions, parse_url
 
 
 def encryption_keys(env: Environment, prefix: str) -> dict[str, list[bytes]]:

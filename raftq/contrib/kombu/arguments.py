@@ -14,7 +14,7 @@ from amqp.exceptions import PreconditionFailed
 from raftq.base.limits import MAX_DELIVERY_LIMIT, MAX_PRIORITIES, MIB, SECOND
 from raftq.base.queue_options import DEFAULTS
 from raftq.base.reserved_names import KOMBU_DECLARED_LABEL, KOMBU_NAME_LABEL, KOMBU_PRIORITY_LABEL
-from raftq.client.internal.settings import QueueOptions
+from raftq.client.options import QueueOptions
 from raftq.contrib.kombu import limits
 
 QUORUM_DELIVERY_LIMIT: Final = 20

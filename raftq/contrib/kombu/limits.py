@@ -10,7 +10,7 @@ from typing import Any, cast
 from amqp.exceptions import PreconditionFailed
 
 from raftq.base.queue_options import DELIVERY_OPTIONS, KEY_OPTIONS
-from raftq.client.internal.settings import QueueOptions
+from raftq.client.options import QueueOptions
 
 
 def _argument(option: str) -> str:

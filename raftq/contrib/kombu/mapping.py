@@ -15,7 +15,7 @@ import msgspec
 from kombu.utils import json
 
 from raftq.base.limits import DELAY_MICROS_MAX, MAX_PRIORITIES, SECOND
-from raftq.client.internal.settings import MessageOptions
+from raftq.client.options import MessageOptions
 from raftq.contrib.kombu.arguments import QueueSettings
 
 _LONGEST_SECONDS: Final = DELAY_MICROS_MAX / SECOND

@@ -19,7 +19,7 @@ from raftq import AsyncClient, QueueDescription
 from raftq.base.env.clock import monotonic_seconds
 from raftq.base.limits import MIB
 from raftq.base.redaction import printable
-from raftq.client.internal.settings import QueueOptions
+from raftq.client.options import QueueOptions
 from raftq.contrib.kombu import arguments, mapping
 from raftq.contrib.kombu.arguments import QueueSettings
 from raftq.contrib.kombu.locks import ExclusiveQueueLocks

@@ -11,9 +11,10 @@ from urllib.parse import quote
 from amqp.exceptions import ChannelError, RecoverableConnectionError
 from kombu.transport import base
 
+from raftq.base.addresses import DEFAULT_PORT, Address
 from raftq.base.env.clock import monotonic_seconds
 from raftq.base.redaction import redact
-from raftq.client.internal.settings import DEFAULT_PORT, Address, parse_url
+from raftq.client.internal.settings import parse_url
 from raftq.contrib.kombu.broker import Broker
 from raftq.contrib.kombu.channel import EXCHANGE_TYPES, Channel
 from raftq.contrib.kombu.deadlines import Unavailable

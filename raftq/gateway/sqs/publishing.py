@@ -22,8 +22,7 @@ from typing import Any, Final, NamedTuple
 from raftq import Receipt
 from raftq.base.env.clock import RealClock
 from raftq.base.sharing import RequestCoalescer, Resend, SharedCall
-from raftq.client.internal.sending import BATCH_BYTES, fixed_partition, full_at
-from raftq.client.internal.settings import OVERHEAD_BYTES, checked_headers
+from raftq.client.internal.sending import BATCH_BYTES, fixed_partition, full_at, size_in_batch
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueFull, RaftqError
 from raftq.gateway.federation import GatewayClient
 from raftq.gateway.sqs.sqs_queue import SqsQueue
@@ -135,10 +134,9 @@ class _BatchCapacity:
 def _size_of(message: OutgoingMessage) -> int:
     """Return the message's size in a batch, if the client encrypts it."""
     try:
-        headers = checked_headers(message.headers)
+        return size_in_batch(message.body, message.key, message.headers)
     except InvalidArgument:
         return BATCH_BYTES + 1  # It shares no batch, and the client refuses it.
-    return len(message.body) + OVERHEAD_BYTES + len(message.key or b"") + len(headers)
 
 
 class _RoundSender:

@@ -14,7 +14,7 @@ from raftq.base.endings import FILTERED
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.limits import MIB
 from raftq.base.text.parsing import parse_duration
-from raftq.client.internal.settings import MessageOptions
+from raftq.client.options import MessageOptions
 from raftq.errors import InvalidArgument, JobNotFound
 from raftq.gateway.sqs.message_ids import message_id, original_id
 from raftq.gateway.sqs.sqs_queue import SqsQueue

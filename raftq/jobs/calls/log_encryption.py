@@ -15,8 +15,7 @@ from collections.abc import Collection, Iterable
 from typing import Any, Final
 
 from raftq import QueueClient, QueueSummary
-from raftq.client.internal.results import POSSIBLY_INCOMPLETE, is_possibly_incomplete
-from raftq.errors import NoQuorum
+from raftq.client.internal.results import require_complete
 from raftq.jobs.calls.log_names import APPLICATION_LOGS, FLOWS_QUEUE, JOURNAL_LOG
 from raftq.jobs.calls.ownership import QueuesByName, belongs_to, by_name, labeled_prefix
 
@@ -48,7 +47,5 @@ def _is_own(prefix: str, queue: str, queues: QueuesByName) -> bool:
 
 async def must_encrypt(client: QueueClient[Any], *, prefix: str, log: str, sources: Collection[str]) -> bool:
     """Apply `has_encrypted_sibling` to the cluster. Raises: RaftqError."""
-    queues = await client.list_queues()
-    if is_possibly_incomplete(queues):
-        raise NoQuorum(POSSIBLY_INCOMPLETE, outcome="not_applied")
+    queues = require_complete(await client.list_queues())
     return has_encrypted_sibling(queues, prefix=prefix, log=log, sources=sources)

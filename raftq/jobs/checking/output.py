@@ -11,9 +11,11 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, TimeElapsedColumn
 from rich.progress import Progress as Bars
 
+from raftq.base.addresses import DEFAULT_PORT
+from raftq.base.connection_variables import URL_VARIABLE
 from raftq.base.text.commands import with_options
 from raftq.base.text.plurals import counted
-from raftq.client.internal.settings import DEFAULT_PORT, VARIABLE, parse_url
+from raftq.client.internal.settings import parse_url
 from raftq.jobs.checking.gather import Progress
 from raftq.jobs.checking.report import CheckReport
 from raftq.worker.logs import escape
@@ -46,11 +48,9 @@ def showing_progress() -> Iterator[Progress]:
 
 def for_cluster(report: CheckReport, url: str | None) -> CheckReport:
     """Add `--url`, without the login, to each command that would reach another cluster when pasted."""
-    if url is None or url == os.environ.get(VARIABLE, f"raftq://127.0.0.1:{DEFAULT_PORT}"):
+    if url is None or url == os.environ.get(URL_VARIABLE, f"raftq://127.0.0.1:{DEFAULT_PORT}"):
         return report
-    servers = parse_url(url)
-    scheme = "raftqs" if servers.tls else "raftq"
-    address = f"{scheme}://{','.join(map(str, servers.addresses))}"
+    address = parse_url(url).public_url
 
     def completed(text: str) -> str:
         return _COMMAND.sub(lambda found: f"`{with_options(found[1], ['--url', address])}`", text)

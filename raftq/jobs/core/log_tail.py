@@ -14,7 +14,6 @@ from raftq import QueueSummary
 from raftq.base.limits import SECOND
 from raftq.base.reserved_names import FIRST_JOB_HEADER
 from raftq.client.internal.requests import BaseClient, router_of
-from raftq.client.internal.settings import Start
 from raftq.client.message_walk import Choice, MessageWalker
 from raftq.errors import AccessDenied, Conflict, OffsetOutOfRange, ProtocolError, QueueNotFound, RaftqError
 from raftq.jobs.calls.job_logs import JobLog, JobRecord, Record, runnable_job
@@ -46,8 +45,7 @@ class LogTail(Generic[Record]):
             self._queue_id = found.id
             self._position = 0
         while True:
-            start: Start = self._position or "earliest"
-            reader = client.reader(found.name, partition=0, start=start, follow=follow)
+            reader = client.reader(found.name, partition=0, start=self._position or "earliest", follow=follow)
             try:
                 async for message in reader:
                     if (record := self._log.decode(message)) is not None:

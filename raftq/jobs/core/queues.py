@@ -23,7 +23,8 @@ from raftq.base.reserved_names import APPLICATION_LABEL
 from raftq.base.single_flight import SingleFlight
 from raftq.base.text.parsing import Size, parse_size
 from raftq.client.internal.sending import OneMessage
-from raftq.client.internal.settings import MARKED_OVERHEAD_BYTES, MessageOptions
+from raftq.client.internal.settings import MARKED_OVERHEAD_BYTES
+from raftq.client.options import MessageOptions
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueExists, QueueNotFound, RaftqError
 from raftq.jobs.calls.format import Call, body_with_digest, level_of, shortest_body, with_names
 from raftq.jobs.calls.log_encryption import must_encrypt

@@ -11,11 +11,12 @@ from typing import Any, Final, Self
 
 import msgspec
 
+from raftq.base.connection_variables import KEYS_VARIABLE, read_keys
 from raftq.base.limits import SECOND
 from raftq.base.queue_options import KEY_OPTIONS
 from raftq.base.text.parsing import duration_us
 from raftq.base.wire.control import check_queue_name
-from raftq.client.internal.settings import KEYS_VARIABLE, ClientOptions, read_keys, read_queue_options
+from raftq.client.internal.settings import ClientOptions, read_queue_options
 from raftq.errors import InvalidArgument
 from raftq.jobs.calls.flows.plan import PLAN_BYTES_MAX
 

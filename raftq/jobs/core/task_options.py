@@ -16,7 +16,7 @@ from uuid import UUID
 from raftq.base.limits import MAX_DELIVERY_LIMIT, SECOND
 from raftq.base.queue_options import OPTIONS
 from raftq.base.text.parsing import check_names, duration_us, shown, text_bytes
-from raftq.client.internal.settings import checked_key
+from raftq.client.internal.sending import check_send
 from raftq.errors import InvalidArgument
 from raftq.jobs.calls.format import Call, scoped_dedup_id
 from raftq.jobs.core.binding import (
@@ -128,7 +128,7 @@ class DeclaredTask:
             return None
         key = self._render(template, "key", args, kwargs)
         try:
-            checked_key(key)
+            check_send(key=key)
         except InvalidArgument as error:
             with_value_free(error, str(error))  # It has only the limit.
             raise

@@ -27,7 +27,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
-from raftq.base.env.network import Address
+from raftq.base.addresses import Address
 from raftq.base.ids import ClusterId, NodeIncarnation
 from raftq.base.observability.logs import logger
 from raftq.base.process_names import further_processes

@@ -5,7 +5,8 @@ from importlib.util import find_spec
 from typing import Final
 from unittest import mock
 
-from raftq.client.encryption import KEY_BYTES, Keys
+from raftq.base.connection_variables import KEY_BYTES
+from raftq.client.encryption import Keys
 from raftq.sim.environment.entropy import generator
 
 KEYS: Final[Keys] = {"*": bytes(range(KEY_BYTES))} if find_spec("cryptography") else {}

@@ -13,12 +13,13 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from raftq.base.addresses import Address
 from raftq.base.limits import SECOND, SNAPSHOT_CHUNK_BYTES
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.partitions import PartitionClient
-from raftq.client.transport.url import Address, parse_url
+from raftq.client.transport.url import parse_url
 from raftq.errors import AccessDenied, AuthenticationFailed, Busy, ClusterMismatch, ConnectionFailed, RaftqError
 from raftq.past.inventory import NodeFiles, group_of, read_node
 from raftq.spark.connection import Connection

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 from support.server_world import ServerCluster
 
-from raftq.base.env.network import Address
+from raftq.base.addresses import Address
 from raftq.broker.server import ignored_settings
 from raftq.broker.server.given_settings import GivenSettings
 from raftq.cli.servers.node import OPTIONS

@@ -9,6 +9,7 @@ import pytest
 from support.server_world import CLIENT_PORT, NAMES
 from support.sparse_world import LOG, SparseWorld, fill, offsets_of, overwrite
 
+from raftq.base.addresses import Address
 from raftq.base.batch import read_header
 from raftq.base.env import spool
 from raftq.base.wire import reading
@@ -18,7 +19,6 @@ from raftq.cli.messages import receive
 from raftq.client.reading import catch_up, requests
 from raftq.client.reading.partition import PartitionReader
 from raftq.client.transport.routing import Router
-from raftq.client.transport.url import Address
 from raftq.errors import Corrupted, NotInstalled, ProtocolError
 
 KEYS = [b"%d" % number for number in range(8)]

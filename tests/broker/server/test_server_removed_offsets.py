@@ -9,6 +9,7 @@ from support.server_world import CLIENT_PORT, NAMES, read_bodies
 from support.sparse_world import END, GONE, LEFT, LOG, SIZES, WHOLE, SparseWorld, fill, offsets_of
 
 from raftq import AsyncClient
+from raftq.base.addresses import Address
 from raftq.base.wire import operations as ops
 from raftq.base.wire.handshake import REMOVED
 from raftq.broker.server.admin import offsets as offset_operations
@@ -16,7 +17,6 @@ from raftq.broker.server.stats.logs import cursor_lags, log_status
 from raftq.client.reading import requests
 from raftq.client.reading.duplicates import ReaderDuplicates
 from raftq.client.transport.routing import Router
-from raftq.client.transport.url import Address
 from raftq.errors import OffsetOutOfRange, QueueNotEmpty
 from raftq.gateway.ui.browse import FINISHED, WAITING, MessageBrowser, SearchPosition
 from raftq.gateway.ui.logs import cursor_rows, lags_among_removed

@@ -5,8 +5,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from tempfile import NamedTemporaryFile
 
+from raftq.base.addresses import Address
 from raftq.bench.load.protocol import Share, Target
-from raftq.client.transport.url import Address
 from raftq.spark.connection import Connection
 
 

@@ -14,6 +14,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
+from raftq.base.addresses import Address
 from raftq.base.text.plurals import counted
 from raftq.bench.load.protocol import Channel, Share, Target
 from raftq.bench.load.report import Report
@@ -21,7 +22,6 @@ from raftq.bench.load.run import run_load
 from raftq.bench.load.spark.assignment import Assignment, connection_of
 from raftq.bench.load.spark.roster import Roster, lost_executor
 from raftq.bench.load.workload import Workload
-from raftq.client.transport.url import Address
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.spark.session import session
 from raftq.version import VERSION

@@ -10,10 +10,11 @@ import time
 from collections.abc import Sequence
 from contextlib import closing, suppress
 
+from raftq.base.addresses import Address
 from raftq.bench.load.spark.assignment import Assignment
 from raftq.bench.load.spark.link import Hello, Link, SignedStream, TimeRequest, TimeResponse
 from raftq.client.transport.outage_notice import are_local
-from raftq.client.transport.url import Address, parse_url
+from raftq.client.transport.url import parse_url
 from raftq.errors import ConnectionFailed, InvalidArgument, RaftqError
 
 

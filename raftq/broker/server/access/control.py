@@ -4,7 +4,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from raftq.base.env.network import Address, parse_ip
+from raftq.base.addresses import Address
+from raftq.base.env.network import parse_ip
 from raftq.base.limits import SECOND
 from raftq.base.observability.logs import logger
 from raftq.broker.server.access.guard import AccessServices

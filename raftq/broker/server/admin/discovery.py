@@ -21,8 +21,8 @@ from contextlib import AbstractAsyncContextManager
 from itertools import cycle
 from typing import Final, Protocol
 
+from raftq.base.addresses import Address
 from raftq.base.backoff import Backoff
-from raftq.base.env.network import Address
 from raftq.base.ids import METADATA_GROUP
 from raftq.base.observability.logs import logger
 from raftq.base.text.commands import raftq_command

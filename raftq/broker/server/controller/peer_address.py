@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from raftq.base.env.network import Address
+from raftq.base.addresses import Address
 from raftq.broker.server.context import NodeContext
 
 _INTERIM_PORT: Final = 1
