@@ -87,7 +87,7 @@ def test_history_and_states_equal_the_clusters_and_outlive_the_queue(world, stor
 
 
 @pytest.mark.parametrize("prunes", [False, True])
-def test_it_resumes_after_a_kill_at_every_store_operation(world, store, prunes):
+def test_the_archiver_resumes_after_a_kill_at_every_store_operation(world, store, prunes):
     work(world, 15, partitions=1)
     if prunes:
         archive(world, store)

@@ -31,12 +31,12 @@ def store(request):
     return stored(request.param)
 
 
-def test_it_has_the_history_of_a_message(store):
+def test_a_stored_archive_has_the_history_of_a_message(store):
     events = asyncio.run(history(Archive(store), "q", 1))
     assert [each.what for each in events] == ["published", "delivered", "rejected", "dead", "moved"]
 
 
-def test_it_passes_the_audit(store):
+def test_a_stored_archive_passes_the_audit(store):
     report = audit(store, passphrases=["golden"])
     assert (report.verdict, report.is_whole) == ("passed", True), report.finding_lines()
     assert len(report.coverage.notes) == 1, "no file is unknown"

@@ -64,7 +64,7 @@ def test_a_replay_and_an_export_get_what_the_data_directories_give(saved, tmp_pa
 
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(3, 40))
-def test_that_holds_for_many_seeds(tmp_path, seed):
+def test_recordings_equal_those_of_the_data_directories_with_many_seeds(tmp_path, seed):
     assert_recordings_are_equal(record(tmp_path, seed), tmp_path)
 
 

@@ -79,7 +79,7 @@ def test_an_archive_has_the_rows_of_the_data_directories(saved):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(2, 40))
-def test_that_holds_for_many_seeds(tmp_path, seed):
+def test_an_archive_has_the_rows_of_the_data_directories_with_many_seeds(tmp_path, seed):
     assert_all_tables_are_equal(record(tmp_path, seed), seed)
 
 

@@ -83,7 +83,7 @@ def test_a_client_that_connected_before_the_cluster_formed_is_pinned_too(tmp_pat
     asyncio.run(main())
 
 
-def test_whatever_is_opened_after_a_queue_was_recreated_uses_the_new_queue(tmp_path):
+def test_readers_and_consumers_opened_after_a_queue_was_recreated_use_the_new_queue(tmp_path):
     async def main():
         async with (
             Cluster(1, data=tmp_path) as cluster,

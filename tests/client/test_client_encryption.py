@@ -106,7 +106,7 @@ def test_opening_a_tampered_or_unencrypted_body_fails():
 
 
 @pytest.mark.parametrize("key", [b"", b"short", "text", [], [KEY, b"short"], None])
-def test_what_is_no_key_is_refused(key):
+def test_an_invalid_key_is_refused(key):
     with pytest.raises(InvalidArgument, match="32 random bytes"):
         Keyring({"orders": key}, Entropy())
 

@@ -320,7 +320,7 @@ def test_one_key_may_stand_for_all():
         ([b"a"], {"headers": 7}, "headers must map"),
     ],
 )
-def test_what_cannot_be_sent_is_said_by_name(bodies, options, says):
+def test_an_invalid_send_raises_an_error_that_names_the_cause(bodies, options, says):
     async def scenario(cluster):
         cluster.create_queue("orders")
         async with cluster.client() as client:

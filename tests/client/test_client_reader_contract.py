@@ -240,7 +240,7 @@ def test_duplicates_are_known_without_their_subscription_below_level_3():
         world.carry_out(scenario)
 
 
-def test_all_includes_added_partitions(world):
+def test_a_reader_of_all_partitions_includes_added_ones(world):
     async def scenario(client):
         await client.create_queue("log", retain="log", partitions=2)
         await send_keys(client, b"old")

@@ -69,7 +69,7 @@ def test_an_empty_queue_waits_and_wakes():
 @pytest.mark.parametrize(
     "options", [{"max_messages": "x"}, {"max_messages": 1.5}, {"max_messages": None}, {"wait": "long"}]
 )
-def test_what_is_no_number_is_refused_by_name(options):
+def test_a_non_numeric_argument_is_refused_by_name(options):
     async def scenario(cluster):
         cluster.create_queue("orders")
         async with cluster.client() as client:

@@ -146,7 +146,7 @@ def test_a_reply_cut_at_any_byte(lost):
     run(scenario)
 
 
-def test_one_that_has_become_stale_aborts_all_and_is_named():
+def test_a_stale_delivery_aborts_the_transaction_and_is_named():
     async def scenario(cluster):
         async with prepare(cluster) as client:
             await client.send_many("in", [b"a", b"b"])
@@ -231,7 +231,7 @@ def test_a_queue_that_was_full_for_a_moment_is_not_blamed_for_a_later_abort():
 # --- One group ------------------------------------------------------------------------------------
 
 
-def test_it_takes_from_one_group_and_sends_beside_what_it_took():
+def test_a_transaction_receives_from_one_group_and_sends_to_that_group():
     async def scenario(cluster):
         async with prepare(cluster, partitions=6) as client:
             keys = [b"%d" % each for each in range(60)]
@@ -301,7 +301,7 @@ def test_sends_alone_go_where_all_their_queues_are():
 # --- What goes wrong ------------------------------------------------------------------------------
 
 
-def test_when_nobody_can_say_whether_it_was_applied_nothing_goes_back():
+def test_a_transaction_with_an_unknown_outcome_gives_no_message_back():
     async def scenario(cluster):
         async with prepare(cluster) as client:
             client.timeout = 2.0
@@ -379,7 +379,7 @@ def test_a_queue_that_was_made_again_is_found_by_the_next_transaction():
     run(scenario)
 
 
-def test_what_is_wrong_is_said_where_it_is_said():
+def test_an_invalid_call_in_a_transaction_raises_at_once():
     async def scenario(cluster):
         async with prepare(cluster, max_message_bytes=3) as client:
             await client.send("in", b"a")
@@ -407,7 +407,7 @@ def test_what_is_wrong_is_said_where_it_is_said():
     run(scenario)
 
 
-def test_it_has_no_producer():
+def test_a_transactions_batch_has_no_producer():
     async def scenario(cluster):
         async with prepare(cluster) as client:
             async with client.transaction() as tx:

@@ -32,7 +32,7 @@ def enqueue_all(url):
     return [job.id for job in batch.jobs]
 
 
-def test_they_work_with_older_and_mixed_nodes(tree_of, tmp_path):
+def test_key_reads_and_unique_jobs_work_with_older_and_mixed_nodes(tree_of, tmp_path):
     with Nodes(tmp_path, 3) as nodes:
         for name in nodes.names:
             nodes.start(name, tree_of(SEVENTH))

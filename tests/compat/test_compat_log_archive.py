@@ -18,7 +18,7 @@ from raftq.spark.run import audit
 pytestmark = pytest.mark.cluster
 
 
-def test_it_is_continued_and_the_release_then_deletes_nothing(tree_of, tmp_path):
+def test_a_released_archive_is_continued_and_the_release_then_deletes_nothing(tree_of, tmp_path):
     destination = tmp_path / "log-archive"
     head = destination / "archive" / "head"
 

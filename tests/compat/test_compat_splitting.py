@@ -35,7 +35,7 @@ async def check_copy(_, client):
     await split.consume_letters(client, "jobs")
 
 
-def test_its_clients_backups_and_standbys_work_under_either_kind_of_leader(released):
+def test_released_clients_backups_and_standbys_work_under_either_kind_of_leader(released):
     """The last batch of the standby `early` is an original, and that of `late` is a single."""
     old = tools(released)
 
@@ -79,7 +79,7 @@ def test_its_clients_backups_and_standbys_work_under_either_kind_of_leader(relea
 
 
 @pytest.mark.soak
-def test_its_running_standby_and_its_mirror_get_past_a_change_of_leader(released):
+def test_a_released_standby_and_mirror_survive_a_change_of_leader(released):
     async def fill(client):
         await split.send_jobs(client, "jobs")
         await split.fail_some(client, "jobs")
@@ -117,7 +117,7 @@ def test_its_running_standby_and_its_mirror_get_past_a_change_of_leader(released
 
 
 @pytest.mark.soak
-def test_its_audits_and_tables_read_replicas_that_differ(released, tmp_path):
+def test_released_audits_and_tables_read_replicas_that_differ(released, tmp_path):
     """The whole replica is the first of one group, and the last of the other."""
     pytest.importorskip("pyspark", reason="pyspark is not installed")
 

@@ -48,7 +48,7 @@ def check_the_released_send_advanced(client, version):
 
 
 @pytest.mark.soak
-def test_they_become_whole_and_expire_for_the_whole_queue(tree_of, tmp_path):
+def test_released_subscriptions_are_completed_and_expire_in_all_partitions(tree_of, tmp_path):
     keys = [b"%d" % number for number in range(60)]
     with Nodes(tmp_path, 3) as nodes:
         for name in nodes.names:

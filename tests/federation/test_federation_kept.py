@@ -41,7 +41,7 @@ async def check_dead_letter(client):
     assert bodies(await take_all(client)) == [b"old"]
 
 
-def test_it_moves_and_its_source_frees_the_files():
+def test_a_queue_with_kept_files_moves_and_its_source_frees_them():
     async def scenario(world, client):
         await age(world, client, clusters=["a"])
         await client.move_queue("q", "b")

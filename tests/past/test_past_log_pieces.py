@@ -342,7 +342,7 @@ def test_an_index_is_of_one_group():
         assert [each.next_offset for each in found] == [2, 0]
 
 
-def test_pieces_come_out_of_the_budget_of_who_catches_up(world):
+def test_pieces_are_charged_to_the_catch_up_budget(world):
     wire = world.connect(world.leader(1))
     queue = wire.create("jobs")
     publish(wire, queue, range(COUNT))

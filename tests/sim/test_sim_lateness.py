@@ -27,7 +27,7 @@ def looked_at(entries):
         lateness.after_entry(Waiting(), Meta(index, 1, made, 0), ticked=0, applied_at=applied)
 
 
-def test_a_message_is_late_that_nobody_sees_to_while_entries_come_and_go():
+def test_an_overdue_message_is_a_violation_although_entries_are_applied():
     with pytest.raises(ViolationError, match="offset 7 has been due for"):
         looked_at([(DUE + step * STEP, DUE + step * STEP + 5_000) for step in range(5)])
 

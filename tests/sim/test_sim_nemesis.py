@@ -174,7 +174,7 @@ def test_each_kind_does_something_and_undoes_it(kind):
         assert cluster.is_whole()
 
 
-def test_all_kinds_come_up():
+def test_every_kind_of_fault_is_drawn():
     drawn = collections.Counter()
     for seed in range(60):
         drawn.update(fault.kind for fault in draw_plan(random.Random(seed), 30 * SECOND))

@@ -96,7 +96,7 @@ lost = st.builds(
 
 @given(st.lists(st.one_of(created, deleted, lost), max_size=5))
 @settings(deadline=None, derandomize=True)
-def test_it_finds_what_trying_all_finds(calls):
+def test_the_linearizability_check_agrees_with_brute_force(calls):
     assert is_linearizable(calls) == by_trying_all(calls)
 
 

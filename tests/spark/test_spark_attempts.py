@@ -214,7 +214,7 @@ def test_a_span_has_the_keys_and_times_of_messages_that_were_sent_before_it(spar
 
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(2, 8))
-def test_that_holds_for_other_seeds_and_for_data_directories(spark, tmp_path, seed):
+def test_the_tables_are_right_for_other_seeds_and_for_data_directories(spark, tmp_path, seed):
     recorded = record(tmp_path, seed)
     source = recorded.saved.archive if seed % 2 else recorded.saved.directories
     tables = tables_of(spark, source, ("attempts", "waiting", "messages", "events"))

@@ -66,7 +66,7 @@ def check_against_audit(root):
 
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(1, 6))
-def test_it_is_the_audits_and_each_span_begins_where_the_last_ended(tmp_path, seed):
+def test_the_balance_equals_the_audits_and_each_span_begins_where_the_last_ended(tmp_path, seed):
     root = recorded(tmp_path, shop(seed))
     whole = check_against_audit(root)
     assert {"filtered", "repeated"} <= {name for each in whole.balance for name in each.discarded}
@@ -88,11 +88,11 @@ def test_it_is_the_audits_and_each_span_begins_where_the_last_ended(tmp_path, se
 
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(1, 4))
-def test_it_is_the_audits_across_moves_and_deleted_queues(tmp_path, seed):
+def test_the_balance_equals_the_audits_across_moves_and_deleted_queues(tmp_path, seed):
     check_against_audit(record(tmp_path, seed).archive)
 
 
-def test_it_is_the_audits_in_rare_cases(tmp_path):
+def test_the_balance_equals_the_audits_in_rare_cases(tmp_path):
     check_against_audit(recorded(tmp_path, rare_cases))
 
 

@@ -184,7 +184,7 @@ def test_without_a_snapshot_it_is_said_that_nothing_can_be_replayed(copy):
 # --- Was compaction allowed? -----------------------------------------------------------------------
 
 
-def test_what_is_gone_was_settled_and_released(cluster):
+def test_compacted_messages_were_settled_and_released(cluster):
     findings, messages, figures = released(read_history(plan([cluster])))
     assert all(finding.is_note for finding in findings)
     gone = {finding.node: finding.detail for finding in findings}

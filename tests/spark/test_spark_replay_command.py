@@ -36,7 +36,7 @@ def values(flag, *overloads):
     return [words[at + 1] for at, word in enumerate(words) if word == flag]
 
 
-def test_it_begins_before_the_backlog_and_says_why_it_asks_for_these_slots():
+def test_the_command_begins_before_the_backlog_and_explains_its_slots():
     command, reason = replay_command("/archive", [tripled()], slo_seconds=30)
     assert command == (
         "raftq replay /archive --since 2030-01-01T00:01:00Z --until 2030-01-01T00:05:51Z --backlog "

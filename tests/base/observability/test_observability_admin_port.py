@@ -84,7 +84,7 @@ def test_a_head_is_parsed_once_it_is_complete(head, request_line):
         (b"x" * admin_port.HEAD_BYTES_MAX, 431),
     ],
 )
-def test_what_is_no_request_is_refused(head, status):
+def test_a_malformed_request_is_refused(head, status):
     with pytest.raises(BadRequest) as caught:
         admin_port.parse_head(head)
     assert caught.value.status == status

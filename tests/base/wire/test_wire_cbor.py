@@ -116,7 +116,7 @@ def test_longer_heads_than_needed_are_fine():
     assert cbor.decode(one(b"\x1b" + struct.pack(">Q", 5))) == {"k": 5}
 
 
-def test_what_has_no_place_is_refused_when_encoding():
+def test_unsupported_values_are_refused_when_encoding():
     with pytest.raises(InvalidArgument):
         cbor.encode({"a": object()})
     with pytest.raises(InvalidArgument, match="are allowed"):

@@ -97,7 +97,7 @@ def test_every_reply_kind_for_every_request():
                 assert client.state == connection.CLOSED
 
 
-def test_answers_to_nobody():
+def test_an_answer_without_an_open_request_is_a_protocol_error():
     client, server = pair()
     with pytest.raises(ProtocolError):
         give(client, raw(K.PUBLISHED, 77))

@@ -33,14 +33,14 @@ def test_a_queue_that_there_is_not_is_named(machine, name):
     assert f"colocate_with={name!r}: there is no such queue" in str(refused)
 
 
-def test_both_have_as_many_partitions(machine):
+def test_colocated_queues_must_have_equal_partition_counts(machine):
     create_queue(machine, "in", partitions=4)
     refused = apply(machine, creation("out", partitions=3, colocate_with="in"))
     assert isinstance(refused, InvalidArgument)
     assert "'in' has 4 partitions" in str(refused)
 
 
-def test_where_a_queue_lies_is_said_when_it_is_created(machine):
+def test_colocation_is_chosen_when_a_queue_is_created(machine):
     """So two queues never wait for each other's place."""
     create_queue(machine, "in")
     out = create_queue(machine, "out", colocate_with="in")
@@ -62,7 +62,7 @@ def test_the_other_queue_may_go(machine):
     assert apply(machine, creation("out", partitions=3, colocate_with="in")).state == "active"
 
 
-def test_a_queue_whose_neighbour_was_made_anew_elsewhere_is_not_taken_for_beside_it(machine):
+def test_a_queue_is_not_colocated_with_a_neighbour_that_was_recreated_elsewhere(machine):
     def drop(name):
         apply(machine, DeleteQueue(name=name, force=True))
         do_group_work(machine, (Drop,))

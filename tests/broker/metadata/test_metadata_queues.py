@@ -147,7 +147,7 @@ def test_another_configuration_under_the_same_name_is_refused(machine, config, d
     assert f": it differs in {differs}; " in str(refusal)
 
 
-def test_true_is_not_one(machine):
+def test_the_option_values_true_and_1_differ(machine):
     apply(machine, creation(limit=1))
     assert isinstance(apply(machine, creation(limit=True)), QueueExists)
 

@@ -23,7 +23,7 @@ def families(machine):
     return {row.queue: (row.family, row.reach) for row in machine.transaction_use.values()}
 
 
-def test_they_need_feature_level_3():
+def test_rebalance_commands_need_feature_level_3():
     machine = new_machine()
     apply(machine, ActivateLevel(level=2))
     for command in (StartRebalance(), ReportRebalance(1), RecordTransaction((1,), 1)):

@@ -52,7 +52,7 @@ def test_one_replica_hosts_the_group_and_all_others_get_successors(machine):
     assert [w.replica for w in machine.work_for_node("n2", INCARNATIONS["n2"]).create] == [1_006]
 
 
-def test_it_may_be_said_again(machine):
+def test_a_repeated_recovery_command_changes_nothing(machine):
     recover(machine)
     version = machine.version
     assert recover(machine).group == 1

@@ -114,7 +114,7 @@ def test_a_replica_that_restarts_empty_gets_the_whole_table(world):
     assert world.restarts == []
 
 
-def test_all_begin_anew(world):
+def test_the_boards_agree_after_all_nodes_restart(world):
     for name in NAMES:
         world.start(name)
         world.boards[name].set_facts(load(9))
@@ -141,7 +141,7 @@ def test_an_exception_in_the_library_begins_an_empty_board(world):
     assert agree(world)
 
 
-def test_a_board_on_which_nothing_moves_begins_anew(world):
+def test_a_stalled_board_starts_again(world):
     """All frames of the library are lost, though the links are up: nobody can know why."""
     world.meddle = lambda sender, to, body: None
     world.run((STALL_TICKS_MAX + 40) * TICK_MICROS / SECOND)
@@ -259,7 +259,7 @@ def test_no_thread_and_no_wall_clock(world, monkeypatch):
     assert set(threading.enumerate()) <= threads
 
 
-def test_a_seed_is_a_run():
+def test_a_seed_determines_the_run():
     def frames(seed):
         world = PresenceCluster(seed=seed)
         for name in NAMES:

@@ -62,7 +62,7 @@ def test_facts_are_set_and_taken_away(table):
         ("trouble/" + "9" * 500, "x"),
     ],
 )
-def test_what_is_no_fact_is_left_out(table, key, value):
+def test_malformed_facts_are_left_out(table, key, value):
     assert not facts.is_fact(key, value)
     table.apply(table.command("n1", {key: value, "trouble/3": "damaged"}))
     assert table.row("n1").facts == {"trouble/3": "damaged"}
@@ -81,7 +81,7 @@ def test_what_is_no_fact_is_left_out(table, key, value):
         cbor.encode({"node": "n1", "at": 1, "facts": []}),
     ],
 )
-def test_what_is_no_command_changes_nothing(table, command):
+def test_a_malformed_command_changes_nothing(table, command):
     table.apply(command)
     assert table.applied == 0
     assert table.row("n1").age_micros is None

@@ -57,7 +57,7 @@ def waiting_everywhere(world):
     return set.intersection(*waiting)
 
 
-def test_it_is_refused_below_its_level():
+def test_cancel_ready_is_refused_below_its_feature_level():
     world = CheckedQueue()
     world.apply(encode_activate_level(5))
     world.publish(1)

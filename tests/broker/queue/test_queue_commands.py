@@ -356,7 +356,7 @@ def test_a_visibility_is_in_its_range(visibility):
         decode(commands.encode_extend(BY, ITEMS, visibility_us=visibility))
 
 
-def test_what_a_receive_exaggerates_is_cut_to_its_bound():
+def test_excessive_receive_arguments_are_clamped():
     greedy = commands.DeliverRequest(*BY, 7, "default", 2**32 - 1, 2**64 - 1, 2**62)
     modest = commands.DeliverRequest(*BY, 7, "default", 0, 0, 0)
     first, second = decode(commands.encode_deliver([greedy, modest])).takers

@@ -213,7 +213,7 @@ def test_a_queue_becomes_a_log_and_a_log_a_queue():
         {"compression": "gzip"},
     ],
 )
-def test_a_map_of_strangers_is_checked_as_well(encoded):
+def test_an_invalid_encoded_configuration_is_refused(encoded):
     with pytest.raises(InvalidArgument):
         QueueConfig.from_map(encoded)
 
@@ -227,7 +227,7 @@ def test_names_of_queues_and_subscriptions(name):
     "name",
     ["", ".hidden", "__audit", "a b", "ä", "a/b", "a\n", "x" * 81, "a\x00", None, 5, b"a", "\N{FULLWIDTH DIGIT ONE}"],
 )
-def test_what_is_no_name_is_refused(name):
+def test_an_invalid_name_is_refused(name):
     with pytest.raises(InvalidQueueName):
         check_queue_name(name)
     with pytest.raises(InvalidArgument):

@@ -15,13 +15,13 @@ from raftq.broker.queue.ordering.ready_queue import FifoQueue
 from raftq.errors import InvalidArgument, UnsupportedVersion
 
 
-def test_equals_take_turns():
+def test_keys_of_a_fair_queue_take_turns():
     world = Keyed(fair=True)
     world.send("aaabbc--")
     assert "".join(world.work(1) for _ in range(8)) == "abc-ab-a"
 
 
-def test_a_batch_is_in_turns_too():
+def test_keys_take_turns_within_one_receive():
     world = Keyed(fair=True)
     world.send("aaaabbbc")
     assert world.get(6) == "abcaba"
@@ -216,7 +216,7 @@ def test_a_subscription_expires_only_once_a_rate_no_longer_holds_it_back():
 
 
 @pytest.mark.parametrize("options", [{"fair": True}, {"paused": True}, {"delivery_rate": 1}])
-def test_they_need_feature_level_3(options):
+def test_fairness_and_delivery_limits_need_feature_level_3(options):
     assert isinstance(CheckedQueue().update(**options), UnsupportedVersion)
 
 

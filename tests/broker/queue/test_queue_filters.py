@@ -105,7 +105,7 @@ def test_deleted_filters_are_remembered(monkeypatch):
 
 
 @pytest.mark.parametrize("types", ["b", "zbz"])
-def test_a_publish_wakes_only_those_who_want_it(types):
+def test_a_publish_wakes_only_matching_subscriptions(types):
     world = topic(by_type("abc"))
     send(world, types)
     assert world.effects == (Available(QUEUE, "b"),)

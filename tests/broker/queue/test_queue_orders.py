@@ -69,7 +69,7 @@ def step(random, judge):
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_long_walk_is_lawful(kind, seed):
+def test_a_long_random_walk_agrees_with_the_model(kind, seed):
     random = Random(f"{kind} {seed}")
     judge = Judge(**KINDS[kind])
     for _ in range(200):

@@ -85,7 +85,7 @@ def test_every_row_is_tried():
 
 
 @pytest.mark.parametrize("row", REFUSED, ids=lambda row: f"{row.this} {row.other}")
-def test_what_is_said_to_be_refused_is_refused(row):
+def test_combinations_documented_as_refused_are_refused(row):
     (this, is_send), (other, _) = options(row.this), options(row.other)
     if is_send:
         (name,) = this
@@ -245,7 +245,7 @@ def test_a_log_may_forget_what_still_waits():
 
 
 @means("`cancel`", "subscriptions")
-def test_what_is_cancelled_is_cancelled_for_all():
+def test_a_cancel_applies_to_all_subscriptions():
     world = CheckedQueue()
     world.subscribe("billing")
     world.publish(1, due=[later(world, 9)])

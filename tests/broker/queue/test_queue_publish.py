@@ -55,7 +55,7 @@ def test_a_publish_to_no_partition_is_refused():
     assert isinstance(world.publish(queue=99), QueueNotFound)
 
 
-def test_what_the_admission_let_in_is_never_refused_so_a_wrong_stamp_is_a_bug():
+def test_applying_a_publish_with_a_wrong_stamp_fails_an_assertion():
     world = CheckedQueue()
     header = world.admit(batch(3)).header
     world.apply(header, batch(3))
@@ -73,7 +73,7 @@ def test_what_the_admission_let_in_is_never_refused_so_a_wrong_stamp_is_a_bug():
         ({"ordering": "timestamp"}, {"due": [5]}, "delivers by timestamp"),
     ],
 )
-def test_a_wish_that_the_queue_cannot_fulfil_is_refused_not_ignored(options, wish, what):
+def test_a_send_option_that_the_queue_does_not_support_is_refused(options, wish, what):
     reply = CheckedQueue(**options).publish(**wish)
     assert isinstance(reply, InvalidArgument)
     assert what in str(reply)

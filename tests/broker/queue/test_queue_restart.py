@@ -57,7 +57,7 @@ def delivered(generation, options):
         {"max_messages": 10, "overflow": "drop_oldest"},
     ],
 )
-def test_it_delivers_what_a_new_partition_delivers(options):
+def test_a_restarted_partition_delivers_like_a_new_one(options):
     expected = delivered(0, options)
     assert expected
     assert delivered(2, options) == expected
@@ -70,7 +70,7 @@ def test_producer_epochs_start_above_those_of_the_lost_log():
     assert opened.epoch == GENERATION_EPOCHS + 1
 
 
-def test_it_needs_level_3_and_never_replaces_a_partition():
+def test_a_restart_needs_level_3_and_never_replaces_a_partition():
     assert isinstance(at_level(2).apply(opening(1)), UnsupportedVersion)
     world = at_level(3)
     world.apply(opening(0))

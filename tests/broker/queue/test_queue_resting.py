@@ -89,7 +89,7 @@ def test_a_partition_is_active_until_its_messages_are_released():
     assert world.machine.active_queues() == [QUEUE]
 
 
-def test_each_reader_hears_of_a_change_once():
+def test_each_reader_is_notified_of_a_change_once():
     world = CheckedQueue()
     world.configure(QUEUE + 1)
     take = world.machine.take_changed

@@ -185,7 +185,7 @@ def test_a_checker_can_be_checked():
     assert not world.machine.is_settled(QUEUE, 0, 0, 1)
 
 
-def test_what_is_gone_does_not_come_alive_for_a_new_subscription():
+def test_a_new_subscription_does_not_get_removed_messages():
     """Neither from the earliest, nor from an offset; and limits count what they did before."""
     world = CheckedQueue(max_messages=10, max_bytes=100)
     world.publish(10)
@@ -234,7 +234,7 @@ def test_a_log_keeps_what_is_settled_until_its_floor():
     assert world.partition()[7:9] == (6, 60)
 
 
-def test_a_later_subscription_of_a_log_is_not_given_what_nobody_was_to_get():
+def test_a_later_subscription_of_a_log_gets_no_cancelled_or_duplicate_message():
     """What was cancelled, or repeated an id, is so for everybody; also while it has a time to live."""
     world = CheckedQueue(retain="log", dedup_window=60, message_ttl=50)
     one, other = dedup_hash(b"one"), dedup_hash(b"other")

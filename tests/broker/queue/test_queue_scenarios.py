@@ -253,5 +253,5 @@ def test_the_story_goes_as_it_is_told(path):
         assert now == text
 
 
-def test_there_are_stories():
+def test_the_scenario_files_are_found():
     assert len(SCENARIOS) >= 8

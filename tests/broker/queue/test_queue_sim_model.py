@@ -59,7 +59,7 @@ def handing_out(*ranges, number=99, deadline=NOON + 100 * SECOND):
     return lie
 
 
-def test_a_lawful_life_passes():
+def test_a_valid_message_history_passes():
     world = Watched(ordering="key", dedup_window=60, visibility_timeout=10)
     one, two = Client(world), Client(world)
     world.publish(bodies=[b"a", b"b", b"c", b"d"], keys=[b"k", b"l", b"k", None])

@@ -40,7 +40,7 @@ def opened(world, headers):
     return sum(isinstance(world.apply(each), ProducerOpened | SessionOpened) for each in headers)
 
 
-def test_it_needs_feature_level_3():
+def test_a_users_session_needs_feature_level_3():
     world = CheckedQueue()
     world.apply(encode_activate_level(2))
     assert isinstance(world.admission.admit(session(ANN), b"", 9, world.now), UnsupportedVersion)

@@ -70,7 +70,7 @@ def led_to(events, subscription):
 
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(7))
-def test_nothing_is_missed(seed):
+def test_the_message_tracker_misses_no_event(seed):
     log = random_log(seed, 500).log
     places = [(partition, offset) for partition in range(PARTITIONS) for offset in range(0, 60, 7)]
     told = followed(log, MessageTracker, places)

@@ -221,7 +221,7 @@ HARMLESS = {
 
 
 @pytest.mark.parametrize("name", ENDING)
-def test_what_may_end_the_delivery_is_waited_for(world, client, delivery, name):
+def test_a_transaction_waits_for_pending_commands_that_may_end_its_delivery(world, client, delivery, name):
     header = ENDING[name](delivery, client)
     assert in_flight(world, client, delivery, header) == Later(world.index + 1)
     # Applied it is in the state, and what is judged again is judged by that.
@@ -230,7 +230,7 @@ def test_what_may_end_the_delivery_is_waited_for(world, client, delivery, name):
 
 
 @pytest.mark.parametrize("name", HARMLESS)
-def test_nothing_else_is(world, client, delivery, name):
+def test_a_transaction_does_not_wait_for_other_pending_commands(world, client, delivery, name):
     header = HARMLESS[name](delivery, client)
     assert isinstance(in_flight(world, client, delivery, header), Admitted)
 

@@ -26,7 +26,7 @@ def abandon(world, *groups, **options):
     return world.call(world.client.cluster.abandon(*groups, all_lost=not groups, **options))
 
 
-def test_it_lists_what_is_lost_and_the_queue_works_again(world):
+def test_abandon_lists_the_losses_and_the_queue_works_again(world):
     world.lose(world.node)
     world.replace(world.node)
     plan = abandon(world, dry_run=True)
@@ -57,7 +57,7 @@ def test_many_partitions_are_configured_again_with_work_in_proportion(world, mon
     assert 50 < len(group["partitions"]) <= len(visits) < 4 * len(group["partitions"])
 
 
-def test_it_refuses_what_works_or_may_only_be_down(world):
+def test_abandon_refuses_groups_that_work_or_may_only_be_down(world):
     for group, says in ((0, "holds the metadata"), (9, "no group 9"), (1, "has a quorum")):
         with pytest.raises(InvalidArgument, match=says):
             abandon(world, group)
@@ -74,7 +74,7 @@ def test_it_refuses_what_works_or_may_only_be_down(world):
     world.check_works()
 
 
-def test_it_refuses_a_group_with_a_survivor():
+def test_abandon_refuses_a_group_with_a_survivor():
     with Disaster(5) as world:
         world.send()
         world.run(1)
@@ -159,7 +159,7 @@ def test_each_generation_starts_higher_and_survives_a_restart(world):
     assert world.drain() == [b"1", b"2", b"x"]
 
 
-def test_it_needs_feature_level_3():
+def test_abandon_needs_feature_level_3():
     with Disaster(1, max_feature_level=2) as world, pytest.raises(UnsupportedVersion):
         abandon(world)
 

@@ -58,7 +58,7 @@ def test_a_weaker_acknowledgement_may_be_lost_with_its_leader(world, acks):
 
 
 @WEAKER
-def test_it_is_there_like_any_other_if_nothing_is_lost(world, acks):
+def test_a_message_acknowledged_by_the_leader_alone_is_stored_normally(world, acks):
     client = world.connect(world.leader(1))
     queue = client.create("q")
     published = client.publish(queue, [b"a", b"b"], acks=acks)
@@ -126,7 +126,7 @@ def waits(world, client, queue, acks):
     return not heard
 
 
-def test_what_was_lost_is_no_reason_for_its_producer_to_stop(world):
+def test_a_producer_continues_after_acknowledged_messages_were_lost(world):
     """Its numbers have a hole then; the library heals it, and the next messages are there, once."""
     queue, leader, _ = alone(world)
     world.fabric.heal()

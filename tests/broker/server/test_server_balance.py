@@ -146,7 +146,7 @@ def test_a_node_that_cannot_reach_all_peers_gets_no_leadership(world):
     assert led(world) == {"n1": 2, "n2": 2, "n3": 2}
 
 
-def test_a_replica_that_diverged_stops_nobody_from_giving(world):
+def test_a_diverged_replica_does_not_stop_leader_balancing(world):
     world.connect("n1").create("q", partitions=6)
     (kept, *_) = [each for each in world.nodes["n2"].host.groups.values() if each.leading and each.group]
     hand_all(world, "n1", but=kept)

@@ -163,7 +163,7 @@ def test_a_delivery_in_priority_order_may_span_several_batches(run):
     run(scenario)
 
 
-def test_an_id_is_stored_once_whoever_sends_it(run):
+def test_an_id_is_stored_once_across_senders(run):
     """Some brokers drop a duplicate without telling its sender."""
 
     async def scenario(client):
@@ -317,7 +317,7 @@ def test_a_full_queue_may_let_the_oldest_go(run):
     run(scenario)
 
 
-def test_whatever_it_died_of_it_is_received_from_the_dead_letter_queue(run):
+def test_dead_letters_of_every_reason_reach_the_dead_letter_queue(run):
     async def scenario(client):
         await client.create_queue("graveyard")
         options = {"max_messages": 1, "overflow": "dead_letter", "message_ttl": 5.0}

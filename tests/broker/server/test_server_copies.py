@@ -232,7 +232,7 @@ def test_a_new_client_refuses_a_url_whose_nodes_disagree_until_they_agree():
     play(scenario, ["n1"], ["n2", "n3"])
 
 
-def test_a_client_that_hears_of_the_disagreement_late_stops():
+def test_a_client_that_learns_of_the_disagreement_late_stops():
     async def scenario(site):
         async def late(client):
             await client.list_queues()

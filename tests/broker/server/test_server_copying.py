@@ -93,7 +93,7 @@ class Offline:
 
 
 @pytest.mark.parametrize("behind_snapshot", [False, True])
-def test_all_that_verifies_is_in_the_copy(offline, behind_snapshot, monkeypatch):
+def test_the_copy_has_every_entry_that_verifies(offline, behind_snapshot, monkeypatch):
     monkeypatch.setattr(copying, "CHUNK_BYTES", 5_000)
 
     def work():
@@ -120,7 +120,7 @@ def test_all_that_verifies_is_in_the_copy(offline, behind_snapshot, monkeypatch)
     assert offline.run(work)
 
 
-def test_a_copy_that_was_cut_is_begun_anew(offline):
+def test_an_interrupted_copy_starts_again(offline):
     def work():
         index, chain = offline.fill(5, behind_snapshot=True)
         for _ in range(2):

@@ -85,7 +85,7 @@ def test_nothing_is_delivered_before_the_entry_commits(world):
     assert heard[0][0] == FrameKind.ERROR
 
 
-def test_a_burst_is_divided_among_those_who_wait(world):
+def test_a_burst_is_divided_among_waiting_receives(world):
     site = Site(world)
     waiting = [site.waiting(max_messages=10) for _ in range(4)]
     site.client.publish(site.queue, [b"x"] * 6)

@@ -38,7 +38,7 @@ async def send_for(client, seconds, per_second):
     return set(partitions[-len(partitions) // 3 :])
 
 
-def test_it_uses_as_many_partitions_as_its_load_needs(run):
+def test_an_elastic_queue_uses_as_many_partitions_as_its_load_needs(run):
     async def scenario(client):
         await client.create_queue("elastic", max_partitions=PARTITIONS)
         assert len((await client.describe_queue("elastic")).partitions) == PARTITIONS

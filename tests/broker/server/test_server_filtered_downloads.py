@@ -71,7 +71,7 @@ async def check_received(client, own, max_messages=1_000):
     ],
     ids=lambda options: "-".join(options) or "plain",
 )
-def test_it_downloads_at_most_twice_its_bytes(world, downloads, options, max_messages):
+def test_a_filtered_subscription_downloads_at_most_twice_its_bytes(world, downloads, options, max_messages):
     async def scenario(client):
         own = await publish(client, **options)
         await check_received(client, own, max_messages)
@@ -109,7 +109,7 @@ def test_one_response_unpacks_a_bounded_amount(world, downloads, monkeypatch):
     world.carry_out(scenario)
 
 
-def test_that_bound_does_not_hold_back_a_higher_priority(world, monkeypatch):
+def test_the_bound_on_unpacked_bytes_does_not_hold_back_a_higher_priority(world, monkeypatch):
     monkeypatch.setattr(delivered_batches, "_UNPACKED_BYTES_MAX", 300_000)
 
     async def scenario(client):

@@ -98,7 +98,7 @@ def test_a_read_finds_damage_and_the_file_is_rewritten(world):
     assert find(disk, EVENTS[3])
 
 
-def test_nobody_leads_until_the_only_copy_is_back(world):
+def test_a_group_has_no_leader_until_the_only_copy_is_back(world):
     for name in world.names:
         world.kill(name)
     for name in "n1", "n2":

@@ -89,7 +89,7 @@ def redriven(client, queue):
     return client.control(do="redrive", **asked)["redriven"]
 
 
-def test_those_that_are_dead_already_go_too_in_several_batches_and_in_order(world, client, monkeypatch):
+def test_existing_dead_letters_are_forwarded_in_several_batches_and_in_order(world, client, monkeypatch):
     monkeypatch.setattr(forwarder, "_LETTERS_MAX", 4)
     monkeypatch.setattr(forwarder, "_BYTES_MAX", 1_000)
     end = client.create("order-end")
@@ -167,7 +167,7 @@ def test_letters_on_their_way_to_a_queue_that_is_deleted_come_back(world, client
     assert redriven(client, queue) == 2
 
 
-def test_a_letter_whose_headers_are_full_or_unreadable_goes_all_the_same(world, client, monkeypatch):
+def test_a_letter_with_full_or_unreadable_headers_is_forwarded(world, client, monkeypatch):
     end = client.create("patient-end")
     queue = client.create("patient", dead_letter_queue="patient-end")
     full = {"x": b"x" * (MAX_HEADERS_BYTES - 10)}
@@ -215,7 +215,7 @@ FAULTS = {
 @pytest.mark.parametrize("stride", [3, 1], ids=["some steps", "every step"])
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("whose", ["orders", "graveyard"])
-def test_whatever_befalls_a_leader_nothing_is_lost_or_doubled(whose, fault, stride):
+def test_leader_faults_neither_lose_nor_duplicate_dead_letters(whose, fault, stride):
     """Goal: every step may be a leader's last. Method: letters, and a little later each time a fault."""
     befall, end = FAULTS[fault]
     with ServerCluster(seed=7) as world:

@@ -28,7 +28,7 @@ def test_a_sender_cannot_keep_a_queue_from_growing(world, user):
     assert create(world, "bob", f"bob-{user}", colocate_with=name).partitions == 1
 
 
-def test_a_managers_queue_does_and_is_named_only_to_those_who_see_it(world):
+def test_a_managers_colocated_queue_blocks_growth_and_is_named_only_to_users_who_see_it(world):
     create(world, "alice", "alice-orders")
     create(world, "admin", "hidden", colocate_with="alice-orders")
     for user in ("alice", "admin"):

@@ -187,7 +187,7 @@ def test_a_failed_disk_stops_the_node_and_the_others_go_on(world):
     assert not heard or heard[0][0] == FrameKind.ERROR or behind == 6
 
 
-def test_a_node_that_stops_hands_over_and_answers_everybody(world):
+def test_a_node_that_stops_hands_over_and_answers_every_request(world):
     queue = begun(world, partitions=1)
     group = queue["partitions"][0]["group"]
     leader = world.leader(group)
@@ -420,7 +420,7 @@ def test_a_node_that_does_not_know_a_queue_says_so_only_if_it_is_certain(world, 
             client = world.connect(victim)
 
 
-def test_a_replica_whose_making_was_cut_is_made_anew(world):
+def test_a_replica_whose_creation_was_interrupted_is_created_again(world):
     """Goal: what a kill leaves of a directory is neither taken for a replica nor for a lost one."""
     begun(world)
     node = world.nodes["n1"]

@@ -143,7 +143,7 @@ def test_invalid_reads_are_refused(world, reads):
         world.connect().control(do="read_keys", name="log", partition=0, reads=reads)
 
 
-def test_it_needs_the_permission_to_receive():
+def test_key_reads_need_the_permission_to_receive():
     with SecuredWorld("n1") as world:
         world.call(fill)
         world.add_user("reader", receive="log")

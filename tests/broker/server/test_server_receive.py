@@ -270,7 +270,7 @@ def test_a_receive_out_of_range_is_named(world, changes):
         client.receive(session, world.queue, **changes)
 
 
-def test_watches_and_takers_hear_when_their_leader_is_deposed(world):
+def test_watches_and_receives_are_answered_when_their_leader_is_deposed(world):
     client, session = consumer(world)
     watch = client.ask_receive(session, world.queue, wait_us=LONG)
     world.run(0.1)
@@ -349,7 +349,7 @@ def test_few_messages_of_many_batches_are_cut_out_of_them(world, monkeypatch):
     assert sum(len(each.data) for each in again.batches) < 20 * 1_000
 
 
-def test_one_receive_that_makes_no_sense_spoils_nobody_elses(world):
+def test_an_invalid_receive_does_not_affect_other_receives(world):
     client, session = consumer(world)
     other, others = consumer(world)
     waiting = other.ask_receive(others, world.queue, wait_us=LONG)
@@ -359,7 +359,7 @@ def test_one_receive_that_makes_no_sense_spoils_nobody_elses(world):
     assert bodies_of(other.delivered(waiting)) == [b"x"]
 
 
-def test_a_new_subscription_is_made_by_who_receives_from_it_first(world):
+def test_the_first_receive_creates_a_subscription(world):
     world.client.publish(world.queue, [b"before"])
     client, session = consumer(world)
     first = client.receive(session, world.queue, subscription="billing", max_messages=10)

@@ -49,7 +49,7 @@ def test_every_client_sees_all_queues(world):
     assert found == [QUEUES] * 12
 
 
-def test_its_readiness_and_its_own_log_say_why(caplog):
+def test_a_refused_node_gives_the_reason_in_its_readiness_and_its_log(caplog):
     with with_a_refused_node() as world:
         [reason] = not_ready(world.nodes["n3"])
     assert "wiped or replaced" in reason
@@ -110,13 +110,13 @@ def test_a_client_that_knows_only_a_refused_node_gets_the_cause_and_the_remedy(s
         task.result()
 
 
-def test_its_status_is_answered(world):
+def test_a_refused_node_answers_a_status_request(world):
     status = world.connect("n3").try_control(do="status")
     assert (status["state"], status["queues"]) == ("empty", 0)
     assert [node["name"] for node in status["nodes"]] == list(NAMES)
 
 
-def test_one_that_was_just_taken_in_does_not_say_that_nothing_is_there(world):
+def test_a_newly_admitted_node_is_busy_until_it_has_the_metadata(world):
     """Its copy of the metadata is empty until the first of it has arrived."""
     node, client = world.nodes["n3"], world.connect("n3")
     world.connect(world.leader(0)).try_control(do="replace_node", name="n3")

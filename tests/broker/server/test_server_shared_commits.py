@@ -239,7 +239,7 @@ async def test_conditions_are_judged_as_if_each_transaction_were_alone(pipeline)
 
 
 @with_pipeline(max_messages=4)
-async def test_those_that_fit_into_a_full_queue_do_not_wait_for_the_others(pipeline):
+async def test_transactions_that_fit_into_a_full_queue_do_not_wait_for_the_others(pipeline):
     lone, first, large, last = await pipeline.jobs(4)
     calls = pipeline.start([lone, first])
     calls.append(asyncio.create_task(pipeline.forward(large, *[b"x"] * 3)))

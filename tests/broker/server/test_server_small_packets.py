@@ -104,7 +104,7 @@ def test_jumbo_packets_are_tested_too(pairs):
 
 
 @pytest.mark.parametrize("name", ["n1", pytest.param("n2", marks=pytest.mark.soak)])
-def test_an_end_restarts(name):
+def test_the_tunnel_returns_when_either_node_restarts(name):
     with ServerCluster(groups=1) as world:
         settled(world)
         limit(world, DIRECTIONS["both"])

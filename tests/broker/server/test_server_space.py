@@ -44,7 +44,7 @@ def test_one_old_message_pins_itself_and_not_what_came_after_it(world):
     world.until(lambda: world.digests_agree(1))
 
 
-def test_a_follower_with_little_room_lets_go_whatever_its_leader_keeps():
+def test_a_follower_with_little_room_frees_space_that_its_leader_keeps():
     sizes = replace(SMALL.sizes, pressed_bytes=8 * KIB * KIB)
     with ServerCluster(groups=1, tuning=replace(SMALL, sizes=sizes)) as world:
         leader = world.leader(1)

@@ -107,7 +107,7 @@ def test_all_retries_of_a_task_are_woken_in_every_partition(world):
     world.carry_out(scenario)
 
 
-def test_it_needs_manage_on_the_whole_queue():
+def test_wake_needs_manage_on_the_whole_queue():
     with SecuredWorld("n1", groups=1) as world:
         receipts = world.call(fill)
         world.add_user("service", send="q", receive="q", manage="q~default")

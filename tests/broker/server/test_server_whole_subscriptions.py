@@ -202,7 +202,7 @@ def test_a_change_that_stops_at_any_write_delivers_nothing_partly_and_is_recover
     world.carry_out(scenario, timeout=0.5)
 
 
-def test_one_that_some_partitions_have_is_completed_with_its_settings(world):
+def test_a_partial_subscription_is_completed_with_its_settings(world):
     async def scenario(client):
         await client.create_queue("q", partitions=6)
         fields = {"name": "q", "partition": 4, "subscription": "billing"}
@@ -352,7 +352,7 @@ def test_a_consumer_keeps_it_while_the_application_is_busy_with_other_work(world
     world.carry_out(scenario)
 
 
-def test_it_does_not_expire_while_it_reads_the_backlog(world, monkeypatch):
+def test_a_subscription_does_not_expire_while_it_reads_the_backlog(world, monkeypatch):
     monkeypatch.setattr(operations, "MAX_SUBSCRIBE_RANGES", 4)
 
     async def scenario(client):

@@ -308,7 +308,7 @@ def test_a_skipped_message_can_be_sent_again_with_its_dedup_id(sites):
 
 @pytest.mark.soak_cases("whole")
 @pytest.mark.parametrize("has_gap", [False, True], ids=["whole", "gap"])
-def test_it_is_backed_up_moved_and_followed_after_its_subscriptions_were_replaced(sites, has_gap):
+def test_a_promoted_log_is_backed_up_moved_and_followed_after_its_subscriptions_were_replaced(sites, has_gap):
     async def scenario(east, west):
         committed = await promote_beyond_cut(east, west, has_gap=has_gap, **KEPT)
         await replace_subscriptions(west)

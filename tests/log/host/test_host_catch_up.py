@@ -76,7 +76,7 @@ def test_a_node_that_is_idle_again_gives_much_again(clock, budget):
     assert budget.bytes_per_second(clock.now) == CATCH_UP_IDLE_BYTES_PER_SECOND
 
 
-def test_what_was_not_used_is_not_saved_up(clock, budget):
+def test_unused_budget_does_not_accumulate_beyond_a_burst(clock, budget):
     budget.applied(1)
     clock.now += 60 * SECOND
     budget.applied(1)
@@ -89,7 +89,7 @@ def test_what_was_not_used_is_not_saved_up(clock, budget):
     assert clock.now < share.deadline < clock.now + SECOND
 
 
-def test_all_that_wait_are_served_in_turn(clock, budget):
+def test_waiting_groups_share_the_budget_in_turn(clock, budget):
     budget.applied(1)
     shares = [CatchUpShare(budget) for _ in range(3)]
     got = spend(clock, shares, micros=SECOND, busy=(budget, 10_000))
@@ -107,7 +107,7 @@ def test_a_waiter_that_stops_polling_blocks_others_only_until_its_timeout(clock,
     assert other.may_spend()
 
 
-def test_a_wish_that_is_gone_leaves_no_deadline(clock, budget):
+def test_a_share_that_no_longer_waits_has_no_deadline(clock, budget):
     """A deadline that has passed would be due for ever."""
     share = CatchUpShare(budget)
     share.spent(2 * CATCH_UP_BURST_BYTES)

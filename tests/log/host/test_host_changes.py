@@ -25,7 +25,7 @@ def test_nothing_happens_before_it_has_caught_up():
     assert step(Membership((1, 2, 3), (9,))) is None
 
 
-def test_then_it_takes_the_place_of_who_leaves_at_once():
+def test_a_caught_up_learner_replaces_the_leaving_voter_in_one_step():
     assert step(Membership((1, 2, 3), (9,)), [9]) == Membership((1, 2, 9))
 
 
@@ -35,7 +35,7 @@ def test_then_there_is_nothing_left_to_do():
     assert replaced_replicas(done, JOINING, LEAVING) == (3,)
 
 
-def test_one_that_is_not_made_yet_changes_nothing():
+def test_a_successor_that_is_not_created_yet_changes_nothing():
     assert step(Membership((1, 2, 3)), joining={}) is None
 
 
@@ -51,7 +51,7 @@ def test_a_successor_that_was_lost_too_leaves_with_the_first():
     assert step(taken, [11], joining=joining, leaving=leaving) == Membership((1, 2, 11))
 
 
-def test_nobody_is_said_to_have_left_before_its_successor_votes():
+def test_a_replica_is_reported_replaced_only_when_its_successor_votes():
     """A leader whose metadata lag might take it in again, as a learner that nobody knows."""
     leaving = {3: "n3", 9: "n3"}
     present = Membership((1, 2, 3), retired=9)

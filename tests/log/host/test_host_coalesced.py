@@ -81,7 +81,7 @@ def test_a_publish_that_cannot_coalesce_is_admitted_separately_into_the_same_ent
     assert answers[b"alone"][0] == "to the third"
 
 
-def test_a_company_of_which_nobody_enters_is_forgotten(proposals, answers, add_coalesced):
+def test_coalesced_proposals_that_are_all_left_out_leave_no_command(proposals, answers, add_coalesced):
     add_coalesced(b"alone")
     assert headers(take(proposals, 7)) == [b"alone stamped"]
     proposed(proposals, 7)

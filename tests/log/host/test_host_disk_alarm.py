@@ -5,7 +5,7 @@ from raftq.log.host import alarms
 from raftq.log.host.alarms import DISK_QUIET_MICROS, DiskAlarm
 
 
-def test_both_are_said_once_and_seldom(monkeypatch):
+def test_a_full_disk_and_its_recovery_are_logged_once_and_seldom(monkeypatch):
     said = []
 
     class Log:

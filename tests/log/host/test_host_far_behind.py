@@ -80,7 +80,7 @@ def equal(world, names):
     return len(digests) == len(ends) == 1
 
 
-def test_all_take_snapshots_at_the_same_indexes(world):
+def test_all_replicas_take_snapshots_at_the_same_indexes(world):
     leader, other, late = fall_behind(world)
     world.fabric.heal()
     world.until(lambda: equal(world, world.names), 20)
@@ -169,7 +169,7 @@ def test_a_link_that_breaks_costs_no_more_than_the_piece_on_it(world):
     world.until(lambda: equal(world, world.names), 20)
 
 
-def test_what_is_still_whole_is_sent_as_entries(world):
+def test_an_uncompacted_log_is_sent_as_entries(world):
     """A snapshot is for who needs what is gone; it would cost the others all that is live before it."""
     leader = world.led()
     other, late = (name for name in world.names if name != leader)

@@ -97,7 +97,7 @@ def test_a_leader_cut_off_says_unknown_for_what_is_in_its_log(world):
     assert late[0][0].outcome == "not_applied"
 
 
-def test_what_a_deposed_leader_said_of_its_proposals_is_true(world):
+def test_a_deposed_leader_redirects_proposals_whose_entry_was_replaced(world):
     """Its entry is replaced by the new leader's: nobody was told that it is there."""
     leader = world.led()
     world.isolate(leader)
@@ -155,7 +155,7 @@ def test_reads_of_a_stopped_or_quarantined_group_are_answered(world):
     assert world.propose(leader, b"a")[0][0].outcome == "not_applied"
 
 
-def test_a_hand_over_under_load_answers_everybody(world):
+def test_a_hand_over_under_load_answers_every_proposal(world):
     leader = world.led()
     world.run(0.2)
     target = next(name for name in NAMES if name != leader)

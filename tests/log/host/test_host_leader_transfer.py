@@ -31,7 +31,7 @@ def test_groups_spread_over_those_that_lack_nothing(world):
     assert found[2:] == found[:2]
 
 
-def test_one_that_lacks_what_is_committed_is_chosen_only_if_there_is_no_other(world):
+def test_a_follower_that_lacks_committed_entries_is_the_last_choice(world):
     leader = world.led()
     late, good = others(leader)
     world.machines[late].disk.stall(5_000_000, times=100)
@@ -54,7 +54,7 @@ def test_one_that_lacks_what_is_committed_is_chosen_only_if_there_is_no_other(wo
     world.until(lambda: world.group(good).leading)
 
 
-def test_one_that_hears_a_little_later_can_take_over_as_well(world):
+def test_a_deferred_follower_can_take_over(world):
     leader = world.led()
     world.run(0.2)
     group = world.group(leader)

@@ -135,7 +135,7 @@ def test_a_link_carries_nothing_that_has_no_place_on_it(world):
     world.until(lambda: stranger.lost)
 
 
-def test_a_newer_connection_replaces_the_older_and_its_askers_hear(world):
+def test_a_newer_connection_replaces_the_older_and_fails_its_pending_requests(world):
     """The other side lost the connection and dialled anew before this side noticed."""
     node = world.nodes["n2"]
     link = node.host.links.link("n1")
@@ -164,7 +164,7 @@ def test_a_request_over_no_link_was_not_applied(world):
     assert world.nodes["n1"].lost_links == ["n3"]
 
 
-def test_a_broken_link_tells_every_asker_once_and_late_answers_go_nowhere(world):
+def test_a_broken_link_fails_each_request_once_and_drops_late_answers(world):
     link = world.nodes["n1"].host.links.link("n2")
     heard = []
     ask = world.machines["n1"].process.call

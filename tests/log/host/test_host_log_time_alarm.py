@@ -55,7 +55,7 @@ def test_a_new_leadership_knows_no_jump_but_its_own_wall(said):
     assert alarm.count == 1
 
 
-def test_what_stays_wrong_is_counted_each_time_and_said_now_and_then(said):
+def test_a_lasting_anomaly_is_always_counted_and_seldom_logged(said):
     alarm = LogTimeAlarm(1)
     for number in range(100):
         entry(alarm, number * SECOND, wall_off=LIMIT + 1)

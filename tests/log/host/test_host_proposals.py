@@ -35,7 +35,7 @@ def test_no_entry_is_made_while_too_much_is_not_applied_yet(proposals, answers):
     assert proposals.is_due(now=NOW, unsynced_bytes=0, applied=7)
 
 
-def test_a_refused_proposal_hears_at_once_and_enters_no_entry(proposals, answers):
+def test_a_refused_proposal_is_answered_at_once_and_enters_no_entry(proposals, answers):
     add(proposals, answers, b"refuse", b"a")
     batch = take(proposals, 7)
     assert [command.header for command in batch] == [b"a stamped"]
@@ -44,7 +44,7 @@ def test_a_refused_proposal_hears_at_once_and_enters_no_entry(proposals, answers
     assert place is None
 
 
-def test_a_duplicate_of_what_is_applied_hears_at_once(proposals, answers):
+def test_a_duplicate_of_an_applied_proposal_is_answered_at_once(proposals, answers):
     add(proposals, answers, b"twin 5")
     batch = take(proposals, 7, applied=6)
     assert batch == []
@@ -95,7 +95,7 @@ def test_a_deferred_proposal_blocks_the_proposals_behind_it(proposals, answers):
     assert answers[b"b"][0].outcome == "not_applied"
 
 
-def test_at_the_end_of_leadership_everybody_hears_the_truth(proposals, answers):
+def test_every_proposal_gets_its_true_outcome_when_leadership_ends(proposals, answers):
     add(proposals, answers, b"in the log")
     take(proposals, 7)
     proposed(proposals, 7)
@@ -132,7 +132,7 @@ def test_a_proposal_added_from_a_failure_callback_stays_pending(proposals, answe
     assert answers[b"again"][0].outcome == "not_applied"
 
 
-def test_the_hold_rule(proposals, answers):
+def test_proposals_are_held_briefly_while_the_log_is_busy(proposals, answers):
     assert not proposals.is_due(now=NOW, unsynced_bytes=0, applied=0)
     add(proposals, answers, b"a")
     assert proposals.is_due(now=NOW, unsynced_bytes=0, applied=0)
@@ -159,7 +159,7 @@ def test_an_entry_waits_for_as_many_as_are_on_their_way(proposals, answers):
     assert proposals.is_due(now=NOW, unsynced_bytes=0, applied=1)
 
 
-def test_whose_proposer_hears_early_is_not_waited_for(proposals, answers):
+def test_proposers_that_need_no_quorum_do_not_delay_the_next_entry(proposals, answers):
     """One publisher who wants no quorum would wait for company each time."""
     proposals.add(Proposal(b"a", b"", answers.to(b"a"), when=TAKEN), NOW)
     proposals.add(Proposal(b"b", b"", answers.to(b"b"), rest=((b"c", b""), (b"d", b""))), NOW)
@@ -222,7 +222,7 @@ def together(proposals, answers, *headers, size=1):
     proposals.add(Proposal(first, b"", answers.to(first), rest=commands), NOW)
 
 
-def test_several_commands_enter_one_entry_and_their_proposer_hears_once(proposals, answers):
+def test_several_commands_enter_one_entry_and_are_answered_once(proposals, answers):
     add(proposals, answers, b"a")
     together(proposals, answers, b"first", b"second", b"third")
     add(proposals, answers, b"b")
@@ -242,7 +242,7 @@ def test_several_commands_enter_one_entry_and_their_proposer_hears_once(proposal
 
 
 @pytest.mark.parametrize(("count", "size"), [(MAX_COMMANDS - 1, 1), (3, TARGET_ENTRY_BYTES // 2)])
-def test_they_are_never_parted(proposals, answers, count, size):
+def test_the_commands_of_one_proposal_are_never_split_across_entries(proposals, answers, count, size):
     """What does not fit behind others begins the next entry, whatever its size."""
     add(proposals, answers, b"a")
     together(proposals, answers, b"first", *[b"x"] * count, size=size)
@@ -272,7 +272,7 @@ def early(proposals, answers):
     return proposed(proposals, 7)
 
 
-def test_each_hears_when_its_promise_is_kept_and_never_again(proposals, answers):
+def test_each_proposal_is_answered_once_at_its_acknowledgement_level(proposals, answers):
     place = early(proposals, answers)
     assert answers == {b"taken": (None, place)}
     proposals.early.synced(6, 3)
@@ -308,7 +308,7 @@ def test_the_sync_of_another_leaders_entry_is_none_of_ours(proposals, answers):
     assert answers[b"synced"][0].outcome == "unknown"
 
 
-def test_a_refusal_is_told_to_everybody(proposals, answers):
+def test_a_refusal_reaches_a_proposer_that_needs_no_quorum(proposals, answers):
     proposals.add(Proposal(b"refuse", b"", answers.to(b"refuse"), when=TAKEN), NOW)
     take(proposals, 7)
     assert isinstance(answers[b"refuse"][0], InvalidArgument)

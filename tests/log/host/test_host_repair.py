@@ -184,7 +184,7 @@ def test_a_replica_sleeps_while_a_patch_waits_for_the_disk(world):
     check(world, COMMANDS)
 
 
-def test_what_no_replica_has_any_more_is_never_made_up(world):
+def test_repair_never_invents_entries_that_no_replica_has(world):
     names = list(world.names)
     stop(world, *names)
     for name in names:
@@ -431,7 +431,7 @@ class Forgetful(Toy):
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_what_the_others_have_released_is_passed_by_with_a_snapshot(monkeypatch, restarts):
+def test_a_snapshot_replaces_damaged_entries_that_the_others_have_released(monkeypatch, restarts):
     """The leader sends none by itself: the end of the damaged log is as good as its own.
 
     Both peers have a snapshot at the last entry, and nobody writes another entry.

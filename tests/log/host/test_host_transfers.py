@@ -184,7 +184,7 @@ def test_pieces_become_a_snapshot_once_it_is_durable(transfers, group):
     assert group.turns == 1
 
 
-def test_one_that_does_not_verify_is_told_as_invalid(transfers, group):
+def test_a_snapshot_that_does_not_verify_is_reported_as_invalid(transfers, group):
     serve(transfers, ready(receive=[chunk(40, 0, b"01", done=True)]))
     group.log.writers[0].durable(valid=False)
     assert group.raft.received == [(40, False)]
@@ -204,7 +204,7 @@ def test_the_same_one_from_its_beginning_starts_over(transfers, group):
     assert (first.state, second.state, second.data) == ("abandoned", "finished", b"01")
 
 
-def test_one_that_is_begun_while_the_last_becomes_durable_is_kept_apart(transfers, group):
+def test_a_snapshot_begun_while_the_last_becomes_durable_is_kept_apart(transfers, group):
     """The first is on its way to the disk when the leader begins with a newer one."""
     serve(transfers, ready(receive=[chunk(40, 0, b"01", done=True), chunk(50, 0, b"ab")]))
     first, second = group.log.writers

@@ -79,7 +79,7 @@ def test_the_group_goes_on_while_one_waits_for_its_allowance():
     assert cluster.leader() == 1
 
 
-def test_not_much_is_on_the_way_to_who_is_far_behind():
+def test_bytes_in_flight_to_a_lagging_follower_are_bounded():
     cluster, purse = far_behind()
     on_the_way = []
     cluster.drop = lambda m: isinstance(m, Append) and m.to == 3 and not on_the_way.append(m)
@@ -91,7 +91,7 @@ def test_not_much_is_on_the_way_to_who_is_far_behind():
     assert cluster.converged()
 
 
-def test_one_that_is_needed_for_a_quorum_is_not_held_back():
+def test_a_follower_needed_for_a_quorum_is_not_throttled():
     cluster, purse = far_behind()
     cluster.isolate(2)
     index = cluster.propose(1, b"more")
@@ -100,7 +100,7 @@ def test_one_that_is_needed_for_a_quorum_is_not_held_back():
     assert purse.sizes == [], "it costs the allowance nothing"
 
 
-def test_one_that_is_near_is_not_held_back():
+def test_a_follower_that_lags_little_is_not_throttled():
     cluster = led()
     cluster.core(1).allowance = Purse(0)
     cluster.isolate(3)
@@ -156,7 +156,7 @@ def test_a_new_leader_does_not_assume_that_a_learner_is_undamaged():
     assert cluster.core(2).progress[4].damaged
 
 
-def test_a_snapshot_makes_nobody_whole():
+def test_a_snapshot_does_not_clear_a_followers_damaged_flag():
     """Below it the receiver may lack what lives on: only what it says afterwards counts."""
     cluster = led()
     cluster.isolate(3)
@@ -209,7 +209,7 @@ def test_leadership_is_not_handed_to_one_with_holes():
     assert cluster.leader() == 3
 
 
-def test_a_leader_that_leaves_prefers_a_successor_that_is_whole():
+def test_a_leader_that_leaves_prefers_an_undamaged_successor():
     cluster = led()
     cluster.core(2).log.note_damage(Index(1))
     cluster.advance(100_000)

@@ -54,7 +54,7 @@ def one_that_rests(cluster):
     raise AssertionError("nobody rests")
 
 
-def test_one_of_two_followers_hears_at_once_and_the_other_of_many_together():
+def test_one_of_two_followers_gets_entries_at_once_and_the_other_in_batches():
     cluster, _ = resting()
     one_by_one(cluster, 5)
     (late,), (needed,) = spares(cluster), {2, 3} - spares(cluster)
@@ -162,7 +162,7 @@ def test_a_message_is_at_most_a_rest_late_when_the_needed_one_falls_silent():
     assert spares(cluster) == {needed}
 
 
-def test_nobody_rests_while_the_leaders_disk_does_not_keep_up():
+def test_no_follower_is_deferred_while_the_leaders_disk_lags():
     cluster, _ = resting()
     cluster[1].auto_sync = False
     for _ in range(8):
@@ -199,7 +199,7 @@ def test_a_chosen_successor_does_not_rest_while_it_catches_up():
     assert late not in spares(cluster)
 
 
-def test_nobody_rests_when_a_link_breaks():
+def test_no_follower_is_deferred_when_a_link_breaks():
     cluster, _ = resting()
     (needed,) = {2, 3} - {one_that_rests(cluster)}
     cluster.crash(needed)

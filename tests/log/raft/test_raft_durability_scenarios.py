@@ -220,7 +220,7 @@ def test_amnesiac_follower_is_found_in_the_leaders_own_term():
     assert cluster.core(1).commit_index < index
 
 
-def test_lawful_truncation_is_not_amnesia():
+def test_truncation_by_a_newer_leader_is_not_amnesia():
     """What was acknowledged to the leader of an older term may be truncated by a newer one."""
     cluster = led(5)
     cluster.split({1, 2}, {3, 4, 5})

@@ -209,7 +209,7 @@ def asking_for_votes(cluster, replica):
     return asked
 
 
-def test_removed_replica_hears_it_and_campaigns_no_more():
+def test_removed_replica_learns_of_its_removal_and_stops_campaigning():
     cluster = led()
     cluster.change(1, (1, 2))
     cluster.advance(300_000)
@@ -252,7 +252,7 @@ def deaf_and_removed():
     return cluster, term
 
 
-def test_removed_replica_that_heard_nothing_disturbs_nobody():
+def test_removed_replica_unaware_of_its_removal_does_not_disrupt_the_group():
     """It asks for pre-votes now and then, and a live leader is enough to refuse them."""
     cluster, term = deaf_and_removed()
     assert cluster.leader() == 1
@@ -290,7 +290,7 @@ def test_hand_over_is_for_voters_of_the_present_configuration():
     assert cluster.core(4).membership == Membership((1, 4, 5), retired=3)
 
 
-def test_a_retired_leader_leaves_in_time_whatever_it_wishes():
+def test_a_retired_leader_leaves_in_time_despite_repeated_transfer_requests():
     """Its successors never hear of it, and its shell asks for another one again and again."""
     cluster = led()
     cluster.drop = lambda m: isinstance(m, TimeoutNow)
@@ -311,7 +311,7 @@ def test_follower_cannot_change_the_group():
         cluster.change(2, (1, 2))
 
 
-def test_replica_that_knows_nobody_waits():
+def test_replica_without_a_membership_waits():
     """A newcomer before the leader's first word: neither a group of its own nor a candidate."""
     cluster = Cluster(1)
     cluster.join(2)

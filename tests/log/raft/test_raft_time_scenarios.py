@@ -76,7 +76,7 @@ def test_hand_over_to_the_dead_is_given_up():
     assert cluster.leader() == 1
 
 
-def test_a_hand_over_is_given_up_however_often_it_is_wished():
+def test_a_hand_over_times_out_despite_repeated_requests():
     """Each wish names another successor; none can have everything, and none wins time."""
     cluster = led()
     cluster.propose(1, b"x")

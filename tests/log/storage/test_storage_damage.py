@@ -208,7 +208,7 @@ def test_a_damaged_segment_header_is_damage_and_its_units_are_still_read():
         judge(world)
 
 
-def test_a_damaged_index_is_not_believed_and_made_anew():
+def test_a_damaged_index_is_ignored_and_rebuilt():
     sound = make(keep_indexes=True)
     for path in indexes(sound):
         size = len(sound.disk.contents(path))

@@ -384,7 +384,7 @@ def test_old_snapshots_of_a_large_machine_are_few():
     assert len(old.superfluous(held[:-2], held[-2:])) == 7
 
 
-def test_one_that_is_kept_is_no_reason_to_keep_damaged_ones(world):
+def test_damaged_snapshots_are_dropped_although_another_is_kept(world):
     snapshots = world.log.snapshots
     snapshot(world, 40)
     snapshots.pin(40)

@@ -92,14 +92,14 @@ def other_history(world: ReplicaStorage, first: int, last: int) -> Patch:
     return Patch(world.writer.chain_at(first - 1), tuple(other.writer.entries[first - 1 :]))
 
 
-def test_what_does_not_join_behind_is_refused():
+def test_a_patch_that_does_not_chain_to_the_next_entry_is_refused():
     world = open_with_hole()
     first, last = world.log.holes[0]
     rejected(world, other_history(world, first, last))
     rejected(world, piece(world, first, last - 1))
 
 
-def test_what_does_not_join_before_is_refused():
+def test_a_patch_that_does_not_chain_to_the_previous_entry_is_refused():
     world = open_with_hole()
     first, last = world.log.holes[0]
     good = piece(world, first, last)
