@@ -36,7 +36,7 @@ from raftq.client.producing.receipts import Receipt, receipt_at
 from raftq.client.reading.absent import NO_OFFSETS, AbsentOffsets, OffsetSet, united
 from raftq.client.reading.budget import make_room, size_when_read
 from raftq.client.reading.partition import reader_target
-from raftq.client.reading.requests import QueueReads
+from raftq.client.reading.requests import READ_BYTES, QueueReads
 from raftq.client.results import Attempt
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import AccessDenied, ProtocolError, QueueNotFound, UnsupportedVersion
@@ -191,6 +191,15 @@ class MessageWalker:
         router = client._router  # noqa: SLF001
         info = await router.recent_queue(queue, client.timeout)
         return cls(client, info, only, subscription=subscription)
+
+    @classmethod
+    async def open_for_search(
+        cls, client: BaseClient[Any], queue: str, *, subscription: str, request_seconds: float
+    ) -> Self:
+        """Like `open`, for reading much in little time: any node describes the queue, and reads are large."""
+        router = client._router  # noqa: SLF001
+        info = await router.queue(queue, request_seconds, refresh=True)
+        return cls(client, info, subscription=subscription, request_seconds=request_seconds, read_bytes=READ_BYTES)
 
     async def detail_at(self, partition: int, offset: int) -> MessageStateRange:
         """Return the state and the attempts of one message, also if it is finished."""

@@ -14,8 +14,10 @@ from async_lru import alru_cache
 
 from raftq import AsyncClient, SigningKey
 from raftq.base.wire import operations as ops
-from raftq.client.internal.requests import CacheSweeper, router_of
+from raftq.client.internal.requests import ControlRequests
+from raftq.client.internal.serving import ClientSweeper
 from raftq.client.internal.settings import ScopedKeys
+from raftq.client.internal.state import adaptive_timeout
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError
 from raftq.gateway.federation import GatewayClient, GatewayFederatedClient
 from raftq.gateway.settings import Settings
@@ -47,8 +49,7 @@ class GatewayClients:
         self._keys = ScopedKeys(settings.encryption_keys, self._dead_letter_targets)
         self.own = self.create()
         self._by_user: dict[str | None, _SharedClient] = {}
-        self._spawn = router_of(self.own).in_background
-        self._sweeper = CacheSweeper(self._close_if_unused, self._spawn)
+        self._sweeper = ClientSweeper(self.own, self._close_if_unused)
         self._user_names = alru_cache(ttl=_CACHE_SECONDS)(self._list_user_names)
         self._has_users = False
         self._whoami = alru_cache(ttl=_CACHE_SECONDS)(self.own.whoami)
@@ -60,7 +61,7 @@ class GatewayClients:
 
     def allow(self, seconds: float) -> float:
         """Return the timeout for a request that normally takes at most `seconds`. It grows in a slow cluster."""
-        return router_of(self.own).allow(seconds)
+        return adaptive_timeout(self.own, seconds)
 
     async def probe(self) -> None:
         """Read from a quorum of the metadata group. A node's status can still name a leader that is gone.
@@ -69,7 +70,7 @@ class GatewayClients:
         """
         request = ops.METADATA(queue="readiness-probe", fresh=True)
         with suppress(QueueNotFound):
-            await router_of(self.own).call(request, self.allow(_PROBE_SECONDS))
+            await ControlRequests(self.own, self.allow(_PROBE_SECONDS)).call(request)
 
     def _options(self, **overrides: Any) -> dict[str, Any]:
         settings = self._settings
@@ -93,10 +94,8 @@ class GatewayClients:
         if user not in self._by_user:
             client = self._acting_as(user, federated=self._settings.federation)
             self._by_user[user] = _SharedClient(client)
-            self._sweeper.add(user)
-            # An idle client polls its routes, and each refused login adds an audit record.
             home = client if isinstance(client, AsyncClient) else client.home_client
-            router_of(home).on_login_refused = lambda: self._spawn(self._refused(user))
+            self._sweeper.add(user, home)
         shared = self._by_user[user]
         shared.holders += 1
         try:
@@ -113,9 +112,6 @@ class GatewayClients:
 
     async def _list_user_names(self) -> tuple[float, set[str | None]]:
         return time.monotonic(), {each.name for each in await self.own.list_users()}
-
-    async def _refused(self, user: str | None) -> None:
-        await self._close_if_unused(user)
 
     async def _close_if_unused(self, user: str | None) -> bool:
         listed_at, names = await self._user_names()

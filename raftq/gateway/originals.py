@@ -6,11 +6,7 @@ The SQS gateway uses it to tell whether a send to a FIFO queue repeats an earlie
 from typing import NamedTuple
 
 from raftq import AsyncClient
-from raftq.base.batch import dedup_hash
-from raftq.base.placement.partitioner import partition_for
-from raftq.base.wire import operations as ops
-from raftq.client.internal.requests import older_nodes, router_of
-from raftq.errors import InvalidArgument, ProtocolError, UnsupportedVersion
+from raftq.client.internal.requests import ControlRequests
 
 
 class OriginalPosition(NamedTuple):
@@ -30,22 +26,5 @@ async def find_original(
 
     Raises: RaftqError.
     """
-    router = router_of(client)
-    info = await router.queue(queue, client.timeout)
-    partition = partition_for(key, len(info.groups))
-    request = ops.FIND_ORIGINAL(
-        name=queue, partition=partition, dedup_hash=dedup_hash(dedup_id.encode()), key=key if compares_key else None
-    )
-    try:
-        reply = await router.call(request, client.timeout, group=info.groups[partition])
-    except UnsupportedVersion:
-        return None
-    except InvalidArgument:  # The queue may have been created again, with fewer partitions.
-        if (await router.queue(queue, client.timeout, refresh=True)).id == info.id:
-            raise
-        return await find_original(client, queue, key=key, dedup_id=dedup_id, compares_key=compares_key)
-    except ProtocolError as error:
-        if not older_nodes.lacks_operation(error):
-            raise
-        return None
-    return None if reply["offset"] is None else OriginalPosition(partition, reply["offset"])
+    found = await ControlRequests(client).find_original(queue, key=key, dedup_id=dedup_id, compares_key=compares_key)
+    return None if found is None else OriginalPosition(*found)

@@ -13,11 +13,11 @@ from raftq import QueueDescription, QueueSummary
 from raftq.base.task_groups import at_most
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.results import require_complete
+from raftq.client.internal.stored import read_stored
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError
 from raftq.jobs.calls.log_names import FLOWS_QUEUE
 from raftq.jobs.calls.ownership import belongs_to, by_name
 from raftq.jobs.calls.reading import call_in
-from raftq.jobs.calls.stored import read_stored
 from raftq.jobs.core.findings import warn_of
 from raftq.jobs.core.queue_rules import abandoned_queue
 from raftq.jobs.core.queues import application_of

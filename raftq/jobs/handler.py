@@ -13,7 +13,8 @@ from typing import Any, Final
 
 from raftq import BlockingMessage, QueueClient
 from raftq.client.internal.messages import BaseMessage
-from raftq.client.internal.requests import BaseClient, router_of
+from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.state import addresses_of
 from raftq.client.internal.threads import Settlement, refuse_deadlock, watching_settlement
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs.abandoned import warn_of_abandoned_queues
@@ -143,8 +144,7 @@ class JobHandler(SupervisedHandler):
         await warn_of_abandoned_queues(client, settings, self._tasks, work.queue_names)
         self._log_queues()
         self.monitor = ApplicationMonitor(client, settings, work.queue_names)
-        addresses = router_of(client).url_addresses
-        self._check_blocking = partial(refuse_deadlock, addresses)
+        self._check_blocking = partial(refuse_deadlock, addresses_of(client))
         self._notes = NoteWriters(client, settings, work.queue_names, work.schedules)
         await self._notes.show_prefix()
         self._flows = FlowConsumer(client, settings, self._tasks)

@@ -18,9 +18,9 @@ import msgspec
 from msgspec.structs import replace
 
 from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.stored import StoredBodies
 from raftq.errors import AccessDenied, InvalidCall, RaftqError
 from raftq.jobs.calls.format import Call, MalformedTask, decode, encode
-from raftq.jobs.calls.stored import StoredBodies
 from raftq.jobs.core.binding import candidate_values
 from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.core.settings import Settings

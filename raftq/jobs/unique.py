@@ -36,6 +36,7 @@ from raftq.base.limits import SECOND
 from raftq.base.partial_effects import after_effect
 from raftq.base.task_groups import together
 from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.stored import StoredBodies
 from raftq.errors import AccessDenied, Conflict, InvalidArgument, QueueNotFound, RaftqError
 from raftq.jobs.absorbing import (
     JOBS_COMPARED_MAX,
@@ -49,7 +50,6 @@ from raftq.jobs.absorbing import (
 from raftq.jobs.calls.aborts import abort_log
 from raftq.jobs.calls.format import MalformedTask, decode, encode, scoped_dedup_id
 from raftq.jobs.calls.seen import MessageLocation
-from raftq.jobs.calls.stored import StoredBodies
 from raftq.jobs.core.log_access import may_read
 from raftq.jobs.core.monitor import application_with
 from raftq.jobs.core.queues import OutgoingCall, TaskQueues, is_ordered_by_key

@@ -17,8 +17,8 @@ from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.queue_options import OPTIONS
 from raftq.client.client import AsyncClient
 from raftq.client.encryption import Keyring
+from raftq.client.internal.waking import MessageWaker
 from raftq.errors import InvalidArgument, NotInstalled, UnsupportedVersion
-from raftq.jobs.calls.waking import MessageWaker
 from raftq.log.host.tuning import DEFAULT_TUNING
 from raftq.sim.backups.sites import OPERATOR, OperatorCommand
 from raftq.sim.checks.coverage import MOVE, UPGRADE, WAKING, CoveragePair

@@ -23,11 +23,13 @@ from raftq.base.task_groups import together
 from raftq.base.text.commands import queue_command
 from raftq.base.wire import operations as ops
 from raftq.client.internal.deliveries import Reconnector
-from raftq.client.internal.requests import BaseClient, Outside, default_outside
+from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.settings import ClientOptions
+from raftq.client.internal.state import outside_of
 from raftq.errors import InvalidArgument, QueueFull, RaftqError
 from raftq.federation.client import AsyncFederatedClient
 from raftq.federation.clusters.registry import ClusterOptions
+from raftq.federation.internal import call_any_part, on_available_parts
 from raftq.federation.queues import FederatedQueue
 from raftq.worker.grants import check_may_send
 from raftq.worker.logs import escape, log
@@ -46,34 +48,6 @@ _LOG_EVERY_US: Final = 60 * SECOND
 _WRONG_CLOCK_US: Final = 10 * SECOND
 
 
-class _ScheduleClient(AsyncClient):
-    """A client with the two extra requests that a schedule needs."""
-
-    async def described(self, queue: str) -> ops.Described:
-        """Return the raw description of the queue. Unlike that of `describe_queue`, it has the cluster's time."""
-        return await self._call(ops.DESCRIBE_QUEUE(name=queue))
-
-    async def check_parts(self, schedule: Schedule) -> None:
-        await check_may_send(self, schedule.queue)
-
-
-class _FederatedScheduleClient(AsyncFederatedClient):
-    """Like `_ScheduleClient`, for a federated queue, which has a part (an ordinary queue) in several clusters."""
-
-    async def described(self, queue: str) -> ops.Described:
-        request = ops.DESCRIBE_QUEUE(name=queue)
-        return (await self._on_any(queue, lambda member: member.call(request)))[1]
-
-    async def check_parts(self, schedule: Schedule) -> None:
-        """Check the queue in each cluster: each has its own users and options, and a tick may go to any."""
-
-        async def check(member: BaseClient[Any]) -> None:
-            _check_fit(schedule, await member.get_queue(schedule.queue))
-            await check_may_send(member, schedule.queue)
-
-        await self._on_available((await self.get_queue(schedule.queue)).clusters, check)
-
-
 class ScheduleSender:
     """Sends all of a worker's schedules through a client of its own. `cluster_options` selects a federation."""
 
@@ -88,13 +62,11 @@ class ScheduleSender:
         # A message that goes to the client's `dead_letter_queue` loses its dedup id.
         own: dict[str, Any] = {**options, "timeout": _SEND_SECONDS, "dead_letter_queue": None}
         self._client = (
-            _ScheduleClient(url, **own)
+            AsyncClient(url, **own)
             if cluster_options is None
-            else _FederatedScheduleClient(url, cluster_options=cluster_options, **own)
+            else AsyncFederatedClient(url, cluster_options=cluster_options, **own)
         )
-        # The clock, network and randomness, which the simulator replaces.
-        outside = options.get("outside") or default_outside()
-        self._senders = [_TickSender(each, self._client, outside, filter_warning) for each in schedules]
+        self._senders = [_TickSender(each, self._client, filter_warning) for each in schedules]
 
     async def open(self) -> None:
         """Wait for the cluster. Raises: RaftqError if a queue cannot take its schedule."""
@@ -120,15 +92,14 @@ class _TickSender:
     def __init__(
         self,
         schedule: Schedule,
-        client: _ScheduleClient | _FederatedScheduleClient,
-        outside: Outside,
+        client: AsyncClient | AsyncFederatedClient,
         filter_warning: TickFilterWarning | None,
     ) -> None:
         self._filter_warning = filter_warning
         self._schedule = schedule
         self._client = client
-        self._outside = outside
-        self._clock = outside.clock
+        self._outside = outside_of(client)
+        self._clock = self._outside.clock
         self._started_at = self._clock.monotonic()
         self._log_at: int = self._started_at
         self._offset_us = 0
@@ -141,12 +112,30 @@ class _TickSender:
     async def open(self) -> None:
         async def check() -> None:
             await self._check_queue()
-            await self._client.check_parts(self._schedule)
+            await self._check_parts()
 
         try:
             await Reconnector(self._outside, self._schedule.queue, enabled=True).run(check)
         except RaftqError as error:
             raise self._named(error) from error
+
+    async def _check_parts(self) -> None:
+        """Check each cluster of a federated queue: each has its own users and options, and a tick may go to any."""
+        queue = self._schedule.queue
+
+        async def check(member: BaseClient[Any]) -> None:
+            _check_fit(self._schedule, await member.get_queue(queue))
+            await check_may_send(member, queue)
+
+        if isinstance(self._client, AsyncFederatedClient):
+            await on_available_parts(self._client, queue, check)
+        else:
+            await check_may_send(self._client, queue)
+
+    async def _describe(self) -> ops.Described:
+        """Return the raw description of the queue. Unlike that of `describe_queue`, it has the cluster's time."""
+        queue = self._schedule.queue
+        return await call_any_part(self._client, queue, ops.DESCRIBE_QUEUE(name=queue))
 
     def _named(self, error: RaftqError) -> RaftqError:
         return type(error)(f"schedule {self._schedule.name!r}: {error}")
@@ -158,7 +147,7 @@ class _TickSender:
             try:
                 window_us = await self._check_queue()
                 asked_at = self._clock.wall()
-                described = await self._client.described(self._schedule.queue)
+                described = await self._describe()
                 self._follow_clock(described, asked_at)
                 self._check_filter(described)
                 age_us = self._clock.monotonic() - self._started_at

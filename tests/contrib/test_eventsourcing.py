@@ -35,10 +35,11 @@ from support.waiting import until, until_async
 from raftq import AsyncClient
 from raftq.base import sharing
 from raftq.client.client import DEFAULT_TIMEOUT, BaseClient
+from raftq.client.reading import pages
 from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.session import GroupSession
 from raftq.contrib import eventsourcing as module
-from raftq.contrib.eventsourcing import events, heads, histories, pages
+from raftq.contrib.eventsourcing import events, heads, histories
 from raftq.contrib.eventsourcing.settings import client_options
 from raftq.embedded import Node
 from raftq.errors import AccessDenied, Timeout

@@ -6,8 +6,9 @@ from support.recovery_world import Disaster
 
 from raftq import AsyncClient
 from raftq.client.message import Message
+from raftq.client.reading import pages
 from raftq.client.reading.partition import UnpackSettings
-from raftq.contrib.eventsourcing import RaftqAggregateRecorder, heads, pages
+from raftq.contrib.eventsourcing import RaftqAggregateRecorder, heads
 
 LOG = "shop.events"
 

@@ -7,8 +7,8 @@ from support.replication import replicated
 
 from raftq import AsyncClient
 from raftq.broker.queue.machine import QueueMachine
+from raftq.client.internal.waking import MessageWaker
 from raftq.embedded import Cluster
-from raftq.jobs.calls.waking import MessageWaker
 from raftq.past.files import Files
 from raftq.past.lives import history
 from raftq.past.record import begin, read_entries

@@ -1,7 +1,6 @@
 """Builds and copies messages, and gives them another way to be acked, as in a handler process."""
 
 from raftq.client.message import (
-    AnyMessage,
     BaseMessage,
     BatchSource,
     NackOptions,
@@ -9,11 +8,9 @@ from raftq.client.message import (
     Target,
     WrapSettler,
     detach,
-    messages_of,
 )
 
 __all__ = [
-    "AnyMessage",
     "BaseMessage",
     "BatchSource",
     "NackOptions",
@@ -21,5 +18,4 @@ __all__ = [
     "Target",
     "WrapSettler",
     "detach",
-    "messages_of",
 ]

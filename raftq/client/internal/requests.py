@@ -1,49 +1,60 @@
-"""Sends the requests for which the client has no public call, with its routing, retries and clock."""
+"""Sends the requests for which the client has no public call, with its routing, retries and timeouts."""
 
+from collections.abc import Awaitable, Callable
 from typing import Any
 
+from raftq.base.wire import operations as ops
 from raftq.client.administration.filter_changes import changed_filter
-from raftq.client.administration.message_status import StatusLookup, check_positions, status_of
-from raftq.client.administration.positions import MessageReference, NamedMessage, QueuePosition, locate, read_references
+from raftq.client.administration.originals import find_original
 from raftq.client.client import BaseClient
-from raftq.client.compat import older_nodes
 from raftq.client.compat.older_nodes import lacks_operation
 from raftq.client.lifetime import announce_outages
-from raftq.client.ports import Outside, default_outside
-from raftq.client.transport.connection import ResponseWait, resolve
 from raftq.client.transport.paging import fetch_pages
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.client.transport.retry import pause_before
 from raftq.client.transport.routing import Router
-from raftq.client.transport.sweeper import CacheSweeper
+from raftq.errors import RaftqError
 
-__all__ = [
-    "BaseClient",
-    "CacheSweeper",
-    "MessageReference",
-    "NamedMessage",
-    "Outside",
-    "QueueInfo",
-    "QueuePosition",
-    "ResponseWait",
-    "Router",
-    "StatusLookup",
-    "announce_outages",
-    "changed_filter",
-    "check_positions",
-    "default_outside",
-    "fetch_pages",
-    "lacks_operation",
-    "locate",
-    "older_nodes",
-    "pause_before",
-    "read_references",
-    "resolve",
-    "router_of",
-    "status_of",
-]
+__all__ = ["BaseClient", "ControlRequests", "QueueInfo", "announce_outages", "lacks_operation"]
 
 
 def router_of(client: BaseClient[Any]) -> Router:
-    """Return the client's router. A forked child has another one."""
-    return client._router  # noqa: SLF001 - the one place that hands it out.
+    """Return the client's router, which only this package may hold. A forked child has another one."""
+    return client._router  # noqa: SLF001 - a part of the client, outside its public API.
+
+
+class ControlRequests:
+    """Sends CONTROL requests to a client's cluster. Each is retried for `seconds`, by default the client's timeout.
+
+    The methods raise `RaftqError`. `lacks_operation` tells whether that is because the node is too old.
+    """
+
+    def __init__(self, client: BaseClient[Any], seconds: float | None = None) -> None:
+        self._router = router_of(client)
+        self._seconds = client.timeout if seconds is None else seconds
+
+    async def call(self, request: ops.Call[ops.Reply]) -> ops.Reply:
+        """Send a repeatable request to any node."""
+        return await self._router.call(request, self._seconds)
+
+    async def call_in_pages(self, request: ops.Call[ops.Reply]) -> list[ops.Reply]:
+        """Like `call`, for a reply that has pages. An older node sends it as one."""
+        return await fetch_pages(self.call, request)
+
+    def start_retries(self) -> Callable[[RaftqError], Awaitable[None]]:
+        """Return a function that backs off after an error, and raises it once the time from now on is spent."""
+        return self._router.deadline(self._seconds).after
+
+    async def changed_filter(self, queue: str, subscription: str, partition: int) -> ops.PartitionFilter | None:
+        """Return the subscription's filters in a partition, if its filter has ever been changed."""
+        return await changed_filter(self._router, queue, subscription, partition, self._seconds)
+
+    async def find_original(
+        self, queue: str, *, key: bytes, dedup_id: str, compares_key: bool
+    ) -> tuple[int, int] | None:
+        """Return the partition and offset of the message that one with this key and id would duplicate.
+
+        With `compares_key`, it counts only if it is known to have the same key. Below feature level 4, return None.
+        """
+        return await find_original(
+            self._router, self._seconds, queue, key=key, dedup_id=dedup_id, compares_key=compares_key
+        )

@@ -8,7 +8,7 @@ from raftq.client.options import read_options
 from raftq.client.producing.direct import OneMessage
 from raftq.client.producing.encoding import checked_headers, checked_key
 from raftq.client.producing.many import fixed_partition
-from raftq.client.producing.outgoing import BATCH_BYTES, BATCH_SHARE, SentBatch, full_at, stored_batch
+from raftq.client.producing.outgoing import BATCH_BYTES, BATCH_SHARE, SentBatch, full_at
 from raftq.client.producing.receipts import receipt_at
 
 __all__ = [
@@ -21,7 +21,6 @@ __all__ = [
     "full_at",
     "receipt_at",
     "size_in_batch",
-    "stored_batch",
 ]
 
 

@@ -5,12 +5,13 @@ The writer chooses the size of a batch, and the length of a key's history.
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
 from typing import Final
 
 from raftq.base.batch import unpacked_bytes
 from raftq.base.limits import KIB, MIB
+from raftq.base.variables import ContextAssignment
 from raftq.base.wire.reading import BatchesReply
 from raftq.client.message import BaseMessage, detach
 from raftq.errors import Busy, MessageTooLarge, ProtocolError
@@ -34,6 +35,10 @@ class ReadAllowance:
         self._has_large_room = False
         self._has_ended = False
         self._turn = asyncio.Lock()
+
+    def applied(self) -> AbstractContextManager[object]:
+        """Bound the reads of every client within a block."""
+        return ContextAssignment(read_allowance, self)
 
     def end(self) -> None:
         """Release the memory for large batches."""

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 from raftq import Client
 from raftq.base.env.clock import monotonic_seconds
-from raftq.client.internal.requests import router_of
+from raftq.client.internal.logs import connection_epoch
 
 SILENCE_SECONDS: Final = 3.0
 GENERATION_KEYS: Final = 4_096
@@ -54,7 +54,7 @@ class RecentHeads:
         self._newer: dict[bytes, KeyHead] = {}
         self._older: dict[bytes, KeyHead] = {}
         self._responded_at = monotonic_seconds()
-        self._epoch = self._current_epoch()
+        self._epoch = connection_epoch(self._client)
 
     def __len__(self) -> int:
         return len(self._newer) + len(self._older)
@@ -76,12 +76,9 @@ class RecentHeads:
         self._newer[key] = head
 
     def _forget_after_outage(self) -> None:
-        epoch = self._current_epoch()
+        epoch = connection_epoch(self._client)
         is_silent = monotonic_seconds() - self._responded_at > SILENCE_SECONDS
         if is_silent or epoch is not self._epoch:
             self._newer = {}
             self._older = {}
             self._epoch = epoch
-
-    def _current_epoch(self) -> object:
-        return router_of(self._client._inner).epoch  # noqa: SLF001 - the client has no public call for it.

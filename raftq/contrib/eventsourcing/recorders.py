@@ -30,14 +30,11 @@ from eventsourcing.persistence import (
     TrackingRecorder,
 )
 
-from raftq import BlockingMessage, Client, QueueDescription, Receipt
-from raftq.base.ids import Partition
-from raftq.client.internal.reading import QueueReads, UnpackSettings
-from raftq.client.internal.requests import router_of
+from raftq import BlockingMessage, Client, Receipt
+from raftq.client.internal.logs import PagedLog
 from raftq.contrib.eventsourcing import events
 from raftq.contrib.eventsourcing.heads import UNWRITTEN, KeyHead, RecentHeads
 from raftq.contrib.eventsourcing.histories import AggregateHistories, EventSelection, Messages
-from raftq.contrib.eventsourcing.pages import LogPager, LogPageRequest
 from raftq.errors import Conflict, CrossGroupTransaction, MessageTooLarge, QueueNotFound, RaftqError
 
 Result = TypeVar("Result")
@@ -132,37 +129,6 @@ def _commit(client: Client, writes: list[_CheckedAppend]) -> list[int]:
     return [receipt.offset for receipt in receipts]
 
 
-def _end_of_events(client: Client, log: QueueDescription) -> int:
-    """Return the offset after the last event that is neither deleted nor left out by a standby queue's promotion."""
-    router = router_of(client._inner)  # noqa: SLF001 - the client has no public call for those offsets.
-
-    async def ask() -> int:
-        info = await router.queue(log.name, client.timeout)
-        if info.id != log.id:
-            info = await router.recent_queue(log.name, client.timeout)
-        reads = QueueReads(router, info, client.timeout)
-        end = log.partitions[0].next_offset
-        # `removed` counts deleted messages, and `skipped` has the promotion's offsets.
-        if not log.partitions[0].removed:  # Most logs have none, and this saves a request.
-            return (await reads.skipped(Partition(0))).end_before(end)
-        while end:
-            absent = await reads.absent(Partition(0), range(end - 1, end))
-            earlier_end = absent.offsets().end_before(end)
-            if earlier_end == end:
-                break
-            end = earlier_end
-        return end
-
-    return client._bridge.run(ask())  # noqa: SLF001
-
-
-def _pages_of(client: Client, log: str) -> LogPager[BlockingMessage]:
-    inner = client._inner  # noqa: SLF001 - the client has no public call for pages.
-    settler = inner._wrap_settler(inner)  # noqa: SLF001
-    times = inner._times  # noqa: SLF001
-    return LogPager(log, UnpackSettings(BlockingMessage, settler, times, skips_duplicates=False))
-
-
 class RaftqAggregateRecorder(AggregateRecorder):
     """Stores the events or snapshots of aggregates."""
 
@@ -235,7 +201,7 @@ class RaftqApplicationRecorder(RaftqAggregateRecorder, ApplicationRecorder):
 
     def __init__(self, client: Client, log: str) -> None:
         RaftqAggregateRecorder.__init__(self, client, log)
-        self._pages = _pages_of(client, log)
+        self._pages = PagedLog(client, log)
 
     def insert_events(self, stored_events: Sequence[StoredEvent], **kwargs: Any) -> Sequence[int]:
         offsets = _insert(self.client, partial(self._prepare, stored_events, **kwargs))
@@ -270,20 +236,13 @@ class RaftqApplicationRecorder(RaftqAggregateRecorder, ApplicationRecorder):
         if inclusive_of_start:
             first -= 1
         count = sys.maxsize if limit is None else limit
-        page = LogPageRequest(start=max(first, 0), stop=stop, limit=count, is_wanted=is_wanted)
-        client = self.client
-        bridge = client._bridge  # noqa: SLF001 - the client has no public call for pages.
-        router = router_of(client._inner)  # noqa: SLF001
         with library_errors():
-            messages = bridge.run(self._pages.read(router, page, client.timeout))
+            messages = self._pages.read(start=max(first, 0), stop=stop, limit=count, is_wanted=is_wanted)
         return [events.notification_of(message) for message in messages]
 
     def max_notification_id(self) -> int | None:
         with library_errors():
-            log = self.client.describe_queue(self.log)
-            if not log.partitions[0].next_offset:
-                return None
-            return _end_of_events(self.client, log) or None
+            return self._pages.end() or None
 
     def subscribe(self, gt: int | None = None, topics: Sequence[str] = ()) -> Subscription[ApplicationRecorder]:
         return RaftqSubscription(self, gt, topics)

@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 from raftq import AsyncClient
 from raftq.base.limits import MIB, OFFSET_MAX, SECOND
 from raftq.client.internal.messages import BaseMessage, detach
-from raftq.client.internal.reading import READ_BYTES
-from raftq.client.internal.requests import older_nodes, router_of
+from raftq.client.internal.requests import lacks_operation
+from raftq.client.internal.state import adaptive_timeout, outside_of
 from raftq.client.message_walk import MessageStateRange, MessageWalker, StatePage, UnreadableMessages, WalkedMessage
 from raftq.errors import ProtocolError, RaftqError
 
@@ -79,7 +79,6 @@ class MessageBrowser:
 
     def __init__(self, client: AsyncClient, queue: str, subscription: str) -> None:
         self._client = client
-        self._router = router_of(client)
         self._queue = queue
         self._subscription = subscription
         self._page = SearchPage()
@@ -95,16 +94,12 @@ class MessageBrowser:
         limit: int,
     ) -> SearchPage:
         """Return up to `limit` matching messages, by partition and offset. Raises: RaftqError."""
-        router, page = self._router, self._page
-        seconds = router.allow(_REQUEST_SECONDS)
-        walk = MessageWalker(
-            self._client,
-            await router.queue(self._queue, seconds, refresh=True),
-            subscription=self._subscription,
-            request_seconds=seconds,
-            read_bytes=READ_BYTES,
+        client, page = self._client, self._page
+        seconds = adaptive_timeout(client, _REQUEST_SECONDS)
+        walk = await MessageWalker.open_for_search(
+            client, self._queue, subscription=self._subscription, request_seconds=seconds
         )
-        now = router.outside.clock.monotonic
+        now = outside_of(client).clock.monotonic
         deadline = now() + MAX_SECONDS * SECOND
         async with aclosing(self._scan(walk, start, last_partition, states)) as steps:
             async for position, peeked in steps:
@@ -176,7 +171,7 @@ async def _rows_in(states: Container[str], walk: MessageWalker, partition: int, 
     try:
         page = await walk.states_from(partition, start, fetches_errors=False)
     except ProtocolError as error:
-        if not older_nodes.lacks_operation(error):
+        if not lacks_operation(error):
             raise
         return StatePage([MessageStateRange(start, OFFSET_MAX, UNKNOWN)], OFFSET_MAX, has_more=False)
     rows = [row for row in page.rows if _is_among(row, states)]

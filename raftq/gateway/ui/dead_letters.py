@@ -9,7 +9,7 @@ from urllib.parse import parse_qsl
 
 from raftq import DeadLetter
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
-from raftq.client.internal.reading import make_room
+from raftq.client.internal.serving import make_room
 from raftq.errors import AccessDenied, InvalidArgument, RaftqError
 from raftq.gateway.sqs.moves import HISTORY
 from raftq.gateway.ui import pages, single_redrive

@@ -10,7 +10,8 @@ from raftq import AsyncClient
 from raftq.base.endings import FILTERED
 from raftq.base.filters import Filter, encode_filter
 from raftq.base.filters.periods import FilterHistory
-from raftq.client.internal.requests import changed_filter, router_of
+from raftq.client.internal.requests import ControlRequests
+from raftq.client.internal.state import adaptive_timeout
 from raftq.errors import RaftqError
 from raftq.gateway.ui.browse import FINISHED, PeekedMessage
 
@@ -21,7 +22,7 @@ class FilterMarker:
     """Gives the state "filtered" to the results of a `MessageBrowser`. It caches each partition's filters."""
 
     def __init__(self, client: AsyncClient, queue: str, subscription: str, wanted: Filter | None) -> None:
-        self._router = router_of(client)
+        self._client = client
         self._queue = queue
         self._subscription = subscription
         self._text = encode_filter(wanted)
@@ -41,9 +42,9 @@ class FilterMarker:
 
     async def _history(self, partition: int) -> FilterHistory | None:
         """Fetch the subscription's past filters in a partition. Return None if its leader does not respond."""
-        seconds = self._router.allow(_REQUEST_SECONDS)
+        requests = ControlRequests(self._client, adaptive_timeout(self._client, _REQUEST_SECONDS))
         try:
-            found = await changed_filter(self._router, self._queue, self._subscription, partition, seconds)
+            found = await requests.changed_filter(self._queue, self._subscription, partition)
         except RaftqError as error:
             if not error.retriable:
                 raise

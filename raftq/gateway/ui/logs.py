@@ -10,7 +10,7 @@ from raftq import AsyncClient, PartitionDescription, QueueDescription
 from raftq.base.reserved_names import is_internal_cursor
 from raftq.base.wire import operations as ops
 from raftq.base.wire.cursors import cursor_lag
-from raftq.client.internal.requests import fetch_pages
+from raftq.client.internal.requests import ControlRequests
 
 
 async def lags_among_removed(client: AsyncClient, queue: QueueDescription) -> dict[tuple[str, int], int]:
@@ -20,10 +20,9 @@ async def lags_among_removed(client: AsyncClient, queue: QueueDescription) -> di
     """
     if not any(partition.removed for partition in queue.partitions):
         return {}
-    send = client._call  # noqa: SLF001 - the client has no public call for lags.
     return {
         (cursor, partition): lag
-        for page in await fetch_pages(send, ops.CURSORS(name=queue.name))
+        for page in await ControlRequests(client).call_in_pages(ops.CURSORS(name=queue.name))
         for cursor, lags in page.get("lags", {}).items()
         for partition, lag in lags
     }

@@ -5,6 +5,7 @@ from typing import Final
 
 from raftq import AsyncClient, QueueStats
 from raftq.base.wire import operations as ops
+from raftq.client.internal.requests import ControlRequests
 from raftq.client.internal.results import Listing, queue_stats_of, with_dead_letter_depth
 
 FETCHED_MAX: Final = 10_000
@@ -15,7 +16,7 @@ async def fetch(client: AsyncClient, fields: ops.GetStats, enough: int | None = 
     """The matching queues by id: all, or at least `enough`. Raises: RaftqError."""
     found: Listing[QueueStats] = Listing()
     while True:
-        reply = await client._call(ops.QUEUE_STATS(**fields))  # noqa: SLF001
+        reply = await ControlRequests(client).call(ops.QUEUE_STATS(**fields))
         found.add_page(map(queue_stats_of, reply["queues"]), reply)
         if reply["next"] is None or (enough is not None and len(found) >= enough):
             return found

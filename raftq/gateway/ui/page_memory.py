@@ -15,8 +15,7 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from raftq.base.limits import MIB
-from raftq.base.variables import ContextAssignment
-from raftq.client.internal.reading import ReadAllowance, read_allowance
+from raftq.client.internal.serving import ReadAllowance
 from raftq.gateway.memory import MemoryBudget, MemoryClaim, MemoryOwner, overloaded
 
 PAGE_BYTES_MAX: Final = 12 * MIB
@@ -43,7 +42,7 @@ class PageMemory:
         try:
             if not await self._ordinary.reserve(claim, size, seconds=_WAIT_SECONDS):
                 raise overloaded()
-            with ContextAssignment(read_allowance, allowance):
+            with allowance.applied():
                 yield
         finally:
             claim.release()

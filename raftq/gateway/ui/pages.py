@@ -19,6 +19,7 @@ from raftq.base.wire.operations import Status
 from raftq.checks.assess import assess
 from raftq.checks.gather import gather
 from raftq.checks.remedies import Remedies
+from raftq.client.internal.requests import ControlRequests
 from raftq.client.internal.results import is_possibly_incomplete
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, Timeout
 from raftq.gateway.ui import many_queues, queue_settings
@@ -206,7 +207,7 @@ async def _node_memory(visit: Visit) -> dict[str, int]:
     """Resident bytes by node. The page must also open on an older cluster, and on one in trouble."""
     try:
         async with asyncio.timeout(_MEMORY_SECONDS):
-            reply = await visit.client._call(ops.NODE_MEMORY())  # noqa: SLF001 - no public call.
+            reply = await ControlRequests(visit.client).call(ops.NODE_MEMORY())
     except (RaftqError, TimeoutError):
         return {}
     return reply["resident_bytes"]
@@ -296,7 +297,7 @@ async def queue(sampler: StatsSampler, visit: Visit, params: Params) -> Context:
     findings = ops.Findings(reasons=[])
     if may_receive:
         request = ops.WHY(name=name, subscription=subscription)  # Why nothing is delivered.
-        findings = await client._call(request)  # noqa: SLF001 - `why` leaves out the consumers.
+        findings = await ControlRequests(client).call(request)  # `why` leaves out the consumers.
     reasons = [Reason(each["code"], each["text"], each["facts"]) for each in findings["reasons"]]
     description, cursors = None, []
     keys: list[KeyBacklog] = []

@@ -15,6 +15,7 @@ from raftq import AsyncClient
 from raftq.base.security.permissions import NOBODY, User
 from raftq.base.security.rate import FailureLimit
 from raftq.base.security.scram import TOKEN
+from raftq.client.internal.serving import create_session_token
 from raftq.errors import AuthenticationFailed, InvalidArgument, Throttled, Timeout
 from raftq.gateway.clients import GatewayClients
 from raftq.gateway.ui.health import lacks_leader
@@ -57,7 +58,7 @@ class VisitorSessions:
             raise AuthenticationFailed
         async with self._client(user, secret) as client:
             await self._verify(client)
-            created = await client._create_session_token(SESSION_SECONDS)  # noqa: SLF001
+            created = await create_session_token(client, SESSION_SECONDS)
         assert created.secret is not None
         return created.secret
 

@@ -20,7 +20,6 @@ Listing and finding
     scan         iterates over the jobs of a queue and its dead-letter queue
     census       counts each task's jobs within a time limit
     successes    finds recent successes in a queue's log
-    stored       reads messages by their positions
     finding      finds a job by its id
     resolving    finds the message or the job that a user has named
     situation    reads one job's progress, pending abort and failing line of code
@@ -32,7 +31,6 @@ Listing and finding
 Changing jobs
     job_actions  retries and cancels jobs
     run_now      makes waiting jobs ready
-    waking       ends the delay of their messages
     aborting     aborts a job or a flow that a tool has found
     aborts       requests the abort of one job, through a log that workers follow
     returns      sends dead letters from a dead-letter queue back to their source

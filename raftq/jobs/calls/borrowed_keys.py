@@ -7,7 +7,8 @@ from collections.abc import Iterable
 from typing import Any
 
 from raftq import QueueSummary
-from raftq.client.internal.requests import BaseClient, router_of
+from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.state import keyring_of
 
 
 def borrow_key(client: BaseClient[Any], queue: str, lenders: Iterable[str]) -> None:
@@ -15,15 +16,15 @@ def borrow_key(client: BaseClient[Any], queue: str, lenders: Iterable[str]) -> N
 
     A forked child has a new keyring, so call this before each send.
     """
-    router_of(client).keyring.borrow(queue, lenders)
+    keyring_of(client).borrow(queue, lenders)
 
 
 def check_key(client: BaseClient[Any], queue: QueueSummary) -> None:
     """Find out without a send whether the client has the queue's key. Raises: AccessDenied."""
     is_encrypted = bool(queue.config.get("encrypted"))
-    router_of(client).keyring.sealer(queue.name, is_encrypted=is_encrypted)
+    keyring_of(client).sealer(queue.name, is_encrypted=is_encrypted)
 
 
 def names_with_keys(client: BaseClient[Any]) -> set[str]:
     """Return the queues for which the client has a key, of their own or borrowed."""
-    return router_of(client).keyring.names()
+    return keyring_of(client).names()

@@ -17,6 +17,7 @@ from raftq import AsyncClient
 from raftq.base.endings import FORWARDED
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.client.internal.results import UNKNOWN, require_complete
+from raftq.client.internal.stored import read_stored
 from raftq.client.message_walk import MessageStateRange, MessageWalker, WalkedMessage
 from raftq.errors import AccessDenied, InvalidQueueName, JobNotFound, QueueNotFound
 from raftq.jobs.calls.flow_queues import holds_flows
@@ -28,7 +29,6 @@ from raftq.jobs.calls.member_errors import MemberErrors
 from raftq.jobs.calls.records import ResultRecord, state_at
 from raftq.jobs.calls.scan import FOREIGN_MAX, JobScan, ScanLeg, legs_of
 from raftq.jobs.calls.seen import STATES, MessageLocation, SeenJob, in_own_queue
-from raftq.jobs.calls.stored import read_stored
 
 _FINISHED_MAX: Final = 20_000
 """An id without a position is looked for among this many of a queue's newest finished messages."""

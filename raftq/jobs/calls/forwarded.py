@@ -21,7 +21,7 @@ from raftq import AsyncClient
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX
 from raftq.client.internal.messages import BaseMessage
-from raftq.client.internal.requests import router_of
+from raftq.client.internal.state import keyring_of, next_timestamp
 from raftq.client.message_walk import MessageWalker, WalkedMessage
 from raftq.errors import InvalidArgument
 from raftq.jobs.calls.names import sqs_id_at
@@ -37,13 +37,13 @@ _NO_MESSAGE: Final = (0, 1 << 60)
 
 async def open_return(client: AsyncClient, *, holder: str, queue: str) -> DeadLetterReturner:
     """Prepare to return dead letters from the queue `holder` to `queue`. Raises: RaftqError."""
-    keyring = router_of(client).keyring
+    keyring = keyring_of(client)
     return DeadLetterReturner(
         client=client,
         source=await client.get_queue(holder),
         target=await client.get_queue(queue),
         keyring=keyring if keyring.has("*") or keyring.names() else None,
-        clock=client._times.now,  # noqa: SLF001 - the clock that stamps its other sends.
+        clock=partial(next_timestamp, client),
         publish=partial(client.send_many, queue, acks="quorum"),
         shown_id=_shown_id,
     )

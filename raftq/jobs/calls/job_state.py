@@ -27,6 +27,9 @@ from raftq.client.message_walk import MessageStateRange
 JOB_STATES_BY_MESSAGE_STATE: Final = {"delayed": "scheduled", "in_flight": "running", "acked": "succeeded"}
 """The states that have another name for a job than for its message."""
 
+PARKED_REASON: Final = "its delay is over nine years, like a mirror's copy of a cancelled job"
+"""Why a job whose message is "parked" cannot be run now."""
+
 Status = MessageStatus | MessageStateRange
 
 

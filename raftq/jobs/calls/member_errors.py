@@ -13,6 +13,7 @@ from typing import Any, Final, Self
 from raftq import DeadLetter, MessageStatus
 from raftq.base.security.permissions import User
 from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.stored import read_stored
 from raftq.client.message_walk import MessageWalker
 from raftq.errors import AccessDenied, RaftqError
 from raftq.jobs.calls.flow_queues import holds_flows
@@ -24,7 +25,6 @@ from raftq.jobs.calls.log_names import FLOWS_QUEUE, RESULTS_LOG
 from raftq.jobs.calls.own_queues import OwnQueues
 from raftq.jobs.calls.reading import call_in
 from raftq.jobs.calls.records import read_records
-from raftq.jobs.calls.stored import read_stored
 from raftq.worker.error_texts import without_given_up
 from raftq.worker.grants import current_user
 

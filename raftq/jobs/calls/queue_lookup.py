@@ -7,7 +7,7 @@ from typing import Any, Final
 from raftq import QueueClient, QueueSummary
 from raftq.base.backoff import Backoff
 from raftq.base.wire import operations as ops
-from raftq.client.internal.requests import BaseClient, lacks_operation, router_of
+from raftq.client.internal.requests import BaseClient, ControlRequests, lacks_operation
 from raftq.client.internal.results import POSSIBLY_INCOMPLETE
 from raftq.errors import NoQuorum, RaftqError
 
@@ -24,7 +24,7 @@ async def may_exist(client: BaseClient[Any], name: str, *, accepts_stale: bool =
     """
     request = ops.QUEUE_NAMES(prefix=name, after="", limit=1)
     try:
-        reply = await router_of(client).call(request, client.timeout)
+        reply = await ControlRequests(client).call(request)
     except RaftqError as error:
         if not lacks_operation(error):
             raise

@@ -8,20 +8,19 @@ from contextlib import suppress
 from itertools import islice, zip_longest
 from typing import Final
 
-from raftq import AsyncClient
+from raftq import AsyncClient, Receipt
 from raftq.base.ids import GENERATION_OFFSETS
 from raftq.base.limits import OFFSET_MAX
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX, SQS_CREATED_LABEL
 from raftq.base.text.commands import raftq_command
 from raftq.client.internal.messages import BaseMessage
-from raftq.client.internal.requests import NamedMessage
+from raftq.client.internal.stored import read_stored
 from raftq.client.message_walk import MessageWalker
 from raftq.errors import AccessDenied, InvalidArgument, JobNotFound, QueueNotFound
 from raftq.jobs.calls.finding import JobDetails, JobFinder
 from raftq.jobs.calls.ids import JobId
 from raftq.jobs.calls.names import CallId, Name, NamedPosition, SqsId, parse_name, sqs_id_at
 from raftq.jobs.calls.seen import MessageLocation, origin_of
-from raftq.jobs.calls.stored import read_stored
 
 _SQS_IDS_MAX: Final = 200_000
 _IDS_BETWEEN_PAUSES: Final = 1_000
@@ -53,7 +52,7 @@ async def find_job(client: AsyncClient, text: str, queue: str | None) -> JobDeta
     return await finder.by_id(job.id)
 
 
-async def find_message(client: AsyncClient, queue: str, name: Name) -> NamedMessage:
+async def find_message(client: AsyncClient, queue: str, name: Name) -> Receipt | tuple[int, int]:
     """Return the position or the receipt of the named message in this queue. Raises: RaftqError."""
     if isinstance(name, SqsId):
         return await _with_sqs_id(client, queue, name.text)
@@ -123,7 +122,7 @@ async def recent_position(client: AsyncClient, queue: str, sqs_id: str) -> tuple
     return None
 
 
-async def _with_sqs_id(client: AsyncClient, queue: str, sqs_id: str) -> NamedMessage:
+async def _with_sqs_id(client: AsyncClient, queue: str, sqs_id: str) -> Receipt | tuple[int, int]:
     if position := await recent_position(client, queue, sqs_id):
         return position
     [stats] = await client.queue_stats(queue)

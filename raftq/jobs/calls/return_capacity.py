@@ -6,15 +6,14 @@ would be removed all the same.
 
 from bisect import bisect_right
 from collections.abc import Sequence
-from functools import partial
 from itertools import accumulate
 from typing import Self
 
 from raftq import AsyncClient, Message, QueueClient
 from raftq.base.wire import operations as ops
-from raftq.client.internal.requests import fetch_pages, router_of
+from raftq.client.internal.requests import ControlRequests
 from raftq.errors import QueueFull
-from raftq.federation.client import AsyncFederatedClient
+from raftq.federation.internal import clusters_with
 
 
 class ReturnCapacity:
@@ -22,23 +21,19 @@ class ReturnCapacity:
 
     def __init__(self, clusters: Sequence[AsyncClient], queue: str, seconds: float) -> None:
         # The public description leaves the capacity out.
-        routers = [router_of(each) for each in clusters]
-        self._calls = [partial(router.call, seconds=seconds) for router in routers]
-        self._deadline = routers[0].deadline(seconds)
+        self._clusters = [ControlRequests(each, seconds) for each in clusters]
+        self._back_off = self._clusters[0].start_retries()
         self._queue = queue
 
     @classmethod
     async def open(cls, client: QueueClient[Message], queue: str) -> Self:
         """Prepare to ask every cluster that has a part of the queue. Raises: RaftqError."""
-        if isinstance(client, AsyncFederatedClient):
-            return cls(await client._parts(queue), queue, client.timeout)  # noqa: SLF001
-        assert isinstance(client, AsyncClient)
-        return cls([client], queue, client.timeout)
+        return cls(await clusters_with(client, queue), queue, client.timeout)
 
     async def wait_for_some(self, sizes: Sequence[int]) -> int:
         """Return how many of the first messages fit, once one does. Raises: QueueFull, RaftqError."""
         while not (count := await self._count_fitting(sizes)):
-            await self._deadline.after(
+            await self._back_off(
                 QueueFull(
                     f"queue {self._queue!r} would drop its oldest messages for these dead letters; "
                     "consume, or raise the limit"
@@ -51,7 +46,7 @@ class ReturnCapacity:
         totals = list(accumulate(sizes))
         count = len(sizes)
         request = ops.DESCRIBE_QUEUE(name=self._queue)
-        pages = [page for call in self._calls for page in await fetch_pages(call, request)]
+        pages = [page for cluster in self._clusters for page in await cluster.call_in_pages(request)]
         for page in pages:
             for row in page["partitions"]:
                 if "free_messages" in row:

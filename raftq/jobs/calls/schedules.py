@@ -19,7 +19,7 @@ from raftq.base.limits import MAX_SHOWN_NAME, MIB, SECOND
 from raftq.base.reserved_names import SCHEDULE_HEADER
 from raftq.base.task_groups import at_most
 from raftq.client.internal.messages import detach
-from raftq.client.internal.requests import router_of
+from raftq.client.internal.state import outside_of
 from raftq.client.message_walk import MessageStateRange, MessageWalker
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs.calls.finding import JobFinder
@@ -169,7 +169,7 @@ class ScheduleSearch:
 
     def _add(self, notes: list[StoredNote], queues: Mapping[str, QueueStats]) -> None:
         ticks = last_noted_ticks(notes)
-        clock = router_of(self._client).outside.clock
+        clock = outside_of(self._client).clock
         schedules = noted_schedules(notes, clock.wall() / SECOND, self._limit)
         if len(schedules) == self._limit:
             self.problems.append(f"only {self._limit:,} schedules of an application are shown")

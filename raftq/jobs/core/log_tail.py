@@ -13,7 +13,8 @@ from typing import Any, Final, Generic
 from raftq import QueueSummary
 from raftq.base.limits import SECOND
 from raftq.base.reserved_names import FIRST_JOB_HEADER
-from raftq.client.internal.requests import BaseClient, router_of
+from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.state import outside_of
 from raftq.client.message_walk import Choice, MessageWalker
 from raftq.errors import AccessDenied, Conflict, OffsetOutOfRange, ProtocolError, QueueNotFound, RaftqError
 from raftq.jobs.calls.job_logs import JobLog, JobRecord, Record, runnable_job
@@ -160,7 +161,7 @@ class RecordRenewer(Generic[Record]):
         if may_remove:
             seconds = min(seconds, _REVIEW_SECONDS)
         letters = ForwardedJobs(client)
-        newest = router_of(client).outside.clock.wall() / SECOND - seconds
+        newest = outside_of(client).clock.wall() / SECOND - seconds
         async with aclosing(self._tail.read(found, follow=False)) as records:
             async for record, written_at in records:
                 if written_at > newest:

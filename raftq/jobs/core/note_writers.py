@@ -28,6 +28,7 @@ from raftq.base.task_groups import cancel_all
 from raftq.client import tracing
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.stored import read_stored
 from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, QueueNotFound, RaftqError, Throttled
 from raftq.jobs.calls.borrowed_keys import borrow_key
 from raftq.jobs.calls.format import MalformedTask, call_id_at, decode
@@ -47,7 +48,6 @@ from raftq.jobs.calls.notes import (
 from raftq.jobs.calls.ownership import labeled_prefix
 from raftq.jobs.calls.queue_lookup import may_exist
 from raftq.jobs.calls.seen import job_id_of
-from raftq.jobs.calls.stored import read_stored
 from raftq.jobs.core.log_access import is_granted
 from raftq.jobs.core.own_quota import may_have_storage_quota
 from raftq.jobs.core.queues import provide_log

@@ -3,7 +3,7 @@
 from typing import Any
 
 from raftq.base.wire import operations as ops
-from raftq.client.internal.requests import BaseClient, router_of
+from raftq.client.internal.requests import BaseClient, ControlRequests
 
 
 async def may_have_storage_quota(client: BaseClient[Any]) -> bool:
@@ -11,5 +11,5 @@ async def may_have_storage_quota(client: BaseClient[Any]) -> bool:
 
     An older node does not say, so there it is True for any user of a secured cluster.
     """
-    caller = await router_of(client).call(ops.WHOAMI(), client.timeout)
+    caller = await ControlRequests(client).call(ops.WHOAMI())
     return caller.get("has_storage_quota", caller["name"] is not None)

@@ -24,6 +24,7 @@ from raftq.base.task_groups import at_most, cancel_all
 from raftq.client import tracing
 from raftq.client.internal.deliveries import sendable
 from raftq.client.internal.requests import BaseClient, lacks_operation
+from raftq.client.internal.waiting import MessageWaits
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError, StaleReceipt
 from raftq.jobs.calls.borrowed_keys import check_key
 from raftq.jobs.calls.flows.journal import FlowJournal
@@ -47,7 +48,6 @@ from raftq.jobs.flows.runner import FlowRunner, RunnerServices
 from raftq.jobs.flows.sending import TargetQueues
 from raftq.jobs.flows.successes import FlowSuccesses, save_dead_flows
 from raftq.jobs.outcomes import UNFINISHED, latest_outcome
-from raftq.jobs.waiting import MessageWaits
 from raftq.worker.logs import describe, escape, log
 
 NEEDED_GRANTS: Final = (FLOWS_QUEUE, JOURNAL_LOG, RESULTS_LOG)

@@ -29,6 +29,7 @@ from raftq.base.backoff import Backoff
 from raftq.base.endings import REJECTED
 from raftq.client.internal.deliveries import sendable
 from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.waiting import MessageWaits
 from raftq.errors import AccessDenied, Conflict, QueueFull, RaftqError
 from raftq.jobs.calls.flows.abort import stop_members, stop_members_in_doubt, unfinished_among
 from raftq.jobs.calls.flows.journal import FlowJournal, now, read_results
@@ -43,7 +44,6 @@ from raftq.jobs.flows.requeues import LeaveToOthers
 from raftq.jobs.flows.sending import CannotSend, FlowCalls, InDoubt, SentPart, TargetQueues, Unsent
 from raftq.jobs.flows.successes import FlowSuccesses, RemainingMembers
 from raftq.jobs.outcomes import JobOutcome, decode_outcome, without_shape
-from raftq.jobs.waiting import MessageWaits
 from raftq.worker.logs import describe, escape, log
 
 _RETRY_SECONDS: Final = Backoff(first=0.05, limit=15.0)

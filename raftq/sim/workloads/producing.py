@@ -10,11 +10,11 @@ from typing import Any, Final
 
 from raftq.base.task_groups import together
 from raftq.client.client import AsyncClient
+from raftq.client.internal.waiting import MessageWaits
 from raftq.client.producing.producer import Producer
 from raftq.client.producing.receipts import PendingReceipt, Receipt
 from raftq.client.results import MessageStatus
 from raftq.errors import ProducerFenced, RaftqError, UnsupportedVersion
-from raftq.jobs.waiting import MessageWaits
 from raftq.sim.checks.status_calls import WOKEN, WatchedMessage
 from raftq.sim.workloads.queues import READY_CANCELS, QueuePlan
 from raftq.sim.workloads.worker import WorkloadWorker

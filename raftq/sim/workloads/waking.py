@@ -14,8 +14,8 @@ from raftq.base.limits import SECOND
 from raftq.broker.metadata import Queue
 from raftq.broker.queue.config import BY_TIME, DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.client.client import AsyncClient
+from raftq.client.internal.waking import MessageWaker
 from raftq.errors import InvalidArgument, QueueFull, UnsupportedVersion
-from raftq.jobs.calls.waking import MessageWaker
 from raftq.sim.checks.coverage import WAKES
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import SimCluster

@@ -270,7 +270,7 @@ def test_a_gateway_closes_the_unused_clients_of_deleted_users(admin, account):
                 for user in ("admin", *(f"deleted-{number}" for number in range(40))):
                     with clients.for_user(user) as last:
                         pass
-                await clients._sweeper._task
+                await clients._sweeper._keys._task
             assert set(clients._by_user) == {"deleted-but-busy", "admin"}
             assert last._router.is_closed
         finally:

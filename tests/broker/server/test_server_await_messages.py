@@ -15,7 +15,7 @@ from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import NotLeader
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.server.handlers import awaited
-from raftq.jobs.waiting import WAIT_SECONDS, MessageWaits
+from raftq.client.internal.waiting import WAIT_SECONDS, MessageWaits
 from raftq.log.raft import replication
 from raftq.log.raft.core import APPLY_ENTRIES
 

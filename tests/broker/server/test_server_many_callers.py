@@ -10,11 +10,11 @@ from support.server_world import ServerCluster
 from raftq.base.task_groups import cancel_all
 from raftq.base.wire import connection as wire
 from raftq.client.consuming import receive
+from raftq.client.internal.waiting import MessageWaits
 from raftq.client.transport import credit, overflow, stream_quotas
 from raftq.client.transport.connection import Connection
 from raftq.client.transport.wait_queue import TimedSemaphore, WaitQueue
 from raftq.errors import Busy, InvalidArgument, RaftqError
-from raftq.jobs.waiting import MessageWaits
 
 STREAMS = 32
 

@@ -13,9 +13,9 @@ from raftq import AsyncClient
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.wire import operations as ops
 from raftq.broker.server.dead_letters import forwarder
+from raftq.client.internal.waking import MessageWaker
 from raftq.embedded.metrics import metrics_page
 from raftq.errors import Busy, Throttled
-from raftq.jobs.calls.waking import MessageWaker
 
 KEYS = [next(b"%d" % n for n in range(99) if partition_for(b"%d" % n, 2) == p) for p in range(2)]
 """A key for each of two partitions."""

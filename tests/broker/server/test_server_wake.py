@@ -8,10 +8,10 @@ from support.server_world import ServerCluster
 from support.standby_world import Sites, sync
 
 from raftq.base.limits import DELAY_MICROS_MAX, LOG_LEVEL, SECOND
+from raftq.client.internal.waking import MessageWaker
 from raftq.errors import AccessDenied, InvalidArgument, RaftqError
 from raftq.jobs.calls.format import Call, encode
 from raftq.jobs.calls.run_now import RunNow
-from raftq.jobs.calls.waking import MessageWaker
 
 HOUR = 3_600
 

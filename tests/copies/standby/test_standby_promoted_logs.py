@@ -21,6 +21,7 @@ from raftq.base.wire import operations as ops
 from raftq.broker.partition_copy import PartitionCopy
 from raftq.broker.queue.administration.skipped import markers
 from raftq.broker.server.standby.skipped import SkippedOffsets
+from raftq.client.internal.stored import read_stored
 from raftq.client.reading.absent import OffsetSet
 from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.routing import Router
@@ -31,7 +32,6 @@ from raftq.errors import Conflict, InvalidArgument, OffsetOutOfRange, ProtocolEr
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.mirror import Mirror
 from raftq.gateway.ui.browse import FINISHED, MessageBrowser, SearchPosition
-from raftq.jobs.calls.stored import read_stored
 from raftq.sim.checks.copies import CopyCheck, Record
 from raftq.sim.checks.replication import ViolationError
 

@@ -24,6 +24,7 @@ from raftq.base.endings import CANCELLED
 from raftq.base.partial_effects import after_effect
 from raftq.base.task_groups import at_most
 from raftq.client.internal.results import UNFINISHED
+from raftq.client.internal.stored import read_stored
 from raftq.errors import AccessDenied, Conflict, QueueNotFound, RaftqError
 from raftq.jobs.calls.aborts import AbortState, abort, abort_log, grants_to_abort
 from raftq.jobs.calls.flows.journal import FlowJournal
@@ -39,7 +40,6 @@ from raftq.jobs.calls.flows.members import (
 from raftq.jobs.calls.flows.plan import FlowPlan
 from raftq.jobs.calls.flows.state import Aborted
 from raftq.jobs.calls.job_logs import JobRef
-from raftq.jobs.calls.stored import read_stored
 from raftq.worker.grants import NeededGrant, require_grants
 
 _LOOK_SECONDS: Final = Backoff(first=0.02, limit=0.25)

@@ -23,7 +23,8 @@ from raftq import QueueSummary
 from raftq.base.limits import KIB, SECOND
 from raftq.client import tracing
 from raftq.client.internal.messages import BaseMessage
-from raftq.client.internal.requests import BaseClient, router_of
+from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.state import outside_of
 from raftq.errors import Conflict, InvalidArgument
 from raftq.jobs.calls.decoding import check_value_count
 from raftq.jobs.calls.flows.plan import CALLS_MAX
@@ -175,7 +176,7 @@ def decode_record(message: BaseMessage) -> JournalRecord:
 
 def now(client: BaseClient[Any]) -> float:
     """Return this machine's time, in seconds since 1970."""
-    return router_of(client).outside.clock.wall() / SECOND
+    return outside_of(client).clock.wall() / SECOND
 
 
 def stored_at(message: BaseMessage) -> float:

@@ -23,6 +23,7 @@ from raftq.base.limits import MAX_PARTITIONS, OFFSET_MAX
 from raftq.base.reserved_names import APPLICATION_LABEL
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.results import UNKNOWN
+from raftq.client.internal.stored import StoredBodies
 from raftq.client.message_walk import MessageWalker
 from raftq.errors import AccessDenied, InvalidQueueName, QueueNotFound
 from raftq.jobs.calls.flows.journal import FlowJournal
@@ -32,7 +33,6 @@ from raftq.jobs.calls.format import Call
 from raftq.jobs.calls.ids import JobId
 from raftq.jobs.calls.reading import call_in
 from raftq.jobs.calls.seen import MessageLocation
-from raftq.jobs.calls.stored import StoredBodies
 from raftq.worker.grants import current_user
 
 _SEND_SECONDS: Final = 120.0

@@ -1,14 +1,19 @@
-"""Reads messages by their positions, without consuming them, for the task library and the tools."""
+"""Reads messages by their positions, without consuming them."""
 
 from typing import Any, Final, NamedTuple
 
-from raftq import Receipt
 from raftq.base.batch import Batch
 from raftq.base.ids import Offset, Partition
-from raftq.client.internal.messages import BaseMessage, BatchSource, messages_of
-from raftq.client.internal.reading import AbsentOffsets, QueueReads, reader_target
-from raftq.client.internal.requests import BaseClient, router_of
-from raftq.client.internal.sending import receipt_at, stored_batch
+from raftq.client.client import BaseClient
+from raftq.client.internal.requests import router_of
+from raftq.client.message import BaseMessage, BatchSource, messages_of
+from raftq.client.producing.outgoing import stored_batch
+from raftq.client.producing.receipts import Receipt, receipt_at
+from raftq.client.reading.absent import AbsentOffsets
+from raftq.client.reading.partition import reader_target
+from raftq.client.reading.requests import QueueReads
+
+__all__ = ["StoredBodies", "StoredMessage", "read_stored"]
 
 _READ_BYTES: Final = 64 * 1024
 

@@ -1,8 +1,8 @@
 """Reads a log of one partition in short pages, for callers that keep a position and no reader.
 
-The recorders of `raftq.contrib.eventsourcing` read this way. An ordinary reader fetches a megabyte at a time,
-which a page of ten would nearly all waste. Here a request is sized for the page. A node sends whole batches, so
-the rest of the response is kept in a *bookmark*, for the page that begins where this one ended.
+An ordinary reader fetches a megabyte at a time, which a page of ten would nearly all waste. Here a request is
+sized for the page. A node sends whole batches, so the rest of the response is kept in a *bookmark*, for the page
+that begins where this one ended.
 
 Rules:
 
@@ -20,9 +20,10 @@ from typing import Final, Generic, NamedTuple
 from raftq.base.ids import Partition, QueueId
 from raftq.base.limits import SECOND
 from raftq.base.wire.reading import LATEST
-from raftq.client.internal.messages import AnyMessage
-from raftq.client.internal.reading import READ_BYTES, PartitionReader, QueueReads, ReaderStart, UnpackSettings
-from raftq.client.internal.requests import Router
+from raftq.client.message import AnyMessage
+from raftq.client.reading.partition import PartitionReader, ReaderStart, UnpackSettings
+from raftq.client.reading.requests import READ_BYTES, QueueReads
+from raftq.client.transport.routing import Router
 from raftq.errors import QueueNotFound
 
 BOOKMARK_US: Final = 3 * SECOND

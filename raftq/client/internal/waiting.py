@@ -1,4 +1,4 @@
-"""Waits until messages are finished, for `Job.result` and workflows. Any number of callers share a few requests.
+"""Waits until messages are finished. Any number of callers share a few requests.
 
 Callers who wait in one partition are grouped into a `_WaitGroup`. A group has one request at a time: a long
 poll, to which the leader responds once one of its messages is finished.
@@ -17,31 +17,26 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from raftq import MessageStatus, Receipt
 from raftq.base.ids import DEFAULT_SUBSCRIPTION, QueueId
 from raftq.base.limits import SECOND
 from raftq.base.wire import cbor
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WIRE_ERRORS
 from raftq.base.wire.frames import Frame, FrameKind
-from raftq.client.internal.requests import (
-    BaseClient,
-    MessageReference,
-    QueueInfo,
-    ResponseWait,
-    Router,
-    StatusLookup,
-    check_positions,
-    locate,
-    older_nodes,
-    pause_before,
-    read_references,
-    resolve,
-    router_of,
-    status_of,
-)
-from raftq.client.internal.results import UNFINISHED, UNKNOWN
+from raftq.client.administration.message_status import UNFINISHED, UNKNOWN, StatusLookup, check_positions, status_of
+from raftq.client.administration.positions import MessageReference, locate, read_references
+from raftq.client.client import BaseClient
+from raftq.client.compat import older_nodes
+from raftq.client.internal.requests import router_of
+from raftq.client.producing.receipts import Receipt
+from raftq.client.results import MessageStatus
+from raftq.client.transport.connection import ResponseWait, resolve
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.transport.retry import pause_before
+from raftq.client.transport.routing import Router
 from raftq.errors import InvalidArgument, ProtocolError, QueueNotFound, RaftqError, Timeout
+
+__all__ = ["MessageWaits"]
 
 WAIT_SECONDS: Final = 30
 """How long a long poll lasts, and how long a group polls before it tries an old node again."""

@@ -1,4 +1,4 @@
-"""Ends the delay of chosen messages, so that they are ready at once, for `Job.run_now` and `raftq job run`.
+"""Ends the delay of chosen messages, so that they are ready at once.
 
 It first requests their delivery counts, and then wakes them on the condition that those are unchanged. So a
 request that is repeated after a lost response cannot skip a second backoff.
@@ -13,19 +13,14 @@ from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.limits import MAX_WOKEN_MESSAGES
 from raftq.base.partial_effects import after_effect
 from raftq.base.wire import operations as ops
-from raftq.client.internal.requests import (
-    BaseClient,
-    NamedMessage,
-    QueueInfo,
-    QueuePosition,
-    locate,
-    older_nodes,
-    read_references,
-    router_of,
-)
+from raftq.client.administration.positions import NamedMessage, QueuePosition, locate, read_references
+from raftq.client.client import BaseClient
+from raftq.client.compat import older_nodes
+from raftq.client.internal.requests import router_of
+from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import ProtocolError, QueueNotFound
 
-PARKED_REASON: Final = "its delay is over nine years, like a mirror's copy of a cancelled job"
+__all__ = ["MessageWaker", "WakeOutcome"]
 
 
 class WakeOutcome(NamedTuple):
