@@ -481,7 +481,11 @@ class BaseClient(Administration, DirectSettler, Leasing, UserAdministration, Man
         info = await self._router.queue(queue, self.timeout, refresh=refresh)
         settler = self._wrap_settler(settler)
         receiver = Receiver(self._router, self._sessions, self._times, info, subscription, settler, self._kind)
+        await self._before_receiving(queue, info.id)
         return receiver, info
+
+    async def _before_receiving(self, queue: str, queue_id: QueueId, /) -> None:
+        """A hook for subclasses, called once a queue is found and before a new receiver asks it for messages."""
 
     def consumer(
         self,

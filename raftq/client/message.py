@@ -25,7 +25,7 @@ from raftq.base.batch import Batch, HeaderValue, SinglesRun, decode_headers, rea
 from raftq.base.ids import GroupId, Micros, Offset, Partition, QueueId, SessionId
 from raftq.base.text.parsing import Duration
 from raftq.base.wire.reading import BatchFields, fields_of
-from raftq.base.wire.requests import Delivered, SettleItem
+from raftq.base.wire.requests import ISOLATE, Delivered, SettleItem
 from raftq.client import tracing
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.loss_scope import LossScope
@@ -152,6 +152,11 @@ class BatchSource:
         self._keys: list[bytes | None] | None = None
         self._headers: list[dict[str, HeaderValue]] | None = None
         self._times: Sequence[int] | None = None
+
+    @property
+    def must_run_alone(self) -> bool:
+        """Whether they are so likely to have crashed a consumer that no other handler may run beside theirs."""
+        return self.suspicion >= ISOLATE
 
     def receipt(self, offset: int) -> DeliveryReceipt:
         target = self.target

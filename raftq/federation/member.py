@@ -24,7 +24,6 @@ from raftq.base.task_groups import cancel_all
 from raftq.base.text.parsing import Duration
 from raftq.base.wire import operations as ops
 from raftq.client.consuming.leases import Lease
-from raftq.client.consuming.receive import Receiver
 from raftq.client.consuming.settle import runs_of
 from raftq.client.lifetime import take_over
 from raftq.client.message import BaseMessage, NackOptions, Settler, WrapSettler
@@ -334,12 +333,8 @@ class MemberClient(ClusterClient):
             return DepartureStatus()
         return msgspec.convert(reply, DepartureStatus)
 
-    async def _receiver(
-        self, queue: str, subscription: str, settler: Settler, *, refresh: bool = False
-    ) -> tuple[Receiver[Any], QueueInfo]:
-        receiver, info = await super()._receiver(queue, subscription, settler, refresh=refresh)
-        self.received_from[info.id] = queue
-        return receiver, info
+    async def _before_receiving(self, queue: str, queue_id: QueueId, /) -> None:
+        self.received_from[queue_id] = queue
 
     def session_ids(self) -> list[list[int]]:
         """Pairs of a group and a session that this client has or had in it."""

@@ -8,7 +8,7 @@ import inspect
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from raftq import BlockingMessage
 from raftq.base.env import ambient
@@ -17,7 +17,7 @@ from raftq.base.ids import DEFAULT_SUBSCRIPTION, GroupId, Micros, Offset, Partit
 from raftq.base.limits import SECOND
 from raftq.base.text.parsing import Duration
 from raftq.client.internal.deliveries import check_nack
-from raftq.client.internal.messages import BatchSource, NackOptions, Target
+from raftq.client.internal.messages import CopiedSource, NackOptions, Target
 from raftq.worker.async_steps import AsyncSteps
 from raftq.worker.control import JobControl, Report
 from raftq.worker.hooks import Hooks
@@ -25,29 +25,23 @@ from raftq.worker.hooks import Hooks
 Result = TypeVar("Result")
 
 
-class RecordedSource(BatchSource):
-    """Supplies the key, queue and delivery count of a message that is in no real batch."""
-
-    __slots__ = ("_key",)
-
-    def __init__(self, queue: str, key: bytes | None, *, delivery_count: int, failures: int) -> None:
-        self._key = key
-        self.target = Target(queue, QueueId(0), DEFAULT_SUBSCRIPTION, GroupId(0), SessionId(0))
-        self.partition = Partition(0)
-        self.delivery = self.delivery_count = delivery_count
-        self.failures = failures
-        self.log_time = Micros(int(ambient.wall_seconds() * SECOND))
-        self.suspicion = 0
-        self.state = None
-
-    def key(self, offset: Offset) -> bytes | None:  # noqa: ARG002
-        return self._key
-
-    def headers(self, offset: Offset) -> dict[str, Any]:  # noqa: ARG002
-        return {}
-
-    def time_us(self, offset: Offset) -> int:  # noqa: ARG002
-        return self.log_time
+def recorded_source(
+    queue: str, offset: Offset, key: bytes | None, *, delivery_count: int, failures: int
+) -> CopiedSource:
+    """Return the source of a message that no cluster has stored, as if it were sent and delivered now."""
+    now = Micros(int(ambient.wall_seconds() * SECOND))
+    return CopiedSource(
+        Target(queue, QueueId(0), DEFAULT_SUBSCRIPTION, GroupId(0), SessionId(0)),
+        Partition(0),
+        offset,
+        key=key,
+        headers={},
+        time_us=now,
+        log_time=now,
+        delivery=delivery_count,
+        delivery_count=delivery_count,
+        failures=failures,
+    )
 
 
 class RecordedMessage(BlockingMessage):

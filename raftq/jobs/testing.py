@@ -39,7 +39,7 @@ from raftq.jobs.core.attempts import refuse_generator
 from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.definitions import TaskDefinition, TaskRegistry, promises_result
-from raftq.jobs.draining import DrainLoop, RecordedControl, RecordedMessage, RecordedSource, call_on_this_loop
+from raftq.jobs.draining import DrainLoop, RecordedControl, RecordedMessage, call_on_this_loop, recorded_source
 from raftq.jobs.failure import Failure, failure_in, with_failure
 from raftq.jobs.flows.previous import EndedJob
 from raftq.jobs.flows.recorded import RecordedFlow
@@ -193,8 +193,11 @@ class _RecordedJob:
             _reporter=ProgressReporter(control),
             _previous=self._previous,
         )
-        source = RecordedSource(self._job_id.queue, self.key, delivery_count=deliveries, failures=self._failures)
-        message = RecordedMessage(self._body, Offset(self._job_id.offset), source)
+        offset = Offset(self._job_id.offset)
+        source = recorded_source(
+            self._job_id.queue, offset, self.key, delivery_count=deliveries, failures=self._failures
+        )
+        message = RecordedMessage(self._body, offset, source)
         try:
             with running(context):
                 yield message

@@ -26,12 +26,10 @@ from raftq.base.env.service_output import buffer_output, drain_output, dropped_l
 from raftq.base.env.signals import survive_hangup
 from raftq.base.env.stdio import prepare_streams
 from raftq.base.env.threads import RealThread
-from raftq.base.ids import Offset
 from raftq.base.text.parsing import Duration
 from raftq.client import tracing
-from raftq.client.internal.deliveries import ENDED, SettleAttempt, record_losses
-from raftq.client.internal.messages import BaseMessage, BatchSource, NackOptions, Settler
-from raftq.client.internal.threads import Bridge, BridgedSettler
+from raftq.client.internal.messages import BaseMessage, CopiedSource, NackOptions, Settler
+from raftq.client.internal.threads import Bridge
 from raftq.errors import RaftqError, StaleReceipt
 from raftq.federation.message import BlockingFederatedMessage, FederatedMessage, on_cluster
 from raftq.worker import channel
@@ -63,35 +61,13 @@ _Sender = channel.ProcessChannel | channel.DirectChannel
 """The I/O thread serves the first. The second is for handlers on the main thread, which reads it itself."""
 
 
-class _CopiedSource(BatchSource):
-    """Supplies the key, headers and delivery counts of one message, whose batch stays in the worker."""
+class _JobSource(CopiedSource):
+    """The source of a job's message, whose batch stays in the worker."""
 
-    __slots__ = ("_copy", "is_settled", "job")
+    __slots__ = ("is_settled", "job")
 
-    def __init__(self, job: int, copy: channel.MessageCopy, settler: Settler) -> None:
-        self.job = job
-        self.is_settled = False
-        self._copy = copy
-        self.target = copy.target
-        self.settler = settler
-        self.partition = copy.partition
-        self.delivery = copy.delivery
-        self.delivery_count = copy.delivery_count
-        self.failures = copy.failures
-        self.log_time = copy.log_time
-        self.start = self.base_offset = copy.offset
-        self.stop = Offset(copy.offset + 1)
-        self.suspicion = 0
-        self.state = None
-
-    def key(self, offset: Offset) -> bytes | None:  # noqa: ARG002
-        return self._copy.key
-
-    def headers(self, offset: Offset) -> dict[str, Any]:  # noqa: ARG002
-        return self._copy.headers
-
-    def time_us(self, offset: Offset) -> int:  # noqa: ARG002
-        return self._copy.time_us
+    job: int
+    is_settled: bool
 
 
 class _RemoteSettler:
@@ -115,7 +91,7 @@ class _RemoteSettler:
     def settled(self, messages: Sequence[BaseMessage]) -> None:
         """Tell the worker that the handler has settled these messages through a client of its own."""
         for message in messages:
-            if isinstance(source := message.source, _CopiedSource):
+            if isinstance(source := message.source, _JobSource):
                 source.is_settled = True
                 notice = channel.SettleCall(source.job, 0, "settled", {})
                 _send_from_thread(self._worker, self._loop, notice)
@@ -127,9 +103,9 @@ class _RemoteSettler:
     async def _request(self, method: str, messages: Sequence[BaseMessage], **arguments: Any) -> None:
         for message in messages:
             source, number = message.source, next(self._numbers)
-            assert isinstance(source, _CopiedSource)
+            assert isinstance(source, _JobSource)
             settles = method != "settle_extend"
-            with SettleAttempt([(source, source.start, source.stop)]) if settles else nullcontext():
+            with source.settling() if settles else nullcontext():
                 self._worker.send(channel.SettleCall(source.job, number, method, arguments))
                 response = self._requests[number] = self._loop.create_future()
                 if error := await response:
@@ -172,7 +148,7 @@ class _HandlerServer:
         self._kinds: dict[str | None, type[BaseMessage]] = {None: Message if is_async else BlockingMessage}
         """The class of messages, by their cluster."""
         self._federated_kind = FederatedMessage if is_async else BlockingFederatedMessage
-        self._settler: Settler = CrossLoopSettler(self._remote) if is_async else BridgedSettler(bridge, self._remote)
+        self._settler: Settler = CrossLoopSettler(self._remote) if is_async else bridge.wrap(self._remote)
         self._running: dict[int, BaseMessage] = {}
         self._controls: dict[int, RelayedControl] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -222,7 +198,8 @@ class _HandlerServer:
                         await self._remote.settle_extend([message], _POLL_SECONDS / 1_000)
                     except RaftqError as error:
                         if isinstance(error, StaleReceipt):
-                            record_losses([message], ENDED)
+                            assert isinstance(message.source, _JobSource)
+                            message.source.note_stale()
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)
@@ -263,14 +240,29 @@ class _HandlerServer:
     def _message(self, number: int, copy: channel.MessageCopy) -> BaseMessage:
         if copy.cluster is not None and copy.cluster not in self._kinds:
             self._kinds[copy.cluster] = on_cluster(self._federated_kind, copy.cluster)
-        source = _CopiedSource(number, copy, self._settler)
+        source = _JobSource(
+            copy.target,
+            copy.partition,
+            copy.offset,
+            key=copy.key,
+            headers=copy.headers,
+            time_us=copy.time_us,
+            log_time=copy.log_time,
+            delivery=copy.delivery,
+            delivery_count=copy.delivery_count,
+            failures=copy.failures,
+            settler=self._settler,
+        )
+        source.job = number
+        source.is_settled = False
         return self._kinds[copy.cluster](copy.body, copy.offset, source)
 
     def _accept(self, request: channel.RunHandler) -> DispatchedJob:
         message = self._running[request.job] = self._message(request.job, request.message)
         if request.status is not None or self._polls_losses:
             status = request.status or channel.DeliveryStatus(request.job, sys.maxsize, "")
-            message.source.state = self._statuses.begin(status, message.offset)
+            assert isinstance(message.source, _JobSource)
+            self._statuses.begin(status, message.source)
         job = DispatchedJob(message, None, _is_unsettled, options=JobOptions(request.name))
         if self._relays_control:
             control = RelayedControl(request.job, self._worker.send, self._loop)
@@ -315,7 +307,7 @@ def _send_from_thread(worker: _Sender, loop: asyncio.AbstractEventLoop, item: ob
 
 
 def _is_unsettled(message: BaseMessage) -> bool:
-    return isinstance(message.source, _CopiedSource) and not message.source.is_settled
+    return isinstance(message.source, _JobSource) and not message.source.is_settled
 
 
 def _load(setup: channel.Setup) -> tuple[Handler, Hooks]:

@@ -51,6 +51,9 @@ from raftq.worker.shutdown import ShutdownDeadline
 
 DEFAULT_BACKOFF: Final = 1.0
 
+ISOLATION_SECONDS: Final = 20.0
+"""How long a suspect, or a handler that it waits for, may keep a worker's other slots idle."""
+
 _OPTIONS_SECONDS: Final = 2.0
 """How often the queues' options are read again."""
 
@@ -258,6 +261,7 @@ class JobDispatcher:
         self._scheduler = MessageScheduler(
             self._now,
             isolates=not runner.is_isolated,
+            isolation_us=int(ISOLATION_SECONDS * SECOND),
             fetches_ahead=policy.fetches_ahead,
             admits=self._isolation.admits if self._isolation else self._admits,
             runs_alone=partial(runs_alone, policy.supervised),
@@ -426,7 +430,7 @@ class JobDispatcher:
         if self._policy.slots > 1:
             handler = self._policy.supervised
             job_id = "" if handler is None else handler.job_id(suspect)
-            failures.log_isolation(failures.JobLabel(suspect, job_id=escape(job_id)))
+            failures.log_isolation(failures.JobLabel(suspect, job_id=escape(job_id)), ISOLATION_SECONDS)
 
     def _start(self, consumer: PolledConsumer, message: BaseMessage) -> None:
         seconds = self._policy.max_handling_time or consumer.info.max_handling_us / SECOND

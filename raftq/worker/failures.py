@@ -9,7 +9,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from raftq.client.internal.deliveries import ISOLATION_SECONDS
 from raftq.client.internal.messages import BaseMessage
 from raftq.worker.logs import FIELDS, escape, log
 
@@ -151,13 +150,13 @@ def log_return(label: JobLabel) -> None:
     )
 
 
-def log_isolation(label: JobLabel) -> None:
+def log_isolation(label: JobLabel, seconds: float) -> None:
     """Log why a worker leaves its slots free. Beside a long job, it would otherwise seem to hang."""
     log.warning(
         "%s must run alone, because it may have crashed a worker. Nothing else starts here until it "
         "and the running handlers have ended, or one of them has run for %g s",
         label.job_id or repr(label.message),
-        ISOLATION_SECONDS,
+        seconds,
         extra=label.extra(),
     )
 

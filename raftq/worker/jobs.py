@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 
 from raftq import QueueClient
 from raftq.base.env.threads import run_on_thread
-from raftq.client.internal.deliveries import must_run_alone
 from raftq.client.internal.messages import BaseMessage, NackOptions
 from raftq.worker.control import JobControl
 from raftq.worker.hooks import Hooks
@@ -192,7 +191,7 @@ def runs_alone(handler: SupervisedHandler | None, message: BaseMessage) -> bool:
     """
     if not message.source.suspicion:
         return False
-    return must_run_alone(message) or options_of(handler, message).is_last_attempt
+    return message.source.must_run_alone or options_of(handler, message).is_last_attempt
 
 
 def is_last_attempt(message: BaseMessage, delivery_limit: int | None) -> bool:

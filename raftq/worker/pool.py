@@ -28,18 +28,17 @@ from typing import Any, Final, Protocol
 
 from raftq.base.backoff import Backoff
 from raftq.base.env.service_output import count_dropped_by_child
-from raftq.client.internal.deliveries import ISOLATION_SECONDS, must_run_alone, record_losses
+from raftq.client.internal.deliveries import DeliveryWatch, record_losses
 from raftq.client.internal.messages import BaseMessage
 from raftq.errors import InvalidArgument, StaleReceipt
 from raftq.worker import channel
 from raftq.worker.control import Report
-from raftq.worker.dispatch import NOT_STARTED, DispatchedJob, KilledOutcome, Outcome
+from raftq.worker.dispatch import ISOLATION_SECONDS, NOT_STARTED, DispatchedJob, KilledOutcome, Outcome
 from raftq.worker.error_texts import HANDLER_DIED
 from raftq.worker.failures import log_loss
 from raftq.worker.handlers import CANCEL_SECONDS
 from raftq.worker.jobs import ProcessDied
 from raftq.worker.logs import FIELDS, escape, log
-from raftq.worker.loss_relay import StatusSender
 from raftq.worker.monitoring import ABORTED
 from raftq.worker.process import HandlerProcess, describe_exit
 from raftq.worker.watchdog import ProcessWatchdog
@@ -92,14 +91,14 @@ class _HandlerCall:
     resumes_from: Report | None = None
     """The progress that the job had reported when its last process died."""
     timer: asyncio.TimerHandle | None = None
-    status_sender: StatusSender | None = None
+    delivery_watch: DeliveryWatch | None = None
 
     def end_run(self) -> None:
         """Stop what serves its run in one process."""
         if self.timer is not None:
             self.timer.cancel()
-        if self.status_sender is not None:
-            self.status_sender.close()
+        if self.delivery_watch is not None:
+            self.delivery_watch.close()
 
 
 @dataclass(eq=False, slots=True)
@@ -137,7 +136,7 @@ class ProcessPool:
         grace_seconds: float,
         new_process: Callable[[], ChildProcess] | None = None,
         *,
-        runs_alone: Callable[[BaseMessage], bool] = must_run_alone,
+        runs_alone: Callable[[BaseMessage], bool] = lambda message: message.source.must_run_alone,
     ) -> None:
         self._is_isolated_suspect = runs_alone
         self._new_process = new_process
@@ -302,9 +301,9 @@ class ProcessPool:
         call.started_ns = time.time_ns()
         message = call.job.message
         status = None
-        if child.tracks_losses and (state := message.source.state) is not None:
-            call.status_sender = StatusSender(number, state, message.offset, child.process.send)
-            status = call.status_sender.status()
+        if child.tracks_losses and message.source.state is not None:
+            call.delivery_watch = DeliveryWatch(message, partial(_send_status, child.process, number))
+            status = channel.DeliveryStatus(number, *call.delivery_watch.status())
         copy = channel.MessageCopy.of(message)
         child.process.send(channel.RunHandler(number, copy, call.job.options.name, status))
         if call.job.time_limit is not None:
@@ -592,6 +591,10 @@ class ProcessPool:
         if is_healthy or child.is_killed or (child.is_retiring and child.calls):
             return 0.0
         return min(longer, _CRASH_RESTART_SECONDS_MAX) if child.calls else longer
+
+
+def _send_status(process: ChildProcess, job: int, deadline_us: int, loss: str) -> None:
+    process.send(channel.DeliveryStatus(job, deadline_us, loss))
 
 
 def _identity(message: BaseMessage) -> tuple[int, int, int]:

@@ -11,16 +11,15 @@ from raftq import BlockingMessage, Message, QueueClient
 from raftq.base.env.network import parse_address
 from raftq.base.env.service_manager import ServiceManager
 from raftq.base.filters import Filter, encode_filter
-from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.ids import DEFAULT_SUBSCRIPTION, QueueId
 from raftq.base.limits import BACKOFF_MICROS_MAX, SECOND
 from raftq.base.platforms import require_posix
 from raftq.base.task_groups import cancel_all, together
 from raftq.base.text.parsing import Duration, Size, duration_us, shown
-from raftq.client.internal.deliveries import DEFAULT_PREFETCH, Receiver
-from raftq.client.internal.messages import Settler, WrapSettler
-from raftq.client.internal.requests import BaseClient, QueueInfo, announce_outages
+from raftq.client.internal.messages import Settler
+from raftq.client.internal.requests import BaseClient, announce_outages
 from raftq.client.internal.settings import ClientOptions
-from raftq.client.internal.threads import Bridge, BridgedSettler, new_bridge
+from raftq.client.internal.threads import Bridge
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.federation.clusters.registry import ClusterOptions
 from raftq.federation.message import BlockingFederatedMessage, FederatedMessage
@@ -53,7 +52,8 @@ from raftq.worker.schedule import Schedule, check_schedules
 from raftq.worker.shutdown import ShutdownDeadline, StopSignals, kill_subprocesses, limit_exit
 from raftq.worker.tick_filter import TickFilterWarning
 
-CONCURRENCY_MAX: Final = DEFAULT_PREFETCH
+CONCURRENCY_MAX: Final = 1_000
+"""A consumer that sizes its own prefetch must be able to fill this many slots."""
 PROCESSES_MAX: Final = 256
 
 _is_refused = ContextVar("raftq_worker_is_refused", default=False)
@@ -299,7 +299,7 @@ class Worker:
                 # It tells which messages may have crashed a consumer, and so get a process to themselves.
                 runs_alone=partial(runs_alone, self._policy.supervised),
             )
-        bridge = new_bridge()  # The client's thread and its event loop.
+        bridge = Bridge.for_this_process()  # The client's thread and its event loop.
         loop = bridge.call(asyncio.get_running_loop)
         done = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._dispatch(bridge, runner), loop))
         cancelled: asyncio.CancelledError | None = None
@@ -397,7 +397,7 @@ class Worker:
         """Create the client, which `stack` closes, and a consumer for each queue."""
         is_blocking = self._processes is None and not is_async(self._handler)
         # A settler acks, nacks and extends messages. The wrapper passes a handler's calls to the client's thread.
-        wrap: WrapSettler = partial(BridgedSettler, bridge) if is_blocking else CrossLoopSettler
+        wrap: Callable[[Settler], Settler] = bridge.wrap if is_blocking else CrossLoopSettler
         if self._processes is not None:
             wrap = _unwrapped
         url, options, each = self._url, self._client_options, self._consumer_options
@@ -429,12 +429,8 @@ class _ConsumingClient(BaseClient[Any]):
     before_consuming: Callable[[QueueClient[Any], str], Awaitable[None]]
     """Called with a queue once the cluster has responded, and before the first receive."""
 
-    async def _receiver(
-        self, queue: str, subscription: str, settler: Settler, *, refresh: bool = False
-    ) -> tuple[Receiver[Any], QueueInfo]:
-        opened = await super()._receiver(queue, subscription, settler, refresh=refresh)
+    async def _before_receiving(self, queue: str, _queue_id: QueueId, /) -> None:
         await self.before_consuming(self, queue)
-        return opened
 
     async def look_up(self, queue: str) -> object:
         """Look up a queue with a quorum, unlike a consumer's lookups, which fall back on the cache."""

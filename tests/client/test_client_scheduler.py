@@ -7,6 +7,7 @@ import pytest
 
 from raftq.client.consuming.feed import TICK_US, ConsumerFeed, FeedRole
 from raftq.client.consuming.scheduler import MessageScheduler, share_readers
+from raftq.client.message import BatchSource
 from raftq.client.transport.queue_info import QueueInfo
 
 
@@ -14,6 +15,7 @@ class Item:
     """A message that is its own source and batch."""
 
     offsets = count()
+    must_run_alone = BatchSource.must_run_alone
 
     def __init__(self, key=None, *, suspicion=0, deliveries=1, size=1):
         self.key, self.suspicion, self.delivery_count = key, suspicion, deliveries
@@ -29,7 +31,7 @@ class Worker:
 
     def __init__(self, slots):
         self.clock = SimpleNamespace(now=0)
-        self.scheduler = MessageScheduler(lambda: self.clock.now)
+        self.scheduler = MessageScheduler(lambda: self.clock.now, isolation_us=20_000_000)
         self.slots, self.running, self.back = slots, {}, {}
 
     def feed(self, name="q", *, prefetch=None, prefetch_bytes=10**6, **config):

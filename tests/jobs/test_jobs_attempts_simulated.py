@@ -10,7 +10,6 @@ from support.server_world import CLIENT_PORT, ServerCluster
 
 from raftq.base.reserved_names import FIRST_JOB_HEADER
 from raftq.client.client import AsyncClient
-from raftq.client.consuming.scheduler import ISOLATION_SECONDS
 from raftq.jobs import JobFailed, Jobs, Superseded, current
 from raftq.jobs.calls.finding import JobFinder
 from raftq.jobs.calls.ids import JobId
@@ -19,6 +18,7 @@ from raftq.jobs.calls.job_logs import JobLog
 from raftq.jobs.calls.situation import read_activity
 from raftq.jobs.core.log_tail import ForwardedJobs
 from raftq.sim.environment.hardware import Hardware
+from raftq.worker.dispatch import ISOLATION_SECONDS
 
 pytestmark = pytest.mark.simulation
 

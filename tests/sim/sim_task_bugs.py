@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Callable
 from typing import NamedTuple
 
-from raftq.client.consuming import scheduler
 from raftq.jobs import cluster
 from raftq.jobs.calls import aborts, finding, returns
 from raftq.jobs.calls.finding import JobFinder
@@ -24,6 +23,7 @@ from raftq.jobs.outcomes import JobOutcome
 from raftq.jobs.task import Task
 from raftq.jobs.unique import UniqueSender
 from raftq.sim.task_scenario import TaskRun
+from raftq.worker import dispatch
 from raftq.worker.control import JobControl
 
 
@@ -99,7 +99,7 @@ async def resume_a_step_ahead(flow, step, members, work_on=runner.FlowRunner._wo
 
 RELEASED_BUGS = {
     "a suspect holds all slots": PlantedBug(
-        scheduler, "ISOLATION_SECONDS", 1e6, "a free slot is used", TaskRun.repeated_crashes, seed=7
+        dispatch, "ISOLATION_SECONDS", 1e6, "a free slot is used", TaskRun.repeated_crashes, seed=7
     ),
     "another service's worker ends a flow": PlantedBug(
         runner.FlowRunner, "_leave_to_others", give_up_in_time, "a flow's death has a cause", TaskRun.absence, seed=2

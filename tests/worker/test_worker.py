@@ -20,6 +20,8 @@ from typer.testing import CliRunner
 import raftq
 from raftq.cli.main import app
 from raftq.client.blocking.bridge import Bridge
+from raftq.client.consuming.prefetch import DEFAULT_PREFETCH
+from raftq.worker.worker import CONCURRENCY_MAX
 
 until = partial(waiting.until, seconds=40, every=0.02)
 
@@ -367,3 +369,7 @@ def test_with_prefetch_0_queues_do_not_fetch_for_the_same_slot(cluster, client):
     with running(cluster.url, handle, ["jobs", "more"], prefetch=0):
         until(lambda: len(counts) == 6)
     assert counts == [1] * 6
+
+
+def test_the_automatic_prefetch_can_fill_the_most_slots():
+    assert CONCURRENCY_MAX <= DEFAULT_PREFETCH

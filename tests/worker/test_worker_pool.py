@@ -6,10 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftq.client.consuming.scheduler import ISOLATION_SECONDS
+from raftq.client.message import BatchSource
 from raftq.sim.environment.loop import SimLoop
 from raftq.worker import channel
-from raftq.worker.dispatch import NOT_STARTED, DispatchedJob
+from raftq.worker.dispatch import ISOLATION_SECONDS, NOT_STARTED, DispatchedJob
 from raftq.worker.jobs import JobOptions, runs_alone
 from raftq.worker.pool import ProcessPool
 from raftq.worker.recycling import ProcessLimits
@@ -41,8 +41,12 @@ class Process:
         self.ended.set()
 
 
+class Source(SimpleNamespace):
+    must_run_alone = BatchSource.must_run_alone
+
+
 def job(confirm=None):
-    source = SimpleNamespace(suspicion=2 * bool(confirm), target=SimpleNamespace(queue_id=1))
+    source = Source(suspicion=2 * bool(confirm), target=SimpleNamespace(queue_id=1))
     return DispatchedJob(SimpleNamespace(source=source, partition=0, offset=0), None, bool, confirm)
 
 

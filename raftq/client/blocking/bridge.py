@@ -17,7 +17,9 @@ from raftq.base.env.loop import private_loop
 from raftq.base.env.process import after_exit_handlers, after_fork, at_exit, never_finalize, process_id
 from raftq.base.env.threads import Promise, RealRLock, RealThread, refuse_eventlet
 from raftq.base.task_groups import cancel_all
+from raftq.client.consuming.settle import SettlerProxy
 from raftq.client.lifetime import LAST_FLUSH_SECONDS, ClientResources, ManagedClient, take_over
+from raftq.client.message import Settler
 from raftq.client.transport.misuse import closed_error, forked_error
 from raftq.client.transport.own_loop import refuse_deadlock
 from raftq.errors import ConnectionFailed, InvalidArgument
@@ -101,6 +103,11 @@ class Bridge:
         self._thread = RealThread(partial(_serve, self._loop), name="raftq-client")
         _register_exit(self._process)
         _loops[self._loop] = (self._thread, weakref.ref(self))
+
+    @staticmethod
+    def for_this_process(client: ManagedClient | None = None) -> "Bridge":
+        """Return a bridge that suits the calling process: a simulated one has no threads."""
+        return _SimulatedBridge(client) if ambient.is_simulated() else Bridge(client)
 
     def __del__(self) -> None:
         # Any thread may run this, the loop's own included, so it must not wait. The errors come
@@ -215,6 +222,10 @@ class Bridge:
 
         return self.run_unchecked(once())
 
+    def wrap(self, settler: Settler) -> Settler:
+        """Return the settler that a `BlockingMessage` needs, given one that belongs to the loop."""
+        return BridgedSettler(self, settler)
+
     def stop(self) -> None:
         """Cancel the running calls, refuse new ones, and wait until the thread has ended."""
         if not self._has_thread:
@@ -268,9 +279,12 @@ class _SimulatedBridge(Bridge):
         self._is_stopping = True
 
 
-def new_bridge(client: ManagedClient | None = None) -> Bridge:
-    """Return a bridge that suits the calling process: a simulated one has no threads."""
-    return _SimulatedBridge(client) if ambient.is_simulated() else Bridge(client)
+class BridgedSettler(SettlerProxy):
+    """Sends acks and nacks for blocking messages: a `Settler`, with the `Bridge` to its event-loop thread."""
+
+    def __init__(self, bridge: Bridge, settler: Settler) -> None:
+        super().__init__(settler)
+        self.bridge = bridge
 
 
 @contextmanager

@@ -13,10 +13,10 @@ from typing import Generic, Self, TypeVar, Unpack
 from raftq.base.batch import Headers
 from raftq.client.administration.cluster import ClusterAdmin
 from raftq.client.api import ClientOptions
-from raftq.client.blocking.bridge import Bridge, new_bridge, process_lock
+from raftq.client.blocking.bridge import Bridge, BridgedSettler, process_lock
 from raftq.client.blocking.consumer import BlockingConsumer
 from raftq.client.blocking.lone_sends import DirectSendPolicy
-from raftq.client.blocking.message import BlockingMessage, BridgedSettler, requeue_missed
+from raftq.client.blocking.message import BlockingMessage, requeue_missed
 from raftq.client.blocking.producer import BlockingProducer
 from raftq.client.blocking.reader import BlockingReader
 from raftq.client.blocking.transaction import BlockingTransaction
@@ -47,7 +47,7 @@ class BaseBlockingClient(Generic[AnyClient]):
         bridges: list[Bridge] = []  # A bridge is the private thread with its event loop.
         # Refers to the list and not to `self`, so that a dropped client is freed at once.
         self._inner = create(lambda settler: BridgedSettler(bridges[-1], settler))
-        bridges.append(new_bridge(self._inner))
+        bridges.append(Bridge.for_this_process(self._inner))
         self._bridges = bridges
         self.timeout = self._inner.timeout
 

@@ -9,10 +9,9 @@ from typing import Final, Protocol
 from raftq.base.text.parsing import Duration
 from raftq.base.variables import ContextAssignment
 from raftq.client import tracing
-from raftq.client.blocking.bridge import Bridge
+from raftq.client.blocking.bridge import Bridge, BridgedSettler
 from raftq.client.blocking.wrappers import documented_by
-from raftq.client.consuming.settle import SettlerProxy
-from raftq.client.message import BaseMessage, Message, NackOptions, Settler
+from raftq.client.message import BaseMessage, Message, NackOptions
 
 
 @dataclass(slots=True)
@@ -75,14 +74,6 @@ class BlockingMessage(BaseMessage):
         own = self.source.settler
         assert isinstance(own, BridgedSettler)
         own.bridge.run(own.settle_extend([self], seconds))
-
-
-class BridgedSettler(SettlerProxy):
-    """Sends acks and nacks for blocking messages: a `Settler`, with the `Bridge` to its event-loop thread."""
-
-    def __init__(self, bridge: Bridge, settler: Settler) -> None:
-        super().__init__(settler)
-        self.bridge = bridge
 
 
 async def nack_async(message: BaseMessage, how: NackOptions) -> None:

@@ -14,7 +14,7 @@ it returns. The rules that users rely on are in the guide to workers. They follo
 3. A message that has waited half a second is requeued, unless it waits for its key (`ConsumerFeed.tick`).
 4. A handler keeps its slot until it ends, even if it is overdue, and its key until its message is settled.
 5. A suspect that must run alone waits for the other handlers, and nothing else starts until it ends.
-   That holds only while no handler has run for `ISOLATION_SECONDS`, or a long job would idle the other slots.
+   That holds only while no handler has run for `isolation_us`, or a long job would idle the other slots.
    Where handlers have processes of their own, the pool isolates it instead, once it `admits` it.
 6. Suspects that wait for a long one, and leave no room to fetch other messages, are requeued with a delay.
 """
@@ -25,13 +25,11 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from raftq.base.wire.requests import ISOLATE
 from raftq.client.consuming.feed import TICK_US, ConsumerFeed, FeedBlocker
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
 
-ISOLATION_SECONDS: Final = 20.0
-"""How long a suspect, or a handler that it waits for, may keep a worker's other slots idle."""
+_MUST_RUN_ALONE: Final = attrgetter("source.must_run_alone")
 
 _LEAD_MAX_US: Final = SECOND_US // 4
 """However long its handlers took, a queue waits for no more than this much of another's work."""
@@ -78,10 +76,6 @@ class _RunningHandler:
     has_slot: bool = True
 
 
-def must_run_alone(message: BaseMessage) -> bool:
-    return message.source.suspicion >= ISOLATE
-
-
 def share_slots(
     feeds: Sequence[ConsumerFeed[Any]], free: int, rank: Callable[[ConsumerFeed[Any]], Any]
 ) -> dict[ConsumerFeed[Any], int]:
@@ -124,14 +118,15 @@ class MessageScheduler:
         now: Callable[[], int],
         *,
         isolates: bool = True,
+        isolation_us: int = 0,
         fetches_ahead: bool = True,
         admits: Callable[[BaseMessage], bool] = lambda _: True,
-        runs_alone: Callable[[BaseMessage], bool] = must_run_alone,
+        runs_alone: Callable[[BaseMessage], bool] = _MUST_RUN_ALONE,
         on_isolation: Callable[[BaseMessage], None] = lambda _: None,
     ) -> None:
         self.feeds: list[ConsumerFeed[Any]] = []
-        self.isolation_us = int(ISOLATION_SECONDS * SECOND_US)
-        """The bound of rule 5. An iterated consumer sets its own, because it may acknowledge in batches."""
+        self.isolation_us = isolation_us
+        """The bound of rule 5. An iterated consumer sets it once it knows its visibility timeout."""
         self._now = now
         self._isolates = isolates
         self._admits = admits

@@ -1,21 +1,6 @@
 """Builds and copies messages, and gives them another way to be acked, as in a handler process."""
 
-from raftq.client.message import (
-    BaseMessage,
-    BatchSource,
-    NackOptions,
-    Settler,
-    Target,
-    WrapSettler,
-    detach,
-)
+from raftq.client.consuming.message_copies import CopiedSource
+from raftq.client.message import BaseMessage, NackOptions, Settler, Target, detach
 
-__all__ = [
-    "BaseMessage",
-    "BatchSource",
-    "NackOptions",
-    "Settler",
-    "Target",
-    "WrapSettler",
-    "detach",
-]
+__all__ = ["BaseMessage", "CopiedSource", "NackOptions", "Settler", "Target", "detach"]

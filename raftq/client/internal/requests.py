@@ -10,11 +10,10 @@ from raftq.client.client import BaseClient
 from raftq.client.compat.older_nodes import lacks_operation
 from raftq.client.lifetime import announce_outages
 from raftq.client.transport.paging import fetch_pages
-from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.errors import RaftqError
 
-__all__ = ["BaseClient", "ControlRequests", "QueueInfo", "announce_outages", "lacks_operation"]
+__all__ = ["BaseClient", "ControlRequests", "announce_outages", "lacks_operation"]
 
 
 def router_of(client: BaseClient[Any]) -> Router:

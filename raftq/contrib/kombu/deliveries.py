@@ -114,7 +114,7 @@ class UnackedDeliveries:
         try:
             async for message in consumer:
                 self._unacked[id(message)] = message, subscription
-                if subscription.pace:
+                if subscription.is_paced:
                     self._slots.received(message, subscription)
                     self._review()
                 subscription.waiting.append(message)
@@ -127,10 +127,11 @@ class UnackedDeliveries:
         """Tell the consumers of fair and rate-limited queues how many messages the application could start now."""
         paced, untracked = {}, 0
         for subscription, (consumer, _) in self._consumers.items():
-            before, subscription.pace = subscription.pace, consumer.feed.pace
-            if subscription.pace:
+            was_paced = subscription.is_paced
+            subscription.is_paced = consumer.feed.pace is not None
+            if subscription.is_paced:
                 paced[subscription] = consumer.feed
-            elif before:
+            elif was_paced:
                 consumer.feed.stop_sharing()
                 consumer.review()
             elif subscription.pool:
@@ -169,7 +170,7 @@ class UnackedDeliveries:
     def ack(self, message: Message) -> None:
         """Acknowledge in the background. Acks share a wakeup of the private thread, and a commit."""
         _, owner = self._unacked.pop(id(message), (None, None))
-        if owner is None or owner.prefetch < _BATCHING_PREFETCH or owner.pace:
+        if owner is None or owner.prefetch < _BATCHING_PREFETCH or owner.is_paced:
             if not message.source.settler.ack_nowait(message):
                 self.settle_soon([message], "ack")
             return

@@ -5,7 +5,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from raftq import Message
-from raftq.client.internal.deliveries import PrefetchPolicy
 from raftq.contrib.kombu.worker import CeleryWorker
 
 
@@ -18,7 +17,7 @@ class BasicConsumer:
     pool: CeleryWorker | None = None
     """The Celery worker that runs its messages as tasks."""
     prefetch: int = 0
-    pace: PrefetchPolicy | None = None
-    """How the cluster paces this consumer, as last seen; None unless the queue is fair or rate-limited."""
+    is_paced: bool = False
+    """Whether the queue was fair or rate-limited when it was last seen."""
     waiting: deque[Message] = field(default_factory=deque)
     error: Exception | None = None

@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
-from raftq.client.blocking.message import BlockingMessage, BridgedSettler, note_acked
+from raftq.client.blocking.bridge import BridgedSettler
+from raftq.client.blocking.message import BlockingMessage, note_acked
 from raftq.jobs import Context, Jobs, Retry, Task, current
 from raftq.sim.tasks.model import catalog
 from raftq.sim.tasks.model.catalog import CHANGED_VERSION, FIRST_VERSION, SHOP, TASKS

@@ -1,0 +1,117 @@
+"""Lets a message be handled in a process that has neither its batch nor the client that received it.
+
+The process with the original watches its delivery (`DeliveryWatch`), and passes each change on to the copy
+(`CopiedSource`). So the copy notices a loss by its own clock, even if the other process is frozen.
+
+A deadline is in microseconds of the machine's monotonic clock. A loss is a reason, or "" if there is none.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from raftq.base.batch import HeaderValue
+from raftq.base.env.clock import RealClock
+from raftq.base.ids import Micros, Offset, Partition
+from raftq.client.consuming.confirmations import SettleAttempt
+from raftq.client.losses import ENDED, DeliveryOwner, DeliveryState
+from raftq.client.message import BaseMessage, BatchSource, Settler, Target
+
+_OWNER: Final = DeliveryOwner(RealClock().monotonic)
+"""A copy has no client, so its clock is the machine's and no session can end it."""
+
+
+class DeliveryWatch:
+    """Calls `changed` with a received message's deadline and loss whenever one may have changed, until it is closed."""
+
+    def __init__(self, message: BaseMessage, changed: Callable[[int, str], None]) -> None:
+        state = message.source.state
+        assert state is not None, "only a received message has a delivery"
+        self._state = state
+        self._offset = message.offset
+        self._changed = changed
+        state.watch(self._offset, self._report)
+
+    def status(self) -> tuple[int, str]:
+        """Return the present deadline and loss."""
+        state = self._state
+        return state.deadline_us, state.losses.get(self._offset, state.owner.end_reason)
+
+    def _report(self) -> None:
+        self._changed(*self.status())
+
+    def close(self) -> None:
+        self._state.unwatch(self._offset, self._report)
+
+
+class CopiedSource(BatchSource):
+    """The source of one message that is in no batch. The message cannot be lost until `follow` is called.
+
+    Without a `settler`, the message's class must implement `ack`, `nack` and `extend` by itself.
+    """
+
+    __slots__ = ("_copied_headers", "_key", "_time_us")
+
+    def __init__(
+        self,
+        target: Target,
+        partition: Partition,
+        offset: Offset,
+        *,
+        key: bytes | None,
+        headers: dict[str, HeaderValue],
+        time_us: int,
+        log_time: Micros,
+        delivery: int,
+        delivery_count: int,
+        failures: int,
+        settler: Settler | None = None,
+    ) -> None:
+        self.target = target
+        self.partition = partition
+        self.start = self.base_offset = offset
+        self.stop = Offset(offset + 1)
+        self._key = key
+        self._copied_headers = headers
+        self._time_us = time_us
+        self.log_time = log_time
+        self.delivery = delivery
+        self.delivery_count = delivery_count
+        self.failures = failures
+        self.suspicion = 0
+        self.state = None
+        if settler is not None:
+            self.settler = settler
+
+    def key(self, offset: Offset) -> bytes | None:  # noqa: ARG002
+        return self._key
+
+    def headers(self, offset: Offset) -> dict[str, HeaderValue]:  # noqa: ARG002
+        return self._copied_headers
+
+    def time_us(self, offset: Offset) -> int:  # noqa: ARG002
+        return self._time_us
+
+    def follow(self, deadline_us: int, loss: str) -> None:
+        """Take over a status of the original's delivery. An outdated one changes nothing."""
+        if self.state is None:
+            self.state = DeliveryState(_OWNER, self.start, self.stop, deadline_us)
+        else:
+            self.state.extend(self.start, self.stop, deadline_us)
+        if loss:
+            self.state.lose(self.start, loss)
+
+    def note_stale(self) -> None:
+        """Lose the message, because an extension of the original has found that its delivery has ended."""
+        if self.state is not None:
+            self.state.lose(self.start, ENDED)
+
+    def settling(self) -> SettleAttempt:
+        """Return the block in which the original is acked or nacked."""
+        return SettleAttempt([(self, self.start, self.stop)])
+
+    def finish(self) -> tuple[int, str]:
+        """Stop following the original, so that no later loss counts. Return the final deadline and loss."""
+        state = self.state
+        assert state is not None, "it follows no delivery"
+        state.finish_settling(self.start, self.stop)
+        return state.deadline_us, state.losses.get(self.start, "")
