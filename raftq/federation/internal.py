@@ -4,13 +4,14 @@ It is the counterpart of `raftq.client.internal`. A function that takes a `Queue
 single cluster, so that its caller needs no second case. All raise `RaftqError`.
 """
 
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from itertools import chain, compress
 from typing import Any, Final
 
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
+from raftq.client.administration.listings import list_names
 from raftq.client.api import QueueClient
 from raftq.client.client import AsyncClient
 from raftq.client.internal.requests import ControlRequests
@@ -52,25 +53,12 @@ async def fetch_names(client: QueueClient[Any], wanted: ops.GetNames, dead_lette
     """Return the wanted queue names in order. With `dead_letter_queue`, only the queues that forward to it count."""
     request = ops.QUEUE_NAMES(**wanted, dead_letter_queue=dead_letter_queue)
     if isinstance(client, AsyncClient):
-        return await _fetch(ControlRequests(client).call, request)
+        return await list_names(ControlRequests(client).call, request)
     assert isinstance(client, AsyncFederatedClient)
     registry = client._registry  # noqa: SLF001
     if dead_letter_queue:
         return await _federated_sources(registry, request)
-    return await _fetch(registry.home.call, ops.FEDERATION_NAMES(**wanted))
-
-
-async def _fetch(
-    send: Callable[[ops.Call[ops.QueueNames]], Awaitable[ops.QueueNames]], request: ops.Call[ops.QueueNames]
-) -> list[str]:
-    found: Listing[str] = Listing()
-    while limit := min(request["limit"] - len(found), ops.NAMES_MAX):
-        after = found[-1] if found else request["after"]
-        page = await send(ops.Call(request, after=after, limit=limit))
-        found.add_page(page["names"], page)
-        if len(page["names"]) < limit:
-            break
-    return found
+    return await list_names(registry.home.call, ops.FEDERATION_NAMES(**wanted))
 
 
 async def _federated_sources(registry: Registry, request: ops.Call[ops.QueueNames]) -> list[str]:
@@ -90,7 +78,7 @@ async def _federated_sources(registry: Registry, request: ops.Call[ops.QueueName
         while limit := min(request["limit"] - len(found), _LOOKUPS_AT_ONCE):
             names: list[str] = []
             with suppress(ConnectionFailed, AuthenticationFailed, AccessDenied):
-                page = _fetch(member.call, ops.Call(request, after=after, limit=limit))
+                page = list_names(member.call, ops.Call(request, after=after, limit=limit))
                 names = await member.run(page)
             sources.possibly_incomplete |= is_possibly_incomplete(names)
             found += compress(names, await together(is_part(member, each) for each in names))

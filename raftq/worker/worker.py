@@ -17,7 +17,7 @@ from raftq.base.platforms import require_posix
 from raftq.base.task_groups import cancel_all, together
 from raftq.base.text.parsing import Duration, Size, duration_us, shown
 from raftq.client.internal.messages import Settler
-from raftq.client.internal.requests import BaseClient, announce_outages
+from raftq.client.internal.requests import BaseClient, ControlRequests, announce_outages
 from raftq.client.internal.settings import ClientOptions
 from raftq.client.internal.threads import Bridge
 from raftq.errors import InvalidArgument, RaftqError
@@ -407,7 +407,8 @@ class Worker:
             client.before_consuming = self._announce_subscription
             announce_outages(client)
             stack.push_async_callback(client.close)
-            self._watch(partial(client.look_up, self._queues[0]), stack)
+            # Unlike a consumer's lookups, this one does not fall back on the cache.
+            self._watch(partial(ControlRequests(client).current_queue_id, self._queues[0]), stack)
             return client, [client.consumer(queue, reconnect=True, **each) for queue in self._queues]
         kind = BlockingFederatedMessage if is_blocking else FederatedMessage
         federation = WorkerClient(url, kind, wrap, cluster_options=self._cluster_options, **options)
@@ -424,17 +425,13 @@ class Worker:
 
 
 class _ConsumingClient(BaseClient[Any]):
-    """The worker's client for a single cluster, with a hook before the first receive and a health probe."""
+    """The worker's client for a single cluster, with a hook before the first receive."""
 
     before_consuming: Callable[[QueueClient[Any], str], Awaitable[None]]
     """Called with a queue once the cluster has responded, and before the first receive."""
 
     async def _before_receiving(self, queue: str, _queue_id: QueueId, /) -> None:
         await self.before_consuming(self, queue)
-
-    async def look_up(self, queue: str) -> object:
-        """Look up a queue with a quorum, unlike a consumer's lookups, which fall back on the cache."""
-        return await self._router.current_queue(queue, self._seconds)
 
 
 async def _connect_early(client: QueueClient[Any]) -> None:

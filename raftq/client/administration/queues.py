@@ -25,11 +25,11 @@ from raftq.client.administration.cancelling import Cancellation
 from raftq.client.administration.cluster import ClusterAdmin
 from raftq.client.administration.existing import check_encryption, check_exist_ok, differences, log_differences
 from raftq.client.administration.filter_changes import update_filter
+from raftq.client.administration.listings import list_stats
 from raftq.client.administration.message_status import StatusLookup
 from raftq.client.administration.positions import locate, read_references
 from raftq.client.administration.stats import (
     QueueStats,
-    queue_stats_of,
     standby_lag_of,
     with_dead_letter_depth,
     with_dead_letter_links,
@@ -289,15 +289,9 @@ class Administration:
         return found
 
     async def _queue_stats(self, name: str | None) -> Listing[QueueStats]:
-        after = None
-        found: Listing[QueueStats] = Listing()
-        while True:
-            reply = await self._call(ops.QUEUE_STATS(name=name, after=after).without_nulls())
-            found.add_page(map(queue_stats_of, reply["queues"]), reply)
-            if reply["next"] is None:
-                found.sort(key=lambda queue: queue.name)
-                return found
-            after = reply["next"]
+        found = await list_stats(self._call, {} if name is None else {"name": name})
+        found.sort(key=lambda queue: queue.name)
+        return found
 
     async def describe_queue(self, name: str, *, subscription: str = DEFAULT_SUBSCRIPTION) -> QueueDescription:
         """Return a queue's configuration, partitions and message counts.

@@ -7,7 +7,10 @@ without them. An import contract enforces that. Nothing here is offered to appli
 - `results`: interpret what the public calls return.
 - `requests`: send a request for which there is no public call.
 - `sending`: size and identify batches as the producer does.
-- `reading`: read stored batches without a consumer.
+- `state`: share the client's time, keys, timeouts and addresses.
+- `stored`, `logs`: read messages by position, or a log in pages, without a consumer.
+- `waiting`, `waking`: wait until messages are finished, and end their delays.
+- `serving`: manage the clients and the reads of many users.
 - `messages`: build and copy messages, and choose how they are acked.
 - `deliveries`: schedule and settle messages whose handlers run elsewhere.
 - `threads`: call the client from other threads.

@@ -5,10 +5,13 @@ from typing import Any
 
 from raftq.base.wire import operations as ops
 from raftq.client.administration.filter_changes import changed_filter
+from raftq.client.administration.listings import list_names, list_stats
 from raftq.client.administration.originals import find_original
+from raftq.client.administration.stats import QueueStats
 from raftq.client.client import BaseClient
 from raftq.client.compat.older_nodes import lacks_operation
 from raftq.client.lifetime import announce_outages
+from raftq.client.results import Listing
 from raftq.client.transport.paging import fetch_pages
 from raftq.client.transport.routing import Router
 from raftq.errors import RaftqError
@@ -42,6 +45,18 @@ class ControlRequests:
     def start_retries(self) -> Callable[[RaftqError], Awaitable[None]]:
         """Return a function that backs off after an error, and raises it once the time from now on is spent."""
         return self._router.deadline(self._seconds).after
+
+    async def current_queue_id(self, name: str) -> int:
+        """Look a queue up with a quorum, and never in the cache."""
+        return (await self._router.current_queue(name, self._seconds)).id
+
+    async def queue_names(self, wanted: ops.GetNames) -> Listing[str]:
+        """Return the wanted names in order."""
+        return await list_names(self.call, ops.QUEUE_NAMES(**wanted))
+
+    async def queue_stats(self, wanted: ops.GetStats, enough: int | None = None) -> Listing[QueueStats]:
+        """Return the statistics of the wanted queues by id: all, or at least `enough`."""
+        return await list_stats(self.call, wanted, enough)
 
     async def changed_filter(self, queue: str, subscription: str, partition: int) -> ops.PartitionFilter | None:
         """Return the subscription's filters in a partition, if its filter has ever been changed."""

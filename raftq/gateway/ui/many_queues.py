@@ -6,7 +6,7 @@ from typing import Final
 from raftq import AsyncClient, QueueStats
 from raftq.base.wire import operations as ops
 from raftq.client.internal.requests import ControlRequests
-from raftq.client.internal.results import Listing, queue_stats_of, with_dead_letter_depth
+from raftq.client.internal.results import with_dead_letter_depth
 
 FETCHED_MAX: Final = 10_000
 """A cluster with more queues is at feature level 4, so its nodes accept `search` and `in_use`."""
@@ -14,13 +14,7 @@ FETCHED_MAX: Final = 10_000
 
 async def fetch(client: AsyncClient, fields: ops.GetStats, enough: int | None = None) -> list[QueueStats]:
     """The matching queues by id: all, or at least `enough`. Raises: RaftqError."""
-    found: Listing[QueueStats] = Listing()
-    while True:
-        reply = await ControlRequests(client).call(ops.QUEUE_STATS(**fields))
-        found.add_page(map(queue_stats_of, reply["queues"]), reply)
-        if reply["next"] is None or (enough is not None and len(found) >= enough):
-            return found
-        fields = fields | {"after": reply["next"]}
+    return await ControlRequests(client).queue_stats(fields, enough)
 
 
 def with_depths(queues: Sequence[QueueStats], in_use: Sequence[QueueStats]) -> list[QueueStats]:

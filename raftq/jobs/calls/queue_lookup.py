@@ -8,8 +8,8 @@ from raftq import QueueClient, QueueSummary
 from raftq.base.backoff import Backoff
 from raftq.base.wire import operations as ops
 from raftq.client.internal.requests import BaseClient, ControlRequests, lacks_operation
-from raftq.client.internal.results import POSSIBLY_INCOMPLETE
-from raftq.errors import NoQuorum, RaftqError
+from raftq.client.internal.results import require_complete
+from raftq.errors import RaftqError
 
 _RETRY_SECONDS: Final = Backoff(first=0.01, limit=0.5)
 _CREATION_SECONDS: Final = 5.0
@@ -22,17 +22,17 @@ async def may_exist(client: BaseClient[Any], name: str, *, accepts_stale: bool =
 
     Raises: NoQuorum if the queue is missing from metadata that may be stale, unless `accepts_stale`.
     """
-    request = ops.QUEUE_NAMES(prefix=name, after="", limit=1)
+    wanted = ops.GetNames(prefix=name, after="", limit=1)
     try:
-        reply = await ControlRequests(client).call(request)
+        names = await ControlRequests(client).queue_names(wanted)
     except RaftqError as error:
         if not lacks_operation(error):
             raise
         return True
-    if name in reply["names"]:
+    if name in names:
         return True
-    if reply.get("unconfirmed") and not accepts_stale:
-        raise NoQuorum(POSSIBLY_INCOMPLETE, outcome="not_applied")
+    if not accepts_stale:
+        require_complete(names)
     return False
 
 
