@@ -9,7 +9,7 @@ Value = TypeVar("Value")
 class ContextAssignment(Generic[Value]):
     """A context manager that sets a context variable, and yields the value.
 
-    It is a class because each job enters two, and `contextmanager` is much slower.
+    It is a class because each job enters one, and `contextmanager` is much slower.
     """
 
     __slots__ = ("_token", "_value", "_variable")

@@ -5,7 +5,6 @@ It routes each call to the clusters that have a *part* of the queue: an ordinary
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, Generic, Self, Unpack
 from zlib import crc32
@@ -13,7 +12,6 @@ from zlib import crc32
 from raftq.base.batch import Headers
 from raftq.base.filters import Filter
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
-from raftq.base.outcomes import combined
 from raftq.base.partial_effects import errors_in
 from raftq.base.text.parsing import Duration, Size, text_bytes
 from raftq.client import tracing
@@ -27,10 +25,11 @@ from raftq.client.message import BaseMessage, WrapSettler
 from raftq.client.options import ManyOptions, MessageOptions
 from raftq.client.producing.encoding import as_bytes, encode_many, envelope_of
 from raftq.client.producing.producer import DEFAULT_WINDOW, check_batching
-from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
+from raftq.errors import InvalidArgument, RaftqError
 from raftq.federation.admin import FederationAdministration
 from raftq.federation.clusters.registry import ClusterOptions, Registry
 from raftq.federation.consumer import FederatedConsumer
+from raftq.federation.leases import settle_leases
 from raftq.federation.member import MemberClient
 from raftq.federation.message import AnyFederated, FederatedMessage, cluster_of
 from raftq.federation.moves import stalled
@@ -314,7 +313,8 @@ class BaseFederatedClient(
         A lease survives a move that keeps the queue's state. After one that publishes the messages again, its
         result is "expired".
         """
-        return await self._settle_leases(
+        return await settle_leases(
+            self._registry,
             queue,
             [(handle, 0) for handle in handles],
             lambda member, pairs: member.ack_leases(queue, [handle for handle, _ in pairs], subscription=subscription),
@@ -324,64 +324,12 @@ class BaseFederatedClient(
         self, queue: str, timeouts: Iterable[tuple[str, Duration]], *, subscription: str = DEFAULT_SUBSCRIPTION
     ) -> list[LeaseResult]:
         """Extend or shorten leases, given pairs of a handle and seconds from now."""
-        return await self._settle_leases(
+        return await settle_leases(
+            self._registry,
             queue,
             [(handle, seconds) for handle, seconds in timeouts],
             lambda member, pairs: member.set_lease_timeouts(queue, pairs, subscription=subscription),
         )
-
-    async def _settle_leases(
-        self,
-        queue: str,
-        pairs: list[tuple[str, Duration]],
-        settle: Callable[[MemberClient, list[tuple[str, Duration]]], Coroutine[Any, Any, list[LeaseResult]]],
-    ) -> list[LeaseResult]:
-        registry = self._registry
-        await registry.lookup(queue)
-        results: list[LeaseResult] = ["invalid"] * len(pairs)
-
-        async def settle_on(cluster: str, positions: list[int]) -> list[int]:
-            """Returns the positions of the handles that this cluster does not know."""
-            member = registry.member(cluster)
-            some = [(pairs[at][0].partition(".")[0], pairs[at][1]) for at in positions]
-            try:
-                settled = dict(zip(positions, await member.run(settle(member, some)), strict=True))
-            except RaftqError as error:
-                failed = set(error.failed or range(len(positions)))
-                for within in set(range(len(positions))) - failed:
-                    results[positions[within]] = "ok"
-                raise
-            for at, result in settled.items():
-                if result != "invalid":
-                    results[at] = result
-            return [at for at, result in settled.items() if result == "invalid"]
-
-        async def settle_share(cluster: str, positions: list[int]) -> None:
-            unknown, has_moved = positions, False
-            try:
-                if cluster in registry.clusters:
-                    unknown = await settle_on(cluster, positions)
-            except QueueNotFound:
-                has_moved = True
-                registry.suspect_move(queue)
-                for position in positions:
-                    results[position] = "expired"
-            # After a move with all state, the part that knows a handle is on another cluster.
-            for other in (await registry.lookup(queue)).layout.parts:
-                if unknown and (has_moved or other != cluster):
-                    registry.member(other).forget_queue(queue)  # It may have been there before.
-                    with suppress(QueueNotFound if has_moved else RaftqError):
-                        unknown = await settle_on(other, unknown)
-
-        shares: dict[str, list[int]] = {}
-        for position, (text, _) in enumerate(pairs):
-            shares.setdefault(text.partition(".")[2], []).append(position)
-        shares.pop("", None)
-        settles = (settle_share(cluster, positions) for cluster, positions in shares.items())
-        if errors := errors_in(await asyncio.gather(*settles, return_exceptions=True)):
-            unapplied = [position for position, result in enumerate(results) if result != "ok"]
-            raise error_about(combined(errors), unapplied)
-        return results
 
 
 class AsyncFederatedClient(BaseFederatedClient[FederatedMessage]):

@@ -15,7 +15,7 @@ from raftq import BlockingMessage, QueueClient
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.state import addresses_of
-from raftq.client.internal.threads import Settlement, refuse_deadlock, watching_settlement
+from raftq.client.internal.threads import Settlement, refuse_deadlock
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs.abandoned import warn_of_abandoned_queues
 from raftq.jobs.absorbing import advise_own_queue
@@ -250,7 +250,7 @@ class JobHandler(SupervisedHandler):
             _previous=PreviousStep(call.flow, self._backend, self._tasks) if call.flow else None,
         )
         # The settlement tells whether the application has acked or rejected the message itself.
-        with running(context), watching_settlement(message) as settlement:
+        with running(context), Settlement(message) as settlement:
             try:
                 yield
             except Postponed:  # The job is requeued without a failure.

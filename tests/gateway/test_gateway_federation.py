@@ -8,8 +8,8 @@ from gateway_support import Site, attributes_of, create, delete, failures, recei
 
 import raftq
 from raftq.client.producing.outgoing import OutgoingBatch
+from raftq.federation.gateway_client import GatewayFederatedClient
 from raftq.federation.sending import FederatedSender
-from raftq.gateway.federation import GatewayFederatedClient
 from raftq.gateway.sqs import polling
 from raftq.gateway.sqs.call import fetch
 from raftq.gateway.sqs.publishing import OutgoingMessage, SqsPublisher

@@ -7,14 +7,22 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from importlib import import_module
 from socket import gethostname
 
 from raftq.base.env import ThreadTimes
-from raftq.base.env.threads import close_descriptor
+from raftq.base.env.threads import RealRLock, close_descriptor
 
 process_id = os.getpid
 thread_id = threading.get_ident
+
+_locks: dict[int, AbstractContextManager[object]] = {}
+
+
+def process_lock() -> AbstractContextManager[object]:
+    """Return a lock of this process. One inherited by a fork may be locked by a thread that no longer exists."""
+    return _locks.setdefault(process_id(), RealRLock())
 
 
 class RealProcessInfo:

@@ -7,7 +7,7 @@ import asyncio
 import sys
 import weakref
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager, suppress
 from functools import cache, partial
 from typing import Any, Generic, TypeVar
 
@@ -30,12 +30,6 @@ Undo = Callable[[Result], Coroutine[Any, Any, None] | None]
 _PARK_SECONDS = 0.25
 
 _loops: dict[asyncio.AbstractEventLoop, tuple[RealThread, "weakref.ref[Bridge]"]] = {}
-_locks: dict[int, AbstractContextManager[object]] = {}
-
-
-def process_lock() -> AbstractContextManager[object]:
-    """Return a lock of this process. One inherited by a fork may be locked by a thread that no longer exists."""
-    return _locks.setdefault(process_id(), RealRLock())
 
 
 class _ThreadCall(Generic[Result]):

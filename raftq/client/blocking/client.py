@@ -11,9 +11,10 @@ from types import TracebackType
 from typing import Generic, Self, TypeVar, Unpack
 
 from raftq.base.batch import Headers
+from raftq.base.env.process import process_lock
 from raftq.client.administration.cluster import ClusterAdmin
 from raftq.client.api import ClientOptions
-from raftq.client.blocking.bridge import Bridge, BridgedSettler, process_lock
+from raftq.client.blocking.bridge import Bridge, BridgedSettler
 from raftq.client.blocking.consumer import BlockingConsumer
 from raftq.client.blocking.lone_sends import DirectSendPolicy
 from raftq.client.blocking.message import BlockingMessage, requeue_missed

@@ -3,32 +3,37 @@
 from collections.abc import Sequence
 from contextlib import nullcontext
 from contextvars import ContextVar
-from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final, Protocol, Self
 
 from raftq.base.text.parsing import Duration
-from raftq.base.variables import ContextAssignment
 from raftq.client import tracing
 from raftq.client.blocking.bridge import Bridge, BridgedSettler
 from raftq.client.blocking.wrappers import documented_by
 from raftq.client.message import BaseMessage, Message, NackOptions
 
 
-@dataclass(slots=True)
 class Settlement:
-    """Records whether the application acked or rejected a message itself, as a worker's middleware may."""
+    """Records whether the application acked or rejected a message itself, as a worker's middleware may.
 
-    message: BaseMessage
-    is_acked: bool = False
-    is_rejected: bool = False
+    As a context manager, it notes the calls of the message's `ack` and `nack` that the block makes.
+    """
+
+    __slots__ = ("_token", "is_acked", "is_rejected", "message")
+
+    def __init__(self, message: BaseMessage) -> None:
+        self.message = message
+        self.is_acked = False
+        self.is_rejected = False
+
+    def __enter__(self) -> Self:
+        self._token = _watched.set(self)
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        _watched.reset(self._token)
 
 
 _watched: Final = ContextVar[Settlement | None]("raftq_settlement", default=None)
-
-
-def watching_settlement(message: BaseMessage) -> ContextAssignment[Settlement]:
-    """Note this thread's calls of the message's `ack` and `nack`."""
-    return ContextAssignment(_watched, Settlement(message))
 
 
 def note_acked(message: BaseMessage) -> None:

@@ -1,12 +1,12 @@
 """Schedules and settles received messages, for code that runs handlers in its own threads or processes."""
 
-from raftq.client.consuming.confirmations import receipts_in, record_losses
+from raftq.client.consuming.confirmations import record_losses
 from raftq.client.consuming.feed import ConsumerFeed
-from raftq.client.consuming.leases import LeaseResult, LeaseSource, origin_of, shared_request_id
+from raftq.client.consuming.leases import LeaseResult, LeaseSource, origin_of
 from raftq.client.consuming.message_copies import DeliveryWatch
 from raftq.client.consuming.reconnect import Reconnector
 from raftq.client.consuming.scheduler import MessageScheduler, share_readers
-from raftq.client.consuming.settle import check_nack, sendable
+from raftq.client.consuming.settle import check_nack
 
 __all__ = [
     "ConsumerFeed",
@@ -17,9 +17,6 @@ __all__ = [
     "Reconnector",
     "check_nack",
     "origin_of",
-    "receipts_in",
     "record_losses",
-    "sendable",
     "share_readers",
-    "shared_request_id",
 ]

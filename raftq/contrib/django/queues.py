@@ -19,6 +19,7 @@ from raftq.base.queue_options import OPTIONS
 from raftq.base.text.commands import queue_command
 from raftq.base.text.parsing import parse_duration, parse_size
 from raftq.client.internal.settings import MARKED_OVERHEAD_BYTES
+from raftq.client.internal.threads import ClientThread
 from raftq.contrib.django.declared import UnknownTask, find_task, import_tasks, imported_task, tasks_of
 from raftq.contrib.django.options import BackendOptions
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
@@ -26,7 +27,6 @@ from raftq.federation.client import BaseFederatedClient
 from raftq.federation.message import BlockingFederatedMessage
 from raftq.jobs.calls.format import Call, other_parameters, with_names, without_names
 from raftq.jobs.calls.seen import argument_names
-from raftq.jobs.core.client_thread import ClientThread
 from raftq.jobs.core.queues import OutgoingCall, TaskQueues, check_size, deserves_second_try, is_ordered_by_key
 from raftq.jobs.core.result_log import ResultLog
 

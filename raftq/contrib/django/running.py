@@ -23,7 +23,7 @@ from raftq import BlockingMessage, QueueClient
 from raftq.base.env.threads import run_on_thread
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
-from raftq.client.internal.threads import Settlement, watching_settlement
+from raftq.client.internal.threads import Settlement
 from raftq.contrib.django.api import base, task_backends
 from raftq.contrib.django.attempts import TaskAttempt
 from raftq.contrib.django.declared import UnknownTask, import_tasks
@@ -114,7 +114,7 @@ class TaskHandler(SupervisedHandler):
     @contextmanager
     def around_job(self, message: BaseMessage, report: JobReport) -> Iterator[None]:
         """Manage database connections, and report the outcome. Only here is it final: middleware can still fail."""
-        with database_connections(), watching_settlement(message) as settlement:
+        with database_connections(), Settlement(message) as settlement:
             job = self._jobs[message] = _RunningJob(settlement, report)
             try:
                 yield

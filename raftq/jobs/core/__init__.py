@@ -6,7 +6,6 @@ binding        the values that a call gives to the parameters that a template na
 typed_calls    writes and reads the typed arguments of a call; Django has its own rules
 decorators     follows a call's arguments through a task's decorators
 settings       the names and options of an application's queues
-client_thread  the one client of a process, for blocking and async callers
 queues         sends calls, and creates queues on first use
 result_log     the log that stores results
 note_writers   records a worker's schedules and the source lines of failures, for the CLI and the UI

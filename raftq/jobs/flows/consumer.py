@@ -22,7 +22,6 @@ from raftq.base.limits import SECOND
 from raftq.base.queue_options import DEFAULTS
 from raftq.base.task_groups import at_most, cancel_all
 from raftq.client import tracing
-from raftq.client.internal.deliveries import sendable
 from raftq.client.internal.requests import BaseClient, lacks_operation
 from raftq.client.internal.waiting import MessageWaits
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError, StaleReceipt
@@ -229,15 +228,13 @@ class FlowConsumer:
             try:
                 await self._run_flow(services, journal, lease)
             except MalformedTask as error:
-                reason = sendable(f"MalformedTask: {error}")
-                await self._client.nack([message], reject=True, reason=reason)
+                await self._client.nack([message], reject=True, reason=f"MalformedTask: {error}")
             except WorkerFull:
                 await self._client.nack([message], delay=_PARKED_SECONDS, count=False)
             except LeaveToOthers as problem:
                 _warn(f"a flow waits for another worker: {problem}")
                 delay = self._delays.next(message.delivery_count, problem.blocked_seconds)
-                reason = sendable(str(problem))
-                await self._client.nack([message], delay=delay, count=False, reason=reason)
+                await self._client.nack([message], delay=delay, count=False, reason=str(problem))
 
     async def _run_flow(self, services: RunnerServices, log_of_flows: QueueSummary, lease: FlowLease) -> None:
         """Run one delivered flow. Raises: MalformedTask, WorkerFull, and LeaveToOthers for any other error."""

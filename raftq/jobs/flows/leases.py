@@ -11,7 +11,6 @@ from typing import Any, Final, TypeVar
 
 from raftq.base.limits import MIB
 from raftq.base.task_groups import cancel_all, start_task
-from raftq.client.internal.deliveries import receipts_in
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.errors import RaftqError, StaleReceipt
@@ -170,7 +169,7 @@ class FlowLeases:
         try:
             await self._client.extend([lease.message for lease in leases], self.seconds)
         except StaleReceipt as error:
-            lost = set(receipts_in(error))
+            lost = set(error.failed)
         except RaftqError:
             return  # Whoever needs a delivery confirms it first.
         for lease in leases:

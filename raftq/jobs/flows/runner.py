@@ -27,7 +27,6 @@ from msgspec.structs import replace
 
 from raftq.base.backoff import Backoff
 from raftq.base.endings import REJECTED
-from raftq.client.internal.deliveries import sendable
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.waiting import MessageWaits
 from raftq.errors import AccessDenied, Conflict, QueueFull, RaftqError
@@ -340,7 +339,7 @@ class FlowRunner:
                     cause = f"its on_failure cannot be sent: {error}; {cause}"
             await journal.append(Reported())
         await self._store(self._own_outcome().failed(REJECTED, cause, ""))
-        await self._client.nack([self._lease.message], reject=True, reason=sendable(cause))
+        await self._client.nack([self._lease.message], reject=True, reason=cause)
         log.error("the flow %s is dead: %s", escape(str(journal.flow)), escape(cause))
 
     async def _end_aborted(self, step: int, members: range) -> None:

@@ -1,4 +1,4 @@
-"""The one client that a process has for an application's tasks.
+"""A client that runs the coroutines of the code built on it, for blocking and asynchronous callers alike.
 
 It lives on a thread of its own, so any thread and any event loop can use it, also after a fork.
 """
@@ -7,11 +7,14 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
 
-from raftq import BlockingMessage, Receipt
 from raftq.base.env.threads import Promise
-from raftq.client.internal.requests import BaseClient, announce_outages
-from raftq.client.internal.sending import OneMessage
-from raftq.client.internal.threads import BaseBlockingClient, DirectSendPolicy
+from raftq.client.blocking.client import BaseBlockingClient
+from raftq.client.blocking.lone_sends import DirectSendPolicy
+from raftq.client.blocking.message import BlockingMessage
+from raftq.client.client import BaseClient
+from raftq.client.lifetime import announce_outages
+from raftq.client.producing.direct import OneMessage
+from raftq.client.producing.receipts import Receipt
 from raftq.errors import ConnectionFailed
 
 Result = TypeVar("Result")

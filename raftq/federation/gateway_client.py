@@ -1,0 +1,70 @@
+"""Adds to the federated client what a gateway needs in order to serve a federation like a single cluster."""
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any, Final, TypeVar
+
+from raftq.base.backoff import Backoff
+from raftq.base.security.permissions import User
+from raftq.client.client import AsyncClient
+from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
+from raftq.federation.client import AsyncFederatedClient
+from raftq.federation.leases import FederatedLeaseSource
+from raftq.federation.sending import moving_error
+
+Result = TypeVar("Result")
+
+_BACKOFF: Final = Backoff(first=0.05, limit=0.5)
+
+
+class GatewayFederatedClient(AsyncFederatedClient):
+    """The federated client of a gateway. Users come from the home cluster, and grants are copied to each part's."""
+
+    @property
+    def home_client(self) -> AsyncClient:
+        return self._registry.home
+
+    async def whoami(self) -> User:
+        return await self._registry.home.whoami()
+
+    async def list_users(self) -> list[User]:
+        return await self._registry.home.list_users()
+
+    async def grant(self, user: str, permissions: Iterable[str], *, queues: str) -> None:
+        for client in (self._registry.home, *await self._parts(queues)):
+            await client.grant(user, permissions, queues=queues)
+
+    async def revoke(
+        self, user: str, permissions: Iterable[str], *, queues: str, keep_subscriptions: bool = False
+    ) -> None:
+        for client in (self._registry.home, *await self._parts(queues)):
+            await client.revoke(user, permissions, queues=queues, keep_subscriptions=keep_subscriptions)
+
+    def lease_source(self, queue: str, subscription: str) -> FederatedLeaseSource:
+        return FederatedLeaseSource(self, self._registry, queue, subscription)
+
+    async def on_cluster_of_key(
+        self, queue: str, key: bytes, work: Callable[[AsyncClient], Coroutine[Any, Any, Result]]
+    ) -> tuple[str, Result]:
+        """Run `work` on the cluster that a send with this key would go to, and wait for one as a send does.
+
+        Return that cluster's name and the result. Raises: RaftqError.
+        """
+        registry = self._registry
+        deadline = registry.now() + registry.timeout
+        pauses = _BACKOFF.pauses()
+        while True:
+            layout = (await registry.lookup(queue)).layout  # The queue's parts, and any move.
+            problem: RaftqError = moving_error(queue, layout)
+            if name := layout.cluster_for(key, registry.available(layout.writable)):
+                member = registry.member(name)
+                try:
+                    return name, await member.run(work(member))
+                except QueueNotFound:
+                    member.forget_queue(queue)
+                    registry.suspect_move(queue)  # The next lookup refreshes the layout.
+                except ConnectionFailed as error:
+                    problem = error
+            if registry.now() >= deadline:
+                raise problem
+            await asyncio.sleep(next(pauses))
