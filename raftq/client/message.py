@@ -165,6 +165,11 @@ class BatchSource:
             self.partition, self.delivery, Offset(offset),
         )  # fmt: skip
 
+    def lose(self, offset: int, reason: str) -> None:
+        """Record that the library takes this message from the application, unless it is settled."""
+        if self.state is not None:
+            self.state.lose(offset, reason)
+
     def bodies(self) -> list[bytes]:
         return self.batch.bodies(self.start - self.base_offset, self.stop - self.base_offset)
 

@@ -16,8 +16,7 @@ from raftq.base.env.threads import Promise
 from raftq.base.ids import DEFAULT_SUBSCRIPTION, GroupId, Micros, Offset, Partition, QueueId, SessionId
 from raftq.base.limits import SECOND
 from raftq.base.text.parsing import Duration
-from raftq.client.internal.deliveries import check_nack
-from raftq.client.internal.messages import CopiedSource, NackOptions, Target
+from raftq.client.internal.messages import CopiedSource, NackOptions, Target, check_nack
 from raftq.worker.async_steps import AsyncSteps
 from raftq.worker.control import JobControl, Report
 from raftq.worker.hooks import Hooks

@@ -14,8 +14,8 @@ from typing import Any, Final
 from raftq import BlockingMessage, QueueClient
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
-from raftq.client.internal.state import addresses_of
-from raftq.client.internal.threads import Settlement, refuse_deadlock
+from raftq.client.internal.state import deadlock_check
+from raftq.client.internal.threads import Settlement
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs.abandoned import warn_of_abandoned_queues
 from raftq.jobs.absorbing import advise_own_queue
@@ -92,7 +92,7 @@ class JobHandler(SupervisedHandler):
         self._attempts: dict[BaseMessage, _JobAttempt] = {}
         self._results: ResultLog | None = None
         # Raises on a thread that runs an embedded node, which must not wait for that node.
-        self._check_blocking = partial(refuse_deadlock, ())
+        self._check_blocking: Callable[[], None] = lambda: None
         self._notes: NoteWriters | None = None  # Records schedules and failures for tools.
         self._on_failure: FailureSender | None = None
         self._key_names = settings.key_names()
@@ -144,7 +144,7 @@ class JobHandler(SupervisedHandler):
         await warn_of_abandoned_queues(client, settings, self._tasks, work.queue_names)
         self._log_queues()
         self.monitor = ApplicationMonitor(client, settings, work.queue_names)
-        self._check_blocking = partial(refuse_deadlock, addresses_of(client))
+        self._check_blocking = deadlock_check(client)
         self._notes = NoteWriters(client, settings, work.queue_names, work.schedules)
         await self._notes.show_prefix()
         self._flows = FlowConsumer(client, settings, self._tasks)

@@ -22,8 +22,8 @@ from raftq.base.queue_options import OPTIONS
 from raftq.base.task_groups import cancel_all
 from raftq.base.text.parsing import duration_us
 from raftq.client import tracing
-from raftq.client.internal.deliveries import MessageScheduler, check_nack, record_losses
-from raftq.client.internal.messages import BaseMessage, NackOptions
+from raftq.client.internal.deliveries import MessageScheduler
+from raftq.client.internal.messages import BaseMessage, NackOptions, check_nack
 from raftq.errors import RaftqError
 from raftq.federation.polled import PolledParts
 from raftq.worker import failures
@@ -680,7 +680,7 @@ class JobDispatcher:
                 error = _stored_error(job, error)
                 _log_retry(consumer, job, reason, delay)
             # A thread that has exceeded its time limit may still be working on it.
-            record_losses([message], "the worker has nacked it")
+            message.source.lose(message.offset, "the worker has nacked it")
             await consumer.settle_nack([message], delay=delay, reason=error, count=True, reject=is_rejected)
 
     def _next_delay(self, consumer: PolledConsumer, job: DispatchedJob, report: JobReport, reason: Outcome) -> float:

@@ -28,7 +28,7 @@ from typing import Any, Final, Protocol
 
 from raftq.base.backoff import Backoff
 from raftq.base.env.service_output import count_dropped_by_child
-from raftq.client.internal.deliveries import DeliveryWatch, record_losses
+from raftq.client.internal.deliveries import DeliveryWatch
 from raftq.client.internal.messages import BaseMessage
 from raftq.errors import InvalidArgument, StaleReceipt
 from raftq.worker import channel
@@ -356,7 +356,8 @@ class ProcessPool:
             case channel.TracksLosses():
                 child.tracks_losses = True
             case channel.DeliveryStatus(number, _, loss):
-                record_losses([child.calls[number].job.message], loss)
+                message = child.calls[number].job.message
+                message.source.lose(message.offset, loss)
             case channel.DroppedLines(lines):
                 count_dropped_by_child(lines)
             case channel.Retire():  # It got a stop signal.

@@ -73,8 +73,7 @@ def record_extension(ranges: _Ranges, deadline_us: int, error: RaftqError | None
 def record_losses(messages: Iterable[BaseMessage], reason: str) -> None:
     """Record that the library takes these messages from the application."""
     for message in messages:
-        if message.source.state is not None:
-            message.source.state.lose(message.offset, reason)
+        message.source.lose(message.offset, reason)
 
 
 def is_known_lost(message: BaseMessage) -> bool:

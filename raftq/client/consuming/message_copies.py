@@ -102,8 +102,7 @@ class CopiedSource(BatchSource):
 
     def note_stale(self) -> None:
         """Lose the message, because an extension of the original has found that its delivery has ended."""
-        if self.state is not None:
-            self.state.lose(self.start, ENDED)
+        self.lose(self.start, ENDED)
 
     def settling(self) -> SettleAttempt:
         """Return the block in which the original is acked or nacked."""

@@ -1,15 +1,17 @@
-"""Gives the facts about a client that code on top of it must share: its time, keys, timeouts and addresses."""
+"""Gives the facts about a client that code on top of it must share: its time, keys, timeouts and deadlocks."""
 
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
-from raftq.base.addresses import Address
 from raftq.client.client import BaseClient
 from raftq.client.encryption import Keyring
 from raftq.client.internal.requests import router_of
 from raftq.client.lifetime import ManagedClient
 from raftq.client.ports import Outside
+from raftq.client.transport.own_loop import refuse_deadlock
 
-__all__ = ["adaptive_timeout", "addresses_of", "keyring_of", "next_timestamp", "outside_of"]
+__all__ = ["adaptive_timeout", "deadlock_check", "keyring_of", "next_timestamp", "outside_of"]
 
 
 def outside_of(client: ManagedClient) -> Outside:
@@ -32,6 +34,9 @@ def adaptive_timeout(client: BaseClient[Any], seconds: float) -> float:
     return router_of(client).allow(seconds)
 
 
-def addresses_of(client: BaseClient[Any]) -> tuple[Address, ...]:
-    """Return the addresses in the client's URL."""
-    return router_of(client).url_addresses
+def deadlock_check(client: BaseClient[Any]) -> Callable[[], None]:
+    """Return a function to call on a thread before it blocks for this client.
+
+    That raises `InvalidArgument` if the thread runs an embedded node without which the cluster cannot respond.
+    """
+    return partial(refuse_deadlock, router_of(client).url_addresses)
