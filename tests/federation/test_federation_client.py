@@ -162,6 +162,23 @@ async def test_clients_go_on_without_the_home_cluster(world, client):
     assert load.duplicates == 0
 
 
+def test_no_message_is_lost_if_a_member_that_is_the_home_cluster_crashes_and_is_then_left():
+    async def scenario(world, _client):
+        async with world.client(at="a") as operator, world.client("other", at="a") as client:
+            for name in "ab":
+                await operator.add_cluster(name, world.url(name))
+            await operator.create_queue("q", clusters=["a", "b"], visibility_timeout=5)
+            async with under_load(client, client, keyed=False) as load:
+                world.power_loss("a")
+                await load.more()
+                world.start("a")
+                await load.more()
+                await operator.move_queue("q", "b")
+            assert (await operator.describe_queue("q")).clusters == ("b",)
+
+    simulate(scenario, members="", outsiders="ab")
+
+
 @simulated
 async def test_a_consumer_survives_settling_on_a_lost_cluster(world, client):
     await client.create_queue("q", clusters=["a"], visibility_timeout=2)

@@ -1,4 +1,4 @@
-"""The commands and the clients against node processes, one of them 50 ms away."""
+"""The commands and the blocking client against real nodes, one of them 50 ms away."""
 
 import asyncio
 import json
@@ -9,12 +9,12 @@ import time
 from contextlib import asynccontextmanager, suppress
 
 import pytest
-from federation_world import bodies, numbered, take_all, under_load
+from federation_world import bodies, numbered, take_all
 from typer.testing import CliRunner
 
 import raftq
 from raftq.cli.main import app
-from raftq.embedded.launcher.processes import Processes
+from raftq.embedded import Node
 
 pytestmark = pytest.mark.cluster
 DELAY = 0.05
@@ -54,9 +54,9 @@ async def command(home, line, status=0):
 async def federation(path):
     """Cluster a is also the home cluster."""
     async with (
-        Processes(1, data=path / "a") as a,
-        Processes(1, data=path / "b") as b,
-        distant(b.addresses["n1"].clients) as far,
+        Node(data=path / "a") as a,
+        Node(data=path / "b") as b,
+        distant(b.client_address) as far,
     ):
         await command(a.url, f"federation add a {a.url}")
         await command(a.url, f"federation add b {far.replace('//', '//user:hidden@')}")
@@ -76,22 +76,15 @@ def use_blocking_client(home):
         assert client.describe_queue("q").depth == 0
 
 
-def test_losing_the_home_cluster_under_load_then_moving_away(tmp_path):
+def test_the_commands_move_a_queue_away_from_the_home_cluster_and_remove_that(tmp_path):
     async def main():
         async with federation(tmp_path) as (a, _):
             await command(a.url, "federation create q --cluster a --cluster b --visibility-timeout 5")
             async with raftq.AsyncFederatedClient(a.url) as client:
                 await client.send_many("q", numbered(2))
                 assert "holds messages" in await command(a.url, "federation remove a", 1)
-                await take_all(client)
-                async with under_load(client, client, keyed=False, pause=0) as load:
-                    a.kill_all()
-                    await load.more()
-                    a.start_node("n1")
-                    await a.ready()
-                    await load.more()
-                    await command(a.url, "federation move q --to b")
-                await take_all(client)
+                await command(a.url, "federation move q --to b")
+                assert sorted(bodies(await take_all(client))) == numbered(2)
             assert (await command(a.url, "federation drain a --json"))["draining"]
             assert "draining" in await command(a.url, "federation status")
             await command(a.url, "federation remove a")
