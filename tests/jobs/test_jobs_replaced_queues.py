@@ -184,7 +184,7 @@ def test_a_schedule_follows_its_queue_into_one_without_priorities(jobs, client, 
 
 @pytest.mark.parametrize("refusal", [raftq.QueueFull, raftq.QueueNotFound])
 def test_a_burst_does_its_work_and_then_reports_a_refused_tick(jobs, monkeypatch, refusal):
-    monkeypatch.setattr(recurring._ScheduleClient, "send", AsyncMock(side_effect=refusal("refused")))
+    monkeypatch.setattr(recurring._TickSender, "_send", AsyncMock(side_effect=refusal("refused")))
     jobs.task(name="tick", every="30m")(lambda: None)
     job = jobs.task()(echo).enqueue(1)
     with pytest.raises(refusal, match="schedule 'tick': refused"):
@@ -197,7 +197,7 @@ def test_a_burst_sends_a_tick_again_once_it_has_made_room(jobs, monkeypatch):
         monkeypatch.undo()
         raise raftq.QueueFull("refused")
 
-    monkeypatch.setattr(recurring._ScheduleClient, "send", refuse_once)
+    monkeypatch.setattr(recurring._TickSender, "_send", refuse_once)
     ticks = []
     jobs.task(name="tick", every="30m")(lambda: ticks.append("ran"))
     jobs.worker(burst=True).run()
