@@ -8,7 +8,7 @@ import raftq
 
 ROOT = Path(raftq.__file__).parent
 USERS = ("jobs", "worker", "gateway", "contrib")
-NAMES_MAX = 100
+NAMES_MAX = 62
 
 
 def interface():
