@@ -1,4 +1,4 @@
-"""A producer and two consumers on a real cluster, and the ledger of what they were told."""
+"""A producer and two consumers on a real or simulated cluster, and the ledger of what they were told."""
 
 import asyncio
 import itertools
@@ -132,9 +132,9 @@ class Load:
         return sum(len(each) > 1 for each in self.consumed.values())
 
 
-async def assert_replicas_equal(processes, *, seconds=100):
+async def assert_replicas_equal(processes, *, seconds=100, outside=None):
     """Chains and machine digests of all groups are the same on every node."""
-    outside = real_outside()
+    outside = outside or real_outside()
     routers = {name: Router(outside, parse_url(processes.url_of(name)), "test") for name in processes.names}
     try:
         async with asyncio.timeout(seconds):

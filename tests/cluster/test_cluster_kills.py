@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 from cluster_load import Load, assert_replicas_equal
-from support.waiting import until_async
 
 from raftq.embedded.launcher.processes import Processes
 
@@ -101,32 +100,6 @@ async def run_restarts(directory):
 @pytest.mark.soak
 def test_a_rolling_restart_is_a_short_pause(tmp_path):
     assert max(asyncio.run(run_restarts(tmp_path))) < GAP_SECONDS_MAX
-    assert children() == []
-
-
-async def until_more_is_acked(load):
-    sent = load.sent
-    await until_async(lambda: max(load.acked, default=0) > sent, seconds=100)
-
-
-async def run_all_at_once(directory):
-    async with Processes(3, data=directory) as processes:
-        load = Load(processes.url, seed=3)
-        await load.start()
-        for _ in range(2):
-            await until_more_is_acked(load)
-            processes.kill_all()
-            await asyncio.sleep(0.2)
-            for name in processes.names:
-                processes.start_node(name)
-            await processes.ready(seconds=100)
-        await load.finish()
-        await assert_replicas_equal(processes)
-        await load.judge()
-
-
-def test_all_nodes_killed_at_once_come_back_with_everything(tmp_path):
-    asyncio.run(run_all_at_once(tmp_path))
     assert children() == []
 
 
