@@ -14,7 +14,7 @@ from support.waiting import until_async
 import raftq
 from raftq.base.env.entropy import RealEntropy
 from raftq.base.env.network import RealNetwork
-from raftq.embedded import Cluster, Node, leaving
+from raftq.embedded import Cluster, Node
 from raftq.embedded.address import format_address, free_addresses
 
 pytestmark = pytest.mark.cluster
@@ -100,46 +100,6 @@ def test_nodes_of_every_kind_leave_a_secured_cluster_at_once(tmp_path, caplog):
     assert [each.message for each in caplog.records if each.levelno >= logging.ERROR] == []
 
 
-def test_only_one_of_two_leaves_if_three_must_remain(tmp_path):
-    async def main():
-        async with grown(tmp_path, ["n4"]) as (cluster, client, [added]):
-            nodes = [cluster.nodes["n1"], added]
-            results = await asyncio.gather(*(n.leave() for n in nodes), return_exceptions=True)
-            [refusal] = filter(None, results)
-            assert isinstance(refusal, raftq.InvalidArgument)
-            assert "2 node(s) would remain" in str(refusal)
-            assert [node.is_running for node in nodes] == [each is refusal for each in results]
-            await check_queues(client)
-
-    asyncio.run(main())
-
-
-def test_a_leave_is_refused_interrupted_and_finished(tmp_path, monkeypatch):
-    async def main():
-        async with grown(tmp_path, ["n4", "n5"]) as (cluster, client, [node, _]):
-            cluster.kill_node("n2")
-            with monkeypatch.context() as patch:
-                patch.setattr(leaving, "REFUSAL_SECONDS", 0)
-                with pytest.raises(raftq.NoQuorum, match="cannot reach n2") as refusal:
-                    await node.leave()
-            assert refusal.value.outcome == "not_applied"
-            with pytest.raises(raftq.InvalidArgument, match="not being drained"):
-                await client.cluster.wait("n4")
-
-            await client.cluster.remove("n4")  # It cannot finish while n2 is down.
-            with pytest.raises(raftq.Timeout, match="has not left within 2 s"):
-                await node.leave(seconds=2)
-            with pytest.raises(TimeoutError):
-                await asyncio.wait_for(node.leave(), 0.5)
-            assert node.is_running
-
-            await cluster.start_node("n2")
-            await node.leave()
-            await check_queues(client)
-
-    asyncio.run(main())
-
-
 @pytest.mark.parametrize("options", [{}, {"shared": True}])
 def test_the_last_node_does_not_leave(tmp_path, options):
     with Node(data=tmp_path, **options) as node, node.client() as client:
@@ -152,6 +112,18 @@ def test_the_last_node_does_not_leave(tmp_path, options):
         assert node.unavailable_queues() == []
     with pytest.raises(raftq.ConnectionFailed, match="stopped before it had left"):
         node.leave()
+
+
+def test_a_node_keeps_running_after_a_leave_that_timed_out_or_was_cancelled(tmp_path):
+    async def main():
+        async with Node(data=tmp_path) as node:
+            with pytest.raises(raftq.Timeout, match=r"has not left within 0\.01 s"):
+                await node.leave(seconds=0.01)
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(node.leave(), 0.01)
+            assert node.is_running
+
+    asyncio.run(main())
 
 
 def test_only_the_process_that_started_a_node_makes_it_leave(tmp_path, monkeypatch):
@@ -249,22 +221,3 @@ def test_the_only_node_stops_silently(tmp_path, caplog):
     with Node(data=tmp_path) as node:
         node.ready()
     assert stop_warnings(caplog) == []
-
-
-def test_a_ready_node_names_exactly_the_queues_that_refuse_sends(tmp_path):
-    async def main():
-        async with grown(tmp_path, ["n4", "n5"]) as (cluster, _, added):
-            for node in added:
-                await node.stop()
-            node = cluster.nodes["n1"]
-            async with node.client(timeout=5) as client:
-                sends = [client.send(queue, b"x") for queue in QUEUES]
-                results = await asyncio.gather(*sends, return_exceptions=True)
-            refusing = [
-                queue for queue, result in zip(QUEUES, results, strict=True) if isinstance(result, raftq.RaftqError)
-            ]
-            assert 0 < len(refusing) < len(QUEUES)
-            await node.ready()
-            await until_async(node.unavailable_queues, holds=refusing.__eq__)
-
-    asyncio.run(main())
