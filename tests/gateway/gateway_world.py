@@ -52,7 +52,7 @@ class Gateway:
     async def call(self, operation, url, *, user="admin", gone=None, claim=None, **fields):
         """The response, or {"Error": code}. The caller disconnects when the event `gone` is set.
 
-        The response counts as unread until its `claim` is released.
+        `url` is None for an operation without a queue. The response counts as unread until its `claim` is released.
         """
         call = SqsCall(
             settings=self._settings,
@@ -70,7 +70,9 @@ class Gateway:
             lease_changer=self._lease_changer,
             response_claim=claim or MemoryClaim(GatewayMemory().responses, MemoryOwner(user)),
         )
-        request = msgspec.convert(fields | {"QueueUrl": url}, _SHAPES[operation])
+        if url is not None:
+            fields["QueueUrl"] = url
+        request = msgspec.convert(fields, _SHAPES[operation])
         try:
             return msgspec.to_builtins(await OPERATIONS[operation](call, request))
         except (SqsError, RaftqError) as error:

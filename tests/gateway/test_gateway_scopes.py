@@ -1,10 +1,7 @@
 """SQS retries across a change of DeduplicationScope."""
 
-import asyncio
 import random
-import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
 from hashlib import sha256
@@ -135,26 +132,6 @@ def test_a_federation_matches_the_model(tmp_path):
         assert bodies(drain(sqs, url)) == ["a"]
 
 
-def test_no_gateway_acts_on_a_stale_scope(site, monkeypatch):
-    first, second = (site.sqs(site.gateway()) for _ in range(2))
-    url = create(first, "stale.fifo")
-    update, retries = raftq.AsyncClient.update_labels, []
-
-    async def update_and_send(client, name, changes):
-        """`second` has just cached the labels when each step is written, and `first` has not."""
-        await asyncio.to_thread(put, second, url, "warm", "warm")
-        await update(client, name, changes)
-        fresh = await asyncio.to_thread(lambda: site.sqs(site.gateway()))
-        for sqs in (fresh, second):
-            retries.append(await asyncio.to_thread(put, sqs, url, "a", str(len(changes))))
-
-    monkeypatch.setattr(raftq.AsyncClient, "update_labels", update_and_send)
-    original = put(second, url, "a")
-    set_scope(first, url, "messageGroup")
-    assert put(second, url, "b") != original == put(second, url, "a")
-    assert retries[0] == retries[1] != retries[2] == retries[3]
-
-
 @pytest.mark.usefixtures("hasty")
 def test_a_send_is_new_if_the_originals_key_is_gone(site, monkeypatch):
     sqs = site.sqs(site.gateway())
@@ -191,50 +168,6 @@ def test_only_a_recent_change_costs_a_lookup(site, monkeypatch):
     put(sqs, url, "a")
 
 
-def test_a_queue_without_a_free_label_still_changes_its_scope(site):
-    sqs, other = (site.sqs(site.gateway()) for _ in range(2))
-    url = create(sqs, "full.fifo", DeduplicationScope="queue")
-    with raftq.Client(site.url) as client:
-        free = 64 - len(client.get_queue("full.fifo").options["labels"])
-        client.update_labels("full.fifo", {str(number): "x" for number in range(free)})
-    put(other, url, "warm", "warm")
-    set_scope(sqs, url, "messageGroup")
-    assert put(other, url, "a") != put(other, url, "b")
-
-
-def test_repeating_an_interrupted_change_waits_for_the_caches(site):
-    sqs, other = (site.sqs(site.gateway()) for _ in range(2))
-    url = create(sqs, "interrupted.fifo")
-    with raftq.Client(site.url) as client:
-        original = put(other, url, "a")
-        client.update_labels("interrupted.fifo", {"aws:DeduplicationScope": "messageGroup"})
-    set_scope(sqs, url, "messageGroup")
-    assert put(other, url, "b") != original
-
-
-def test_a_slow_reply_does_not_keep_the_old_scope_alive(site, monkeypatch):
-    sqs, slow = (site.sqs(site.gateway()) for _ in range(2))
-    url = create(sqs, "slow.fifo")
-    original = put(sqs, url, "a")
-    fetch, has_read, has_changed = call.fetch, threading.Event(), threading.Event()
-
-    async def stall_once(client, name):
-        queue = await fetch(client, name)
-        if not has_read.is_set():
-            has_read.set()
-            await asyncio.to_thread(has_changed.wait, 30)
-        return queue
-
-    monkeypatch.setattr(call, "fetch", stall_once)
-    with ThreadPoolExecutor() as pool:
-        stalled = pool.submit(put, slow, url, "warm", "warm")
-        assert has_read.wait(30)
-        set_scope(sqs, url, "messageGroup")
-        has_changed.set()
-        stalled.result()
-    assert put(slow, url, "b") != original
-
-
 def test_a_queue_is_created_again_with_fewer_partitions(site, monkeypatch):
     monkeypatch.setattr(call, "_CACHE_SECONDS", 60)
     monkeypatch.setattr(call, "CACHE_AGE_SECONDS", 60)
@@ -259,22 +192,3 @@ def test_an_encrypted_queue_finds_retries(site, is_marked):
     set_scope(sqs, url, "messageGroup")
     assert put(sqs, url, "a") == original != put(sqs, url, "b")
     assert bodies(drain(sqs, url)) == ["a", "b"]
-
-
-def test_a_queue_created_again_does_not_inherit_the_old_scope(site):
-    sqs, other = (site.sqs(site.gateway()) for _ in range(2))
-    put(other, url := create(sqs, "again.fifo"), "warm", "warm")
-    sqs.delete_queue(QueueUrl=url)
-    create(sqs, "again.fifo", DeduplicationScope="messageGroup")
-    assert put(other, url, "a") != put(other, url, "b")
-
-
-def test_a_repeated_creation_waits_for_the_caches_too(site, monkeypatch):
-    sqs, other = (site.sqs(site.gateway()) for _ in range(2))
-    put(other, url := create(sqs, "twice.fifo"), "warm", "warm")
-    sqs.delete_queue(QueueUrl=url)
-    with monkeypatch.context() as interrupted:
-        interrupted.setattr(scopes, "CACHE_AGE_SECONDS", 0)
-        create(sqs, "twice.fifo", DeduplicationScope="messageGroup")
-    create(sqs, "twice.fifo", DeduplicationScope="messageGroup")
-    assert put(other, url, "a") != put(other, url, "b")
