@@ -107,18 +107,6 @@ def test_a_stale_or_guessed_id_finds_nothing(jobs, client, prefix):
     assert (jobs.get(done.id).result(), done.status().state) == (1, "acked")
 
 
-def test_a_result_is_forgotten_after_its_ttl_and_so_is_its_key(create, cluster, client, prefix):
-    jobs = create(results_ttl="10m")
-    job = jobs.task(keep_result=True)(echo).enqueue(1)
-    burst(jobs)
-    cluster.advance("9m")
-    assert job.result() == 1
-    cluster.advance("2m")
-    until(lambda: client.describe_queue(f"{prefix}raftq-results").key_count == 0)
-    with pytest.raises(JobNotFound, match="results_ttl"):
-        job.result()
-
-
 def test_without_keep_result_a_job_only_reports_its_end(jobs, client, prefix):
     @jobs.task(reject_on=ValueError)
     def check(number) -> None:

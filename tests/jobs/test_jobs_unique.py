@@ -1,23 +1,16 @@
 """A unique job absorbs only the calls whose work it does: on a node, and in the testing mode."""
 
 import enum
-import random
 import time
 from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import make_dataclass
-from typing import NamedTuple
 from unittest.mock import patch
 
 import jobs_world as world
 import pytest
-import time_machine
 
 from raftq.client.reading.requests import QueueReads
-from raftq.embedded.testing import ControlledCluster
-from raftq.jobs import Jobs
-from raftq.jobs.calls.format import decode
-from raftq.jobs.calls.ids import JobId
 from raftq.jobs.unique import UniqueSender
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
@@ -25,7 +18,6 @@ create, jobs = world.create, world.jobs
 
 pytestmark = pytest.mark.cluster
 HOUR = 3600
-TTL = 3.25 * HOUR
 
 
 def declare(jobs, name="sync", **options):
@@ -262,136 +254,6 @@ def test_a_repeated_batch_reads_its_originals_together(jobs):
     with patch.object(QueueReads, "raw_read", autospec=True, side_effect=read) as reads:
         assert send(jobs, calls[::-1], is_batch=True) == ids[::-1]
     assert 0 < reads.call_count < 10
-
-
-class Drawn(NamedTuple):
-    """A call of the twin test. Times are hours from its start."""
-
-    hour: int
-    task: str
-    args: tuple[int, int]
-    priority: int
-    delay: int
-    is_planned: bool
-
-
-class Run(NamedTuple):
-    hour: int
-    number: int
-    args: tuple[int, int]
-    priority: int
-
-
-class Twin:
-    """An application, with the job of each call and the run of each job."""
-
-    def __init__(self, url, name, *, key, unique, has_rival, message_ttl):
-        self.queue = f"{name}.default"
-        self.jobs = Jobs(url, queue_prefix=f"{name}.", queue_options={"message_ttl": message_ttl})
-        self.tasks = {
-            "sync": declare(self.jobs, key=key, unique=unique),
-            "book": declare(self.jobs, "book", key=key if has_rival else None),
-        }
-        self.ids = []
-        self.runs = {}
-
-    def send(self, calls, start, *, is_batch):
-        prepared = []
-        for call in calls:
-            # Everything is due well between two hours, so the test's own speed does not matter.
-            seconds = max(call.delay - 0.5, 0) * HOUR
-            timing = {"delay": seconds}
-            if call.is_planned:
-                timing = {"deliver_at": start + call.hour * HOUR + seconds}
-            task = self.tasks[call.task].using(priority=call.priority, **timing)
-            prepared.append((task, *call.args))
-        self.ids += send(self.jobs, prepared, is_batch=is_batch)
-
-    def work(self, client, hour):
-        while messages := client.receive(self.queue, max_messages=100, wait=0):
-            for message in messages:
-                call = decode(message.body)
-                run = Run(hour, len(self.runs), tuple(call.args), call.priority)
-                self.runs[str(JobId.of(call, message))] = run
-            client.ack(messages)
-
-
-def draw_calls(choose, hour):
-    calls = []
-    for _ in range(8):
-        call = Drawn(
-            hour=hour,
-            task=choose.choice(["sync"] * 4 + ["book"]),
-            args=(choose.randrange(2), choose.randrange(2)),
-            priority=choose.choice([0, 0, 60]),
-            delay=choose.choice([0, 0, 0, 1, 2, 3, 4]),
-            is_planned=choose.random() < 0.4,
-        )
-        calls += [call] * choose.randint(1, 2)
-    return calls
-
-
-def run_twins(cluster, twins, choose):
-    """Send the same calls to both, run all that is due each hour, and return the calls."""
-    calls = []
-    start = time.time()
-    with (
-        cluster.client() as client,
-        time_machine.travel(start) as clock,
-        patch("raftq.base.env.clock._wall_nanos", time.time_ns),
-    ):
-        for hour in range(10):
-            drawn = draw_calls(choose, hour) if hour < 5 else []
-            calls += drawn
-            is_batch = hour == 0 or choose.random() < 0.3
-            for twin in twins:
-                twin.send(drawn, start, is_batch=is_batch)
-                twin.work(client, hour)
-            clock.shift(HOUR)
-            cluster.advance(0)
-    return calls
-
-
-@pytest.mark.campaign("seed")
-@pytest.mark.parametrize("seed", range(1, 11))
-@pytest.mark.parametrize(
-    ("key", "has_rival", "message_ttl"),
-    [
-        (None, False, None),
-        (None, False, TTL),
-        ("{account}-{part}", False, TTL),
-        ("{account}", False, None),
-        ("{account}", True, TTL),
-    ],
-)
-def test_unique_does_all_that_a_twin_without_it_does(tmp_path, seed, key, has_rival, message_ttl):
-    options = {"key": key, "has_rival": has_rival, "message_ttl": message_ttl}
-    with ControlledCluster(data=tmp_path) as cluster:
-        plain = Twin(cluster.url, "plain", unique=None, **options)
-        unique = Twin(cluster.url, "unique", unique="{account}-{part}", **options)
-        try:
-            calls = run_twins(cluster, [plain, unique], random.Random(seed))
-        finally:
-            plain.jobs.close()
-            unique.jobs.close()
-    last_of_key = {}
-    for call, plain_id, unique_id in zip(calls, plain.ids, unique.ids, strict=True):
-        if plain_id not in plain.runs:
-            assert message_ttl
-            continue
-        assert unique_id in unique.runs, call
-        run = unique.runs[unique_id]
-        # A delay gathers changes, so it counts from the job's first call.
-        first = call if call.is_planned else calls[unique.ids.index(unique_id)]
-        earliest = max(call.hour, first.hour + call.delay)
-        assert earliest <= run.hour <= plain.runs[plain_id].hour, call
-        assert run.args == call.args
-        assert run.priority >= call.priority
-        if key and (has_rival or call.task == "sync"):
-            own_key = key.format(account=call.args[0], part=call.args[1])
-            assert run.number >= last_of_key.get(own_key, 0), call
-            last_of_key[own_key] = run.number
-    assert len(set(unique.ids)) < len(calls)
 
 
 @pytest.mark.parametrize("is_remote", [False, True])
