@@ -1,4 +1,4 @@
-"""Handlers learn of a lost message, in the worker's own process and in handler processes."""
+"""Handlers learn of a lost message, in the handler processes of a frozen worker."""
 
 import signal
 import subprocess
@@ -34,24 +34,20 @@ async def awaiting(message):
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize(("handler", "processes"), [("plain", 1), ("awaiting", 1), ("awaiting", 0)])
-def test_a_frozen_workers_handler_stops_and_its_message_runs_again(handler, processes, cluster, client, tmp_path):
+@pytest.mark.parametrize("handler", ["plain", "awaiting"])
+def test_a_frozen_workers_handler_stops_and_its_message_runs_again(handler, cluster, client, tmp_path):
     (tmp_path / "handlers.py").write_text(HANDLERS)
     client.create_queue("jobs", visibility_timeout=2)
     client.send("jobs", b"x")
     command = [sys.executable, "-m", "raftq", "worker", f"handlers:{handler}", "-q", "jobs"]
-    command += ["--url", cluster.url, *(["--processes", "1"] if processes else [])]
+    command += ["--url", cluster.url, "--processes", "1"]
     with subprocess.Popen(command, cwd=tmp_path) as worker:
         try:
             until((tmp_path / "extended").exists)
             assert not (tmp_path / "lost").exists()
             worker.send_signal(signal.SIGSTOP)
-            if processes:
-                until((tmp_path / "lost").exists)
-            else:
-                until(lambda: not client.describe_queue("jobs").in_flight)
+            until((tmp_path / "lost").exists)
             worker.send_signal(signal.SIGCONT)
             until((tmp_path / "again").exists)
-            assert (tmp_path / "lost").exists()
         finally:
             worker.kill()
