@@ -119,12 +119,16 @@ class Scenario:
         world.run(choose.uniform(0.3, 0.8))
         worker = choose.choice(list(self.workers))
         match fault:
-            case "results":
+            case "results" | "results and power":
                 # While only the log of results is out of reach, an ack could overtake its result.
                 world.fabric.partition(self.workers, [world.leader(self.results_group)])
                 world.run(0.35)
-                for name in self.workers:
-                    self.restart_worker(name)
+                for name, machine in self.workers.items():
+                    if fault == "results":
+                        machine.kill()  # The kernel still delivers what the worker has written.
+                    else:
+                        machine.power_loss()
+                    self.start_worker(name)
                 world.fabric.heal()
             case "worker":
                 self.restart_worker(worker)
@@ -189,7 +193,7 @@ def simulate(seed):
         scenario.results_group = finding.result()
         for name in scenario.workers:
             scenario.start_worker(name)
-        for fault in (*["results"] * 3, *scenario.choose.sample(["worker", "node", "cut"], 3)):
+        for fault in ("results and power", "results", "results", *scenario.choose.sample(["worker", "node", "cut"], 3)):
             scenario.disturb(fault)
         world.until(using.done, 300)
         using.result()
