@@ -157,21 +157,29 @@ def follow_the_tutorial_up_to_the_audit(terminals):
 
     leader = re.search(r"\bn\d\b", terminals.run(describe))[0]
     process = terminals.shows("dev", rf"process ids:.*{leader} (\d+)")[1]
-    assert "delivered to eve" in terminals.run(kill.replace("PID", process))
+    (terminals.directory / "after-the-kill").write_text(terminals.run(kill.replace("PID", process)))
     assert stop_worker() == 0
     stop_cluster()
 
 
+@pytest.fixture(scope="session")
+def after_the_tutorial(tmp_path_factory):
+    """The terminals before the audit, with every process stopped. Other files run between its two tests."""
+    with ExitStack() as stack:
+        terminals = Terminals(tmp_path_factory.mktemp("tutorial"), stack)
+        follow_the_tutorial_up_to_the_audit(terminals)
+    return terminals
+
+
 @pytest.mark.end_to_end
-def test_the_tutorial(terminals):
-    follow_the_tutorial_up_to_the_audit(terminals)
+def test_the_tutorial(after_the_tutorial):
+    assert "delivered to eve" in (after_the_tutorial.directory / "after-the-kill").read_text()
 
 
 @pytest.mark.spark
-def test_the_tutorial_ends_with_an_audit_that_passes(terminals):
-    follow_the_tutorial_up_to_the_audit(terminals)
+def test_the_tutorial_ends_with_an_audit_that_passes(after_the_tutorial):
     _install, audit = blocks(TUTORIAL, "sh")[-1].splitlines()
-    assert "passed" in terminals.run(audit).lower()
+    assert "passed" in after_the_tutorial.run(audit).lower()
 
 
 def test_the_first_worker(terminals, raftq_cluster):
