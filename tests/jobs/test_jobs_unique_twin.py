@@ -103,7 +103,8 @@ def draw_calls(choose, hour):
 def run_twins(world, twins, choose):
     """Send the same calls to both, run all that is due each hour, and return the calls."""
     calls = []
-    start = world.client_environment.clock.wall() / SECOND
+    # Clocks differ, and a queue rounds times up. A call that is planned for the start must still be due at once.
+    start = world.client_environment.clock.wall() / SECOND - 1
 
     async def scenario(client):
         for hour in range(10):
