@@ -120,7 +120,9 @@ def site(request, cluster, client, prefix, is_labeled):
 
 
 @pytest.mark.parametrize("record", [SENT, IN_DOUBT], ids=["sent", "in_doubt"])
-def test_an_abort_leaves_the_other_applications_job(site, record):
+def test_an_abort_leaves_the_other_applications_job(site, record, monkeypatch):
+    # A flow with a call in doubt does not stop without a worker, so the command waits all of this time.
+    monkeypatch.setattr("raftq.cli.messages.job_abort.WAIT_SECONDS", 0.3)
     flow = site.forge_flow(record)
     site.command("job", "abort", flow)
     assert site.state() == "ready"
