@@ -7,7 +7,7 @@ error is raised as it is.
 """
 
 import asyncio
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from typing import Any, TypeVar, cast
 
 Result = TypeVar("Result")
@@ -78,3 +78,20 @@ async def cancel_all(tasks: Iterable[asyncio.Future[Any]]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def race(waiters: Sequence[Callable[[], Coroutine[Any, Any, object]]]) -> None:
+    """Run the waiters until the first ends. The others are cancelled before they take another step."""
+
+    async def run(waiter: Callable[[], Coroutine[Any, Any, object]]) -> None:
+        try:
+            await waiter()
+        finally:
+            for task in tasks:
+                if task is not asyncio.current_task() and not task.cancelling():
+                    task.cancel()
+
+    tasks = [asyncio.create_task(run(each)) for each in waiters]
+    for result in await asyncio.gather(*tasks, return_exceptions=True):
+        if isinstance(result, Exception):
+            raise result

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final
 
 from raftq.base.limits import SECOND
+from raftq.base.task_groups import race
 from raftq.bench.brokers.ours import Raftq
 from raftq.bench.child import ParentHandle, child
 from raftq.bench.clusters import cluster
@@ -18,7 +19,6 @@ from raftq.bench.results import Row, percentile
 from raftq.bench.tasks import in_batches
 from raftq.client.client import AsyncClient
 from raftq.copies.standby.mirror import StandbyMirror
-from raftq.federation.receiving import race
 
 _QUEUE: Final = "followed"
 _PARTITIONS: Final = 3

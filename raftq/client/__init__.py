@@ -5,7 +5,7 @@
 - `blocking/`: `Client`, which runs the asynchronous one on a private thread.
 - `producing/`, `consuming/`, `transactions/`, `administration/`: the operations.
 - `transport/`: URLs, connections, routing, retries and sessions.
-- `reading/`: reads of logs and keys. `message_walk`: inspects messages without delivering them.
+- `reading/`: reads of logs and keys.
 - `internal/`: what the packages built on the client may use beyond its public API.
 - `arguments`: copies arguments that are read later.
 - `message`, `options`, `results`: received messages, arguments and administrative results.

@@ -5,7 +5,7 @@ A federated queue consists of *parts*: one ordinary queue on each of one or more
 registry, in the metadata of the home cluster, stores each queue's layout: its parts, and which keys go where.
 
 - `client`, `blocking`: the public clients. `gateway_client`: the one that a gateway uses.
-  `internal`: what tasks, workers and the gateway use beyond them.
+  `internal/`: what tasks, workers and the gateway use beyond them.
 - `sending`, `producer`, `receiving`, `consumer`, `polled`, `leases`, `message`, `queues`: operations across
   the parts of a queue. `single_messages`: encoded sends that wait to be routed.
 - `subscriptions`, `subscription_markers`: keep the subscriptions of a queue's parts alike.

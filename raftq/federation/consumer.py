@@ -13,7 +13,7 @@ from typing import Any, Final, Generic, Self
 
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.placement.federation import Layout
-from raftq.base.task_groups import cancel_all, together
+from raftq.base.task_groups import cancel_all, race, together
 from raftq.client import tracing
 from raftq.client.consuming.consumer import Consumer
 from raftq.client.consuming.scheduler import share_readers
@@ -22,7 +22,7 @@ from raftq.errors import ConnectionFailed, InvalidArgument, QueueNotFound, Raftq
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient
 from raftq.federation.message import AnyFederated
-from raftq.federation.receiving import race, rotated
+from raftq.federation.receiving import rotated
 from raftq.federation.subscriptions import PartSubscriptions
 
 _FOLLOW_SECONDS: Final = 0.2

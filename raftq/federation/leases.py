@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from raftq.base.outcomes import combined
 from raftq.base.partial_effects import errors_in
+from raftq.base.task_groups import race
 from raftq.base.text.parsing import Duration
 from raftq.client.api import QueueClient
 from raftq.client.consuming.leases import Lease, LeaseResult, LeaseSource, shared_request_id
@@ -15,7 +16,6 @@ from raftq.client.consuming.settle import error_about
 from raftq.errors import QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import REFRESH_SECONDS, Registry
 from raftq.federation.member import MemberClient
-from raftq.federation.receiving import race
 
 _WATCH_SECONDS: Final = 2 * REFRESH_SECONDS
 """A wait for messages ends this soon, because it does not cover the parts that a queue gains meanwhile."""

@@ -16,6 +16,7 @@ from raftq.base.batch import Headers
 from raftq.base.env.process import thread_id
 from raftq.base.outcomes import own_copy
 from raftq.base.single_flight import SingleFlight
+from raftq.base.task_groups import race
 from raftq.client import tracing
 from raftq.client.options import ManyOptions, MessageOptions
 from raftq.client.producing.encoding import Envelope, as_bytes, encode_many, envelope_of
@@ -25,7 +26,6 @@ from raftq.client.transport.retry import final_error
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient
-from raftq.federation.receiving import race
 from raftq.federation.sending import FederatedReceipt, FederatedReceipts, FederatedSender, SendCall
 from raftq.federation.single_messages import EncodedMessages, SingleMessages
 

@@ -9,12 +9,13 @@ Rules:
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 from weakref import WeakValueDictionary
 
+from raftq.base.task_groups import race
 from raftq.client.consuming.receive import WAITING_CALLS_MAX, WATCH_SECONDS_MAX
 from raftq.client.transport.wait_queue import TimedSemaphore
 from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
@@ -27,23 +28,6 @@ _RENEWALS_PER_SECOND: Final = 200
 """How many of one client's waiting calls start over in a second."""
 
 Item = TypeVar("Item")
-
-
-async def race(waiters: Sequence[Callable[[], Coroutine[Any, Any, object]]]) -> None:
-    """Run the waiters until the first ends. The others are cancelled before they take another step."""
-
-    async def run(waiter: Callable[[], Coroutine[Any, Any, object]]) -> None:
-        try:
-            await waiter()
-        finally:
-            for task in tasks:
-                if task is not asyncio.current_task() and not task.cancelling():
-                    task.cancel()
-
-    tasks = [asyncio.create_task(run(each)) for each in waiters]
-    for result in await asyncio.gather(*tasks, return_exceptions=True):
-        if isinstance(result, Exception):
-            raise result
 
 
 def rotated(items: list[Item], turn: int) -> list[Item]:

@@ -19,7 +19,7 @@ from raftq.client.internal.serving import ClientSweeper
 from raftq.client.internal.settings import ScopedKeys
 from raftq.client.internal.state import adaptive_timeout
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError
-from raftq.federation.gateway_client import GatewayFederatedClient
+from raftq.federation.internal.serving import GatewayFederatedClient
 from raftq.gateway.federation import GatewayClient
 from raftq.gateway.settings import Settings
 

@@ -10,8 +10,7 @@ from typing import Protocol
 from raftq import AsyncClient, Message, QueueClient
 from raftq.base.security.permissions import User
 from raftq.client.internal.deliveries import LeaseSource
-from raftq.federation.gateway_client import GatewayFederatedClient
-from raftq.federation.leases import FederatedLeaseSource
+from raftq.federation.internal.serving import FederatedLeaseSource, GatewayFederatedClient
 from raftq.gateway.originals import OriginalPosition, find_original
 
 

@@ -8,7 +8,7 @@ from typing import Final
 from raftq.base.wire import operations as ops
 from raftq.client.internal.requests import lacks_operation
 from raftq.errors import RaftqError, UnsupportedVersion
-from raftq.federation.internal import fetch_names
+from raftq.federation.internal.requests import fetch_names
 from raftq.gateway.federation import GatewayClient
 
 _ALL: Final = 1 << 32

@@ -8,9 +8,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from raftq import QueueDescription
+from raftq import FederatedDescription, QueueDescription
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.federation.queues import FederatedDescription
 
 _CHECK_SECONDS: Final = 0.1
 

@@ -20,7 +20,7 @@ from functools import partial
 from multiprocessing import spawn
 from typing import Any, Final, Unpack
 
-from raftq import BlockingMessage, Message
+from raftq import BlockingFederatedMessage, BlockingMessage, FederatedMessage, Message
 from raftq.base.env.process import never_finalize, resident_bytes
 from raftq.base.env.service_output import buffer_output, drain_output, dropped_lines
 from raftq.base.env.signals import survive_hangup
@@ -31,7 +31,7 @@ from raftq.client import tracing
 from raftq.client.internal.messages import BaseMessage, CopiedSource, NackOptions, Settler
 from raftq.client.internal.threads import Bridge
 from raftq.errors import RaftqError, StaleReceipt
-from raftq.federation.message import BlockingFederatedMessage, FederatedMessage, on_cluster
+from raftq.federation.internal.messages import on_cluster
 from raftq.worker import channel
 from raftq.worker.dispatch import DispatchedJob, Outcome, settle_span
 from raftq.worker.forks import default_signals_in_forks

@@ -25,7 +25,7 @@ from raftq.client import tracing
 from raftq.client.internal.deliveries import MessageScheduler
 from raftq.client.internal.messages import BaseMessage, NackOptions, check_nack
 from raftq.errors import RaftqError
-from raftq.federation.polled import PolledParts
+from raftq.federation.internal.workers import PolledParts
 from raftq.worker import failures
 from raftq.worker.burst import BurstWaiter
 from raftq.worker.control import JobControl

@@ -19,7 +19,7 @@ from raftq.worker.logs import log
 from raftq.worker.progress import ProgressStore, ProgressWriter
 
 if TYPE_CHECKING:  # A process that only enqueues imports this module, and needs no federation.
-    from raftq.federation.polled import PolledParts
+    from raftq.federation.internal.workers import PolledParts
 
 ABORTED: Final = "the job was aborted"
 """The outcome of a handler that an abort has stopped."""

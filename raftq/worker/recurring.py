@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from datetime import UTC
 from typing import Any, Final
 
-from raftq import AsyncClient, QueueSummary, Receipt
+from raftq import AsyncClient, AsyncFederatedClient, FederatedQueue, QueueSummary, Receipt
 from raftq.base.backoff import Backoff
 from raftq.base.env.clock import mocked_offset
 from raftq.base.filters import FilterValue
@@ -27,10 +27,8 @@ from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.settings import ClientOptions
 from raftq.client.internal.state import outside_of
 from raftq.errors import InvalidArgument, QueueFull, RaftqError
-from raftq.federation.client import AsyncFederatedClient
-from raftq.federation.clusters.registry import ClusterOptions
-from raftq.federation.internal import call_any_part, on_available_parts
-from raftq.federation.queues import FederatedQueue
+from raftq.federation.internal.requests import call_any_part, on_available_parts
+from raftq.federation.internal.workers import ClusterOptions
 from raftq.worker.grants import check_may_send
 from raftq.worker.logs import escape, log
 from raftq.worker.schedule import Schedule

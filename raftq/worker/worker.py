@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, Unpack
 
-from raftq import BlockingMessage, Message, QueueClient
+from raftq import BlockingFederatedMessage, BlockingMessage, FederatedMessage, Message, QueueClient
 from raftq.base.env.network import parse_address
 from raftq.base.env.service_manager import ServiceManager
 from raftq.base.filters import Filter, encode_filter
@@ -21,9 +21,7 @@ from raftq.client.internal.requests import BaseClient, ControlRequests, announce
 from raftq.client.internal.settings import ClientOptions
 from raftq.client.internal.threads import Bridge
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.federation.clusters.registry import ClusterOptions
-from raftq.federation.message import BlockingFederatedMessage, FederatedMessage
-from raftq.federation.polled import WorkerClient
+from raftq.federation.internal.workers import ClusterOptions, WorkerClient
 from raftq.worker.burst import BurstWaiter
 from raftq.worker.dispatch import DispatchOptions, JobDispatcher, JobRunner, PolledConsumer, WorkerStats
 from raftq.worker.forks import default_signals_in_forks

@@ -35,7 +35,7 @@ from support.waiting import until, until_async
 from raftq import AsyncClient
 from raftq.base import sharing
 from raftq.client.client import DEFAULT_TIMEOUT, BaseClient
-from raftq.client.reading import pages
+from raftq.client.internal import log_pages
 from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.session import GroupSession
 from raftq.contrib import eventsourcing as module
@@ -351,7 +351,7 @@ def test_followers_download_each_event_about_once(factory, monkeypatch, per_save
         return reply
 
     monkeypatch.setattr(QueueReads, "raw_read", counted)
-    monkeypatch.setattr(pages, "BOOKMARK_US", 600_000_000)
+    monkeypatch.setattr(log_pages, "BOOKMARK_US", 600_000_000)
     assert len(recorder.select_notifications(1, 1_000)) == 200
     whole = sum(sizes)
     sizes.clear()

@@ -5,8 +5,8 @@ from eventsourcing.persistence import IntegrityError, StoredEvent
 from support.recovery_world import Disaster
 
 from raftq import AsyncClient
+from raftq.client.internal import log_pages
 from raftq.client.message import Message
-from raftq.client.reading import pages
 from raftq.client.reading.partition import UnpackSettings
 from raftq.contrib.eventsourcing import RaftqAggregateRecorder, heads
 
@@ -61,14 +61,14 @@ def test_a_version_is_not_saved_twice_however_short_the_outage(monkeypatch):
 
 
 def test_a_page_has_no_lost_event_however_short_the_outage(monkeypatch):
-    monkeypatch.setattr(pages, "BOOKMARK_US", 3_600_000_000)
+    monkeypatch.setattr(log_pages, "BOOKMARK_US", 3_600_000_000)
     with Disaster(3) as world:
         client = SimulatedClient(world)
         inner = client._inner
-        log = pages.LogPager(LOG, UnpackSettings(Message, inner, inner._times, skips_duplicates=False))
+        log = log_pages.LogPager(LOG, UnpackSettings(Message, inner, inner._times, skips_duplicates=False))
 
         def body_at(offset):
-            page = pages.LogPageRequest(start=offset, stop=None, limit=1, is_wanted=lambda _: True)
+            page = log_pages.LogPageRequest(start=offset, stop=None, limit=1, is_wanted=lambda _: True)
             [message] = world.call(log.read(inner._router, page, 30))
             return message.body
 

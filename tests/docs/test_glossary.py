@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import get_args
 
 from raftq.base.endings import CANCELLED
-from raftq.client.message_walk import MessageStateRange
+from raftq.client.internal.message_walk import MessageStateRange
 from raftq.client.results import MessageState
 from raftq.jobs.calls.job_state import state_of
 

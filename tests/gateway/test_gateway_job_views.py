@@ -23,7 +23,7 @@ from raftq.base.batch.returned import marker_for
 from raftq.base.reserved_names import RETURNED_HEADER
 from raftq.cli.main import app
 from raftq.cli.messages import job_list
-from raftq.client.message_walk import MessageWalker
+from raftq.client.internal.message_walk import MessageWalker
 from raftq.jobs import Jobs, current
 
 

@@ -22,6 +22,7 @@ from raftq.base.env.process import pid_namespace
 from raftq.base.env.service_output import buffer_output
 from raftq.base.env.signals import stop_on_signal, survive_hangup
 from raftq.base.limits import MIB, SECOND
+from raftq.base.task_groups import race
 from raftq.base.text.plurals import counted
 from raftq.cli.backup.commands import Destination
 from raftq.cli.backup.destinations import open_destination
@@ -35,7 +36,6 @@ from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.queues.deletion import can_ask
 from raftq.copies.backup.store import Store
 from raftq.errors import InvalidArgument
-from raftq.federation.receiving import race
 from raftq.past.cluster import Cluster
 
 _LAST_ROUND_SECONDS: Final = 5

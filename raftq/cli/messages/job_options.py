@@ -8,7 +8,7 @@ import typer
 from raftq.cli.framework.output import print_warning
 from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
-from raftq.client.message_walk import MessageWalker
+from raftq.client.internal.message_walk import MessageWalker
 from raftq.client.results import POSSIBLY_INCOMPLETE, is_possibly_incomplete
 from raftq.jobs.calls.job_queues import may_have_jobs
 

@@ -12,6 +12,7 @@ import typer
 
 from raftq.base.env.signals import stop_on_signal
 from raftq.base.limits import SECOND
+from raftq.base.task_groups import race
 from raftq.base.text.going_back import hands_out_versions
 from raftq.base.text.plurals import abridged, counted
 from raftq.cli.framework.connect import with_client
@@ -24,7 +25,6 @@ from raftq.client.administration import standbys
 from raftq.client.client import AsyncClient
 from raftq.copies.backup.next_steps import after_promotion
 from raftq.errors import InvalidArgument
-from raftq.federation.receiving import race
 
 if TYPE_CHECKING:
     from raftq.base.wire.operations import StandbyStatus

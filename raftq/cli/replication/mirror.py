@@ -17,6 +17,7 @@ from raftq.base.env import loop
 from raftq.base.env.service_output import buffer_output
 from raftq.base.env.signals import stop_on_signal, survive_hangup
 from raftq.base.env.stdio import survive_broken_pipe
+from raftq.base.task_groups import race
 from raftq.base.text.plurals import counted
 from raftq.cli.framework import spark_jobs
 from raftq.cli.framework.connect import cluster_logins
@@ -31,7 +32,6 @@ from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.holds import HoldStatus, list_holds, remove_hold
 from raftq.federation.mirrors.mirror import Mirror, MirrorStats, unknown_hold
-from raftq.federation.receiving import race
 
 if TYPE_CHECKING:
     from prometheus_client.registry import Collector

@@ -8,6 +8,5 @@
 - `consumer`: `Consumer`, built from `prefetch`, `pace`, `unacked`, `acks`, `thread_acks`, `auto_ack`,
   `keep_alive`, `suspects` and `reconnect`. `scheduler`, `feed`, `lookahead` and `skipped` decide what it
   fetches and requeues.
-- `message_copies`: messages that are handled outside the process that has received them.
 - `leases`: deliveries without a session. `reader`: reading without consuming.
 """

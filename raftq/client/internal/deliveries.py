@@ -2,9 +2,9 @@
 
 from raftq.client.consuming.feed import ConsumerFeed
 from raftq.client.consuming.leases import LeaseResult, LeaseSource, origin_of
-from raftq.client.consuming.message_copies import DeliveryWatch
 from raftq.client.consuming.reconnect import Reconnector
 from raftq.client.consuming.scheduler import MessageScheduler, share_readers
+from raftq.client.internal.message_copies import DeliveryWatch
 
 __all__ = [
     "ConsumerFeed",

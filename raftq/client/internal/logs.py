@@ -6,8 +6,8 @@ from typing import Final
 from raftq.base.ids import Partition
 from raftq.client.blocking.client import Client
 from raftq.client.blocking.message import BlockingMessage
+from raftq.client.internal.log_pages import LogPager, LogPageRequest
 from raftq.client.internal.requests import router_of
-from raftq.client.reading.pages import LogPager, LogPageRequest
 from raftq.client.reading.partition import UnpackSettings
 from raftq.client.reading.requests import QueueReads
 from raftq.client.results import QueueDescription

@@ -6,10 +6,10 @@ from typing import Any
 from raftq.base.wire import operations as ops
 from raftq.client.administration.filter_changes import changed_filter
 from raftq.client.administration.listings import list_names, list_stats
-from raftq.client.administration.originals import find_original
 from raftq.client.administration.stats import QueueStats
 from raftq.client.client import BaseClient
 from raftq.client.compat.older_nodes import lacks_operation
+from raftq.client.internal.originals import find_original
 from raftq.client.lifetime import announce_outages
 from raftq.client.results import Listing
 from raftq.client.transport.paging import fetch_pages

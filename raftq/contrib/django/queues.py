@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from django.apps import apps
 
-from raftq import QueueSummary, Receipt
+from raftq import BlockingFederatedMessage, QueueSummary, Receipt
 from raftq.base.limits import DEFAULT_MESSAGE_BYTES
 from raftq.base.queue_options import OPTIONS
 from raftq.base.text.commands import queue_command
@@ -23,8 +23,7 @@ from raftq.client.internal.threads import ClientThread
 from raftq.contrib.django.declared import UnknownTask, find_task, import_tasks, imported_task, tasks_of
 from raftq.contrib.django.options import BackendOptions
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
-from raftq.federation.client import BaseFederatedClient
-from raftq.federation.message import BlockingFederatedMessage
+from raftq.federation.internal.workers import BaseFederatedClient
 from raftq.jobs.calls.format import Call, other_parameters, with_names, without_names
 from raftq.jobs.calls.seen import argument_names
 from raftq.jobs.core.queues import OutgoingCall, TaskQueues, check_size, deserves_second_try, is_ordered_by_key

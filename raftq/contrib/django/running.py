@@ -32,7 +32,7 @@ from raftq.contrib.django.log_records import store_ending
 from raftq.contrib.django.logs import prepare_logging
 from raftq.contrib.django.shared_loop import is_abandoned, share_running_loop, use_shared_loop
 from raftq.contrib.django.time_limits import call_within
-from raftq.federation.polled import WorkerClient
+from raftq.federation.internal.workers import WorkerClient
 from raftq.jobs.calls.format import Call, MalformedTask, call_id, decode
 from raftq.jobs.core.arguments import judge_call, misfit_behind
 from raftq.jobs.core.attempts import call_or_reject, job_options, refuse_generator, wait_for_newer_worker

@@ -20,7 +20,7 @@ from raftq.base.batch import DEDUP, Batch
 from raftq.base.reserved_names import HOLD_PREFIX
 from raftq.base.text.commands import queue_command
 from raftq.base.wire import operations as ops
-from raftq.client.message_walk import MessageStateRange, MessageWalker
+from raftq.client.internal.message_walk import MessageStateRange, MessageWalker
 from raftq.client.partitions import Columns, PartitionWriter, StoredBatch, Stretch
 from raftq.client.producing.outgoing import full_at
 from raftq.client.transport.queue_info import QueueInfo

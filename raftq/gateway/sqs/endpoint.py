@@ -14,10 +14,9 @@ from starlette.responses import Response
 
 from raftq.base.env.entropy import RealEntropy
 from raftq.base.observability.logs import logger
-from raftq.base.task_groups import cancel_all
+from raftq.base.task_groups import cancel_all, race
 from raftq.client.internal.settings import Keyring
 from raftq.errors import RaftqError
-from raftq.federation.receiving import race
 from raftq.gateway.clients import GatewayClients
 from raftq.gateway.memory import GatewayMemory, MemoryClaim, MemoryOwner, counted, overloaded
 from raftq.gateway.metrics import GatewayMetrics

@@ -12,8 +12,8 @@ from typing import Final
 from raftq import AsyncClient
 from raftq.base.limits import MIB
 from raftq.base.text.plurals import counted
+from raftq.client.internal.message_walk import MessageWalker, WalkedMessage
 from raftq.client.internal.messages import BaseMessage
-from raftq.client.message_walk import MessageWalker, WalkedMessage
 from raftq.errors import RaftqError, StaleReceipt
 from raftq.gateway.federation import GatewayClient, partition_name
 from raftq.jobs.calls.returns import Kept

@@ -3,12 +3,11 @@
 from functools import cached_property
 from typing import Final
 
-from raftq import QueueSummary
+from raftq import FederatedQueue, QueueSummary
 from raftq.base.limits import DEFAULT_MESSAGE_BYTES, MIB
 from raftq.base.queue_options import options_of, wants_marked_bodies
 from raftq.base.reserved_names import SQS_LABEL_PREFIX
 from raftq.client.internal.settings import MARKED_OVERHEAD_BYTES, OVERHEAD_BYTES
-from raftq.federation.queues import FederatedQueue
 
 MAX_MESSAGE_BYTES: Final = MIB
 MANAGED_SSE: Final = "SqsManagedSseEnabled"

@@ -12,10 +12,16 @@ from typing import Final, NamedTuple
 
 from raftq import AsyncClient
 from raftq.base.limits import MIB, OFFSET_MAX, SECOND
+from raftq.client.internal.message_walk import (
+    MessageStateRange,
+    MessageWalker,
+    StatePage,
+    UnreadableMessages,
+    WalkedMessage,
+)
 from raftq.client.internal.messages import BaseMessage, detach
 from raftq.client.internal.requests import lacks_operation
 from raftq.client.internal.state import adaptive_timeout, outside_of
-from raftq.client.message_walk import MessageStateRange, MessageWalker, StatePage, UnreadableMessages, WalkedMessage
 from raftq.errors import ProtocolError, RaftqError
 
 MAX_MESSAGES: Final = 50_000

@@ -17,7 +17,7 @@ from typing import Any, Final
 from raftq import QueueStats
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.task_groups import together
-from raftq.client.message_walk import MessageWalker
+from raftq.client.internal.message_walk import MessageWalker
 from raftq.errors import RaftqError
 from raftq.jobs.calls.job_queues import lacks_worker, may_have_successes, may_hold_messages
 from raftq.jobs.calls.records import AckedJob

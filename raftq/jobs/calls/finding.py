@@ -16,9 +16,9 @@ from typing import Final, NamedTuple
 from raftq import AsyncClient
 from raftq.base.endings import FORWARDED
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.client.internal.message_walk import MessageStateRange, MessageWalker, WalkedMessage
 from raftq.client.internal.results import UNKNOWN, require_complete
 from raftq.client.internal.stored import read_stored
-from raftq.client.message_walk import MessageStateRange, MessageWalker, WalkedMessage
 from raftq.errors import AccessDenied, InvalidQueueName, JobNotFound, QueueNotFound
 from raftq.jobs.calls.flow_queues import holds_flows
 from raftq.jobs.calls.format import Call

@@ -20,9 +20,9 @@ from typing import Final, NamedTuple
 from raftq import AsyncClient
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX
+from raftq.client.internal.message_walk import MessageWalker, WalkedMessage
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.state import keyring_of, next_timestamp
-from raftq.client.message_walk import MessageWalker, WalkedMessage
 from raftq.errors import InvalidArgument
 from raftq.jobs.calls.names import sqs_id_at
 from raftq.jobs.calls.reading import flows_in

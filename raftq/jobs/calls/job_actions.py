@@ -18,7 +18,7 @@ from typing import Final, Literal
 from raftq import AsyncClient
 from raftq.base.partial_effects import after_effect
 from raftq.base.text.plurals import counted
-from raftq.client.message_walk import MessageWalker
+from raftq.client.internal.message_walk import MessageWalker
 from raftq.errors import AccessDenied, InvalidArgument
 from raftq.jobs.calls.flow_queues import holds_flows
 from raftq.jobs.calls.flows.overview import has_begun, holds_plan

@@ -21,10 +21,10 @@ import msgspec
 from raftq import QueueSummary
 from raftq.base.endings import FORMER_DEAD_LETTERS
 from raftq.client import tracing
+from raftq.client.internal.message_walk import MessageWalker, WalkedMessage
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.results import require_complete
-from raftq.client.message_walk import MessageWalker, WalkedMessage
 from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound
 from raftq.jobs.calls.borrowed_keys import borrow_key, names_with_keys
 from raftq.jobs.calls.decoding import decode_record

@@ -22,7 +22,7 @@ from typing import Final, Generic, Protocol, TypeVar
 
 from raftq import MessageStatus
 from raftq.base.endings import CANCELLED, FORMER_DEAD_LETTERS
-from raftq.client.message_walk import MessageStateRange
+from raftq.client.internal.message_walk import MessageStateRange
 
 JOB_STATES_BY_MESSAGE_STATE: Final = {"delayed": "scheduled", "in_flight": "running", "acked": "succeeded"}
 """The states that have another name for a job than for its message."""

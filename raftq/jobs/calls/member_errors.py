@@ -12,9 +12,9 @@ from typing import Any, Final, Self
 
 from raftq import DeadLetter, MessageStatus
 from raftq.base.security.permissions import User
+from raftq.client.internal.message_walk import MessageWalker
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.stored import read_stored
-from raftq.client.message_walk import MessageWalker
 from raftq.errors import AccessDenied, RaftqError
 from raftq.jobs.calls.flow_queues import holds_flows
 from raftq.jobs.calls.format import call_id

@@ -13,9 +13,9 @@ from typing import Annotated, Any, Final, NamedTuple
 import msgspec
 
 from raftq.base.limits import MIB, SECOND
+from raftq.client.internal.message_walk import MessageStateRange, MessageWalker
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
-from raftq.client.message_walk import MessageStateRange, MessageWalker
 from raftq.errors import AccessDenied
 from raftq.jobs.calls.decoding import decode_record
 from raftq.jobs.calls.job_logs import call_digest

@@ -13,9 +13,9 @@ from raftq.base.ids import GENERATION_OFFSETS
 from raftq.base.limits import OFFSET_MAX
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX, SQS_CREATED_LABEL
 from raftq.base.text.commands import raftq_command
+from raftq.client.internal.message_walk import MessageWalker
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.stored import read_stored
-from raftq.client.message_walk import MessageWalker
 from raftq.errors import AccessDenied, InvalidArgument, JobNotFound, QueueNotFound
 from raftq.jobs.calls.finding import JobDetails, JobFinder
 from raftq.jobs.calls.ids import JobId

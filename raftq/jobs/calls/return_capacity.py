@@ -13,7 +13,7 @@ from raftq import AsyncClient, Message, QueueClient
 from raftq.base.wire import operations as ops
 from raftq.client.internal.requests import ControlRequests
 from raftq.errors import QueueFull
-from raftq.federation.internal import clusters_with
+from raftq.federation.internal.requests import clusters_with
 
 
 class ReturnCapacity:

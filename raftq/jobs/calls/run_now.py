@@ -7,8 +7,8 @@ from typing import Final
 
 from raftq import AsyncClient
 from raftq.base.partial_effects import after_effect
+from raftq.client.internal.message_walk import MessageWalker
 from raftq.client.internal.waking import MessageWaker, WakeOutcome
-from raftq.client.message_walk import MessageWalker
 from raftq.errors import AccessDenied
 from raftq.jobs.calls.finding import JobDetails
 from raftq.jobs.calls.job_state import PARKED_REASON

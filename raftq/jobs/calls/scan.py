@@ -1,7 +1,7 @@
 """Iterates over the jobs of a queue and of its dead-letter queue, without delivering any.
 
 The tools' lists, counts, searches and bulk changes all use this scan. It decodes the messages that
-`raftq.client.message_walk` reads. A scan consists of *legs*: each is one pass over one partition, for the jobs
+`raftq.client.internal.message_walk` reads. A scan consists of *legs*: each is one pass over one partition, for the jobs
 in some states. Failing jobs get legs of their own, so that a backlog does not delay finding them.
 """
 
@@ -14,8 +14,8 @@ from raftq import AsyncClient, QueueStats
 from raftq.base.endings import FILTERED
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.limits import OFFSET_MAX
+from raftq.client.internal.message_walk import MessageStateRange, MessageWalker, WalkedMessage, WalkStep
 from raftq.client.internal.messages import detach
-from raftq.client.message_walk import MessageStateRange, MessageWalker, WalkedMessage, WalkStep
 from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound
 from raftq.jobs.calls.flow_queues import holds_flows
 from raftq.jobs.calls.job_state import state_of

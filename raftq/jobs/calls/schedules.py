@@ -18,9 +18,9 @@ from raftq.base.endings import REPEATED
 from raftq.base.limits import MAX_SHOWN_NAME, MIB, SECOND
 from raftq.base.reserved_names import SCHEDULE_HEADER
 from raftq.base.task_groups import at_most
+from raftq.client.internal.message_walk import MessageStateRange, MessageWalker
 from raftq.client.internal.messages import detach
 from raftq.client.internal.state import outside_of
-from raftq.client.message_walk import MessageStateRange, MessageWalker
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs.calls.finding import JobFinder
 from raftq.jobs.calls.format import is_tick

@@ -13,8 +13,8 @@ from raftq.base.failures import failures_before_death, is_failure
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.limits import MAX_QUEUE_NAME, MAX_REASON_BYTES, MAX_SHOWN_NESTING, SECOND
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX
+from raftq.client.internal.message_walk import MessageHolder, MessageStateRange, WalkedMessage
 from raftq.client.internal.messages import BaseMessage
-from raftq.client.message_walk import MessageHolder, MessageStateRange, WalkedMessage
 from raftq.jobs.calls.decoding import TOO_LARGE, decoded_bytes
 from raftq.jobs.calls.flow_queues import holds_flows
 from raftq.jobs.calls.format import Call, call_id_at

@@ -16,8 +16,8 @@ from itertools import accumulate
 from typing import Final, Generic, Protocol, TypeVar
 
 from raftq.base.limits import KIB, MIB, SECOND
+from raftq.client.internal.message_walk import MessageStateRange, MessageWalker, WalkedMessage
 from raftq.client.internal.messages import detach
-from raftq.client.message_walk import MessageStateRange, MessageWalker, WalkedMessage
 from raftq.jobs.calls.decoding import decoded_bytes
 from raftq.jobs.calls.reading import call_in, job_name
 from raftq.jobs.calls.records import AckedJob

@@ -15,9 +15,9 @@ from raftq.base.endings import FORMER_DEAD_LETTERS
 from raftq.base.env.offload import offload
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.security.permissions import User
+from raftq.client.internal.message_walk import MessageStateRange, MessageWalker
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
-from raftq.client.message_walk import MessageStateRange, MessageWalker
 from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound, UnsupportedVersion
 from raftq.jobs.calls.log_names import CREATE_FLAGS, FLOWS_QUEUE, JOURNAL_LOG
 from raftq.jobs.calls.seen import died_as_job, origin_of

@@ -17,8 +17,8 @@ from raftq.base.endings import FORMER_DEAD_LETTERS
 from raftq.base.env.offload import offload
 from raftq.base.task_groups import at_most
 from raftq.base.text.plurals import counted
+from raftq.client.internal.message_walk import MessageWalker, WalkedMessage
 from raftq.client.internal.requests import BaseClient
-from raftq.client.message_walk import MessageWalker, WalkedMessage
 from raftq.errors import RaftqError
 from raftq.jobs.calls.flows.journal import FlowJournal
 from raftq.jobs.calls.flows.plan import FlowPlan, NewerPlan, PlannedCall, decode_plan

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from raftq.base.env.offload import offload
+from raftq.client.internal.message_walk import MessageStateRange, MessageWalker, WalkedMessage
 from raftq.client.internal.requests import BaseClient
-from raftq.client.message_walk import MessageStateRange, MessageWalker, WalkedMessage
 from raftq.jobs.checking.backlog import OptionalBacklog
 from raftq.jobs.checking.deployment import Deployment, Incompatibility
 

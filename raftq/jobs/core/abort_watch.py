@@ -24,8 +24,8 @@ from typing import Final
 from raftq import QueueSummary
 from raftq.base.backoff import Backoff
 from raftq.base.endings import DELIVERY_LIMIT, TTL_EXPIRED
+from raftq.client.internal.message_walk import MessageStateRange
 from raftq.client.internal.messages import BaseMessage
-from raftq.client.message_walk import MessageStateRange
 from raftq.errors import QueueInStandby, QueueNotFound, RaftqError
 from raftq.jobs.calls.aborts import AbortLog
 from raftq.jobs.calls.job_logs import JobRef, ended_jobs, place_of, runnable_job

@@ -17,9 +17,8 @@ from typing import Any, Final, TypeVar
 from raftq.base.task_groups import together
 from raftq.client.internal.messages import BaseMessage
 from raftq.errors import RaftqError
-from raftq.federation.member import MemberClient
-from raftq.federation.message import cluster_of
-from raftq.federation.polled import WorkerClient
+from raftq.federation.internal.messages import cluster_of
+from raftq.federation.internal.workers import MemberClient, WorkerClient
 from raftq.jobs.core.monitor import ApplicationMonitor
 from raftq.jobs.core.note_writers import show_prefix
 from raftq.jobs.core.settings import Settings

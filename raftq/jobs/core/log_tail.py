@@ -13,9 +13,9 @@ from typing import Any, Final, Generic
 from raftq import QueueSummary
 from raftq.base.limits import SECOND
 from raftq.base.reserved_names import FIRST_JOB_HEADER
+from raftq.client.internal.message_walk import Choice, MessageWalker
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.state import outside_of
-from raftq.client.message_walk import Choice, MessageWalker
 from raftq.errors import AccessDenied, Conflict, OffsetOutOfRange, ProtocolError, QueueNotFound, RaftqError
 from raftq.jobs.calls.job_logs import JobLog, JobRecord, Record, runnable_job
 from raftq.jobs.calls.progress import first_job

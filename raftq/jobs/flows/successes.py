@@ -16,8 +16,8 @@ from typing import Any, Final
 from raftq import MessageStatus, QueueSummary
 from raftq.base.limits import MIB
 from raftq.base.task_groups import together
+from raftq.client.internal.message_walk import MessageWalker
 from raftq.client.internal.requests import BaseClient
-from raftq.client.message_walk import MessageWalker
 from raftq.errors import MessageTooLarge, RaftqError
 from raftq.jobs.calls.flows.journal import FlowJournal, now
 from raftq.jobs.calls.flows.members import FlowMember, members_of, statuses_of

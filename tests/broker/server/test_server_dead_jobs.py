@@ -11,7 +11,7 @@ from raftq.jobs.calls.scan import JobScan
 
 @pytest.mark.parametrize("page", [2, 500])
 def test_dead_jobs_that_a_read_leaves_out_are_listed_found_and_retried(page, monkeypatch):
-    monkeypatch.setattr("raftq.client.message_walk._PAGE_LETTERS", page)
+    monkeypatch.setattr("raftq.client.internal.message_walk._PAGE_LETTERS", page)
 
     async def scenario(client):
         await client.create_queue("log", **LOG)

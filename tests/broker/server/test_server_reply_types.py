@@ -19,8 +19,8 @@ from raftq.base.wire.frames import FrameKind
 from raftq.broker.metadata import commands, encode
 from raftq.broker.server.routing.dispatcher import OperationDispatcher
 from raftq.broker.server.routing.request import Request
+from raftq.client.internal.message_walk import MessageWalker
 from raftq.client.internal.waking import MessageWaker
-from raftq.client.message_walk import MessageWalker
 from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore

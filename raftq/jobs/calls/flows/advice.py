@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from raftq import AsyncClient
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.limits import MIB, OFFSET_MAX
-from raftq.client.message_walk import MessageStateRange, MessageWalker
+from raftq.client.internal.message_walk import MessageStateRange, MessageWalker
 from raftq.errors import JobNotFound, RaftqError
 from raftq.jobs.calls.finding import JobFinder
 from raftq.jobs.calls.flow_queues import holds_flows

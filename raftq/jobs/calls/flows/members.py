@@ -21,10 +21,10 @@ from raftq import MessageStatus, Receipt
 from raftq.base.endings import FORMER_DEAD_LETTERS
 from raftq.base.limits import MAX_PARTITIONS, OFFSET_MAX
 from raftq.base.reserved_names import APPLICATION_LABEL
+from raftq.client.internal.message_walk import MessageWalker
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.results import UNKNOWN
 from raftq.client.internal.stored import StoredBodies
-from raftq.client.message_walk import MessageWalker
 from raftq.errors import AccessDenied, InvalidQueueName, QueueNotFound
 from raftq.jobs.calls.flows.journal import FlowJournal
 from raftq.jobs.calls.flows.plan import FlowPlan, PlannedCall

@@ -41,6 +41,17 @@ from raftq.client.results import Attempt
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import AccessDenied, ProtocolError, QueueNotFound, UnsupportedVersion
 
+__all__ = [
+    "Choice",
+    "MessageHolder",
+    "MessageStateRange",
+    "MessageWalker",
+    "StatePage",
+    "UnreadableMessages",
+    "WalkStep",
+    "WalkedMessage",
+]
+
 _READ_BYTES: Final = 256 * KIB
 _STEP_BYTES: Final = 2 * MIB
 """A step takes no further batch once it has this size uncompressed. A small response can hold gigabytes."""

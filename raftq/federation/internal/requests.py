@@ -1,7 +1,6 @@
-"""What tasks, workers and the gateway may use of a federated client beyond its public API.
+"""Sends the requests for which a federated client has no public call. All functions raise `RaftqError`.
 
-It is the counterpart of `raftq.client.internal`. A function that takes a `QueueClient` also serves the client of a
-single cluster, so that its caller needs no second case. All raise `RaftqError`.
+One that takes a `QueueClient` also serves the client of a single cluster, so that its caller needs no second case.
 """
 
 from collections.abc import Callable, Coroutine, Sequence
@@ -20,6 +19,8 @@ from raftq.errors import AccessDenied, AuthenticationFailed, ConnectionFailed, Q
 from raftq.federation.client import AsyncFederatedClient
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient
+
+__all__ = ["call_any_part", "clusters_with", "fetch_names", "on_available_parts"]
 
 _LOOKUPS_AT_ONCE: Final = 32
 
