@@ -103,8 +103,7 @@ def draw_calls(choose, hour):
 def run_twins(world, twins, choose):
     """Send the same calls to both, run all that is due each hour, and return the calls."""
     calls = []
-    # Clocks differ, and a queue rounds times up. A call that is planned for the start must still be due at once.
-    start = world.client_environment.clock.wall() / SECOND - 1
+    start = world.client_environment.clock.wall() / SECOND
 
     async def scenario(client):
         for hour in range(10):
@@ -113,6 +112,7 @@ def run_twins(world, twins, choose):
             is_batch = hour == 0 or choose.random() < 0.3
             for twin in twins:
                 await twin.send(drawn, start, is_batch=is_batch)
+                await asyncio.sleep(0.5)  # A call that is planned for now can be a little late.
                 await twin.work(client, hour)
             for machine in world.machines.values():
                 machine.clock.jump_wall(HOUR * SECOND)
