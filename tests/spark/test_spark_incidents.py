@@ -8,33 +8,39 @@ import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
-from spark_incident_site import SECONDS, START, STOP, Crashed, played
+from spark_incident_site import SECONDS, SLO, START, STOP, Crashed, analyzed_without_spark, played
 
 from raftq.base.limits import SECOND
 from raftq.spark.analysis import aggregates
 from raftq.spark.analysis.html_report import render_html
 
 
+def checked_map(report):
+    """The report as JSON would give it, after a check of what must hold of every report."""
+    result = json.loads(json.dumps(report.to_map(), allow_nan=False))
+    page = render_html(report)
+    for finding in result["findings"]:
+        deliveries = finding["facts"]["deliveries"]
+        sentence = (
+            "{acked:,} acknowledged, {failed:,} failed, {timed_out:,} timed out, "
+            "{lost:,} lost with their worker, {held:,} still held".format(**deliveries)
+        )
+        assert sentence in finding["text"]
+        assert sentence in page
+        assert finding["replay_command"] is None, "the source is no archive"
+        if "group_slowed" not in finding["causes"]:
+            assert "healthy" not in [part["name"] for part in finding["parts"]]
+    return result
+
+
 @pytest.fixture
 def findings_of(tmp_path):
-    """A function that plays an incident. It checks what must hold of every report, and returns the findings."""
+    """A function that plays an incident, checks its report, and returns the findings."""
 
     def play_and_check(play, **options):
         play_and_check.site, report = played(play, tmp_path, **options)
-        play_and_check.report = result = json.loads(json.dumps(report.to_map(), allow_nan=False))
-        page = render_html(report)
-        for finding in result["findings"]:
-            deliveries = finding["facts"]["deliveries"]
-            sentence = (
-                "{acked:,} acknowledged, {failed:,} failed, {timed_out:,} timed out, "
-                "{lost:,} lost with their worker, {held:,} still held".format(**deliveries)
-            )
-            assert sentence in finding["text"]
-            assert sentence in page
-            assert finding["replay_command"] is None, "the source is no archive"
-            if "group_slowed" not in finding["causes"]:
-                assert "healthy" not in [part["name"] for part in finding["parts"]]
-        return result["findings"]
+        play_and_check.report = checked_map(report)
+        return play_and_check.report["findings"]
 
     return play_and_check
 
@@ -240,9 +246,7 @@ def test_a_limit_that_was_not_reached_is_not_blamed(findings_of):
     assert (finding["title"], limits_of(finding)) == ("consumers went away", [])
 
 
-@pytest.mark.parametrize("detailed", [30, 4])
-def test_one_process_that_serves_twelve_subscriptions_is_one_finding(findings_of, monkeypatch, detailed):
-    monkeypatch.setattr(aggregates, "DETAILED_MAX", detailed)
+def test_one_process_that_serves_twelve_subscriptions_is_one_finding(findings_of, monkeypatch, tmp_path):
     sources = [("events", f"service-{number}") for number in range(12)]
 
     def play(site):
@@ -256,10 +260,14 @@ def test_one_process_that_serves_twelve_subscriptions_is_one_finding(findings_of
         site.run_until(STOP)
         site.worker(*sources, slots=24)
 
-    [finding] = findings_of(play)
-    assert (finding["causes"], finding["title"]) == (["consumers_gone"], "consumers went away")
-    assert {(part["name"], part["subscription"]) for part in finding["parts"]} == set(sources)
-    assert finding["count"] == sum(part["count"] for part in finding["parts"])
+    monkeypatch.setattr(aggregates, "DETAILED_MAX", 30)
+    [all_detailed] = findings_of(play)
+    monkeypatch.setattr(aggregates, "DETAILED_MAX", 4)
+    [few_detailed] = checked_map(analyzed_without_spark(tmp_path, slo=SLO))["findings"]
+    for finding in all_detailed, few_detailed:
+        assert (finding["causes"], finding["title"]) == (["consumers_gone"], "consumers went away")
+        assert {(part["name"], part["subscription"]) for part in finding["parts"]} == set(sources)
+        assert finding["count"] == sum(part["count"] for part in finding["parts"])
 
 
 def test_incidents_at_other_times_or_with_other_causes_stay_apart(findings_of):
