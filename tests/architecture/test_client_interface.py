@@ -18,7 +18,7 @@ OFFERED = set((Path(__file__).parents[1] / "compat" / "offered_paths.txt").read_
 PRIVATE_NAMES = {
     # Of the task library and the worker themselves.
     *("_backend", "_definition", "_flows", "_hooks", "_jobs", "_outgoing", "_overrides", "_tasks"),
-    *("_on_main_thread", "_thread"),
+    *("_identity", "_on_main_thread", "_thread"),
     # Of Python and other libraries.
     *("_args_from_interpreter_flags", "_config", "_current_frames", "_exit", "_get_running_loop", "_pool"),
     *("_asdict", "_fields", "_make", "_replace", "_run_exitfuncs", "_self_wrapper"),
