@@ -10,7 +10,7 @@ def message(called, *steps, took=1_000):
     ]
 
 
-def test_the_usual_way_is_told_in_the_order_of_time():
+def test_the_typical_path_lists_its_steps_in_time_order():
     usual = [message(at * 2_000_000, (700, 800 + at, "follower", 1), (100, 200, "leader", 0)) for at in range(3)]
     other_way = message(8_000_000, (100, 200, "leader", 0))
     slow = message(10_000_000, (700, 800, "follower", 1), (100, 900, "leader", 0), took=1_900)
@@ -20,5 +20,5 @@ def test_the_usual_way_is_told_in_the_order_of_time():
     assert rows == [(100, 200, "leader", 0), (700, 801, "follower", 1)]
 
 
-def test_every_step_is_there_to_be_timed():
+def test_every_timed_function_exists():
     assert all(callable(getattr(owner, name)) for owner, name, _ in STEPS)

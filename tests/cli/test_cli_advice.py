@@ -24,7 +24,7 @@ class Failing:
         raise AssertionError("it was never entered")
 
 
-def test_without_a_cluster_it_says_whom_it_awaits_and_what_to_do(monkeypatch, run):
+def test_an_unreachable_cluster_is_named_with_advice(monkeypatch, run):
     error = ConnectionFailed("cannot connect to h:1")
     monkeypatch.setattr(connect, "open_client", lambda servers: Failing(error))
     monkeypatch.setattr(connect, "SILENT_SECONDS", 0)

@@ -103,7 +103,7 @@ def test_the_table_has_ratio_durability_and_a_busy_client(fakes, fixed, run):
     assert other.rstrip().endswith("written on sand")
 
 
-def test_what_a_broker_cannot_do_is_said(fakes, fixed, run):
+def test_an_unmeasured_workload_is_reported_with_its_reason(fakes, fixed, run):
     fixed["raftq"] = CaseResult(Measurement(1_000, 0, 1.0, 0.1))
     fixed["fake"] = NotMeasured("it has no sand left")
     (row, _) = compared(run, "--workloads", "publish-1k", "--rounds", 1)
@@ -116,7 +116,7 @@ def test_what_a_broker_cannot_do_is_said(fakes, fixed, run):
     assert "more --seconds" in row["not_measured"]
 
 
-def test_pictures_are_drawn_of_what_there_is(fakes, fixed, run, tmp_path):
+def test_plots_are_drawn_for_the_measured_figures(fakes, fixed, run, tmp_path):
     fixed["raftq"] = fixed["fake"] = CaseResult(
         Measurement(1_000, 0, 1.0, 0.1, [0.001] * 1_000), ResourceUsage(0.5, 10_000_000)
     )
@@ -130,7 +130,7 @@ def test_pictures_are_drawn_of_what_there_is(fakes, fixed, run, tmp_path):
 
 
 @pytest.mark.parametrize(("module", "options"), [("hdrh", ()), ("matplotlib", ("--plots", "new"))])
-def test_what_measuring_lacks_is_said_before_it_begins(fakes, run, monkeypatch, tmp_path, module, options):
+def test_a_missing_extra_is_reported_before_any_broker_starts(fakes, run, monkeypatch, tmp_path, module, options):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(sys.modules, module, None)
     monkeypatch.delitem(sys.modules, "hdrh.histogram", raising=False)
@@ -247,7 +247,7 @@ def test_a_release_is_fetched_once_and_kept_in_the_cache(monkeypatch, run, tmp_p
     assert server.exists()
 
 
-def test_what_cannot_be_fetched_is_said(monkeypatch, run):
+def test_a_missing_installer_is_reported(monkeypatch, run):
     monkeypatch.setattr(compare.PEERS["nats-new"], "server", lambda: "/no/such/server")
     monkeypatch.setattr(compare.PEERS["nats-new"], "install_command", lambda: ("no-such-tool", "get"))
     result = run("bench", "compare", "--peers", "nats-new", "--install")

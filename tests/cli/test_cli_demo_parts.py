@@ -124,7 +124,7 @@ def test_a_record_knows_what_is_missing_elsewhere():
     assert first.partitions() == {1: 3}
 
 
-def test_receipts_become_rows_of_neighbours_in_one_entry():
+def test_consecutive_receipts_of_one_entry_share_a_ledger_row():
     publisher = DemoPublisher(None, "q", 3)
     chain = b"\x02" * 16
     places = [(0, 5, 9), (0, 6, 9), (0, 7, 10), (1, 8, 11), (0, 9, 10)]
@@ -188,7 +188,7 @@ def test_a_verdict_is_right_only_when_everything_is():
         ("audit", "failed"),
     ],
 )
-def test_one_fault_is_enough(field, value):
+def test_any_single_fault_fails_the_verdict(field, value):
     verdict = DemoVerdict(**{**RIGHT, field: value})
     assert len(verdict.faults()) == 1
     assert verdict.to_map()["right"] is False

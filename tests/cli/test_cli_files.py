@@ -69,7 +69,7 @@ def test_pem_files_mean_the_text_in_them(tmp_path, form):
 
 
 @pytest.mark.parametrize("content", NO_LINE.values(), ids=NO_LINE)
-def test_what_cannot_be_typed_is_a_key_and_gets_a_warning(tmp_path, content, capsys):
+def test_a_binary_passphrase_file_is_used_exactly_and_gets_a_warning(tmp_path, content, capsys):
     (tmp_path / "secret").write_bytes(content)
     key = new_passphrase(tmp_path / "secret")
     assert key == os.fsdecode(content).rstrip("\r\n")

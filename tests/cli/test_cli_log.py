@@ -67,7 +67,7 @@ def test_sound_logs_verify(data, objects, run):
     assert run("log", "verify", data).stdout.splitlines()[-1].startswith("sound")
 
 
-def test_a_turned_byte_is_found(data, run):
+def test_verify_finds_a_corrupted_byte(data, run):
     damage(data / "n2" / "group-1")
     result = run("log", "verify", data, "--json")
     assert result.exit_code == 1

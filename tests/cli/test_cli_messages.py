@@ -123,7 +123,7 @@ def test_a_header_of_bytes_is_never_taken_for_text(client, objects):
     assert shown["headers"] == {"bytes": {"base64": "/w=="}, "text": "ff", "readable": {"base64": "ZmY="}, "none": None}
 
 
-def test_an_empty_queue_says_so_to_people_only(client, run):
+def test_an_empty_queue_is_reported_except_with_json(client, run):
     result = run("receive", "orders")
     assert (result.exit_code, result.stdout) == (0, "")
     assert result.stderr == "nothing is ready in orders\n"
@@ -193,7 +193,7 @@ def test_a_message_is_sent_with_all_that_was_asked_for(client, run):
     assert run("send", "orders", "x", "--at", "soon").exit_code == 1
 
 
-def test_many_messages_are_numbered_behind_the_id(client, run, monkeypatch):
+def test_each_line_gets_the_dedup_id_with_its_number(client, run, monkeypatch):
     """In however many portions they are read: whoever repeats the command sends the same ids."""
     monkeypatch.setattr("raftq.cli.messages.send_input.READ_BYTES", 4)
     run("send", "orders", "--dedup-id", "import", input=b"a\nb\nc\n")

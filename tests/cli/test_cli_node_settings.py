@@ -28,7 +28,7 @@ def test_a_cluster_is_a_list_of_names_and_addresses():
 
 
 @pytest.mark.parametrize("text", ["", "n1", "=a:1", "n1=", "n1=a:1,,n2=b:2", "n1=a:1,n1=b:2"])
-def test_others_are_refused(text):
+def test_a_malformed_member_list_is_refused(text):
     with pytest.raises(InvalidArgument, match="--cluster"):
         parse_cluster(text)
 
@@ -40,7 +40,7 @@ def test_an_empty_rack_is_no_rack(tmp_path, monkeypatch, rack, labels):
     assert make_node(load_settings(None, given))["labels"] == labels
 
 
-def test_what_is_given_wins_over_the_file(tmp_path):
+def test_options_override_the_settings_file(tmp_path):
     path = tmp_path / "n1.toml"
     path.write_text(FILE)
     settings = load_settings(path, {"groups": 7, "data": None, "listen": "c:3"})
@@ -95,7 +95,7 @@ def directory(path, state):
     return {"data": str(path)}
 
 
-def test_a_directory_that_belongs_to_a_cluster_knows_the_others(tmp_path):
+def test_an_active_directory_supplies_the_member_list(tmp_path):
     known = {"n1": "a:1", "n2": "[::1]:2"}
     data = directory(tmp_path / "active", "active")
     assert settings(**data).members() == known
@@ -106,7 +106,7 @@ def test_a_directory_that_belongs_to_a_cluster_knows_the_others(tmp_path):
         settings(**directory(tmp_path / "empty", "empty")).members()
 
 
-def test_a_node_listens_where_it_is_looked_for():
+def test_peer_listen_must_match_the_member_list():
     assert settings(cluster="n1=a:1", peer_listen="a:1").members() == {"n1": "a:1"}
     with pytest.raises(InvalidArgument, match="look for it"):
         settings(cluster="n1=a:1", peer_listen="b:1").members()

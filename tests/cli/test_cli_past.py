@@ -80,7 +80,7 @@ def cluster(tmp_path_factory):
         thread.join()
 
 
-def test_a_life_is_told_in_order(cluster, objects, run):
+def test_history_lists_the_events_of_a_message_in_order(cluster, objects, run):
     of_cluster, of_files, _ = cluster
     events = objects("queue", "history", "orders", "--offset", 1, *of_cluster)
     assert [event["what"] for event in events] == LIFE
@@ -97,7 +97,7 @@ def test_a_life_is_told_in_order(cluster, objects, run):
     assert lines[7].endswith("  default  became a dead letter, delivery_limit, bang")
 
 
-def test_a_moment_is_shown(cluster, objects, run):
+def test_queue_at_shows_the_state_at_a_time_or_an_index(cluster, objects, run):
     of_cluster, of_files, dead_at = cluster
     (then,) = objects("queue", "at", "orders", "--time", dead_at, *of_cluster)
     (same,) = objects("queue", "at", "orders", "--index", then["index"], *of_files)

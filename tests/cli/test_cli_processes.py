@@ -127,7 +127,7 @@ def test_dev_serves_the_commands_and_stops_on_ctrl_c(tmp_path, run, objects):
     assert run("log", "verify", tmp_path).exit_code == 0
 
 
-def test_dev_makes_a_lost_replica_anew(tmp_path):
+def test_dev_rebuilds_a_lost_replica(tmp_path):
     async def main():
         async with Processes(3, data=tmp_path, groups=1) as processes, processes.client() as client:
             await client.create_queue("orders")
@@ -224,7 +224,7 @@ def test_a_directory_that_cannot_be_written_is_refused_before_anything_starts(tm
         asyncio.run(Processes(1, data=tmp_path).start())
 
 
-def test_a_terminal_is_told_that_its_lines_are_read():
+def test_send_tells_a_terminal_that_it_reads_typed_lines():
     keyboard, terminal = os.openpty()
     try:
         os.write(keyboard, b"\x04")
@@ -235,7 +235,7 @@ def test_a_terminal_is_told_that_its_lines_are_read():
     assert done.stderr.startswith(b"each line that you type is a message; Ctrl-D ends it\n")
 
 
-def test_nobody_answers_in_the_name_of_our_nodes(tmp_path):
+def test_another_clusters_node_on_the_same_port_does_not_count_as_ready(tmp_path):
     """Another cluster's node, which is ready, stands where ours would have to listen."""
 
     async def main():

@@ -38,7 +38,7 @@ def contents(directory):
     return {path: path.read_bytes() for path in directory.rglob("*") if path.name != "lock" and path.is_file()}
 
 
-def test_it_tells_what_is_held_and_changes_nothing(survivor, run, objects):
+def test_recover_without_options_lists_the_replicas_and_changes_nothing(survivor, run, objects):
     before = contents(survivor)
     done = run("cluster", "recover", "--data", survivor)
     assert done.exit_code == 0
@@ -55,7 +55,7 @@ def test_it_tells_what_is_held_and_changes_nothing(survivor, run, objects):
     assert contents(survivor) == before
 
 
-def test_nothing_is_done_without_being_confirmed(survivor, run, monkeypatch):
+def test_recover_needs_a_confirmation(survivor, run, monkeypatch):
     before = contents(survivor)
     done = run("cluster", "recover", "--data", survivor, "--all")
     assert (done.exit_code, "confirm with --yes" in done.stderr) == (1, True)
@@ -83,7 +83,7 @@ def test_nothing_is_done_without_being_confirmed(survivor, run, monkeypatch):
         (("--group", "9"), "group 9 has no replica here"),
     ],
 )
-def test_what_makes_no_sense_is_refused(survivor, run, words, says):
+def test_invalid_options_are_refused_and_change_nothing(survivor, run, words, says):
     before = contents(survivor)
     done = run("cluster", "recover", "--data", survivor, *words, "--yes", "--json")
     assert done.exit_code == 1
@@ -91,7 +91,7 @@ def test_what_makes_no_sense_is_refused(survivor, run, words, says):
     assert contents(survivor) == before
 
 
-def test_what_is_no_data_directory_is_refused(tmp_path, run):
+def test_a_path_without_a_data_directory_is_refused(tmp_path, run):
     for path, says in ((tmp_path, "no file 'node'"), (tmp_path / "none", "not a directory")):
         done = run("cluster", "recover", "--data", path)
         assert done.exit_code == 1
@@ -112,7 +112,7 @@ def test_a_running_node_is_left_alone(survivor, run):
     asyncio.run(main())
 
 
-def test_what_was_decided_and_not_finished_is_finished_first(survivor, run, objects):
+def test_an_interrupted_recovery_is_finished_first(survivor, run, objects):
     with QuorumRecovery(survivor) as recovery:
         _, holdings = recovery.inspect()
         recovery.decide([held.group for held in holdings])
@@ -161,7 +161,7 @@ def test_a_loss_is_listed_and_needs_to_be_accepted(survivor, run, objects):
     assert "were dropped" in run("log", "inspect", survivor / "group-1", "--entries").stdout
 
 
-def test_the_log_shows_it(survivor, run, objects):
+def test_log_inspect_shows_a_recovery(survivor, run, objects):
     (done,) = objects("cluster", "recover", "--data", survivor, "--all", "--yes")
     entries = objects("log", "inspect", survivor / "group-1", "--entries")
     decided = entries[-1]["recovered"]
@@ -173,7 +173,7 @@ def test_the_log_shows_it(survivor, run, objects):
     assert run("log", "verify", survivor).exit_code == 0
 
 
-def test_what_was_moved_aside_is_not_looked_at(survivor, objects):
+def test_log_inspect_skips_a_replica_that_was_moved_aside(survivor, objects):
     aside = survivor / "group-1.forgot-0000000000000001"
     shutil.copytree(survivor / "group-1", aside)
     assert len(objects("log", "inspect", survivor)) == 2

@@ -310,7 +310,7 @@ def test_a_node_that_is_cut_off_does_not_speak_for_the_others(contexts):
 
 
 @pytest.mark.parametrize("seconds", [0.3, 4])
-def test_a_slow_cluster_gets_a_yes(contexts, seconds):
+def test_a_slow_cluster_passes_the_trial(contexts, seconds):
     with Ward(contexts) as ward:
         for one in ward.names:
             ward.machines[one].disk.stall(int(seconds * SECOND), times=-1)
@@ -324,7 +324,7 @@ def test_a_slow_cluster_gets_a_yes(contexts, seconds):
         assert ward.may_stop("n1")
 
 
-def test_a_page_that_cannot_wait_says_no_yes_and_then_keeps_the_failure(contexts):
+def test_a_short_trial_is_first_undecided_and_then_keeps_reporting_the_failure(contexts):
     with Ward(contexts) as ward:
         ward.inflict("drops", "n3")
         report = ward.check(trial_seconds=1)

@@ -120,7 +120,7 @@ async def run_two_on_one_directory(directory):
         return second, processes.process_id("n1")
 
 
-def test_two_processes_on_one_directory_are_one_too_many(tmp_path):
+def test_a_second_process_on_a_directory_is_refused(tmp_path):
     second, first = asyncio.run(run_two_on_one_directory(tmp_path))
     assert second.returncode != 0
     assert f"in use by process {first}" in second.stderr + second.stdout
@@ -140,7 +140,7 @@ PARENT = """
 """
 
 
-def test_no_node_outlives_who_started_it(tmp_path):
+def test_no_node_outlives_its_killed_parent(tmp_path):
     command = [sys.executable, "-c", textwrap.dedent(PARENT), str(tmp_path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as parent:
         assert parent.stdout is not None

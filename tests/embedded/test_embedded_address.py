@@ -30,7 +30,7 @@ def test_addresses_are_read_and_written(text, address):
 
 
 @pytest.mark.parametrize("text", ["", "7400", "host", "host:", ":7400", "::1:7400", "h:65536", "h:-1"])
-def test_others_are_refused(text):
+def test_malformed_addresses_are_refused(text):
     with pytest.raises(InvalidArgument, match="7400"):
         parse_address(text)
 

@@ -78,7 +78,7 @@ def test_members_must_name_the_node(tmp_path):
 
 
 @pytest.mark.parametrize("nodes", [0, 10, "3"])
-def test_a_cluster_is_small(tmp_path, nodes):
+def test_a_cluster_has_one_to_nine_nodes(tmp_path, nodes):
     with pytest.raises(InvalidArgument, match="1 to 9"):
         Cluster(nodes, data=tmp_path)
 

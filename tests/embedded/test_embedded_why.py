@@ -10,7 +10,7 @@ def codes(reasons):
     return [reason.code for reason in reasons]
 
 
-def test_both_clients_say_why(tmp_path):
+def test_the_blocking_and_the_async_client_both_have_why(tmp_path):
     def ask_blocking(url):
         with raftq.Client(url) as client:
             client.create_queue("orders")
@@ -32,7 +32,7 @@ def test_both_clients_say_why(tmp_path):
     asyncio.run(main())
 
 
-def test_nodes_of_a_real_cluster_find_to_each_other(tmp_path):
+def test_why_and_status_get_reports_from_all_nodes_of_a_real_cluster(tmp_path):
     async def main():
         async with Cluster(3, data=tmp_path) as cluster, cluster.client() as client:
             await client.create_queue("orders")

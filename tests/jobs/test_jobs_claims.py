@@ -128,7 +128,7 @@ def test_an_abort_leaves_the_other_applications_job(site, record, monkeypatch):
     assert site.state() == "ready"
 
 
-def test_a_worker_leaves_it_too(site):
+def test_a_worker_leaves_the_other_applications_job_of_an_aborted_flow(site):
     flow = site.forge_flow(SENT, {"type": "aborted"})
     with site.shop_jobs() as jobs, working(jobs):
         assert failure_of(jobs.get(flow)).reason == "cancelled"

@@ -6,7 +6,7 @@ import raftq
 from raftq.jobs import Jobs
 
 
-def test_a_handler_or_a_task_may_have_them():
+def test_a_handler_or_a_task_may_have_unresolved_annotations():
     future = "" if sys.version_info >= (3, 14) else "from __future__ import annotations\n"
     module = {"__name__": "shop"}
     exec(f"{future}def handle(message: Missing) -> Missing: return message", module)
