@@ -186,13 +186,13 @@ def deploy(url, keys, cases):
     return errors
 
 
-def marked_places(data, keys, seed, caplog):
+def marked_places(data, keys, seed, caplog, *, count=CASES):
     rng = random.Random(seed)
-    cases = [random_case(rng) for _ in range(CASES)]
+    cases = [random_case(rng) for _ in range(count)]
     with caplog.at_level(logging.DEBUG, "raftq.worker"), Node(data=data) as node:
         errors = deploy(node.url, keys, cases)
     for place, texts in errors.items():
-        assert len(texts) >= CASES // 2, f"few cases have failed in the {place}"
+        assert len(texts) >= count // 2, f"few cases have failed in the {place}"
     errors["log"] = [caplog.text]
     errors["log"] += [chain_of(record.exc_info[1]) for record in caplog.records if record.exc_info]
     errors["disk"] = [path.read_text("latin-1") for path in data.rglob("*") if path.is_file()]
@@ -204,8 +204,9 @@ def test_no_mark_reaches_an_error_a_log_or_the_disk(tmp_path, caplog):
 
 
 def test_the_errors_of_plain_tasks_quote_the_marks(tmp_path, caplog):
+    """The search can find a mark in every place, and already among its first cases."""
     places = {"sender", "check", "job", "result", "log", "disk"}
-    assert marked_places(tmp_path, {}, SEED, caplog) == places
+    assert marked_places(tmp_path, {}, SEED, caplog, count=CASES // 4) == places
 
 
 @pytest.mark.parametrize("option", ["key", "dedup_id", "unique"])
