@@ -2,6 +2,7 @@
 
 - `client`: `AsyncClient`. `api`: the protocols that it shares with the federated client.
 - `lifetime`: closing any client, on request, when dropped, at exit and after a fork.
+  `open_objects`: the producers and consumers that close with it.
 - `blocking/`: `Client`, which runs the asynchronous one on a private thread.
 - `producing/`, `consuming/`, `transactions/`, `administration/`: the operations.
 - `transport/`: URLs, connections, routing, retries and sessions.

@@ -17,6 +17,7 @@ registry, in the metadata of the home cluster, stores each queue's layout: its p
 - `copying/`: copies a partition by publishing its messages again, for mirrors and for some moves.
 - `clusters/`: the registry of member clusters, and their health. `health` is a released import path.
 - `member`: the connection to one cluster. `part_producer` follows a part to its new cluster.
+- `following`: settles messages whose queue has moved since they were received.
 
 A module that defines a public class stays where it is, because pickles name it.
 """

@@ -8,6 +8,7 @@
     clients, federation, listing  the connections to a cluster or a federation, and its queue names
     readiness, metrics, usage     the health check, Prometheus metrics and the usage log
     unused_backlog                a log's figures without the backlog that nobody consumes
+    originals                     finds the first message that was sent with a dedup id
     settings                      configuration
 
 Everything that outlives a request is stored in the cluster. Needs the extra `gateway`.

@@ -15,6 +15,8 @@ Questions about the past
     events           the events of all messages in a group, for audits
     waits            adds due times and backlogs to those events, for Spark's table `attempts`
     moves            the steps of a partition's move between Raft groups, and the groups that it has been in
+    accounting       accounts for every stored message, and shares no decision with the broker
+    broker           a queue state machine's state, in the form of those accounts
 
 Logs to replay, with `raftq.log.log_replay`
 

@@ -7,6 +7,8 @@
 - `watchdog`, `timeouts`: detect a dead node, with limits that adapt to a slow network.
 - `borrowed_connection`: lends an idle connection to the threads of a blocking client.
 - `routing`, `leaders`, `queue_info`: `Router` and its cached metadata. `discovery`: when it is polled.
+- `sweeper`: evicts deleted queues from the caches. `kept_leases`: repeats a response to a retried `lease`.
+- `outage_notice`: logs that the client waits for its cluster.
 - `session`: numbered commands. `retry`: deadlines and backoff. `paging`: paged responses.
 - `credit`, `in_transit`, `response`: limit long polls, extend slow deliveries, and resume their receivers.
 - `send_backoff`: when a sender that was refused may send again.

@@ -19,6 +19,8 @@
     queue_settings  the names, units and form fields of queue options
     queue_forms     create, edit, purge and delete queues
     messages        list, search, find and send messages
+    browse          reads a subscription's messages without delivering them
+    filter_marker   which finished messages a subscription's filter had left out
     matching        whether a message contains a text
     dead_letters    list and redrive dead letters, and redrive dead-letter queues
     single_redrive  return one message of a dead-letter queue

@@ -21,4 +21,8 @@ workload       what a worker consumes, runs and sends
 findings       what a worker warns of, and a check reports
 queue_rules    finds where a queue does not suit its tasks
 startup        creates and checks a worker's queues
+advice         builds the commands that give a queue the options that an application wants
+own_quota      tells whether a quota limits the client's own user
+template_fields  parses the templates of `key`, `dedup_id` and `unique`
+trace_headers  passes an error tracker's trace from the sender to the worker
 """

@@ -10,4 +10,6 @@ probe        a handshake that does not become a link
 padding      large packets, which expose a path with a wrong MTU
 direct_path  what is known about the direct path to one peer
 tunnels      connections through a third node, while the direct link is cut
+
+`raft_messages` and `repair_messages` encode what the peers send.
 """
