@@ -7,7 +7,6 @@
     protocol, memory, hosts, tls  limits on connections and memory, the Host check, the certificate
     clients, federation, listing  the connections to a cluster or a federation, and its queue names
     readiness, metrics, usage     the health check, Prometheus metrics and the usage log
-    unused_backlog                a log's figures without the backlog that nobody consumes
     originals                     finds the first message that was sent with a dedup id
     settings                      configuration
 

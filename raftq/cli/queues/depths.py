@@ -9,11 +9,10 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raftq.base.wire import operations as ops
-from raftq.client.administration.stats import QueueStats, queue_stats_of
+from raftq.client.administration.stats import QueueStats, queue_stats_of, without_unused_backlog
 from raftq.client.client import AsyncClient
 from raftq.client.results import QueueSummary
 from raftq.errors import RaftqError
-from raftq.gateway.unused_backlog import without_unused_backlog
 
 FETCHED_MAX: Final = 1_000
 """With more queues, only those in use are fetched, if the cluster can tell which they are."""

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 
 from raftq.base.batch import HeaderValue
 from raftq.base.filters import decode_filter
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.wire import operations as ops
 from raftq.client.compat.pickles import added_fields
 from raftq.client.ports import SECOND_US
@@ -108,6 +109,18 @@ def with_dead_letter_links(queues: list[QueueStats], targets: Mapping[str, str])
         replace(each, dead_letter_queue=targets.get(each.name), dead_letter_sources=sources.get(each.name))
         for each in queues
     ]
+
+
+def without_unused_backlog(queue: QueueStats) -> QueueStats:
+    """Return a log's figures without the backlog of its "default" subscription, if nobody consumes that.
+
+    The messages of a dead-letter queue still count, because they wait for an operator.
+    """
+    found = queue.subscriptions.get(DEFAULT_SUBSCRIPTION)
+    if found is None or not found.is_unused or queue.dead_letter_sources:
+        return queue
+    emptied = replace(found, depth=0, ready=0, delayed=0, oldest_age=0)
+    return replace(queue, subscriptions={**queue.subscriptions, DEFAULT_SUBSCRIPTION: emptied})
 
 
 def with_dead_letter_depth(queue: QueueStats, known: Mapping[str, QueueStats]) -> QueueStats:

@@ -1,7 +1,7 @@
 """Interprets what the public calls return: states of messages, partial listings and statistics."""
 
 from raftq.client.administration.message_status import UNFINISHED, UNKNOWN
-from raftq.client.administration.stats import with_dead_letter_depth
+from raftq.client.administration.stats import with_dead_letter_depth, without_unused_backlog
 from raftq.client.results import is_possibly_incomplete, require_complete
 
 __all__ = [
@@ -10,4 +10,5 @@ __all__ = [
     "is_possibly_incomplete",
     "require_complete",
     "with_dead_letter_depth",
+    "without_unused_backlog",
 ]

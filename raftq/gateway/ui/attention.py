@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from raftq import QueueStats, SubscriptionStats
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
-from raftq.gateway.unused_backlog import without_unused_backlog
+from raftq.client.internal.results import without_unused_backlog
 
 
 class _Urgency(NamedTuple):

@@ -20,7 +20,7 @@ from raftq.checks.assess import assess
 from raftq.checks.gather import gather
 from raftq.checks.remedies import Remedies
 from raftq.client.internal.requests import ControlRequests
-from raftq.client.internal.results import is_possibly_incomplete
+from raftq.client.internal.results import is_possibly_incomplete, without_unused_backlog
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, Timeout
 from raftq.gateway.ui import many_queues, queue_settings
 from raftq.gateway.ui.attention import failing, most_urgent
@@ -31,7 +31,6 @@ from raftq.gateway.ui.logs import cursor_rows, lags_among_removed
 from raftq.gateway.ui.sampler import StatsSampler
 from raftq.gateway.ui.samples import FIELDS, Point
 from raftq.gateway.ui.visit import Context, Params, Visit
-from raftq.gateway.unused_backlog import without_unused_backlog
 from raftq.jobs.calls.flow_queues import holds_flows
 from raftq.jobs.calls.log_names import is_application_log
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from raftq import QueueStats
-from raftq.gateway.unused_backlog import without_unused_backlog
+from raftq.client.internal.results import without_unused_backlog
 
 FINE_SECONDS: Final = 5
 COARSE_SECONDS: Final = 30
