@@ -110,5 +110,5 @@ def test_names_are_listed_in_order(kind, monkeypatch):
         monkeypatch.delitem(ops.SHARD_PAGE.fields, "start")
     if kind == "old nodes":
         refuse = Mock(side_effect=ProtocolError("no operation is called 'queue_names'"))
-        monkeypatch.setattr("raftq.federation.internal.list_names", refuse)
+        monkeypatch.setattr("raftq.federation.internal.requests.list_names", refuse)
     simulate(scenario, members="ab", max_feature_level=4 if kind == "level 4" else 5)

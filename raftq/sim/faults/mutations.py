@@ -543,7 +543,13 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "overdue_loses_key": [Wrap(scheduler, "_key_slots", _returns(float("inf")))],
     # A job that is run alone, as it may have crashed a worker, occupies the whole worker, even if that has
     # processes.
-    "suspect_takes_worker": [Wrap(scheduler.MessageScheduler, "__init__", lambda init, it, now, **_: init(it, now))],
+    "suspect_takes_worker": [
+        Wrap(
+            scheduler.MessageScheduler,
+            "__init__",
+            lambda init, it, now, isolation_us=0, **_: init(it, now, isolation_us=isolation_us),
+        )
+    ],
     # A worker stops fetching once its buffer is full of messages that wait for their keys.
     "hot_key_fills_buffer": [Wrap(ConsumerFeed, "_is_searching", _returns(False))],
     # Jobs that are run alone may occupy every process.
