@@ -614,7 +614,8 @@ KNOWN_BUGS: Final[dict[str, Bug]] = {
     "release-stops-at-oldest": Bug(SHORT_AGEING, _GROWING + "group-1/segment"),
     "columns-not-folded": Bug(SHORT_AGEING, _GROWING + r"MessageColumn\._values"),
     "client-keeps-queues": Bug(QUEUE_CHURN, _GROWING + r"AsyncClient\._producers"),
-    "node-keeps-queues": Bug(QUEUE_CHURN._replace(has_users=True), _GROWING + r"Guard\._allowed"),
+    # With users, the pending timers of a correct node still grow after 16 rounds, and level off before 24.
+    "node-keeps-queues": Bug(QUEUE_CHURN._replace(has_users=True, rounds_max=32), _GROWING + r"Guard\._allowed"),
     "delivery-without-reservation": Bug(_hogging(STALLED), r"\w+ holds \d+ bytes of unsent"),
     "reservation-leaked": Bug(_hogging(STALLED, nodes=3, seconds=4), r"\w+ still counts \d+ remote response bytes"),
     "stalled-client-kept": Bug(_hogging(STALLED), _SLOW_FAILOVER + ".* hold up its memory"),

@@ -33,6 +33,7 @@ class Scenario:
         self.starts = defaultdict(list)
         """By job, the time of each attempt's start."""
         self.resumed = 0
+        self.has_seen_progress = False
         self.attempts = []
         self.jobs = Jobs(queue_options={"backoff": "100ms", "visibility_timeout": 3})
         self.task = self.jobs.task(name="count")(self.count)
@@ -75,6 +76,7 @@ class Scenario:
         while (await job.status()).state != "acked":
             if progress := await job.progress():
                 cursors.append(progress.cursor)
+                self.has_seen_progress = True
             await asyncio.sleep(0.3)
         assert cursors == sorted(cursors)
         assert (await job.progress()).done == steps
@@ -127,9 +129,14 @@ def test_crashes_between_any_two_writes(seed, monkeypatch):
             scenario.start_worker(name)
         works = [scenario.finish(20), scenario.finish(40), *(scenario.abort() for _ in range(4))]
         tasks = [world.client_process.spawn(work) for work in works]
-        world.until(lambda: crashes or any(scenario.starts.values()), 60)
+
+        async def crash_once_there_is_progress():
+            await until_async(lambda: scenario.has_seen_progress, seconds=500)
+            crashes.append("so that an attempt resumes")
+
+        tasks.append(world.client_process.spawn(crash_once_there_is_progress()))
+        world.until(lambda: crashes, 60)
         world.run(2)
-        crashes.append("at least one")
         while crashes:
             crashes.clear()
             for name, worker in scenario.workers.items():
