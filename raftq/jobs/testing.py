@@ -139,7 +139,8 @@ class _RecordedJob:
 
     def expire_if_due(self) -> None:
         if self.now.state in _WAITING and ambient.wall_seconds() >= self._expires_at:
-            self.now = MessageStatus("discarded" if self._discards_expired else "dead", "expired", self.now.error)
+            state: Final = "discarded" if self._discards_expired else "dead"
+            self.now = MessageStatus(state, "expired", self.now.error)
 
     async def status(self) -> MessageStatus:
         self.expire_if_due()

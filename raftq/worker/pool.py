@@ -303,7 +303,8 @@ class ProcessPool:
         status = None
         if child.tracks_losses and message.source.state is not None:
             call.delivery_watch = DeliveryWatch(message, partial(_send_status, child.process, number))
-            status = channel.DeliveryStatus(number, *call.delivery_watch.status())
+            deadline_us, loss = call.delivery_watch.status()
+            status = channel.DeliveryStatus(number, deadline_us, loss)
         copy = channel.MessageCopy.of(message)
         child.process.send(channel.RunHandler(number, copy, call.job.options.name, status))
         if call.job.time_limit is not None:

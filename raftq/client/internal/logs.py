@@ -30,9 +30,9 @@ class PagedLog:
 
     def __init__(self, client: Client, name: str) -> None:
         self._client = client
-        self._inner = inner = client._inner  # noqa: SLF001
-        settler = inner._wrap_settler(inner)  # noqa: SLF001
-        times = inner._times  # noqa: SLF001
+        self._inner = client._inner  # noqa: SLF001
+        settler = self._inner._wrap_settler(self._inner)  # noqa: SLF001
+        times = self._inner._times  # noqa: SLF001
         self._name = name
         self._pager = LogPager(name, UnpackSettings(BlockingMessage, settler, times, skips_duplicates=False))
 
