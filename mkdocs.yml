@@ -227,4 +227,5 @@ nav:
       - Tests and tools: developing/testing.md
       - Stay compatible: developing/compatibility.md
       - Add a queue option: developing/queue-option.md
+      - Prove a guarantee: developing/guarantees.md
       - Make a release: developing/releasing.md

@@ -40,7 +40,9 @@ def test_an_unknown_verb_is_refused():
     assert "no verb 'spelling'" in report
 
 
-@pytest.mark.parametrize("tool", ["setup", "demo", "test", "check", "generate-reference", "release-check"])
+@pytest.mark.parametrize(
+    "tool", ["setup", "demo", "test", "check", "generate-reference", "release-check", "plant-bugs"]
+)
 def test_every_tool_explains_itself(tool):
     done = subprocess.run([ROOT / "tools" / tool, "--help"], capture_output=True, text=True, check=True)
     assert done.stdout.startswith(f"tools/{tool}")
