@@ -6,11 +6,14 @@ A tick is one scheduled time. Every worker sends every tick, with a dedup id, so
    the queue.
 2. Before each send, the worker reads the queue's options and its cluster's time. So neither a wrong
    clock, a pause nor a shortened window makes it send a tick whose id the queue has forgotten.
+3. On a federated queue, a tick's id or key selects its slot, and only that slot's part can tell whether it was sent.
+   So a tick never goes to another part. Each slot has a loop of its own, or one part's outage would stop all ticks.
 """
 
 import asyncio
 from collections.abc import Sequence
 from datetime import UTC
+from functools import partial
 from typing import Any, Final
 
 from raftq import AsyncClient, AsyncFederatedClient, FederatedQueue, QueueSummary, Receipt
@@ -18,6 +21,7 @@ from raftq.base.backoff import Backoff
 from raftq.base.env.clock import mocked_offset
 from raftq.base.filters import FilterValue
 from raftq.base.limits import DEFAULT_MESSAGE_BYTES, SECOND
+from raftq.base.placement.federation import slot_of
 from raftq.base.reserved_names import SCHEDULE_HEADER, SCHEDULED_AT_HEADER
 from raftq.base.task_groups import together
 from raftq.base.text.commands import queue_command
@@ -27,7 +31,7 @@ from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.settings import ClientOptions
 from raftq.client.internal.state import outside_of
 from raftq.errors import InvalidArgument, QueueFull, RaftqError
-from raftq.federation.internal.requests import call_any_part, on_available_parts
+from raftq.federation.internal.requests import call_any_part, count_slots, on_available_parts
 from raftq.federation.internal.workers import ClusterOptions
 from raftq.worker.grants import check_may_send
 from raftq.worker.logs import escape, log
@@ -104,13 +108,16 @@ class _TickSender:
         """How far the cluster's clock is ahead of this machine's."""
         self._highest_us: int | None = None
         """The most that the cluster's clock has been ahead of the monotonic one."""
-        self._awaited: int | None = None
+        self._slots = 1
+        """Among how many slots the ticks are divided. A schedule's `key` puts all in one."""
         self._has_logged_next_run = False
 
     async def open(self) -> None:
         async def check() -> None:
             await self._check_queue()
             await self._check_parts()
+            if not self._schedule.key:
+                self._slots = await count_slots(self._client, self._schedule.queue)
 
         try:
             await Reconnector(self._outside, self._schedule.queue, enabled=True).run(check)
@@ -140,6 +147,13 @@ class _TickSender:
 
     async def run(self, *, only_due: bool) -> RaftqError | None:
         """Keep sending ticks. With `only_due`, return None once none is due, or else the queue's refusal."""
+        refusals = await together(self._run_slot(slot, only_due=only_due) for slot in range(self._slots))
+        return next((each for each in refusals if each is not None), None)
+
+    def _is_in_slot(self, slot: int, tick: int) -> bool:
+        return self._slots == 1 or slot_of(self._dedup_id(tick).encode(), self._slots) == slot
+
+    async def _run_slot(self, slot: int, *, only_due: bool) -> RaftqError | None:
         ticks, pause = None, 0.0
         while True:
             try:
@@ -149,12 +163,11 @@ class _TickSender:
                 self._follow_clock(described, asked_at)
                 self._check_filter(described)
                 age_us = self._clock.monotonic() - self._started_at
-                ticks = ticks or PendingTicks(self._schedule, self._now() - age_us)
+                ticks = ticks or PendingTicks(self._schedule, self._now() - age_us, partial(self._is_in_slot, slot))
                 if (tick := self._next(ticks)) <= self._now():
                     self._check_age(tick, window_us)
                     await self._send(tick)
                     ticks.sent(tick)
-                    self._awaited = None
             except RaftqError as error:
                 is_refusal = isinstance(error, QueueFull) or not error.retriable
                 if only_due and is_refusal:
@@ -217,14 +230,16 @@ class _TickSender:
     def _next(self, ticks: PendingTicks) -> int:
         """Return the next tick. Every worker sends every tick, so the routine ones are logged at DEBUG."""
         schedule, tick = self._schedule, ticks.next(self._now())
-        if self._awaited is not None and self._awaited < tick:
-            missed = schedule.local_time(self._awaited).isoformat()
+        if ticks.awaited is not None and ticks.awaited < tick:
+            missed = schedule.local_time(ticks.awaited).isoformat()
             log.warning("schedule %r skips its ticks from %s, which are too old", schedule.name, missed)
-        if self._awaited != tick:
-            self._awaited = tick
+        if ticks.awaited != tick:
+            ticks.awaited = tick
             due_at = schedule.local_time(tick).isoformat()
             if tick <= self._now():
                 log.info("schedule %r: sending the tick of %s, unless it was sent", schedule.name, due_at)
+            elif not ticks.is_own(schedule.tick_after(self._now())):
+                pass  # The loop of another slot has the next run.
             elif self._has_logged_next_run:
                 log.debug("schedule %r: next run at %s", schedule.name, due_at)
             else:
@@ -244,6 +259,11 @@ class _TickSender:
         headers = {SCHEDULE_HEADER: schedule.name, SCHEDULED_AT_HEADER: time.isoformat()}
         return {**schedule.headers, **headers}
 
+    def _dedup_id(self, tick: int) -> str:
+        """Workers of different releases must agree on this text."""
+        time = self._schedule.local_time(tick).astimezone(UTC)
+        return f"{self._schedule.name}@{time.isoformat()}"
+
     async def _send(self, tick: int) -> None:
         schedule = self._schedule
         time = schedule.local_time(tick)
@@ -257,8 +277,7 @@ class _TickSender:
                 # The queue's `on_expiry` applies. The delay keeps it from being ready meanwhile.
                 delay = ttl = 1 / SECOND
                 deliver_at = None
-        # Workers of different releases must agree on this text.
-        dedup_id = f"{schedule.name}@{time.astimezone(UTC).isoformat()}"
+        dedup_id = self._dedup_id(tick)
         receipt = await self._client.send(
             schedule.queue,
             schedule.body,

@@ -4,6 +4,7 @@ This is pure logic; `recurring.py` sends. Times are microseconds since 1970.
 """
 
 from bisect import bisect_left
+from collections.abc import Callable
 from typing import Final
 
 from raftq.base.limits import SECOND
@@ -20,17 +21,28 @@ class PendingTicks:
     It keeps ranges of sent ticks instead of the latest one, because its clock may step. After a step
     back it repeats nothing, and after a step forward that is undone it continues where it was.
     Only if the clock steps across hundreds of gaps can it reach a range that has been forgotten.
+
+    `is_own` selects some of the schedule's ticks. It must select one sooner or later.
     """
 
-    def __init__(self, schedule: Schedule, now: int) -> None:
-        self._after = schedule.tick_after
+    def __init__(self, schedule: Schedule, now: int, is_own: Callable[[int], bool] = lambda _tick: True) -> None:
+        self.awaited: int | None = None
+        """The tick that the sender has last announced, until it is sent."""
+        self._schedule = schedule
+        self.is_own = is_own
         self._age_max = max(schedule.catch_up_us, _RETRY_US_MIN)
         self._sent: list[tuple[int, int]] = []
         """The first and last tick of each range, in order."""
         recent = range(now - schedule.catch_up_us, now + 1)
-        latest = bisect_left(recent, True, key=lambda time: self._after(time) > now)
+        latest = bisect_left(recent, True, key=lambda time: schedule.tick_after(time) > now)
         self._start = self._origin = recent[latest - 1] if latest else now
         """Only later ticks are sent. After the clock has stepped back before `_origin`, this follows the clock."""
+
+    def _after(self, time: int) -> int:
+        tick = self._schedule.tick_after(time)
+        while not self.is_own(tick):
+            tick = self._schedule.tick_after(tick)
+        return tick
 
     def next(self, now: int) -> int:
         """The oldest unsent tick whose id the queue would still know. It may be in the future."""
@@ -42,6 +54,7 @@ class PendingTicks:
         return tick
 
     def sent(self, tick: int) -> None:
+        self.awaited = None
         at = bisect_left(self._sent, (tick, tick))
         if at and self._after(self._sent[at - 1][1]) == tick:
             self._sent[at - 1] = self._sent[at - 1][0], tick

@@ -305,6 +305,42 @@ def test_a_federation_gets_each_tick_once_through_an_outage_and_a_move():
     simulate(scenario)
 
 
+@pytest.mark.parametrize("fault", ["down", "full"])
+def test_a_part_that_takes_no_ticks_delays_only_its_own(fault):
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a", "b"], dedup_window="2h")
+        async with world.direct("a") as a, world.direct("b") as b:
+            if fault == "full":
+                await b.update_queue("q", max_messages=1)
+                await b.send("q", b"filler")
+            await until_phase(world, 1, 0.5)
+            began = now(world)
+            start(world, "x", every(1, catch_up=0), "federation")
+            if fault == "down":
+                await asyncio.sleep(2)
+                world.power_loss("b")
+            await asyncio.sleep(20)
+            on_time = await a.receive("q", max_messages=100)
+            await a.ack(on_time)
+            repaired = now(world)
+            if fault == "down":
+                world.start("b")
+            else:
+                await b.update_queue("q", max_messages=None)
+            await asyncio.sleep(10)
+            await until_phase(world, 1, 0.5)
+            ended = now(world)
+            kill(world, "x")
+        later = [each for each in await take_all(client) if each.body != b"filler"]
+        assert [each.timestamp for each in later if each.cluster == "a" and each.timestamp < repaired] == []
+        assert sorted(each.timestamp for each in [*on_time, *later]) == ticks(1, began, ended)
+        of_b = [each.timestamp for each in later if each.cluster == "b"]
+        assert len(of_b) > 5
+        assert of_b == sorted(of_b)
+
+    simulate(scenario, members="ab")
+
+
 @pytest.mark.parametrize(
     ("queue", "schedule", "error"),
     [

@@ -19,6 +19,8 @@ from raftq.errors import InvalidArgument
 MAX_CLUSTERS: Final = 256
 MAX_QUEUES: Final = 100_000
 NAME_PATTERN: Final = r"^[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z"
+_SLOT_SEED: Final = 1
+"""It differs from the partitioner's seed, so each cluster's keys use all its partitions."""
 
 
 ClusterName = Annotated[str, Meta(pattern=NAME_PATTERN)]
@@ -96,13 +98,17 @@ class Layout(Struct, frozen=True, forbid_unknown_fields=True):
 
     def cluster_for(self, key: bytes, available: list[str]) -> str | None:
         """The cluster that takes a message with this key now; None if it has to wait."""
-        # The seed differs from the partitioner's, so each cluster's keys use all its partitions.
-        rest, slot = divmod(xxh3_64_intdigest(key, 1), len(self.slots))
+        rest, slot = divmod(xxh3_64_intdigest(key, _SLOT_SEED), len(self.slots))
         if self.slots[slot] in available:
             return self.slots[slot]
         if self.prefer == "availability" and available:
             return available[rest % len(available)]
         return None
+
+
+def slot_of(key: bytes, slots: int) -> int:
+    """Return the slot that a key or dedup id selects, in a layout with that many `slots`."""
+    return xxh3_64_intdigest(key, _SLOT_SEED) % slots
 
 
 class Destination(Struct, frozen=True):

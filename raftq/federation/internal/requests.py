@@ -20,7 +20,7 @@ from raftq.federation.client import AsyncFederatedClient
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient
 
-__all__ = ["call_any_part", "clusters_with", "fetch_names", "on_available_parts"]
+__all__ = ["call_any_part", "clusters_with", "count_slots", "fetch_names", "on_available_parts"]
 
 _LOOKUPS_AT_ONCE: Final = 32
 
@@ -31,6 +31,14 @@ async def clusters_with(client: QueueClient[Any], queue: str) -> Sequence[AsyncC
         return await client._parts(queue)  # noqa: SLF001
     assert isinstance(client, AsyncClient)
     return [client]
+
+
+async def count_slots(client: QueueClient[Any], queue: str) -> int:
+    """Return the number of slots to which the queue's keys are hashed. It is 1 in a single cluster."""
+    if isinstance(client, AsyncFederatedClient):
+        record = await client._registry.lookup(queue)  # noqa: SLF001
+        return len(record.layout.slots)
+    return 1
 
 
 async def call_any_part(client: QueueClient[Any], queue: str, request: ops.Call[ops.Reply]) -> ops.Reply:
