@@ -2,6 +2,8 @@
 
 import pytest
 from support.recovery_world import Disaster
+from support.server_moves import held_at_fence, start_move
+from support.server_world import ServerCluster
 from support.small_segments import SMALL
 
 from raftq.base.ids import GENERATION_OFFSETS
@@ -212,3 +214,76 @@ def test_a_restarted_group_that_cannot_open_holds_up_no_other(world, monkeypatch
     plan = abandon(world, lost=[node], dry_run=True)
     assert [each["group"] for each in plan["groups"]] == [other]
     assert [each["group"] for each in plan["kept"]] == [world.lost_group]
+
+
+@pytest.mark.parametrize("seed", range(1, 5))
+def test_no_group_of_a_starting_cluster_is_abandoned(seed):
+    with ServerCluster(seed=seed) as world:
+        world.until(lambda: all(node.host.identity.state == "active" for node in world.nodes.values()))
+        assert world.connect("n1").control(do="abandon_groups", groups=[])["groups"] == []
+
+
+def test_a_new_group_whose_replicas_have_yet_to_open_is_not_lost(world, monkeypatch):
+    run = ReplicaStore.run
+    opens_at = world.loop.time() + 3
+    monkeypatch.setattr(ReplicaStore, "is_fresh", lambda *_: False)
+    monkeypatch.setattr(ReplicaStore, "run", lambda store, replica: world.loop.time() < opens_at or run(store, replica))
+    world.client_process.spawn(world.client.create_queue("own", dedicated=True))
+    world.until(lambda: (group := world.metadata.group(4)) and group.state == "active")
+    assert abandon(world)["groups"] == []
+
+
+@pytest.fixture
+def topic(world):
+    """The queue "topic" has a subscription. Its partition 0 is lost, and `other_node` has its partition 1."""
+    world.call(world.client.create_queue("topic", partitions=2))
+    world.call(world.client.subscribe("topic", "billing"))
+    world.lost_group, world.other_group = world.metadata.queue_by_name("topic").groups
+    (world.node,) = world.hosts(world.lost_group)
+    (world.other_node,) = world.hosts(world.other_group)
+    world.lose(world.node)
+    world.replace(world.node)
+    world.run(5)
+    return world
+
+
+def check_billing_gets_everything(world):
+    """The default subscription takes the messages first, so that none is left for one that is created late."""
+    bodies = [b"%d" % number for number in range(10)]
+    for body in bodies:
+        world.call(world.client.send("topic", body, key=body))
+    for subscription in "default", "billing":
+        found = []
+        while messages := world.call(world.client.receive("topic", wait=1, subscription=subscription)):
+            found += [message.body for message in messages]
+            world.call(world.client.ack(messages))
+        assert sorted(found) == bodies
+
+
+def test_abandon_waits_for_the_only_group_that_knows_the_subscriptions(topic):
+    topic.kill(topic.other_node)
+    topic.run(2)
+    for groups in ((), (topic.lost_group,)):
+        with pytest.raises(InvalidArgument, match=f"subscriptions of queue 'topic' from group {topic.other_group}"):
+            abandon(topic, *groups)
+    topic.start(topic.other_node)
+    topic.run(5)
+    assert [each["group"] for each in abandon(topic)["groups"]] == [topic.lost_group]
+    check_billing_gets_everything(topic)
+
+
+def test_abandon_does_not_wait_for_a_group_that_is_declared_lost(topic):
+    topic.kill(topic.other_node)
+    topic.run(2)
+    plan = abandon(topic, topic.lost_group, lost=[topic.other_node])
+    assert [each["group"] for each in plan["groups"]] == [topic.lost_group]
+
+
+def test_a_restarted_partition_has_the_subscriptions_of_a_fenced_one(topic):
+    (third,) = {1, 2, 3} - {topic.lost_group, topic.other_group}
+    with held_at_fence() as hold:
+        topic.call(start_move(topic.client, "topic", 1, third))
+        topic.until(lambda: hold.is_fenced)
+        abandon(topic)
+        topic.leader(topic.lost_group)
+    check_billing_gets_everything(topic)

@@ -2,18 +2,26 @@
 
 The metadata leader first asks all nodes for their replicas, and refuses a group that could still be saved.
 An abandoned group restarts empty, in its next `generation`, whose offsets begin above all earlier ones.
+
+Rules:
+
+1. A replica that has yet to open is not lost, even if it is empty. Its group may acknowledge messages before
+   the abandonment is committed.
+2. A group waits for another that can be saved, if only that knows a queue's subscriptions. Its partitions would
+   otherwise restart without them, and they would miss messages.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from raftq.base.ids import GENERATION_OFFSETS, METADATA_GROUP, GroupId, Partition
 from raftq.base.placement.plan import plan_replicas
 from raftq.base.text.commands import quoted
 from raftq.base.wire import operations as ops
-from raftq.broker.metadata import Group, MetadataMachine
+from raftq.broker.metadata import Group, MetadataMachine, Queue
 from raftq.broker.metadata.commands import AbandonGroup
 from raftq.broker.metadata.lost_moves import returns_to_source
+from raftq.broker.metadata.recoveries import unpromoted
 from raftq.broker.server.controller.cluster import ClusterController
 from raftq.broker.server.controller.planning import ClusterView
 from raftq.broker.server.controller.replica_search import FoundReplica, ReplicaFindings, ReplicaSearch
@@ -24,6 +32,7 @@ from raftq.log.host.identity import group_directory
 
 _WORKS = "it has a quorum"
 _UNOPENED = "its replica has yet to open"
+_OFFERED = "a replica was recovered"
 
 
 @dataclass
@@ -37,15 +46,16 @@ class AbandonOperation:
     async def _abandon(self, call: ServerCall, fields: ops.Abandon) -> ops.Abandoned:
         machine, named = call.metadata, fields["groups"]
         lost = _declared_lost(machine, fields.get("lost") or "")
-        if named:
-            records = _named_groups(machine, named)
-        else:
-            leaders = self.controller.view(machine).leaders
-            led = [group for group, leader in leaders.items() if leader.node not in lost]
-            records = [g for g in machine.groups() if g.group and g.group not in led]
+        leaders = self.controller.view(machine).leaders
+        led = [group for group, leader in leaders.items() if leader.node not in lost]
+        leaderless = [g for g in machine.groups() if g.group and g.group not in led]
+        records = _named_groups(machine, named) if named else leaderless
+        searched = sorted({record.group for record in (*records, *leaderless)})
         # With `closed`, nodes also report directories from which no replica runs.
-        findings = await self.search.run([record.group for record in records], closed=True)
-        chosen, kept = _choose(machine, records, findings, lost, is_named=bool(named))
+        findings = await self.search.run(searched, closed=True)
+        reasons = {record.group: _reason_to_keep(machine, record, findings, lost) for record in records}
+        reasons |= _awaiting_subscriptions(machine, reasons, leaderless, findings, lost)
+        chosen, kept = _choose(records, reasons, is_named=bool(named))
         commands = _commands(self.controller.view(machine), chosen)
         response = _response(machine, commands, kept)
         for command in () if fields.get("dry_run") else commands:
@@ -77,18 +87,17 @@ def _named_groups(machine: MetadataMachine, named: Sequence[Sequence[int]]) -> l
 
 
 def _choose(
-    machine: MetadataMachine, records: list[Group], findings: ReplicaFindings, lost: Collection[str], *, is_named: bool
+    records: list[Group], reasons: Mapping[GroupId, str], *, is_named: bool
 ) -> tuple[list[Group], dict[GroupId, str]]:
     """The groups to abandon, and why the others without a quorum are kept.
 
     Raises: InvalidArgument, Busy.
     """
-    reasons = {record.group: _reason_to_keep(machine, record, findings, lost) for record in records}
     chosen = [record for record in records if not reasons[record.group]]
     kept = {group: why for group, why in reasons.items() if why and (is_named or why != _WORKS)}
     if kept and (is_named or not chosen):
         details = "; ".join(f"group {group}: {why}" for group, why in list(kept.items())[:10])
-        if all(why.startswith(_UNOPENED) for why in kept.values()):
+        if all(_UNOPENED in why or _OFFERED in why for why in kept.values()):
             raise Busy(details, retry_after=0.2)
         raise InvalidArgument(f"nothing was abandoned. {details}")
     return chosen, kept
@@ -105,11 +114,12 @@ def _reason_to_keep(machine: MetadataMachine, record: Group, findings: ReplicaFi
     if record.state == "creating":
         usable = [r for r in record.replicas if r.state != "lost" and r.node not in lost]
         return _WORKS if 2 * len(usable) > len(record.replicas) else ""
-    copies = [copy for copy in findings.of(group) if copy.last_index and copy.node not in lost]
-    if opening := [copy.node for copy in copies if _is_opening_founder(record, copy)]:
-        return f"{_UNOPENED} on {opening[0]}. If that lasts, see that node's log"
-    if copies:
-        return _survives(max(copies, key=lambda copy: copy.position))
+    copies = [copy for copy in findings.of(group) if copy.node not in lost]
+    if opening := [copy.node for copy in copies if _is_opening(record, copy)]:
+        name = opening[0]
+        return f"{_UNOPENED} on {name}. If that lasts, see that node's log, or add --lost {quoted(name)} to give it up"
+    if survivors := [copy for copy in copies if copy.last_index]:
+        return _survives(max(survivors, key=lambda copy: copy.position))
     hosts = {r.node for r in (*record.replicas, *record.leaving) if r.state != "lost"}
     silent = [
         node
@@ -131,17 +141,47 @@ def _reason_to_keep(machine: MetadataMachine, record: Group, findings: ReplicaFi
     return ""
 
 
-def _is_opening_founder(record: Group, copy: FoundReplica) -> bool:
-    """Whether this is the new log of an abandoned group, which its node has created and has yet to open."""
+def _is_opening(record: Group, copy: FoundReplica) -> bool:
+    """Whether the group begins with this log, which its node has yet to open (rule 1)."""
     replica = record.replica_on(copy.node)
-    if not record.generation or replica is None or replica.replica != record.since:
+    if replica is None or replica.state != "created" or copy.state != group_directory(record.group):
         return False
-    return replica.state == "created" and copy.state == group_directory(record.group)
+    if replica.replica == record.since:  # The group was abandoned or recovered, and continues from this one.
+        return True
+    is_joining = replica.node in record.joining or replica.replica in unpromoted(record)
+    return not copy.last_index and not is_joining
+
+
+def _awaiting_subscriptions(
+    machine: MetadataMachine,
+    reasons: Mapping[GroupId, str],
+    leaderless: Sequence[Group],
+    findings: ReplicaFindings,
+    lost: Collection[str],
+) -> dict[GroupId, str]:
+    """The groups without a reason to keep them that must wait for another (rule 2), and why. Raises: Busy."""
+    candidates = {group for group, why in reasons.items() if not why}
+    silent = {g.group: g for g in leaderless if not (findings.is_led(g.group) or findings.has_quorum(g.group))}
+    waiting: dict[GroupId, str] = {}
+    for queue in machine.queues():
+        groups = set(queue.groups)
+        affected = (groups & candidates) - waiting.keys()
+        others = groups - candidates
+        if not affected or queue.state in {"creating", "deleting"} or not others.issubset(silent):
+            continue
+        for other in sorted(others):
+            if why := _reason_to_keep(machine, silent[other], findings, lost):
+                waiting |= dict.fromkeys(affected, _needs_subscriptions(queue, other, why))
+    return waiting
+
+
+def _needs_subscriptions(queue: Queue, group: GroupId, why: str) -> str:
+    return f"it needs the subscriptions of queue {queue.name!r} from group {group}, which has no leader: {why}"
 
 
 def _survives(copy: FoundReplica) -> str:
     if copy.state == "offered":  # Recovered by force, and not accepted yet.
-        return f"a replica was recovered on {copy.node}; see `raftq cluster status` there"
+        return f"{_OFFERED} on {copy.node}; see `raftq cluster status` there"
     # Any other state but "running" is the name of a closed directory.
     source = f" --from {copy.state}" if "." in copy.state else ""
     return (

@@ -11,6 +11,7 @@ from raftq.base.ids import NOBODY, GroupId, QueueId, ReplicaId
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.state.partition import Partition
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.replicas.inspection import stored_copies
 from raftq.broker.server.replicas.store import ReplicaStore
@@ -107,7 +108,7 @@ class ReplicaSearch:
             if isinstance(machine, QueueMachine)
             for queue in fields["queues"]
             # Not those being created or deleted.
-            for spec in confirmed(machine.partitions_of(queue))
+            for spec in confirmed(_partitions(machine, queue))
         ]
         return {"copies": [copy[1:] for copy in copies], "subscriptions": subscriptions}
 
@@ -123,6 +124,12 @@ class ReplicaSearch:
             disk = self._context.environment.disk
             for name, last_index in stored_copies(disk, group, aside_only=is_open):
                 yield FoundReplica("", group, name, 0, last_index)
+
+
+def _partitions(machine: QueueMachine, queue: QueueId) -> list[Partition]:
+    """The queue's partitions in the group, also those that a move has fenced."""
+    exports = (machine.transits[queue, number].export for number in machine.away(queue))
+    return [*machine.partitions_of(queue), *(export.partition for export in exports if export is not None)]
 
 
 def _running(group: Group) -> FoundReplica:
