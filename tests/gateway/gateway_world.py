@@ -36,6 +36,10 @@ def now():
     return asyncio.get_running_loop().time()
 
 
+async def _yes():
+    return True
+
+
 class Gateway:
     """One worker. `clients` has a client for each user."""
 
@@ -45,6 +49,8 @@ class Gateway:
         self.admin = clients["admin"]
         self.cache = QueueCache()
         self.pollers = Pollers()
+        self.tasks = []
+        """Its move tasks. A gateway that stops cancels them."""
         self._publisher = SqsPublisher()
         self._lease_changer = LeaseChanger()
         self._settings = Settings(url=cluster.url)
@@ -62,9 +68,9 @@ class Gateway:
             user=user,
             base_url="http://gateway",
             invocation_id="",
-            spawn=None,
+            spawn=lambda work: self.tasks.append(asyncio.create_task(work)),
             abandoned=(gone or asyncio.Event()).wait,
-            has_valid_key=None,
+            has_valid_key=_yes,
             publisher=self._publisher,
             pollers=self.pollers,
             lease_changer=self._lease_changer,

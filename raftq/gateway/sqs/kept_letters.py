@@ -1,11 +1,11 @@
-"""Tracks the dead letters that an SQS move task has to leave in the dead-letter queue.
+"""Tracks the dead letters that an SQS move task holds in flight, and those that it cannot return.
 
-A dead letter stays if it cannot be returned, as when its subscription's filter no longer matches it. The task
-keeps it in flight, so that its next receive gets the messages behind it.
+A dead letter stays if it cannot be returned, as when its subscription's filter no longer matches it, or if it
+arrived after the task's start. The task keeps it in flight, so that its next receive gets the messages behind it.
 """
 
-import time
-from collections.abc import AsyncIterator, Mapping
+import asyncio
+from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import suppress
 from typing import Final
 
@@ -14,7 +14,7 @@ from raftq.base.limits import MIB
 from raftq.base.text.plurals import counted
 from raftq.client.internal.message_walk import MessageWalker, WalkedMessage
 from raftq.client.internal.messages import BaseMessage
-from raftq.errors import RaftqError, StaleReceipt
+from raftq.errors import RaftqError
 from raftq.gateway.federation import GatewayClient, partition_name
 from raftq.jobs.calls.returns import Kept
 
@@ -22,17 +22,57 @@ _MESSAGES_MAX: Final = 50_000
 _BYTES_MAX: Final = 64 * MIB
 
 
-class UnmovedDeadLetters:
-    """Counts the dead letters that stay. Received ones are kept in flight, and later requeued without a failure."""
+class HeldDeadLetters:
+    """The dead letters that a task has received and not removed. In the end it requeues them without a failure."""
 
     def __init__(self, client: GatewayClient, visibility_seconds: float) -> None:
         self._client = client
         self._visibility_seconds = visibility_seconds
         self._in_flight: dict[tuple[str, int], BaseMessage] = {}
         """By position, because one that has timed out is received again."""
-        self._seen: set[tuple[str, int]] = set()
         self._bytes = 0
-        self._extended_at = time.monotonic()
+
+    def __len__(self) -> int:
+        return len(self._in_flight)
+
+    @property
+    def is_full(self) -> bool:
+        return len(self) >= _MESSAGES_MAX or self._bytes >= _BYTES_MAX
+
+    def add(self, messages: Iterable[BaseMessage]) -> None:
+        for message in messages:
+            if _position(message) not in self._in_flight:
+                self._bytes += len(message.body)
+            self._in_flight[_position(message)] = message
+
+    async def remove(self, messages: list[BaseMessage]) -> None:
+        """Acknowledge dead letters. Raises: RaftqError."""
+        await self._client.ack(messages)
+        for message in messages:
+            del self._in_flight[_position(message)]
+            self._bytes -= len(message.body)
+
+    async def keep_extending(self) -> None:
+        """Extend the visibility timeouts until this is cancelled."""
+        while True:
+            await asyncio.sleep(self._visibility_seconds / 3)
+            if self._in_flight:
+                with suppress(RaftqError):  # An ack reports a delivery that has ended.
+                    await self._client.extend(list(self._in_flight.values()), self._visibility_seconds)
+
+    async def requeue(self) -> None:
+        if self._in_flight:
+            with suppress(RaftqError):  # Their timeout requeues them too.
+                await self._client.nack(list(self._in_flight.values()), count=False)
+            self._in_flight.clear()
+            self._bytes = 0
+
+
+class UnmovedDeadLetters:
+    """Counts the dead letters that could not be returned."""
+
+    def __init__(self) -> None:
+        self._seen: set[tuple[str, int]] = set()
         self._first_reason = ""
 
     def __len__(self) -> int:
@@ -42,10 +82,6 @@ class UnmovedDeadLetters:
         return _position(message) in self._seen
 
     @property
-    def is_full(self) -> bool:
-        return len(self) >= _MESSAGES_MAX or self._bytes >= _BYTES_MAX
-
-    @property
     def summary(self) -> str:
         return f"left {counted(len(self), 'letter')} dead: {self._first_reason}"
 
@@ -53,25 +89,6 @@ class UnmovedDeadLetters:
         for message, reason in kept.items():
             self._seen.add(_position(message))
             self._first_reason = self._first_reason or reason
-
-    def hold(self, kept: Kept) -> None:
-        self.count(kept)
-        for message in kept:
-            self._in_flight[_position(message)] = message
-            self._bytes += len(message.body)
-
-    async def extend_if_due(self) -> None:
-        now = time.monotonic()
-        if self._in_flight and now >= self._extended_at + self._visibility_seconds / 3:
-            self._extended_at = now
-            with suppress(StaleReceipt):
-                await self._client.extend(list(self._in_flight.values()), self._visibility_seconds)
-
-    async def requeue(self) -> None:
-        if self._in_flight:
-            with suppress(RaftqError):  # Their timeout requeues them too.
-                await self._client.nack(list(self._in_flight.values()), count=False)
-            self._in_flight.clear()
 
 
 def _position(message: BaseMessage) -> tuple[str, int]:

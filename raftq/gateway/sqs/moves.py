@@ -5,9 +5,16 @@ until their access key is deleted. Its record is a label (tag) of the source que
 compare-and-set, so every gateway can list and cancel it. Each message is published before it is
 acknowledged: a crash can duplicate one, but not lose it.
 
-A task that has to leave some dead letters behind moves the others, and then fails, because only a failed task
-has a reason that SQS clients show. If those dead letters block later ones, as in a FIFO queue, the task reads
-the rest from the log, and removes each by cancelling it.
+Rules:
+
+1. A task reports and extends its deliveries on timers, beside its work. One batch can wait for a destination for
+   longer than a visibility timeout, and its dead letters would then be both moved and left.
+2. A task moves no message that arrived after its start. Those that fail again at once would use up its count, and
+   it would end before it has reached the others.
+3. A task that has to leave some dead letters behind moves the others, and then fails, because only a failed task
+   has a reason that SQS clients show.
+4. If the messages that stay may block others, as in a FIFO queue, the task reads the rest from the log, and removes
+   each by cancelling it.
 """
 
 import asyncio
@@ -20,15 +27,16 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from raftq import AsyncClient, Message
+from raftq import AsyncClient, QueueDescription
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX, SQS_LABEL_PREFIX, SQS_MOVE_LABEL_PREFIX
 from raftq.base.security.permissions import User, names_subscription
+from raftq.base.task_groups import cancel_all, start_task
 from raftq.client.internal.messages import BaseMessage
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError
 from raftq.gateway.sqs import subscription_moves
 from raftq.gateway.sqs.call import Json, RequestShape, SqsCall, fetch
 from raftq.gateway.sqs.errors import SqsError, check_range, invalid, translate
-from raftq.gateway.sqs.kept_letters import UnmovedDeadLetters, read_ready
+from raftq.gateway.sqs.kept_letters import HeldDeadLetters, UnmovedDeadLetters, read_ready
 from raftq.gateway.sqs.returning import return_between
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 from raftq.jobs.calls.forwarded import check_removal, return_from_log
@@ -120,15 +128,19 @@ class _MoveTaskRunner:
         self._task = task
         self._origins = origins  # The queues whose dead letters go to `source`.
         self._ends = ends
-        """The end of each partition when the task started. Returned messages can fail again at once."""
+        """The end of each partition when the task started (rule 2)."""
         self._moved = 0
-        # The dead letters that must stay. Received ones are kept in flight until the end.
-        self._kept = UnmovedDeadLetters(call.client, STALE_SECONDS)
-        self._reported_at = self._step_at = time.monotonic()
+        self._held = HeldDeadLetters(call.client, STALE_SECONDS)
+        self._kept = UnmovedDeadLetters()
+        self._reporting: asyncio.Future[None] | None = None
+        """Ends when the task is to stop."""
+        self._step_at = time.monotonic()
         self._moved_before_step = 0
 
     async def run(self) -> None:
         status, reason = "FAILED", _STOPPED
+        self._reporting = start_task(self._keep_reporting())
+        extending = start_task(self._held.keep_extending())
         try:
             status, reason = await self._move_all(), ""
             if status == "COMPLETED" and self._kept:
@@ -139,9 +151,24 @@ class _MoveTaskRunner:
             if self._kept:
                 reason = f"{_UNWANTED}: {reason} stopped the task, which {self._kept.summary}"
         finally:
-            await self._kept.requeue()
+            await cancel_all([self._reporting, extending])
+            await self._held.requeue()
             with suppress(RaftqError):
                 await self._report(status, reason)
+
+    async def _keep_reporting(self) -> None:
+        """Report the progress until the task is cancelled (rule 1). Raises: RaftqError."""
+        while True:
+            await asyncio.sleep(_REPORT_SECONDS)
+            if not await self._report():
+                return
+
+    def _should_go_on(self) -> bool:
+        """Return False once the task has been cancelled. Raises: the error of a report."""
+        if self._reporting is not None and self._reporting.done():
+            self._reporting.result()
+            return False
+        return True
 
     async def _report(self, status: str = "", reason: str = "") -> bool:
         """Store the progress. Returns whether the task should go on."""
@@ -161,7 +188,7 @@ class _MoveTaskRunner:
         return min(self._task.rate or _BATCH, _BATCH, left)
 
     async def _begin_step(self) -> bool:
-        """Wait for the rate limit and report the progress. Returns whether the task should go on."""
+        """Wait for the rate limit. Returns whether the task should go on."""
         rate = self._task.rate
         pause = (self._moved - self._moved_before_step) / rate if rate else 0
         await asyncio.sleep(self._step_at + pause - time.monotonic())
@@ -169,42 +196,50 @@ class _MoveTaskRunner:
             raise AccessDenied("the access key that started this task was deleted")
         self._step_at = time.monotonic()
         self._moved_before_step = self._moved
-        if self._step_at - self._reported_at >= _REPORT_SECONDS:
-            if not await self._report():
-                return False
-            self._reported_at = time.monotonic()
-        return True
+        return self._should_go_on()
 
     async def _move_all(self) -> str:
         client = self._call.client
-        while self._batch_size and not self._kept.is_full:
+        while self._batch_size and not self._held.is_full:
             if not await self._begin_step():
                 return "CANCELLED"
-            await self._kept.extend_if_due()
             messages = await client.receive(
                 self._source.name,
                 max_messages=self._batch_size,
-                wait=_BLOCKED_SECONDS if self._kept else 0,
+                wait=_BLOCKED_SECONDS if self._held else 0,
                 visibility_timeout=STALE_SECONDS,
             )
+            self._held.add(messages)
             if not messages:
                 source = await client.describe_queue(self._source.name)
-                if not source.ready or self._kept:
+                if not source.ready or self._held:
                     break
                 if source.config.get("paused"):
                     raise SqsError("QueuePaused", "Resume the source queue.")
                 # Other consumers have messages of their groups.
                 await asyncio.sleep(_REPORT_SECONDS)
-            await self._move(list(messages))
-        # A federation's queues have no filters, so no dead letter is left behind there.
-        if self._kept and self._batch_size and isinstance(client, AsyncClient):
+            for name, group in groupby(filter(self._is_from_before, messages), self._destination):
+                if not self._should_go_on():
+                    return "CANCELLED"
+                way = await self._return_to(name)
+                self._kept.count(await way.run(list(group), self._remove))
+        # A federation's queues have no filters, so no dead letter is blocked there.
+        if self._held and self._batch_size and isinstance(client, AsyncClient):
             return await self._move_blocked(client)
         return "COMPLETED"
 
+    def _is_from_before(self, message: BaseMessage) -> bool:
+        """Whether the message was in the queue when the task started."""
+        return message.offset < self._ends.get(message.partition, 0)
+
+    async def _remove(self, sent: Sent) -> None:
+        await self._held.remove(list(sent))
+        self._count(sent)
+
     async def _move_blocked(self, client: AsyncClient) -> str:
-        """Move the messages that are blocked behind those which stay, by reading them from the log."""
-        await self._kept.requeue()
-        await check_removal(client, self._source.name)
+        """Move the messages that are blocked behind those which stay, by reading them from the log (rule 4)."""
+        await self._held.requeue()
+        may_remove = False
         async for page in read_ready(client, self._source.name, self._ends):
             letters = [each for each in page if each.message not in self._kept]
             while size := self._batch_size:
@@ -212,6 +247,9 @@ class _MoveTaskRunner:
                     return "CANCELLED"
                 if not letters:
                     break
+                if not may_remove:  # This needs more grants, and can raise the feature level.
+                    await check_removal(client, self._source.name)
+                    may_remove = True
                 for name, group in groupby(letters[:size], lambda each: self._destination(each.message)):
                     way = await self._return_to(name)  # It sends dead letters to that queue.
                     self._kept.count(await return_from_log(client, way, list(group), self._count))
@@ -227,25 +265,6 @@ class _MoveTaskRunner:
         target = await self._call.cache.get(self._call.client, name)
         return return_between(self._call, source=self._source, target=target)
 
-    async def _move(self, messages: list[Message]) -> None:
-        client = self._call.client
-        unsettled: dict[BaseMessage, None] = dict.fromkeys(messages)
-
-        async def remove(sent: Sent) -> None:
-            await client.ack(list(sent))
-            self._count(sent)
-            for letter in sent:
-                del unsettled[letter]
-
-        try:
-            for name, group in groupby(messages, self._destination):
-                way = await self._return_to(name)
-                self._kept.hold(await way.run(list(group), remove))
-        except (RaftqError, SqsError):
-            with suppress(RaftqError):
-                await client.nack(list(unsettled), count=False)
-            raise
-
     def _destination(self, message: BaseMessage) -> str | None:
         # Any native sender can write this header, so it counts only for a real source queue.
         origin = str(message.headers.get(DEAD_HEADER_PREFIX + "queue", ""))
@@ -256,6 +275,14 @@ async def _run(call: SqsCall, source: SqsQueue, task: _MoveRecord, origins: list
     opening = call.task_client(source.name) if call.task_client else nullcontext(call.client)
     async with opening as client:
         await _MoveTaskRunner(dataclasses.replace(call, client=client), source, task, origins, ends).run()
+
+
+def _ends_of(queue: QueueDescription) -> dict[int, int]:
+    """Return the end of each partition. The clusters of a federation repeat its number, and the highest end counts."""
+    ends: dict[int, int] = {}
+    for row in queue.partitions:
+        ends[row.partition] = max(row.next_offset, ends.get(row.partition, 0))
+    return ends
 
 
 def _check_permissions(user: User, source: str, destination: str | None, origins: list[str]) -> None:
@@ -299,7 +326,6 @@ async def start_message_move_task(call: SqsCall, request: _StartMoveRequest) -> 
     if call.user:
         _check_permissions(await call.client.whoami(), source.name, destination, origins)
     described = await call.client.describe_queue(source.name)
-    ends = {row.partition: row.next_offset for row in described.partitions}
     earlier, now = _tasks(source), time.time()
     number = earlier[0].number + 1 if earlier else 0
     task = _MoveRecord(number, int(now * 1000), int(now), destination, rate, described.ready)
@@ -307,7 +333,7 @@ async def start_message_move_task(call: SqsCall, request: _StartMoveRequest) -> 
         raise invalid(
             "There is already a task running. Only one active task is allowed for a source queue arn at a given time."
         )
-    call.spawn(_run(call, source, task, origins, ends))
+    call.spawn(_run(call, source, task, origins, _ends_of(described)))
     return {"TaskHandle": task.handle(source)}
 
 

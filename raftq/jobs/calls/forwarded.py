@@ -10,7 +10,6 @@ Rules:
 3. A pass keeps no record. What it has not yet returned is still in the queue, where the next pass finds it.
 """
 
-import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -104,12 +103,7 @@ async def return_from_log(
         await client.cancel(returner.source.name, [receipts[each] for each in sent], ready=True)
         on_removed(sent)
 
-    returning = asyncio.ensure_future(returner.run(list(receipts), remove))
-    try:
-        return await asyncio.shield(returning)
-    except asyncio.CancelledError:
-        await returning  # Stopping between the send and the removal would duplicate them.
-        raise
+    return await returner.run(list(receipts), remove)
 
 
 class DeadLetterOrigin(NamedTuple):

@@ -13,8 +13,10 @@ Rules:
 4. If a send stores only some copies, as in a full queue, their dead letters are removed before the error is
    raised.
 5. A queue that drops its oldest messages counts as full when it would drop one (`return_capacity`).
+6. A cancelled return first runs to its end. Stopping between the send and the removal would duplicate its messages.
 """
 
+import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -77,6 +79,14 @@ class DeadLetterReturner:
 
     async def run(self, letters: Sequence[BaseMessage], remove: Callable[[Sent], Awaitable[None]]) -> Kept:
         """Send the copies, `remove` the dead letters that are no longer needed, and return the others."""
+        returning = asyncio.ensure_future(self._run(letters, remove))
+        try:
+            return await asyncio.shield(returning)
+        except asyncio.CancelledError:
+            await returning  # Rule 6.
+            raise
+
+    async def _run(self, letters: Sequence[BaseMessage], remove: Callable[[Sent], Awaitable[None]]) -> Kept:
         copies = await self._copies_of(letters)
         kept = _refused(copies)
         sent: Sent = {letter: None for letter in letters if letter not in copies}
