@@ -35,6 +35,39 @@ class TokenBucket:
         return max(SECOND - self._balance, 0) / self.rate / SECOND
 
 
+class ClusterRate:
+    """One node's view of a rate that all nodes share. Each has a bucket of the full rate, and deducts all spending.
+
+    Their balances drift apart, because reports arrive late or are lost, and only an idle time evens them out. During
+    a flood the node with the highest balance would get every token. So a node may always spend its *share*, the rate
+    divided by the number of nodes. Its peers deduct that too, so the total stays within the rate.
+    """
+
+    __slots__ = ("_bucket", "_share_used_until", "rate")
+
+    def __init__(self, rate: int, now: int) -> None:
+        self.rate = rate
+        self._bucket = TokenBucket(rate, rate, now)
+        self._share_used_until = now
+
+    def spend(self, amount: int, now: int, *, nodes: int) -> None:
+        """Charge what this node has admitted. A negative amount is a refund."""
+        if amount > 0:
+            is_paid_off = not self._bucket.wait(now)
+            self._share_used_until = now if is_paid_off else max(self._share_used_until, now)
+        self._share_used_until += amount * nodes * SECOND // self.rate
+        self._bucket.spend(amount, now)
+
+    def deduct(self, amount: int, now: int) -> None:
+        """Charge what another node has admitted."""
+        self._bucket.spend(amount, now)
+
+    def wait(self, now: int) -> float:
+        """Seconds until this node may admit a request; 0 if it may."""
+        until_share = max(self._share_used_until - now, 0) / SECOND
+        return min(self._bucket.wait(now), until_share)
+
+
 class FailureLimit:
     """Limits the rate of failures, with one token bucket for each key that failed lately."""
 

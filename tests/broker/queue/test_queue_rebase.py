@@ -60,7 +60,7 @@ FIELDS = {
         "polled started",
         ("action counts cursor is_anonymous is_closed is_handed_over ranges reason refusal request room stage stop"),
     ),
-    "DeadLetters": ("_rows", "forwarding messages shipment"),
+    "DeadLetters": ("_rows", "forwarding messages revision shipment"),
     "DeadSpan": ("died_at history", "delivery_count error reason start stop"),
     "Retries": ("_order _spans", ""),
     "Deliveries": ("_expiries _objects _rows stored", "_lease_offsets _leases"),

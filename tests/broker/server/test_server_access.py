@@ -10,7 +10,7 @@ from support.secured_world import PASSWORD, SecuredWorld, verifier
 from support.server_world import NAMES, SECOND, bodies_of
 from support.stopped_cluster import stored_entries
 
-from raftq import AccessDenied, AuthenticationFailed, Busy, Quota, RaftqError, Throttled
+from raftq import AccessDenied, AuthenticationFailed, Busy, InvalidArgument, Quota, RaftqError, Throttled
 from raftq.base.wire import handshake, reading
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.metadata import MetadataMachine
@@ -197,6 +197,51 @@ def test_a_rate_holds_across_nodes_and_the_client_waits(world, quota):
 
     assert world.call(send, "shop") == list(range(sent, sent + 400, 50))
     assert 2.5 * SECOND < world.loop.now - end < 6 * SECOND
+
+
+@pytest.mark.parametrize("paused_seconds", [0, 0.4, 3])
+def test_a_flood_through_one_node_leaves_the_others_a_part_of_the_rate(world, paused_seconds):
+    """A node that is paused gets its peers' reports late or never, so the nodes' balances differ afterwards."""
+    world.call(lambda admin: admin.set_quota("shop", messages_per_second=90))
+    steady = world.leader(1)
+    paused = next(name for name in NAMES if name not in (steady, world.leader(0)))
+    wires = {name: world.login("shop", name) for name in (steady, paused)}
+
+    def flood(seconds, *nodes):
+        sent = dict.fromkeys(nodes, 0)
+        end = world.loop.now + seconds * SECOND
+        while world.loop.now < end:
+            for node in nodes:
+                with suppress(Throttled):
+                    sent[node] += wires[node].publish(world.queue, [b"x"] * 5).count
+            world.run(0.02)
+        return list(sent.values())
+
+    flood(2, steady)
+    world.machines[paused].pause()
+    flood(paused_seconds, steady)
+    world.machines[paused].resume()
+    flood(3, steady, paused)
+    sent = flood(8, steady, paused)
+    assert min(sent) >= 8 * 25, "each of three nodes gets nearly a third"
+    assert sum(sent) <= 8 * 95
+
+
+@pytest.mark.parametrize("has", ["a grant", "a token", "an access key"])
+def test_a_user_without_a_password_is_not_created_again_once_it_is_in_use(world, has):
+    async def create_twice(admin):
+        await admin.create_user("service")
+        await admin.create_user("service")  # This could be the retry of a call whose response was lost.
+        if has == "a grant":
+            await admin.grant("service", ["send"])
+        elif has == "a token":
+            await admin.create_token("service")
+        else:
+            await admin.create_access_key("service")
+        with pytest.raises(InvalidArgument, match="'service' exists"):
+            await admin.create_user("service")
+
+    world.call(create_twice)
 
 
 @pytest.mark.parametrize("subject", [{"user": "shop"}, {"queue": "orders"}])

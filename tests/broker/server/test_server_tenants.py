@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 from support.secured_world import SecuredWorld
-from support.server_world import NAMES
+from support.server_world import NAMES, SECOND
 
 from raftq import AccessDenied, InvalidArgument, QueueFull, Quota, Throttled, UnsupportedVersion
 from raftq.embedded.metrics import NodeCollector
@@ -282,6 +282,76 @@ def test_a_burst_does_not_outrun_the_limit_on_stored_bytes(world):
     bob = world.login("bob")
     queue = create(bob, "bob-jobs")
     assert 5 <= accepted(lambda _: bob.publish(queue, [bytes(1_000)]), 40) <= 10
+
+
+def backlog_of(world, name):
+    return world.call(lambda admin: admin.describe_queue(name)).ready
+
+
+def test_compressed_messages_do_not_outrun_the_limit_on_stored_bytes(world):
+    limit(world, "bob", stored_bytes=100_000)
+
+    async def fill(bob):
+        await bob.create_queue("bob-jobs", compression="zstd")
+        with suppress(Throttled):
+            for _ in range(40):
+                await bob.send("bob-jobs", bytes(20_000))
+
+    world.call(fill, "bob", timeout=2)
+    assert backlog_of(world, "bob-jobs") == 5
+
+
+@pytest.mark.parametrize("size", [1_000, 10_000], ids=["coalesced", "routed"])
+def test_sends_that_wait_for_their_commit_count_as_stored(world, size):
+    limit(world, "bob", stored_bytes=10 * size)
+    bob = world.login("bob", world.leader(1))
+    queue = create(bob, "bob-jobs")
+    for name in NAMES:
+        world.machines[name].disk.stall(3 * SECOND, path_contains="group-1")
+    for _ in range(60):
+        bob.ask_publish(queue, [bytes(size)])
+        world.run(0.05)
+    world.run(3)
+    assert backlog_of(world, "bob-jobs") == 10
+
+
+@pytest.mark.parametrize("ending", ["response", "refusal", "closed connection", "killed leader"])
+def test_a_send_stops_counting_however_it_ends(world, ending):
+    limit(world, "bob", stored_bytes=1_000)
+    leader = world.leader(1)
+    bob = world.login("bob", next(name for name in NAMES if name != leader))
+    queue = create(bob, "bob-jobs", max_message_bytes=1_024 if ending == "refusal" else 4_096)
+    for name in NAMES:
+        world.machines[name].disk.stall(SECOND, path_contains="group-1")
+    bob.ask_publish(queue, [bytes(2_000)])
+    world.run(0.1)
+    if ending == "closed connection":
+        bob.transport.close()
+    elif ending == "killed leader":
+        world.kill(leader)
+    world.run(5)
+    for name in world.nodes:
+        world.call(lambda bob: bob.purge_queue("bob-jobs"), "bob", node=name)
+        world.run(1)
+        assert world.login("bob", name).publish(queue, [b"small"]).count == 1
+
+
+def test_a_dead_letter_that_replaces_another_counts_with_its_own_size(world):
+    limit(world, "bob", stored_bytes=10_000)
+
+    async def replace_large_by_small(bob):
+        await bob.create_queue("bob-jobs")
+        await bob.send("bob-jobs", b"small")
+        small = await bob.receive("bob-jobs")
+        await bob.send("bob-jobs", bytes(20_000))
+        await bob.nack(await bob.receive("bob-jobs"), reject=True)
+        await asyncio.sleep(1)
+        await bob.purge_dead("bob-jobs")
+        await bob.nack(small, reject=True)
+        assert (await bob.describe_queue("bob-jobs")).dead == 1
+        return await bob.send("bob-jobs", b"fits")
+
+    assert world.call(replace_large_by_small, "bob", timeout=3).offset == 2
 
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 11))])

@@ -59,11 +59,13 @@ class DeadLetters:
     `forwarding` has the offsets in `shipment`, and is empty exactly when `shipment` is None.
     """
 
-    __slots__ = ("_rows", "forwarding", "messages", "shipment")
+    __slots__ = ("_rows", "forwarding", "messages", "revision", "shipment")
 
     def __init__(self) -> None:
         self._rows = SpanRows()
         self.messages = 0
+        self.revision = 0
+        """Counts the additions and removals, for caches. It is in no snapshot, so no command may depend on it."""
         self.forwarding = RangeSet()
         self.shipment: DeadLetterShipment | None = None
 
@@ -80,6 +82,7 @@ class DeadLetters:
     def add(self, span: DeadSpan) -> None:
         self._rows.add([_row(span)])
         self.messages = self._rows.messages
+        self.revision += 1
 
     def first(self) -> int | None:
         """The lowest offset."""
@@ -146,6 +149,7 @@ class DeadLetters:
         """Remove spans that `chosen` returned."""
         self._rows.cut_all([(span.start, span.stop) for span in chosen])
         self.messages = self._rows.messages
+        self.revision += 1
 
     def letters(self, after: int, limit: int) -> list[DeadLetter]:
         """At most `limit` dead letters with an offset above `after`, lowest first."""

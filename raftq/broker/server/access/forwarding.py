@@ -66,16 +66,16 @@ class ForwardingAccess:
                 lowered[unit] = min(lowered[unit], bucket.rate)
         return lowered
 
-    def reserve(self, charge: QuotaCharge) -> None:
-        self._services.quotas.spend(*charge)
+    def reserve(self, user: str, target: str, data: bytes) -> QuotaCharge:
+        charge = self._services.quotas.charge_for(user, target, data)
+        self._services.quotas.spend(charge)
+        return charge
 
     def settle(self, charge: QuotaCharge, *, has_arrived: bool) -> None:
         """Record the usage of a batch that arrived, or refund one that did not."""
-        user, queue, messages, size = charge
+        self._services.quotas.settle(charge, is_refused=not has_arrived)
         if has_arrived:
-            self._services.usage.add(user, queue, SENT, messages, size)
-        else:
-            self._services.quotas.spend(user, queue, -messages, -size)
+            self._services.usage.add(charge.user, charge.queue, SENT, charge.messages, charge.size)
 
     @serves(ops.DEAD_LETTER_SOURCES)
     async def _sources(self, call: ServerCall, fields: ops.FindSources) -> ops.Sources:

@@ -6,7 +6,7 @@ counts only while a recent linearizable read has confirmed it (`confirmation.py`
 audit trail.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -35,6 +35,7 @@ from raftq.broker.server.access.quotas import Quotas
 from raftq.broker.server.access.requirements import DESCRIBE, RequiredPermission, control_needs
 from raftq.broker.server.access.trail import RECEIVED, SENT, THROTTLED, AuditTrail, UsageMeter, details_of
 from raftq.broker.server.context import NodeContext
+from raftq.broker.server.dead_letters.rights import QuotaCharge
 from raftq.broker.server.routing.confirmation import MetadataConfirmation
 from raftq.broker.server.routing.router import Router
 from raftq.errors import AccessDenied, ConnectionFailed, QueueNotFound, RaftqError, Throttled
@@ -73,6 +74,8 @@ class _CheckedRequest:
     queue = ""
     sent: tuple[tuple[str, int, int], ...] = ()
     """Queue, messages and bytes of each batch."""
+    charges: tuple[QuotaCharge, ...] = ()
+    """What it counts against quotas, until that is settled."""
     operation: ops.AnyOperation | None = None
     fields: dict[str, Any] | None = None
 
@@ -156,6 +159,8 @@ class ConnectionGuard:
         return self._services.policy.requires_login and self.user.name is None
 
     def close(self) -> None:
+        for pending in self._pending.values():  # A charge that outlived its request would count for ever.
+            self._settle(pending, is_refused=False)
         while self._subjects:
             self._services.quotas.disconnect(self._subjects.pop())
 
@@ -219,10 +224,11 @@ class ConnectionGuard:
             raise NeedsConfirmation if confirmed is None else unconfirmed()
 
     def check_publish(self, body: memoryview, pending: _CheckedRequest) -> None:
-        header = batch.read_header(requests.decode_publish(body).batch)
+        data = requests.decode_publish(body).batch
+        header = batch.read_header(data)
         queue = self._use("send", header.queue, pending)
         self._services.ownership.check_batch(self.user_id, header)  # It may bypass the router.
-        self._spend(((queue, header.count, header.payload_bytes),), pending)
+        self._spend(((queue, header.count, header.payload_bytes),), (data,), pending)
 
     def check_receive(self, body: memoryview, pending: _CheckedRequest) -> None:
         pending.action = "receive"
@@ -249,7 +255,7 @@ class ConnectionGuard:
             (self._use("send", header.queue, pending), header.count, header.payload_bytes)
             for header in map(batch.read_header, commit.batches)
         )
-        self._spend(sent, pending)
+        self._spend(sent, commit.batches, pending)
 
     def check_control(self, body: memoryview, pending: _CheckedRequest) -> None:
         fields = cbor.decode(body)
@@ -317,22 +323,35 @@ class ConnectionGuard:
         is_subscriber = any(names_subscription(each.queues) for each in self.user.grants)
         raise denied(self._name, need.permission, shown, need.subscription if is_subscriber else None)
 
-    def _spend(self, sent: tuple[tuple[str, int, int], ...], pending: _CheckedRequest) -> None:
+    def _spend(
+        self, sent: tuple[tuple[str, int, int], ...], batches: Sequence[Buffer], pending: _CheckedRequest
+    ) -> None:
         quotas = self._services.quotas
         if quotas.buckets:
             for queue, _, _ in sent:
                 pending.queue = queue
                 quotas.check(self._name, queue)
-            for each in sent:
-                quotas.spend(self._name, *each)
+            pending.charges = tuple(
+                quotas.charge_for(self._name, queue, data) for (queue, _, _), data in zip(sent, batches, strict=True)
+            )
+            for charge in pending.charges:
+                quotas.spend(charge)
         pending.sent = sent
+
+    def _settle(self, pending: _CheckedRequest, *, is_refused: bool) -> None:
+        for charge in pending.charges:
+            self._services.quotas.settle(charge, is_refused=is_refused)
+        pending.charges = ()
 
     # --- Responses ----------------------------------------------------------------------------
 
     def published(self, streams: dict[int, Buffer]) -> None:
         """Record the usage of coalesced publishes that were stored."""
         for stream in streams:
-            queue, messages, size = self._pending.pop(stream).sent[0]
+            pending = self._pending.pop(stream)
+            if pending.charges:
+                self._settle(pending, is_refused=False)
+            queue, messages, size = pending.sent[0]
             self._services.usage.add(self._name, queue, SENT, messages, size)
 
     def responded(self, stream: int, kind: int, parts: tuple[Buffer, ...]) -> None:
@@ -350,17 +369,18 @@ class ConnectionGuard:
             messages, size = metering.received(kind, parts)
             if messages and pending.queue not in SYSTEM_QUEUES:
                 usage.add(self._name, pending.queue, RECEIVED, messages, size)
-        elif not metering.is_duplicate(kind, parts):
-            for queue, messages, size in pending.sent:
-                usage.add(self._name, queue, SENT, messages, size)
+        else:
+            self._settle(pending, is_refused=False)
+            if not metering.is_duplicate(kind, parts):
+                for queue, messages, size in pending.sent:
+                    usage.add(self._name, queue, SENT, messages, size)
 
     def _failed(self, pending: _CheckedRequest, error: errors.WireError) -> None:
-        if isinstance(error, RaftqError) and error.outcome == "unknown":
+        is_unknown = isinstance(error, RaftqError) and error.outcome == "unknown"
+        self._settle(pending, is_refused=not is_unknown)
+        if is_unknown:
             self._audit(pending, "unknown", str(error))
-            return
-        for queue, messages, size in pending.sent:
-            self._services.quotas.spend(self._name, queue, -messages, -size)
-        if isinstance(error, Throttled):
+        elif isinstance(error, Throttled):
             self._services.usage.add(self._name, pending.queue, THROTTLED, 1)
         elif isinstance(error, RaftqError) and not error.retriable:
             self._audit(pending, "denied" if isinstance(error, AccessDenied) else "failed", str(error))

@@ -1,25 +1,28 @@
 """Enforces the quotas of users and queues: rates of sending, connections and stored bytes.
 
 Rates apply to the whole cluster: every node has a token bucket of the full rate and reports on each tick
-what it spent, which its peers deduct from theirs. Connection limits apply per node; a user without one
-gets the default share of the node's connections.
+what it spent, which its peers deduct from theirs (`ClusterRate`). Connection limits apply per node; a user
+without one gets the default share of the node's connections.
 """
 
 from collections import Counter
 from itertools import islice
 from typing import Final
 
-from raftq.base.security.rate import TokenBucket
+from raftq.base import batch
+from raftq.base.security.rate import ClusterRate
 from raftq.base.security.records import QuotaRow
 from raftq.base.security.shares import exceeds_share, share_used_up
 from raftq.base.wire import operations as ops
 from raftq.broker.server.access.storage import StoredBytes
 from raftq.broker.server.connection_limit import connection_limit
 from raftq.broker.server.context import NodeContext
+from raftq.broker.server.dead_letters.rights import QuotaCharge
 from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.errors import Throttled
+from raftq.log.machine import Buffer
 
 _UNITS: Final = ("messages", "bytes")
 _REPORTED_MAX: Final = 2_000
@@ -39,14 +42,14 @@ class Quotas:
         """Logins with valid credentials that were refused for too many connections."""
         self._stored = stored
         self._unreported: dict[str, list[int]] = {}
-        self.buckets: dict[str, dict[int, TokenBucket]] = {}
+        self.buckets: dict[str, dict[int, ClusterRate]] = {}
         """By position in `_UNITS`, for each subject with a rate or a limit on stored bytes."""
 
     def configure(self, rows: dict[str, QuotaRow]) -> None:
         now, old, self.buckets = self._context.now(), self.buckets, {}
         for subject, row in rows.items():
             rates = enumerate((row.messages_per_second, row.bytes_per_second))
-            new = {unit: TokenBucket(rate, rate, now) for unit, rate in rates if rate}
+            new = {unit: ClusterRate(rate, now) for unit, rate in rates if rate}
             if new or row.stored_bytes:
                 self.buckets[subject] = old[subject] if self._rows.get(subject) == row else new
         self._rows = dict(rows)
@@ -73,19 +76,34 @@ class Quotas:
                     retry_after=0.25,
                 )
 
-    def spend(self, user: str, queue: str, messages: int, size: int) -> None:
-        """Charge a send to the user and the queue. Negative amounts are a refund."""
-        self._stored.accept(queue, size)
-        for subject in (f"user:{user}", f"queue:{queue}"):
-            if subject in self.buckets:
-                self._deduct(subject, [messages, size])
-                unreported = self._unreported.setdefault(subject, [0, 0])
-                unreported[0] += messages
-                unreported[1] += size
+    def charge_for(self, user: str, queue: str, data: Buffer) -> QuotaCharge:
+        """Return what sending this batch would cost. Raises: RaftqError if it is malformed."""
+        header = batch.read_header(data)
+        # Rates count the bytes after compression, and stored bytes those before.
+        overhead = batch.HEADER_BYTES + batch.columns_bytes(header.flags, header.count)
+        stored_bytes = batch.unpacked_bytes(data, header) - overhead
+        return QuotaCharge(user, queue, header.count, header.payload_bytes, self._stored.creator(queue), stored_bytes)
 
-    def _deduct(self, subject: str, amounts: list[int]) -> None:
-        for unit, bucket in self.buckets.get(subject, {}).items():
-            bucket.spend(amounts[unit], self._context.now())
+    def spend(self, charge: QuotaCharge) -> None:
+        """Charge an admitted batch. It counts as stored until `settle` is called, which must happen once."""
+        self._spend_rates(charge, (charge.messages, charge.size))
+        if charge.creator:
+            self._stored.reserve(charge.creator, charge.stored_bytes)
+
+    def settle(self, charge: QuotaCharge, *, is_refused: bool) -> None:
+        """End a charge. It is refunded if the batch was certainly not stored."""
+        if is_refused:
+            self._spend_rates(charge, (-charge.messages, -charge.size))
+        if charge.creator:
+            self._stored.release(charge.creator, charge.stored_bytes, is_refused=is_refused)
+
+    def _spend_rates(self, charge: QuotaCharge, amounts: tuple[int, int]) -> None:
+        nodes = len(self._context.host.identity.members)
+        for subject in (f"user:{charge.user}", f"queue:{charge.queue}"):
+            for unit, bucket in self.buckets.get(subject, {}).items():
+                bucket.spend(amounts[unit], self._context.now(), nodes=nodes)
+                unreported = self._unreported.setdefault(subject, [0, 0])
+                unreported[unit] += amounts[unit]
 
     def tick(self) -> None:
         self._stored.tick()
@@ -96,7 +114,8 @@ class Quotas:
     @serves(ops.QUOTA_SPENT)
     async def _reported(self, _call: ServerCall, fields: ops.Spent) -> ops.Empty:
         for subject, amounts in fields["spent"].items():
-            self._deduct(subject, amounts)
+            for unit, bucket in self.buckets.get(subject, {}).items():
+                bucket.deduct(amounts[unit], self._context.now())
         return {}
 
     def connect(self, subject: str) -> None:

@@ -1,7 +1,8 @@
 """Measures the bytes stored in the queues of users who have a `stored_bytes` quota.
 
 Each group's leader measures the queues that have changed and tells its peers. A node adds what it has
-accepted since, so only what the other nodes accept between two reports can exceed the quota.
+accepted since, so only what the other nodes accept between two reports can exceed the quota. No leader can measure
+a batch before its commit, however long that takes, so the node counts it from its admission.
 
 The state machine takes the messages of a batch to be equally large. So if `keep_last` or `delete_key` removes
 the large ones, the small ones count for too much. Once a user has reached half the quota, leaders therefore
@@ -19,6 +20,7 @@ from raftq.base.limits import MIB
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import MetadataMachine
 from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.state.dead_letters import DeadLetters
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.routing.calls import NodeCalls
@@ -39,8 +41,15 @@ _RECOUNT_BYTES_PER_TICK: Final = 2 * MIB
 _UserGroup = tuple[str, GroupId]
 """A user and a group."""
 
-_DeadLetters = dict[tuple[int, str], tuple[int, int]]
-"""The number and bytes of one queue's dead letters, by partition and subscription."""
+
+class _DeadSize(NamedTuple):
+    """The bytes of one subscription's dead letters, as of their `revision`."""
+
+    revision: int
+    size: int
+
+
+_DeadSizes = dict[DeadLetters, _DeadSize]
 
 
 class _LogRecount:
@@ -84,7 +93,7 @@ class _MeasuredQueue(NamedTuple):
 
     creator: str
     size: int
-    dead: _DeadLetters
+    dead: _DeadSizes
     recounts: dict[int, _LogRecount | None]
     """By partition."""
 
@@ -128,7 +137,7 @@ class _GroupMeter:
         if row is None or row.creator not in self._users:
             return 0
         partitions = hosted(self._machine, queue, numbers_in(row, self._group))
-        dead: _DeadLetters = {}
+        dead: _DeadSizes = {}
         recounts: dict[int, _LogRecount | None] = {}
         size = 0
         for each in partitions:
@@ -154,21 +163,22 @@ class _GroupMeter:
         return recount
 
 
-def _size(partition: Partition, known: _DeadLetters, dead: _DeadLetters, recount: _LogRecount | None) -> int:
+def _size(partition: Partition, known: _DeadSizes, dead: _DeadSizes, recount: _LogRecount | None) -> int:
     """Unacknowledged messages and dead letters, or all that a log retains if that is more.
 
     It reuses the `known` sizes of dead letters, and adds the current ones to `dead`.
     """
     sizes = partition.sizes
     dead_bytes = 0
-    for name, subscription in partition.subscriptions.items():
-        if count := subscription.dead.messages:
-            found = known.get((partition.number, name), (0, 0))
-            if found[0] != count:
-                spans = subscription.dead.chosen("", (), 0)  # All of them.
-                found = (count, sum(sizes.between(each.start, each.stop) for each in spans))
-            dead[partition.number, name] = found
-            dead_bytes += found[1]
+    for subscription in partition.subscriptions.values():
+        letters = subscription.dead
+        if letters.messages:
+            found = known.get(letters)
+            if found is None or found.revision != letters.revision:
+                ranges = letters.ranges(0, partition.next_offset)
+                found = _DeadSize(letters.revision, sum(sizes.between(start, stop) for start, stop in ranges))
+            dead[letters] = found
+            dead_bytes += found.size
     size = max(partition.backlog.message_bytes + dead_bytes, partition.bounds.retained_bytes)
     return size if recount is None else min(size, recount.bound(partition) + dead_bytes)
 
@@ -184,6 +194,8 @@ class StoredBytes:
         self._measured: dict[_UserGroup, int] = {}
         """The last reported bytes by user and group, without the zeros."""
         self._totals: Counter[str] = Counter()
+        self._reserved: Counter[str] = Counter()
+        """Bytes that this node has admitted, and whose outcome it does not know yet."""
         self._accepted: Counter[str] = Counter()
         self._accepted_before: Counter[str] = Counter()
         """Bytes accepted in the previous tick, which a measurement may not include yet."""
@@ -211,12 +223,18 @@ class StoredBytes:
         return found.creator if found is not None and found.creator in self._users else None
 
     def used(self, user: str) -> int:
-        return self._totals[user] + self._accepted[user] + self._accepted_before[user]
+        return self._totals[user] + self._reserved[user] + self._accepted[user] + self._accepted_before[user]
 
-    def accept(self, queue: str, size: int) -> None:
-        """Count bytes that this node has accepted for the queue. A negative size is a refund."""
-        if creator := self.creator(queue):
-            self._accepted[creator] += size
+    def reserve(self, user: str, size: int) -> None:
+        self._reserved[user] += size
+
+    def release(self, user: str, size: int, *, is_refused: bool) -> None:
+        """End a reservation. Unless the bytes were refused, they count until a measurement can include them."""
+        self._reserved[user] -= size
+        if not self._reserved[user]:
+            del self._reserved[user]
+        if not is_refused:
+            self._accepted[user] += size
 
     def tick(self) -> None:
         self._ticks += 1

@@ -62,7 +62,7 @@ from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.broker.server.context import NodeContext, machine_of
 from raftq.broker.server.dead_letters import sqs
 from raftq.broker.server.dead_letters.read import read_letters
-from raftq.broker.server.dead_letters.rights import ForwardingRights, QuotaCharge
+from raftq.broker.server.dead_letters.rights import ForwardingRights
 from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.eager import EagerSignal
 from raftq.broker.server.stats.failures import DeadLetterEvent, ForwardedDeadLetters
@@ -319,8 +319,7 @@ class _SubscriptionForwarder:
         if user is None:
             await self._send(shipment, letters, data)
             return
-        charge = QuotaCharge(user, found.to, len(letters), batch.read_header(data).payload_bytes)
-        self._access.reserve(charge)
+        charge = self._access.reserve(user, found.to, data)
         has_arrived = False
         try:
             has_arrived = await self._send(shipment, letters, data)

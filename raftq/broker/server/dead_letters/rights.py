@@ -9,12 +9,15 @@ from raftq.broker.metadata import Queue
 
 
 class QuotaCharge(NamedTuple):
-    """What one batch of dead letters counts against the quotas of a user and a queue."""
+    """What one batch counts against the quotas, from its admission until its outcome is known."""
 
     user: str
     queue: str
     messages: int
     size: int
+    creator: str | None
+    """The creator of the queue, if that user has a limit on stored bytes."""
+    stored_bytes: int
 
 
 class ForwardingRights(Protocol):
@@ -26,6 +29,6 @@ class ForwardingRights(Protocol):
 
     def batch_limits(self, user: str | None, target: str, limits: list[int]) -> list[int]: ...
 
-    def reserve(self, charge: QuotaCharge) -> None: ...
+    def reserve(self, user: str, target: str, data: bytes) -> QuotaCharge: ...
 
     def settle(self, charge: QuotaCharge, *, has_arrived: bool) -> None: ...
