@@ -398,6 +398,21 @@ def test_a_long_poll_ends_when_another_request_notices_the_revocation_first(worl
     assert heard
 
 
+@pytest.mark.parametrize("days", [365, -365])
+@pytest.mark.parametrize("is_leader", [True, False], ids=["metadata leader", "follower"])
+def test_one_wrong_clock_deletes_no_token_and_sets_no_expiry(world, days, is_leader):
+    """Creating a token deletes the expired ones, of its own user and of others."""
+    before = [world.call(lambda admin, n=name: admin.create_token(n, expires_in="90d")) for name in ("admin", "shop")]
+    wrong = next(name for name in NAMES if (name == world.leader(0)) == is_leader)
+    world.machines[wrong].clock.jump_wall(days * 86_400 * SECOND)
+    world.run(35)  # A node ignores a shorter jump.
+    fields = {"id": "rqt_" + "1" * 16, "verifier": verifier(), "expires_in": 3_600 * SECOND}
+    created = world.login(node=wrong).control(do="create_token", **fields)
+    assert created["expires_at"] - world.client_environment.clock.wall() == pytest.approx(3_600 * SECOND, abs=SECOND)
+    right = next(name for name in NAMES if name != wrong)
+    assert [name_of(world, token=token.secret, node=right) for token in before] == ["admin", "shop"]
+
+
 def test_a_token_is_accepted_with_a_line_break_or_an_empty_password(world):
     secret = world.call(lambda shop: shop.create_token(), "shop").secret
     assert name_of(world, token=secret + "\n") == "shop"

@@ -86,7 +86,15 @@ class NewToken(TypedDict):
 
 
 TokenRow = TypedDict("TokenRow", {"id": str, "user": str, "expires_at": int})
-CREATE_TOKEN = Operation("create_token", NewToken, TokenRow, "authenticated", audit="rate-limited", needs_password=True)
+CREATE_TOKEN = Operation(
+    "create_token",
+    NewToken,
+    TokenRow,
+    "authenticated",
+    executor="metadata leader",
+    audit="rate-limited",
+    needs_password=True,
+)
 """Creates a token. Only an administrator may name another user. An `expires_at` of 0 means never."""
 
 Tokens = TypedDict("Tokens", {"items": list[TokenRow], "after": str | None})

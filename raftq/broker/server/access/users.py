@@ -1,6 +1,7 @@
 """Serves the operations on users, their passwords, tokens, access keys and quotas.
 
-The node that got the request serves it, and proposes any change to the metadata group.
+The node that got the request serves it, and proposes any change to the metadata group. Only tokens are created by
+that group's leader, which knows the time on a quorum's clocks.
 """
 
 import hmac
@@ -158,8 +159,10 @@ class UserOperations:
 
     @serves(ops.CREATE_TOKEN)
     async def _create_token(self, call: ServerCall, fields: ops.NewToken) -> ops.TokenRow:
+        # Expired tokens are deleted here. By this node's clock, which may be wrong, that could be all that expire.
+        now = call.group.raft.log_time() - call.group.raft.lead_micros()
         caller = await self._confirm(call, fields)
-        user, now = _target(caller, fields.get("user")), self._context.environment.clock.wall()
+        user = _target(caller, fields.get("user"))
         if not scram.TOKEN_ID.fullmatch(fields["id"]):
             raise InvalidArgument("a token id is rqt_ and 16 hexadecimal digits")
         expires_at = now + lifetime if (lifetime := fields.get("expires_in")) else 0
