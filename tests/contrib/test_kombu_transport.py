@@ -1,13 +1,15 @@
 """The transport through kombu's API. Connections share nothing but the node."""
 
+import itertools
 import socket
 import time
 import uuid
+from contextlib import nullcontext
 from datetime import UTC, datetime
 from types import SimpleNamespace
 
 import pytest
-from amqp.exceptions import ChannelError, NotFound, PreconditionFailed
+from amqp.exceptions import ChannelError, NotFound, PreconditionFailed, ResourceLocked
 from kombu import Connection, Exchange, Queue
 from kombu.exceptions import OperationalError
 from support.waiting import until
@@ -15,7 +17,7 @@ from support.waiting import until
 import raftq
 from raftq.base.env.tls import certificates
 from raftq.base.wire.control import check_queue_name
-from raftq.contrib.kombu import lengths, mapping, queues, topology
+from raftq.contrib.kombu import deadlines, lengths, mapping, queues, topology
 from raftq.contrib.kombu.arguments import QueueSettings
 from raftq.embedded import Node
 
@@ -284,6 +286,79 @@ def test_only_abandoned_temporary_queues_expire(connect, node, prefix, monkeypat
 
         until(lambda: "abandoned" not in names())
         assert names() == {"kombu.topology", "permanent", "used"}
+
+
+@pytest.fixture
+def expire(connect, node, prefix, monkeypatch):
+    """Return a function that lets weeks pass, and returns the queues that are left."""
+    monkeypatch.setattr(queues, "MAINTAIN_SECONDS", 0.05)
+    weeks = itertools.count(1)
+
+    def names():
+        with node.client() as client:
+            found = (each.name for each in client.list_queues())
+            return {name.removeprefix(prefix) for name in found if name.startswith(prefix)}
+
+    def expire():
+        connect().connect()
+        for _ in range(2):  # The round that deletes the first has ended before the second is gone.
+            with connect() as gone:
+                declare(gone, "abandoned", expires=60)
+            ahead = 7 * 86_400 * next(weeks)
+            monkeypatch.setattr(queues, "time", SimpleNamespace(time=lambda ahead=ahead: time.time() + ahead))
+            until(lambda: "abandoned" not in names())
+        return names() - {"kombu.topology"}
+
+    return expire
+
+
+@pytest.mark.parametrize("lifetime", [{"expires": 60}, {"auto_delete": True}, {"exclusive": True}])
+def test_no_declaration_makes_a_permanent_queue_temporary(connect, expire, lifetime):
+    with connect() as publisher:
+        declare(publisher, "jobs")
+        publisher.Producer().publish("kept", routing_key="jobs")
+    refusal = pytest.raises(ResourceLocked, match="permanent") if "exclusive" in lifetime else nullcontext()
+    with connect() as other, refusal:
+        declare(other, "jobs", **lifetime)
+    assert expire() == {"jobs"}
+    assert drain(declare(connect(), "jobs")) == ["kept"]
+
+
+def test_a_queue_stays_permanent_although_its_first_declaration_is_renewed(connect, expire):
+    with connect() as old:
+        declare(old, "jobs", auto_delete=True)
+        with connect() as new:
+            declare(new, "jobs")
+        declare(old, "jobs", auto_delete=True)
+    assert expire() == {"jobs"}
+
+
+def test_a_queue_that_cannot_be_deleted_keeps_no_other_from_expiring(connect, node, prefix, expire):
+    protected = {f"protected{number}" for number in range(10)}
+    with connect() as gone, node.client() as client:
+        for name in protected:
+            declare(gone, name, expires=60)
+            client.update_queue(prefix + name, protected=True)
+    assert expire() == protected
+
+
+def test_an_exclusive_queue_refuses_any_declaration_of_another_connection(connect):
+    declare(connect(), "q", exclusive=True)
+    with pytest.raises(ResourceLocked):
+        declare(connect(), "q")
+
+
+def test_a_connection_that_reconnects_by_itself_declares_its_queues_again(connect, node, prefix):
+    """It does so in a forked child, and after a call that has run out of time."""
+    publisher = connect()
+    producer, queue = publisher.Producer(), Queue("q", Exchange("x"), "key")
+    producer.publish(1, exchange="x", routing_key="key", declare=[queue])
+    with deadlines.limit(total=0), pytest.raises(OperationalError):
+        producer.publish(2, exchange="x", routing_key="key", declare=[queue])
+    with node.client() as client:
+        client.delete_queue(f"{prefix}q", force=True)
+    producer.publish(3, exchange="x", routing_key="key", declare=[queue])
+    assert drain(declare(connect(), "q")) == [3]
 
 
 def test_urls(node):

@@ -56,13 +56,20 @@ class _UnackedMessage(NamedTuple):
 class Channel(base.StdChannel):
     """One AMQP channel, with its consumers and unacknowledged messages. kombu requires `connection`."""
 
-    def __init__(self, connection: object, broker: Callable[[], Broker], on_close: Callable[[Any], None]) -> None:
+    def __init__(
+        self,
+        connection: object,
+        broker: Callable[[], Broker],
+        on_close: Callable[[Any], None],
+        before_publish: Callable[[], None],
+    ) -> None:
         self.connection = connection
         self.channel_id = next(_ids)
         self.closed = False
         self.no_ack_consumers: set[str] = set()
         self._get_broker = broker  # The connection's raftq client; `run` waits for its coroutines.
         self._on_close = on_close
+        self._before_publish = before_publish
         self._prefetch = MAX_RECEIVE_MESSAGES
         self._subscriptions: dict[str, BasicConsumer] = {}
         self._unacked: dict[int, _UnackedMessage] = {}
@@ -186,6 +193,8 @@ class Channel(base.StdChannel):
         headers: Mapping[str, Any] | None = None,
         properties: Mapping[str, Any] | None = None,
     ) -> dict[str, Any]:
+        # kombu consults its cache of declarations next. With a stale one, a message to a missing queue is dropped.
+        self._before_publish()
         return {
             "body": body,
             "content_type": content_type,

@@ -22,6 +22,10 @@ _POLL_SECONDS: Final = 0.05
 _RETRY_SECONDS: Final = 1.0
 
 
+def is_private(queue: str) -> bool:
+    return _GENERATED.search(queue) is not None
+
+
 class ExclusiveQueueLocks:
     """One connection's locks, by the kombu names of their queues."""
 
@@ -40,11 +44,11 @@ class ExclusiveQueueLocks:
     async def check(self, queue: str) -> None:
         """Refuse a queue whose lock another connection holds. Raises: ResourceLocked."""
         with suppress(QueueNotFound, AccessDenied):
-            if not (queue in self._held or _GENERATED.search(queue)) and await self._is_locked(queue):
+            if not (queue in self._held or is_private(queue)) and await self._is_locked(queue):
                 raise ResourceLocked(f"queue {queue!r} is exclusive to another connection")
 
     async def hold(self, queue: str) -> None:
-        if queue in self._held or _GENERATED.search(queue):
+        if queue in self._held or is_private(queue):
             return
         try:
             await self._client.create_queue(self._name(queue))
@@ -69,6 +73,6 @@ class ExclusiveQueueLocks:
         """Delete the lock of a deleted queue, whoever held it."""
         if waiting := self._held.pop(queue, None):
             waiting.cancel()
-        if not _GENERATED.search(queue):
+        if not is_private(queue):
             with suppress(QueueNotFound, AccessDenied):
                 await self._client.delete_queue(self._name(queue), force=True)

@@ -3,6 +3,9 @@
 A temporary queue has an expiry time, stored as a "lease" record in the log that `topology.py` shares.
 Connections that declared the queue keep postponing that time, and any connection deletes the queue
 once it has passed.
+
+A lease begins only with its queue, and a permanent declaration ends it. Otherwise one process with
+other settings would have a permanent queue deleted with its backlog.
 """
 
 import asyncio
@@ -22,7 +25,7 @@ from raftq.base.redaction import printable
 from raftq.client.options import QueueOptions
 from raftq.contrib.kombu import arguments, mapping
 from raftq.contrib.kombu.arguments import QueueSettings
-from raftq.contrib.kombu.locks import ExclusiveQueueLocks
+from raftq.contrib.kombu.locks import ExclusiveQueueLocks, is_private
 from raftq.contrib.kombu.topology import Topology
 from raftq.errors import AccessDenied, QueueExists, QueueNotFound, RaftqError
 
@@ -94,16 +97,21 @@ class DeclaredQueues:
         arguments.checked(declaration.arguments)
         if known is None and declaration.arguments.get("x-single-active-consumer"):
             log.warning("queue %r: x-single-active-consumer is not supported", queue)
-        if declaration.exclusive and known is None:
+        if known is None and (declaration.exclusive or await self._has_lease(queue)):
             await self._locks.check(queue)
-        # The expiry time comes first, so that a crash cannot leave a temporary queue without one.
-        await self._renew(queue, known or declaration)
+        # No other process can have made such a queue permanent.
+        is_own = declaration.exclusive and is_private(queue)
+        await self._renew(queue, known or declaration, may_begin=is_own)
         try:
             found = await self.describe(queue)
         except QueueNotFound:
+            # The expiry time comes first, so that a crash cannot leave a temporary queue without one.
+            await self._renew(queue, known or declaration, may_begin=True)
             await self._create(queue, declaration)
             found = await self.describe(queue)
         else:
+            if known is None:
+                await self._check_lifetime(queue, declaration)
             await self._update(queue, declaration, found.config)
             if declaration.exclusive and known is None:
                 if found.outlook.waiting_consumers:
@@ -114,6 +122,19 @@ class DeclaredQueues:
             await self._locks.hold(queue)
         self._declared.setdefault(queue, declaration)
         return found
+
+    async def _has_lease(self, queue: str) -> bool:
+        return queue in (await self.topology.read()).leases
+
+    async def _check_lifetime(self, queue: str, declaration: QueueDeclaration) -> None:
+        """Warn of a temporary declaration of a permanent queue. Raises: ResourceLocked if it is exclusive."""
+        if declaration.expiry_seconds is None or await self._has_lease(queue):
+            return
+        if declaration.exclusive:
+            raise ResourceLocked(
+                f"queue {queue!r} is permanent, so it cannot be exclusive; delete it, or use another name"
+            )
+        log.warning("queue %r is permanent, and stays so although it is declared to expire", queue)
 
     async def restore(self, queue: str) -> bool:
         """Create a deleted queue again if this connection declared it. Return whether it did."""
@@ -181,12 +202,13 @@ class DeclaredQueues:
             return has_consumers(await self.describe(queue))
         return False
 
-    async def _renew(self, queue: str, declaration: QueueDeclaration) -> None:
+    async def _renew(self, queue: str, declaration: QueueDeclaration, *, may_begin: bool = False) -> None:
         until = (await self.topology.read()).leases.get(queue)
+        if until is None and not may_begin:
+            return
         seconds, now = declaration.expiry_seconds, time.time()
         if seconds is None:
-            if until is not None:
-                await self.topology.write("lease", queue, None)
+            await self.topology.write("lease", queue, None)
         elif until is None or not 0 < until - now - seconds < 2 * MIN_EXPIRY_SECONDS:
             await self.topology.write("lease", queue, now + seconds + MIN_EXPIRY_SECONDS)
 
@@ -197,17 +219,26 @@ class DeclaredQueues:
             await asyncio.sleep(MAINTAIN_SECONDS)
             self._settings.clear()
             try:
+                # Permanent queues too: release 0.8.0 begins a lease with any temporary declaration.
                 for queue, declaration in list(self._declared.items()):
-                    if declaration.expiry_seconds is not None:
-                        await self._renew(queue, declaration)
+                    await self._renew(queue, declaration)
                 # Only in the second round: after an outage, owners need time to renew.
                 for queue in suspected:
-                    if queue in await self._expired() and not await self.is_in_use(queue):
-                        await self.delete(queue)
+                    await self._delete_if_abandoned(queue)
                 suspected = await self._expired()
             except RaftqError as error:
                 suspected = set()
                 log.info("cannot maintain temporary queues: %s", printable(error))
+
+    async def _delete_if_abandoned(self, queue: str) -> None:
+        try:
+            if queue in await self._expired() and not await self.is_in_use(queue):
+                await self.delete(queue)
+        except RaftqError as error:
+            if error.retriable:
+                raise
+            # A lasting refusal must not keep the other queues from expiring.
+            log.info("cannot delete the expired queue %r: %s", queue, printable(error))
 
     async def _expired(self) -> set[str]:
         expiries = (await self.topology.read()).leases

@@ -100,9 +100,14 @@ class Transport(base.Transport):
         if not self._broker.is_open:
             self._forget_parent()
             self._broker.close()
-            self.client.declared_entities.clear()
+            self.forget_stale_declarations()
             self._broker = self._connect()
         return self._broker
+
+    def forget_stale_declarations(self) -> None:
+        """Empty kombu's cache of declarations if the next call connects again, as kombu does when it reconnects."""
+        if self._broker is not None and not self._broker.is_open:
+            self.client.declared_entities.clear()
 
     def _forget_parent(self) -> None:
         self._hub = None
@@ -128,7 +133,7 @@ class Transport(base.Transport):
     _collect = close_connection
 
     def create_channel(self, connection: object) -> Any:
-        channel = Channel(connection, self._current, self._channels.discard)
+        channel = Channel(connection, self._current, self._channels.discard, self.forget_stale_declarations)
         self._channels.add(channel)
         return channel
 
