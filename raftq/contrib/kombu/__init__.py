@@ -8,6 +8,7 @@ On the caller's thread:
     hooks         passes Celery's timeouts to `deadlines`, and its signals to `worker`
     worker        the state of the Celery worker, if this process belongs to one
     masking       keeps secrets out of what kombu and Celery report
+    logs          the logger
 
 On each connection's private thread:
 
@@ -20,6 +21,7 @@ On each connection's private thread:
     queues        declaring and deleting, and expiry of temporary queues
     locks         the owners of exclusive queues
     topology      exchanges and bindings, shared through a log
+    full_disk     a worker's changes to the topology, while a full disk refuses them
     relay         routes dead letters to their exchange
     revocations   revoked tasks, shared through a log
 

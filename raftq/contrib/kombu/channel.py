@@ -26,7 +26,8 @@ from raftq.contrib.kombu import deadlines, mapping, revocations, worker
 from raftq.contrib.kombu.arguments import QueueSettings
 from raftq.contrib.kombu.broker import CLOSE_SECONDS, Broker
 from raftq.contrib.kombu.deliveries import Outcome
-from raftq.contrib.kombu.queues import QueueDeclaration, log
+from raftq.contrib.kombu.logs import log
+from raftq.contrib.kombu.queues import QueueDeclaration
 from raftq.contrib.kombu.subscription import BasicConsumer
 from raftq.contrib.kombu.topology import RoutingTables, alternate_of
 

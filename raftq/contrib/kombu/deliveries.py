@@ -14,7 +14,7 @@ from typing import Any, Final, Literal
 from raftq import AsyncClient, Consumer, Message
 from raftq.base.redaction import printable
 from raftq.contrib.kombu.arguments import QueueSettings
-from raftq.contrib.kombu.queues import log
+from raftq.contrib.kombu.logs import log
 from raftq.contrib.kombu.slots import PrefetchSlots
 from raftq.contrib.kombu.subscription import BasicConsumer
 from raftq.errors import RaftqError

@@ -13,6 +13,7 @@ from kombu.exceptions import OperationalError
 from raftq.base.platforms import exit_unless_posix, is_posix
 from raftq.base.text.parsing import parse_duration
 from raftq.contrib.kombu import deadlines, worker
+from raftq.contrib.kombu.logs import log
 from raftq.contrib.kombu.transport import Transport
 
 MIN_REQUEST_SECONDS: Final = 3.0
@@ -103,10 +104,25 @@ def _on_worker_init(sender: Any, **_: Any) -> None:
     current_process()._config["raftq"] = worker.current  # noqa: SLF001
     if isinstance(sender.app.connection_for_read().transport, Transport):
         _announce_cold_shutdowns(sender)
+        Mingle.sync = _unless_disk_is_full(Mingle.sync)
     Mingle.compatible_transports = {*Mingle.compatible_transports, Transport.driver_type}
     # With gossip, every worker's heartbeats are written to a queue of every other worker.
     if (conf.broker_transport_options or {}).get("gossip"):
         Gossip.compatible_transports = {*Gossip.compatible_transports, Transport.driver_type}
+
+
+def _unless_disk_is_full(sync: Callable[[Any, Any], None]) -> Callable[[Any, Any], None]:
+    """Wrap Celery's mingle step. A worker consumes only after its broadcast, which a full disk refuses."""
+
+    @wraps(sync)
+    def sync_if_possible(step: Any, consumer: Any) -> None:
+        transport = consumer.connection.transport
+        if isinstance(transport, Transport) and transport.is_disk_full():
+            log.warning("mingle is skipped, because the cluster's disk is full")
+        else:
+            sync(step, consumer)
+
+    return sync_if_possible
 
 
 def _announce_cold_shutdowns(controller: Any) -> None:

@@ -18,7 +18,8 @@ from raftq.base.task_groups import finish_all
 from raftq.base.text.plurals import counted
 from raftq.contrib.kombu import mapping
 from raftq.contrib.kombu.lengths import LengthLimits
-from raftq.contrib.kombu.queues import DeclaredQueues, log
+from raftq.contrib.kombu.logs import log
+from raftq.contrib.kombu.queues import DeclaredQueues
 from raftq.errors import QueueNotFound, RaftqError
 
 EVENTS_MAX: Final = 10_000

@@ -9,7 +9,6 @@ other settings would have a permanent queue deleted with its backlog.
 """
 
 import asyncio
-import logging
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -23,13 +22,13 @@ from raftq.base.env.clock import monotonic_seconds
 from raftq.base.limits import MIB
 from raftq.base.redaction import printable
 from raftq.client.options import QueueOptions
-from raftq.contrib.kombu import arguments, mapping
+from raftq.contrib.kombu import arguments, mapping, worker
 from raftq.contrib.kombu.arguments import QueueSettings
+from raftq.contrib.kombu.full_disk import DeferringTopology
 from raftq.contrib.kombu.locks import ExclusiveQueueLocks, is_private
+from raftq.contrib.kombu.logs import log
 from raftq.contrib.kombu.topology import Topology
 from raftq.errors import AccessDenied, QueueExists, QueueNotFound, RaftqError
-
-log = logging.getLogger("raftq.kombu")
 
 MIN_EXPIRY_SECONDS: Final = 300.0
 UNCONSUMED_EXPIRY_SECONDS: Final = 86_400.0
@@ -74,7 +73,9 @@ class DeclaredQueues:
         self._settings: dict[str, tuple[float, QueueSettings]] = {}
         self.relay_queue = self.stored_name("kombu.dead-letters")
         """The queue in which dead letters wait to be routed to their exchange."""
-        self.topology = Topology(client, self.stored_name("kombu.topology"))
+        is_workers = worker.current is not None and worker.current.is_main()
+        topology = DeferringTopology if is_workers else Topology
+        self.topology = topology(client, self.stored_name("kombu.topology"))
 
     def stored_name(self, queue: str) -> str:
         return mapping.queue_name(self._prefix + queue)
@@ -242,7 +243,9 @@ class DeclaredQueues:
 
     async def _expired(self) -> set[str]:
         expiries = (await self.topology.read()).leases
-        return {queue for queue, until in expiries.items() if until < time.time()}
+        expired = {queue for queue, until in expiries.items() if until < time.time()}
+        # On a full disk, their owners could not renew them.
+        return set() if expired and await self.topology.is_disk_full() else expired
 
     async def delete_exclusive(self) -> None:
         for queue, declaration in list(self._declared.items()):

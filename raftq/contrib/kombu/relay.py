@@ -6,7 +6,7 @@ becomes a dead letter of the relay queue.
 """
 
 import asyncio
-from contextlib import suppress
+from collections.abc import Awaitable
 from datetime import UTC, datetime
 from typing import Final
 
@@ -17,13 +17,16 @@ from raftq.base.redaction import printable
 from raftq.base.reserved_names import DEAD_QUEUE_HEADER
 from raftq.contrib.kombu import dead_letters, mapping
 from raftq.contrib.kombu.arguments import QueueSettings
+from raftq.contrib.kombu.logs import log
 from raftq.contrib.kombu.publishing import Publisher
-from raftq.contrib.kombu.queues import DeclaredQueues, log
+from raftq.contrib.kombu.queues import DeclaredQueues
 from raftq.errors import AccessDenied, QueueFull, QueueNotFound, RaftqError
 
 POLL_SECONDS: Final = 2.0
 """How often a connection looks for a relay queue that does not exist yet."""
 _BATCH: Final = 50
+_FIRST_BATCH_SECONDS: Final = 5.0
+"""A destination that is full or down must not keep a consumer from starting."""
 _WAIT_SECONDS: Final = 20.0
 _VISIBILITY_SECONDS: Final = 120.0
 
@@ -41,9 +44,9 @@ class KombuRelay:
     async def start(self) -> None:
         """Start routing. The first call waits for one batch, so that even a brief connection routes what waits."""
         if self._task is None:
-            with suppress(QueueNotFound, AccessDenied):
-                await self._route_batch(wait=0)
-            self._task = self._task or asyncio.create_task(self._run())
+            first_batch = asyncio.create_task(self._try_batch(wait=0))
+            self._task = asyncio.create_task(self._run(first_batch))
+            await asyncio.wait([first_batch], timeout=_FIRST_BATCH_SECONDS)
 
     async def stop(self) -> None:
         """Stop routing after the current batch, because an interrupted one would be routed twice."""
@@ -51,19 +54,21 @@ class KombuRelay:
             async with self._routing:
                 self._task.cancel()
 
-    async def _run(self) -> None:
-        while True:
-            try:
-                await self._route_batch(wait=_WAIT_SECONDS)
-                continue
-            except QueueNotFound:
-                pass
-            except AccessDenied as error:
-                log.info("this connection routes no dead letters: %s", printable(error))
-                return
-            except RaftqError as error:
+    async def _run(self, first_batch: Awaitable[RaftqError | None]) -> None:
+        error = await first_batch
+        while not isinstance(error, AccessDenied):
+            if error is not None:
+                await asyncio.sleep(POLL_SECONDS)
+            error = await self._try_batch(wait=_WAIT_SECONDS)
+
+    async def _try_batch(self, wait: float) -> RaftqError | None:
+        try:
+            await self._route_batch(wait)
+        except RaftqError as error:
+            if not isinstance(error, QueueNotFound):
                 log.info("cannot route dead letters: %s", printable(error))
-            await asyncio.sleep(POLL_SECONDS)
+            return error
+        return None
 
     async def _route_batch(self, wait: float) -> None:
         client = self._client

@@ -7,6 +7,7 @@ and a cursor (a stored read position) marks that offset, so a new connection nev
 
 import asyncio
 import json
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -14,7 +15,7 @@ from typing import Any, Final
 from raftq import AsyncClient, Message, Reader
 from raftq.base.limits import MIB
 from raftq.contrib.kombu.mapping import topic_matches
-from raftq.errors import OffsetOutOfRange, QueueExists, QueueNotFound
+from raftq.errors import AccessDenied, OffsetOutOfRange, QueueExists, QueueNotFound
 
 CHECKPOINT_RECORDS: Final = 500
 _RETAIN_BYTES: Final = 256 * MIB
@@ -52,11 +53,16 @@ class RoutingTables:
                 for pairs in self.bindings.values():
                     pairs[:] = [pair for pair in pairs if pair[1] != queue]
 
-    def is_changed_by(self, record: list[Any]) -> bool:
+    def after(self, records: Iterable[list[Any]]) -> "RoutingTables":
+        """Return a copy to which these records are applied."""
         bindings = {exchange: list(pairs) for exchange, pairs in self.bindings.items()}
         changed = RoutingTables(dict(self.exchanges), bindings, dict(self.leases))
-        changed.apply(record)
-        return changed != self
+        for record in records:
+            changed.apply(record)
+        return changed
+
+    def is_changed_by(self, record: list[Any]) -> bool:
+        return self.after([record]) != self
 
     def is_bound(self, exchange: str, key: str, queue: str) -> bool:
         return [key, queue] in self.bindings.get(exchange, ())
@@ -112,6 +118,12 @@ class Topology:
                 await self._append("checkpoint", end, vars(self._tables))
                 await reader.commit()
         await self._append(*record)
+
+    async def is_disk_full(self) -> bool:
+        """Whether a full disk refuses the log's records."""
+        with suppress(QueueNotFound, AccessDenied):
+            return any(reason.code == "disk_full" for reason in await self._client.why(self._name))
+        return False
 
     async def _append(self, *record: object) -> None:
         await self._client.send(self._name, json.dumps(record).encode())

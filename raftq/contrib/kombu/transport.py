@@ -109,6 +109,10 @@ class Transport(base.Transport):
         if self._broker is not None and not self._broker.is_open:
             self.client.declared_entities.clear()
 
+    def is_disk_full(self) -> bool:
+        broker = self._current()
+        return broker.run(broker.queues.topology.is_disk_full())
+
     def _forget_parent(self) -> None:
         self._hub = None
         for channel in self._channels:

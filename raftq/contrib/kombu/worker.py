@@ -49,13 +49,16 @@ class CeleryWorker:
             return type(None), ()
         return _join, (reduction.DupFd(self._shared),)
 
+    def is_main(self) -> bool:
+        return self._main == process_id()
+
     def is_event(self, exchange: str) -> bool:
         """Whether this is the main process publishing an event."""
-        return exchange == self._event_exchange and self._main == process_id()
+        return exchange == self._event_exchange and self.is_main()
 
     def runs_tasks_of(self, queue: str) -> bool:
         """Whether this is the main process, and the queue feeds its pool."""
-        return self._main == process_id() and queue in self._controller.app.amqp.queues.consume_from
+        return self.is_main() and queue in self._controller.app.amqp.queues.consume_from
 
     def size(self) -> int:
         """How many tasks can run at once. An autoscaler grows the pool only for reserved tasks."""
@@ -79,11 +82,11 @@ class CeleryWorker:
         return request in self._state.reserved_requests, request in self._state.active_requests
 
     def revoke(self, task_id: str) -> None:
-        if self._main == process_id():
+        if self.is_main():
             self._state.revoked.add(task_id)
 
     def acks_early(self, task_name: object) -> bool:
-        if self._main != process_id() or not isinstance(task_name, str):
+        if not self.is_main() or not isinstance(task_name, str):
             return False
         return not getattr(self._controller.app.tasks.get(task_name), "acks_late", True)
 
@@ -99,7 +102,7 @@ class CeleryWorker:
 
     def grace_seconds(self) -> float | None:
         """How long a request may still take; None unless the worker is stopping."""
-        if self._main == process_id():
+        if self.is_main():
             exit_codes = self._state.should_stop, self._state.should_terminate
             self._is_stopping[0] = any(each is not None and each is not False for each in exit_codes)
         if not self._is_stopping[0]:
