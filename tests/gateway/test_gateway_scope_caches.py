@@ -1,4 +1,4 @@
-"""A change of DeduplicationScope outlasts the other gateways' caches, in a simulated cluster."""
+"""Other gateways' caches hide neither a change of DeduplicationScope nor a recreated queue, in a simulated cluster."""
 
 import asyncio
 
@@ -137,5 +137,21 @@ def test_a_repeated_creation_waits_for_the_caches_too(monkeypatch):
             await create(gateway, DeduplicationScope="messageGroup")
         await create(gateway, DeduplicationScope="messageGroup")
         assert await put(other, "a") != await put(other, "b")
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("stale_side", ["sender", "receiver"])
+def test_a_recreated_queue_repeats_no_message_id(stale_side):
+    async def scenario(first):
+        stale = another(first)
+        await succeed(first, "CreateQueue", None, QueueName="q")
+        old = await stale.send("q", "old")
+        await succeed(first, "DeleteQueue", "q")
+        await succeed(first, "CreateQueue", None, QueueName="q")
+        sender, receiver = (stale, first) if stale_side == "sender" else (first, stale)
+        new = await sender.send("q", "new")
+        [received] = await receiver.receive("q")
+        assert received["MessageId"] == new["MessageId"] != old["MessageId"]
 
     run(scenario)

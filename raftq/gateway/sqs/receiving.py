@@ -14,7 +14,7 @@ from raftq.gateway.sqs import attributes, content, subscriptions
 from raftq.gateway.sqs.batches import MAX_BATCH
 from raftq.gateway.sqs.call import Json, QueueRequest, SqsCall
 from raftq.gateway.sqs.errors import check_range, check_token
-from raftq.gateway.sqs.message_ids import original_id, sequence_number
+from raftq.gateway.sqs.message_ids import original_id, sequence_number, storing_queue
 from raftq.gateway.sqs.polling import Poll
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 
@@ -63,6 +63,8 @@ async def receive_message(call: SqsCall, request: _ReceiveMessageRequest) -> Jso
         await subscriptions.require_existing(call.client, subscription)
         raise
     call.messages = len(leases)
+    if leases:
+        queue = await storing_queue(call, queue, leases[0].message.source.target.queue_id)
     found = [await _received(call, queue, each, request.message_attribute_names, system) for each in leases]
     return {"Messages": found} if found else {}
 

@@ -22,7 +22,7 @@ from raftq.gateway.sqs.batches import Outcome, batch_result, check_batch, single
 from raftq.gateway.sqs.call import Json, QueueRequest, RequestShape, SqsCall
 from raftq.gateway.sqs.content import MessageAttribute
 from raftq.gateway.sqs.errors import SqsError, check_range, check_token, invalid, invalid_value, missing, translate
-from raftq.gateway.sqs.message_ids import message_id, sequence_number
+from raftq.gateway.sqs.message_ids import message_id, sequence_number, storing_queue
 from raftq.gateway.sqs.publishing import NO_DELAY, OutgoingMessage
 from raftq.gateway.sqs.sqs_queue import MAX_MESSAGE_BYTES, SqsQueue
 
@@ -164,6 +164,7 @@ async def _send(call: SqsCall, queue: SqsQueue, messages: Sequence[_MessageField
             outcomes[position] = translate(outcome)
         else:
             call.is_duplicate = outcome.duplicate
+            queue = await storing_queue(call, queue, outcome.queue_id)
             outcomes[position] = _sent(queue, messages[position], outcome)
     return [outcomes[position] for position in range(len(messages))]
 
