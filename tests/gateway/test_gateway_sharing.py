@@ -9,6 +9,7 @@ from gateway_world import TIMEOUT, now, run
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.sharing import LINGER_SECONDS
 from raftq.base.task_groups import together
+from raftq.broker.queue.consuming import receive_limit
 from raftq.client.consuming.leases import LeaseSource
 from raftq.client.producing.outgoing import OutgoingBatch
 from raftq.errors import AccessDenied, InvalidArgument, Timeout
@@ -309,6 +310,29 @@ async def test_a_poll_that_has_gone_costs_its_messages_nothing(gateway, monkeypa
     assert [each["Body"] for each in messages] == ["a", "b"]
     assert [each["Attributes"]["ApproximateReceiveCount"] for each in messages] == ["1", "1"]
     assert now() - began < 1
+
+
+@simulated
+async def test_a_dead_letter_counts_no_poll_that_has_gone(gateway, monkeypatch):
+    await gateway.admin.create_queue("dead", semantics="sqs")
+    await gateway.admin.create_queue("q", semantics="sqs", delivery_limit=1, dead_letter_queue="dead")
+    await gateway.send("q", "x")
+    for _ in range(3):
+        await receive_and_leave(gateway, monkeypatch, "q", **LONG)
+    [message] = await gateway.receive("q", VisibilityTimeout=0, **LONG)
+    assert await gateway.receive("q") == []
+    [letter] = await gateway.receive("dead", **LONG)
+    assert [each["Attributes"]["ApproximateReceiveCount"] for each in (message, letter)] == ["1", "2"]
+
+
+@simulated
+async def test_a_short_poll_finds_a_message_behind_many_that_it_dead_letters(gateway, monkeypatch):
+    monkeypatch.setattr(receive_limit, "DEAD_SPANS_MAX", 3)
+    await gateway.admin.create_queue("dead", semantics="sqs")
+    await gateway.admin.create_queue("q", semantics="sqs", delivery_limit=1, dead_letter_queue="dead")
+    await gateway.admin.send_many("q", [b"failed"] * 10 + [b"new"])
+    assert len(await gateway.receive("q", MaxNumberOfMessages=10, VisibilityTimeout=0)) == 10
+    assert [each["Body"] for each in await gateway.receive("q")] == ["new"]
 
 
 @simulated

@@ -58,6 +58,8 @@ class Leased(NamedTuple):
     leases: tuple[Lease, ...]
     failures: tuple[int, ...] = ()
     """For each lease, how many earlier deliveries of its message have failed."""
+    may_be_cut_short: bool = False
+    """It has only dead-lettered or expired messages. That work is bounded, so others may be ready behind them."""
 
 
 class LeasesSettled(NamedTuple):
@@ -79,6 +81,7 @@ def take(state: QueueGroupState, meta: Meta, command: TakeLeases) -> Result[Leas
         state.touch(state.shared)  # Precedes every change, for snapshots in progress.
         state.shared.lease_key = command.key
     effects: list[Effect] = []
+    ready_before = _count_ready(subscriptions)
     taken = list(_renew(state, meta, command, subscriptions))
     if not taken:
         taken = list(_pick(state, meta, command, subscriptions, effects))
@@ -94,7 +97,8 @@ def take(state: QueueGroupState, meta: Meta, command: TakeLeases) -> Result[Leas
         leases.append(Lease(held.partition.number, held.delivery, offset, count, flight.deadline, first_at))
         if not flight.visibility:
             effects += time_out_now(state, meta, held)
-    return Applied(Leased(tuple(leases), tuple(failures)), tuple(dict.fromkeys(effects)))
+    may_be_cut_short = not taken and _count_ready(subscriptions) < ready_before
+    return Applied(Leased(tuple(leases), tuple(failures), may_be_cut_short), tuple(dict.fromkeys(effects)))
 
 
 _Subscriptions = list[tuple[Partition, Subscription]]
@@ -105,6 +109,10 @@ def _subscriptions(state: QueueGroupState, queue: QueueId, name: str) -> _Subscr
     first = state.shared.rotation.get((queue, name), 0)
     hosted = sorted(state.queues.get(queue, ()), key=lambda each: each.number < first)
     return [(each, each.subscriptions[name]) for each in hosted if name in each.subscriptions]
+
+
+def _count_ready(subscriptions: _Subscriptions) -> int:
+    return sum(each.ready_queue.messages for _, each in subscriptions)
 
 
 def _renew(

@@ -11,7 +11,9 @@ from raftq.base.limits import DELAY_MICROS_MAX
 from raftq.base.queue_options import LABEL_PREFIX
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX, SQS_CREATED_LABEL
 from raftq.broker.metadata import Queue
+from raftq.broker.queue.commands import NO_SESSION
 from raftq.broker.queue.config import BY_KEY, DISCARD, SQS
+from raftq.broker.queue.consuming.requeueing import NACKED
 
 
 def _is_sqs(queue: Queue) -> bool:
@@ -27,10 +29,11 @@ def origin(source: Queue, letter: dict[str, Any]) -> dict[str, str | int]:
         return {}
     headers, history = letter["headers"], letter["history"]
     earlier = headers.get(DEAD_HEADER_PREFIX + "total-deliveries")
-    fields: dict[str, str | int] = {
-        "total-deliveries": letter["delivery_count"]
-        + (earlier if type(earlier) is int and 0 < earlier < 1 << 32 else 0)
-    }
+    if not (type(earlier) is int and 0 < earlier < 1 << 32):
+        earlier = 0
+    # A lease is nacked only if its caller has gone, so nobody has received the message.
+    unseen = sum(each.outcome == NACKED and each.session == NO_SESSION for each in history)
+    fields: dict[str, str | int] = {"total-deliveries": earlier + letter["delivery_count"] - unseen}
     if DEAD_HEADER_PREFIX + "first-position" not in headers:
         created = source.config.get(LABEL_PREFIX + SQS_CREATED_LABEL, "")
         fields["first-position"] = f"{source.name} {source.queue} {created} {letter['partition']} {letter['offset']}"

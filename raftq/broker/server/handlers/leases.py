@@ -126,6 +126,9 @@ class LeaseOperations:
             return self._leased(call, command, Leased(()))
         command = command._replace(max_messages=await _reserve(call, fields))
         reply = await self._propose(call, command)
+        # An empty response would tell the caller that the queue is empty.
+        while reply.may_be_cut_short and not (call.request.is_cancelled or call.machine.has_nothing_to_lease(command)):
+            reply = await self._propose(call, command)
         # A client that leases for several workers states the messages per worker, so that they can be counted.
         if (share := leases.share_of(fields["request_id"])) is not None:
             self._stats.lease_activity.note_shares(command.queue, reply.leases[share::share])
