@@ -9,6 +9,7 @@ from support.server_world import ServerCluster
 from raftq.base.limits import LOG_LEVEL, MAX_CURSORS
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.administration import operations
+from raftq.broker.queue.state import sweeps
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.server.admin import group_operations
 from raftq.broker.server.routing.router import Router
@@ -367,6 +368,26 @@ def test_a_subscription_does_not_expire_while_it_reads_the_backlog(world, monkey
         assert holders(world) == 1
 
     world.carry_out(scenario, timeout=3)
+
+
+def test_a_deletion_that_has_discarded_the_backlog_is_finished_without_its_caller(world, monkeypatch):
+    monkeypatch.setattr(sweeps, "STEP_SPANS", 4)
+
+    async def scenario(client):
+        await client.create_queue("q")
+        await client.subscribe("q", "billing")
+        await client.send_many("q", KEYS)
+        messages = await client.receive("q", subscription="billing", max_messages=60, visibility_timeout=600)
+        await client.ack(messages[1::2])
+        await client.nack(messages[2::2], count=False)  # The first stays in flight.
+        # One attempt, as by a caller that dies.
+        with pytest.raises(Busy, match="is being deleted"):
+            await client._router.call(ops.UNSUBSCRIBE(name="q", subscription="billing"), 5, no_retry=(Busy,))
+        await asyncio.sleep(10)
+        assert list((await client.describe_queue("q")).subscriptions) == ["default"]
+        assert not any(each.cursors for each in partitions(world))
+
+    world.carry_out(scenario)
 
 
 def test_a_client_cannot_write_a_marker(world):

@@ -18,10 +18,13 @@ Rules:
    interrupted step can therefore leave a marker without a copy, but never a copy that looks confirmed.
 4. No deletion begins unless a confirmed subscription remains. Two deletions could otherwise each count
    on the other's subscription, and the state machine would refuse one of them halfway.
+5. A pending copy counts as "deleting" from the first message that its deletion has discarded. A recovery would
+   otherwise confirm a subscription that has lost its backlog.
 """
 
 from collections.abc import Callable, Iterable, Sequence
 
+from raftq.base.endings import SUBSCRIPTION_EXPIRED, UNSUBSCRIBED
 from raftq.base.filters.revisions import newest
 from raftq.base.ids import GroupId, QueueId
 from raftq.base.limits import MAX_CURSORS
@@ -57,7 +60,7 @@ class SubscriptionCopies:
         holding = [partition for partition in partitions if name in partition.subscriptions]
         subscriptions = [partition.subscriptions[name] for partition in holding]
         # A copy that is being deleted must not pass its settings on to a new subscription.
-        staying = [each for each in subscriptions if not each.is_running(sweeps.REMOVE)]
+        staying = [partition.subscriptions[name] for partition in holding if not _is_deleting(partition, name)]
         report: ops.SubscriptionSurvey = {
             "copies": [_copy(partition, name) for partition in partitions],
             "specs": [newest(each.spec for each in staying).row()] if staying else [],
@@ -137,13 +140,22 @@ def _copy(partition: Partition, name: str) -> SubscriptionCopy:
     state: ops.CopyState
     if subscription is None:
         state = "absent"
-    elif subscription.is_running(sweeps.REMOVE):
+    elif _is_deleting(partition, name):
         state = "deleting"
     elif subscription.is_joining:  # It is still getting its backlog.
         state = "joining"
     else:
         state = "present"
     return SubscriptionCopy(partition=partition.number, state=state, token=token_of(partition, name))
+
+
+def _is_deleting(partition: Partition, name: str) -> bool:
+    """Return whether a copy is being emptied, or was emptied but still has messages in flight (rule 5)."""
+    subscription = partition.subscriptions[name]
+    if subscription.is_running(sweeps.REMOVE):
+        return True
+    was_emptied = UNSUBSCRIBED in subscription.discarded or SUBSCRIPTION_EXPIRED in subscription.discarded
+    return was_emptied and token_of(partition, name) != 0
 
 
 def _can_mark(partition: Partition, name: str) -> bool:
