@@ -1,8 +1,16 @@
-"""Writes to a connection, with the same result on every event loop and Python version."""
+"""Writes to a connection or resets it, with the same result on every event loop and Python version."""
 
+import socket
+import struct
+import sys
 from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final
 
 from raftq.base.env import Buffer, Transport
+
+_NO_LINGER: Final = struct.pack("HH" if sys.platform == "win32" else "ii", 1, 0)
+"""A `struct linger` that is switched on, for 0 seconds."""
 
 
 def write(transport: Transport, data: Buffer) -> None:
@@ -23,3 +31,15 @@ def write_vectors(transport: Transport, vectors: Sequence[Buffer]) -> None:
         vectors = vectors[:-1]
     if vectors and not transport.is_closing():
         transport.writelines(vectors)
+
+
+def reset(transport: Transport) -> None:
+    """Break the connection, and discard what the other side has not received.
+
+    `transport.abort` discards only the loop's buffer. The kernel would go on retransmitting its own after the close.
+    """
+    connection: Any = transport.get_extra_info("socket")
+    if connection is not None and not transport.is_closing():
+        with suppress(OSError):  # The other side may have reset it already.
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
+    transport.abort()

@@ -18,6 +18,8 @@ Rules:
 6. Other threads can borrow an idle connection (`borrowed_connection.py`). Every use on the event loop first
    takes it back with `recall`.
 7. A request that finds no free stream is held back (`stream_quotas.py`), and counts as written.
+8. An aborted connection is reset, because its requests are repeated on another. An original that TCP delivered
+   afterwards could undo the program's next call, as an `unsubscribe` would a `subscribe`.
 """
 
 import asyncio
@@ -31,7 +33,7 @@ from raftq.base.env.entropy import secure_bytes
 from raftq.base.env.lent_socket import LentSocket
 from raftq.base.env.offload import offload
 from raftq.base.env.process import drop_inherited, never_finalize
-from raftq.base.env.streams import write, write_vectors
+from raftq.base.env.streams import reset, write, write_vectors
 from raftq.base.ids import ClusterId
 from raftq.base.limits import MAX_ANSWER_BYTES
 from raftq.base.security.scram import ClientExchange
@@ -419,7 +421,7 @@ class Connection(asyncio.BufferedProtocol):
     def abort(self) -> None:
         self.recall()
         if self._transport is not None:
-            self._transport.abort()
+            reset(self._transport)
         self.is_open = False
         self._stop_timer()
 
