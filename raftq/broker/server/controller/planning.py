@@ -44,8 +44,7 @@ class ClusterView(NamedTuple):
         """The voters that the leader reports, or those in the metadata if there is no leader."""
         if number in self.leaders:
             return self.leaders[number].voters
-        group = self.groups[number]
-        return tuple(sorted(each.node for each in group.replicas if each.node not in group.joining))
+        return _earlier_nodes(self.groups[number])
 
     def wanted_voters(self, voters: Sequence[str], *, balance: bool = False) -> tuple[str, ...]:
         """The nodes that should vote in group 0. A change copies nothing, so it is not put off."""
@@ -71,7 +70,7 @@ class PlanStep(NamedTuple):
 def plan(view: ClusterView, *, balance: bool) -> list[PlanStep]:
     """Running steps, then the others in the order in which they should start."""
     groups = {number: group for number, group in view.groups.items() if number != METADATA_GROUP}
-    stalled = _stalled_moves(view)
+    stalled = _stalled_moves(view) | _repairs_on_full_disks(view)
     placement = {number: group.planned_nodes for number, group in groups.items()} | stalled
     factor = view.settings.replication_factor
     new = [number for number, group in groups.items() if group.state == "creating"]
@@ -98,10 +97,37 @@ def _stalled_moves(view: ClusterView) -> dict[GroupId, tuple[str, ...]]:
         return {}
     failed = {node.name for node in view.nodes if node.has_failed}
     return {
-        number: tuple(sorted(each.node for each in group.replicas if each.node not in group.joining))
+        number: _earlier_nodes(group)
         for number, group in view.groups.items()
         if failed.intersection(group.target, group.joining)
     }
+
+
+def _repairs_on_full_disks(view: ClusterView) -> dict[GroupId, tuple[str, ...]]:
+    """The earlier nodes of each group whose required move has met a full disk, if other nodes can complete it.
+
+    Any other move waits. Giving it up would free the disk, and the next plan would fill it again.
+    """
+    full = {node.name for node in view.nodes if node.is_full}
+    earlier = {
+        number: _earlier_nodes(group)
+        for number, group in view.groups.items()
+        if full.intersection(group.target, group.joining)
+    }
+    if not earlier:
+        return {}
+    staying = {node.name for node in view.nodes if not (node.is_draining or node.has_failed)}
+    repairs = plan_replicas(view.nodes, earlier, view.settings.replication_factor, balance=False)
+    return {
+        number: earlier[number]
+        for number, nodes in repairs.items()
+        if staying.issuperset(nodes) and len(nodes) >= len(view.groups[number].target)
+    }
+
+
+def _earlier_nodes(group: Group) -> tuple[str, ...]:
+    """The group's nodes without those that a move is adding."""
+    return tuple(sorted(each.node for each in group.replicas if each.node not in group.joining))
 
 
 def waiting_groups(view: ClusterView) -> dict[str, list[GroupId]]:
