@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from raftq.broker.metadata.records import Group
 from raftq.broker.metadata.tables import Tables
 from raftq.broker.metadata.watched import CopyOnWriteDict, WatchedDict
 from raftq.errors import RaftqError
@@ -32,6 +33,9 @@ class DraftTables:
     @property
     def level(self) -> int:
         return self._tables.level
+
+    def groups(self) -> list[Group]:
+        return list(self._tables.groups.values())
 
     def attempt(self, header: bytes) -> DraftResult:
         """Apply a command to the draft."""

@@ -13,7 +13,7 @@ from raftq.broker.metadata.commands import AvoidList
 from raftq.broker.server.replicas.store import amnesia_path
 from raftq.cli.cluster.commands import unavailable
 from raftq.embedded.readiness import not_ready
-from raftq.errors import InvalidArgument, NoQuorum, RaftqError, UnsupportedVersion
+from raftq.errors import Busy, InvalidArgument, NoQuorum, RaftqError, UnsupportedVersion
 from raftq.log.host import Member
 from raftq.log.storage import small_file
 from raftq.sim.faults.mutations import planted
@@ -63,6 +63,22 @@ def test_new_partitions_avoid_the_dead_group_from_the_moment_it_dies(five):
     five.call(client.create_queue("later", partitions=5))
     assert five.dead in five.groups_of("later")
     five.until(lambda: five.digests_agree(0))
+
+
+def test_no_dedicated_group_is_begun_that_would_wait_for_a_node(three):
+    client = three.client
+    for name in "own", "former":
+        three.call(client.create_queue(name, dedicated=True))
+    three.call(client.delete_queue("former"))
+    three.kill("n3")
+    three.run(2)
+    for change in client.create_queue("new", partitions=2, dedicated=True), client.update_queue("own", partitions=3):
+        with pytest.raises(Busy, match="n3 is down"):
+            three.call(change)
+    three.call(client.subscribe("own", "billing"))
+    three.call(client.update_queue("own", paused=True))
+    three.call(client.create_queue("new", dedicated=True))  # It gets the group of "former".
+    three.call(client.create_queue("new", dedicated=True))
 
 
 def test_below_feature_level_3_no_command_names_groups_to_avoid():

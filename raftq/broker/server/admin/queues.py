@@ -21,7 +21,16 @@ from raftq.base.security.permissions import SYSTEM_QUEUES
 from raftq.base.text.commands import queue_command, raftq_command
 from raftq.base.wire import cbor
 from raftq.base.wire import operations as ops
-from raftq.broker.metadata import Command, CreateQueue, DeleteQueue, MetadataMachine, Queue, QueueReply, UpdateQueue
+from raftq.broker.metadata import (
+    Command,
+    CreateQueue,
+    DeleteQueue,
+    MetadataMachine,
+    Queue,
+    QueueReply,
+    UpdateQueue,
+    encode,
+)
 from raftq.broker.metadata.commands import AvoidList, GrowQueue, PlacementTies
 from raftq.broker.queue.administration.reconfigure import visits_backlog
 from raftq.broker.queue.config import BY_KEY, QueueConfig
@@ -99,6 +108,7 @@ class QueueOperations:
             avoid=await self._to_avoid(call, config),
             forwarding_user=_forwarding_user(call, fields["config"]),
         )
+        _check_new_groups(call, command)
         return {"queue": await _once_active(call, name, await _declare(call, command))}
 
     async def _wait_for_turn(self, call: ServerCall) -> None:
@@ -160,6 +170,7 @@ class QueueOperations:
             if levels.PARTITION_MOVES.at(call.metadata.level):
                 guests = colocation.guests(call.metadata, call.request.principal, present)
             command = GrowQueue(name, config, present.version, same_groups, avoid, user, ignored=guests or UNSET)
+            _check_new_groups(call, command)
         try:
             reply = await call.change(command, QueueReply)
         except Busy:
@@ -241,6 +252,26 @@ async def _check_withholding(call: ServerCall, log: Queue) -> None:
     if any(reply.get("cannot_withhold") for reply in replies):
         raise InvalidArgument(
             f"log {log.name!r} needs a cursor to become a queue, but all are taken; drop an unused one, and try again"
+        )
+
+
+def _check_new_groups(call: ServerCall, command: CreateQueue | GrowQueue) -> None:
+    """Refuse with Busy if a dedicated group would be placed on a node that is down.
+
+    The group starts only once all its nodes have created their replicas. Until then its queue could be neither
+    changed nor deleted.
+    """
+    if not command.config.get("dedicated"):
+        return
+    host, draft = call.context.host, call.metadata.draft()
+    draft.attempt(encode(command))
+    new = [group for group in draft.groups() if call.metadata.group(group.group) is None]
+    needed = {name for group in new for name in group.planned_nodes}
+    if down := sorted(needed - {host.identity.name, *host.links.up()}):
+        raise Busy(
+            f"queue {command.name!r} needs a new dedicated group, but {down[0]} is down and no other node can take "
+            "its replica; start that node or add another",
+            retry_after=1,
         )
 
 
