@@ -7,6 +7,7 @@ import uuid
 from contextlib import nullcontext
 from datetime import UTC, datetime
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 from amqp.exceptions import ChannelError, NotFound, PreconditionFailed, ResourceLocked
@@ -359,6 +360,33 @@ def test_a_connection_that_reconnects_by_itself_declares_its_queues_again(connec
         client.delete_queue(f"{prefix}q", force=True)
     producer.publish(3, exchange="x", routing_key="key", declare=[queue])
     assert drain(declare(connect(), "q")) == [3]
+
+
+@pytest.mark.parametrize("follows_outage", [False, True])
+def test_connections_record_their_queues_again_in_a_topology_that_was_lost(connect, node, prefix, follows_outage):
+    """The log is deleted here. An abandoned group or a restore loses records too."""
+    publisher, listener = connect(), connect()
+    queue = declare(publisher, "q", Exchange("x", "topic", arguments={"alternate-exchange": "rest"}), "jobs.#")
+    rest = declare(listener, "r", Exchange("rest", "fanout"), expires=60)
+    queue.bind_to("x", "unbound")
+    queue.unbind_from(Exchange("x"), "unbound")
+    producer = publisher.Producer()
+    producer.publish("before", exchange="x", routing_key="jobs.a")
+    tables = listener.default_channel._tables()
+    if follows_outage:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(raftq.Reader, "__anext__", AsyncMock(side_effect=raftq.Timeout("down")))
+            with pytest.raises(publisher.connection_errors):
+                producer.publish("failed", exchange="x", routing_key="jobs.a")
+    with node.client() as client:
+        client.update_queue(f"{prefix}kombu.topology", protected=False)
+        client.delete_queue(f"{prefix}kombu.topology", force=True)
+    producer.publish("after", exchange="x", routing_key="jobs.a")
+    assert drain(queue) == ["before", "after"]
+    listener.default_channel._tables()  # It reads them each minute.
+    producer.publish("other", exchange="x", routing_key="unbound")
+    assert drain(rest) == ["other"]
+    assert connect().default_channel._tables() == tables
 
 
 def test_urls(node):

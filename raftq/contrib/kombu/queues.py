@@ -75,7 +75,7 @@ class DeclaredQueues:
         """The queue in which dead letters wait to be routed to their exchange."""
         is_workers = worker.current is not None and worker.current.is_main()
         topology = DeferringTopology if is_workers else Topology
-        self.topology = topology(client, self.stored_name("kombu.topology"))
+        self.topology = topology(client, self.stored_name("kombu.topology"), self._declared)
 
     def stored_name(self, queue: str) -> str:
         return mapping.queue_name(self._prefix + queue)

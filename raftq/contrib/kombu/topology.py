@@ -3,11 +3,14 @@
 A record is a JSON list: an operation and its arguments. Every lookup first reads the log to its
 end, so a binding applies to all later publishes. A checkpoint holds the tables as of an offset,
 and a cursor (a stored read position) marks that offset, so a new connection never replays the whole log.
+
+The log can lose records, as when its group is abandoned. Each connection then records its own queues again:
+kombu does not repeat a declaration, so their messages would be dropped as unroutable for good.
 """
 
 import asyncio
 import json
-from collections.abc import Iterable
+from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -64,6 +67,19 @@ class RoutingTables:
     def is_changed_by(self, record: list[Any]) -> bool:
         return self.after([record]) != self
 
+    def records_of(self, queues: Container[str]) -> Iterator[list[Any]]:
+        """Yield the records that give these queues their expiry times, their bindings and the exchanges of those."""
+        for queue, until in self.leases.items():
+            if queue in queues:
+                yield ["lease", queue, until]
+        for exchange, kind in self.exchanges.items():
+            pairs = self.bindings.get(exchange, ())
+            if bindings := [["bind", exchange, key, queue] for key, queue in pairs if queue in queues]:
+                yield ["exchange", exchange, kind]
+                yield from bindings
+                for pair in self.bindings.get(alternate_of(exchange), ()):
+                    yield ["bind", alternate_of(exchange), *pair]
+
     def is_bound(self, exchange: str, key: str, queue: str) -> bool:
         return [key, queue] in self.bindings.get(exchange, ())
 
@@ -92,15 +108,19 @@ def alternate_of(exchange: str) -> str:
 
 
 class Topology:
-    """One connection's copy of the tables in the log queue `name`."""
+    """One connection's copy of the tables in the log queue `name`. `declared` has the connection's queues."""
 
-    def __init__(self, client: AsyncClient, name: str) -> None:
+    def __init__(self, client: AsyncClient, name: str, declared: Container[str]) -> None:
         self._client = client
         self._name = name
+        self._declared = declared
         self._lock = asyncio.Lock()
         self._reader: Reader[Message] | None = None
         self._tables = RoutingTables()
         self._checkpoint = 0
+        self._unapplied: dict[int, Any] = {}
+        """By offset, the records of a read that has not reached the end."""
+        self._maybe_lost: list[list[Any]] = []
 
     async def read(self) -> RoutingTables:
         """Return the tables with every change that was acknowledged before this call."""
@@ -130,22 +150,38 @@ class Topology:
 
     async def _refresh(self) -> Reader[Message]:
         try:
-            return await self._read_to_end()
-        except OffsetOutOfRange:
-            pass  # Idle for so long that the log was truncated: start from the checkpoint.
-        except QueueNotFound:
-            with suppress(QueueExists):
-                await self._client.create_queue(
-                    self._name, retain_bytes=_RETAIN_BYTES, max_message_bytes=16 * MIB, protected=True
-                )
-        return await self._read_to_end()
+            reader = await self._read_to_end()
+        except (OffsetOutOfRange, QueueNotFound) as error:
+            self._maybe_lost += self._tables.records_of(self._declared)
+            self._start_over()
+            if isinstance(error, QueueNotFound):
+                await self._create()
+            reader = await self._read_to_end()
+        if self._maybe_lost:
+            for record in filter(self._tables.is_changed_by, self._maybe_lost):
+                await self._append(*record)
+            self._maybe_lost = []
+            await self._read_to_end()
+        return reader
+
+    def _start_over(self) -> None:
+        self._reader = None
+        self._tables = RoutingTables()
+        self._checkpoint = 0
+        self._unapplied = {}
+
+    async def _create(self) -> None:
+        with suppress(QueueExists):
+            await self._client.create_queue(
+                self._name, retain_bytes=_RETAIN_BYTES, max_message_bytes=16 * MIB, protected=True
+            )
 
     async def _read_to_end(self) -> Reader[Message]:
-        reader, self._reader = self._reader, None  # After an error, start from the checkpoint.
-        if reader is None:
-            reader = self._client.reader(self._name, cursor="checkpoint", follow=False)
-            self._tables, self._checkpoint = RoutingTables(), 0
-        records = {each.offset: _parse(each.body) async for each in reader}
+        # The reader outlasts an outage. A new one would not notice that the log has lost records meanwhile.
+        reader = self._reader = self._reader or self._client.reader(self._name, cursor="checkpoint", follow=False)
+        async for each in reader:
+            self._unapplied[each.offset] = _parse(each.body)
+        records, self._unapplied = self._unapplied, {}
         start = min(records, default=0)
         for record in records.values():
             match record:
@@ -156,7 +192,6 @@ class Topology:
         for offset, record in records.items():
             if offset >= start:
                 self._tables.apply(record)
-        self._reader = reader
         return reader
 
 
