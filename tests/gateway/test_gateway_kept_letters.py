@@ -101,6 +101,33 @@ def test_a_failure_between_the_send_and_the_removal_loses_nothing(monkeypatch, o
     run(scenario)
 
 
+@pytest.mark.parametrize("timestamp", [None, 1.0])
+def test_a_letter_at_the_position_of_an_earlier_one_is_no_duplicate(monkeypatch, timestamp):
+    """Method: the second dead-letter queue shows the id of the first, as it can after a restore."""
+
+    async def scenario(gateway):
+        client = gateway.admin
+        first = await client.create_queue("dead")
+        await client.create_queue("q", dead_letter_queue="dead", dedup_window=600)
+        await client.subscribe("q", "billing")
+        get_queue = client.get_queue
+
+        async def with_first_id(name):
+            return first if name == "dead" else await get_queue(name)
+
+        monkeypatch.setattr(client, "get_queue", with_first_id)
+        for kind in ("paid", "refund"):
+            await client.send("q", b"", headers={"type": kind}, timestamp=timestamp)
+            await take(client, "billing", reject=True)
+            await asyncio.sleep(3)
+            assert await return_billing(client) == (1, {})
+            assert await take(client, "billing") == [kind]
+            await client.delete_queue("dead")
+            await client.create_queue("dead")
+
+    run(scenario)
+
+
 @pytest.mark.parametrize("limit", [{"max_messages": 2}, {"max_bytes": 150}])
 @pytest.mark.parametrize("is_consumed", [False, True])
 def test_a_return_makes_a_full_queue_drop_nothing(limit, is_consumed):

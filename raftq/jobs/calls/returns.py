@@ -7,9 +7,10 @@ Rules:
 1. A dead letter is removed only after its copy has reached a quorum, so a crash can duplicate but not lose it.
 2. A dead letter is kept in the dead-letter queue if its subscription would not get the copy. A filter can
    change while the copy is in flight, so the copy's status is checked before the removal too.
-3. A copy's dedup id is the dead letter's position, so two dead letters of one message both return. If a copy
-   duplicates an earlier one that was filtered out, it is sent again without the id. Otherwise it could not
-   return within the dedup window.
+3. A copy's dedup id has the dead letter's position, so two dead letters of one message both return. It also has
+   its timestamp and former offset, because a restore or a recovery gives a position to another dead letter,
+   which would be dropped as a duplicate. If a copy duplicates an earlier one that was filtered out, it is sent
+   again without the id. Otherwise it could not return within the dedup window.
 4. If a send stores only some copies, as in a full queue, their dead letters are removed before the error is
    raised.
 5. A queue that drops its oldest messages counts as full when it would drop one (`return_capacity`).
@@ -25,7 +26,7 @@ from typing import Any, Final, Protocol
 from raftq import AsyncClient, Message, QueueClient, Receipt
 from raftq.base.endings import FILTERED, SETTLED_BEFORE
 from raftq.base.queue_options import wants_marked_bodies
-from raftq.base.reserved_names import SQS_HEADER_PREFIX
+from raftq.base.reserved_names import DEAD_HEADER_PREFIX, SQS_HEADER_PREFIX
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.settings import OVERHEAD_BYTES, Keyring
 from raftq.errors import InvalidArgument, RaftqError, UnsupportedVersion
@@ -181,7 +182,9 @@ class DeadLetterReturner:
     def _dedup_id_of(self, letter: BaseMessage) -> str:
         cluster = getattr(letter, "cluster", None)
         partition = letter.partition if cluster is None else f"{cluster}/{letter.partition}"
-        return f"moved {self.source.id} {partition} {letter.offset}"
+        time_us = letter.source.time_us(letter.offset)
+        former_offset = letter.headers.get(DEAD_HEADER_PREFIX + "offset")
+        return f"moved {self.source.id} {partition} {letter.offset} {time_us} {former_offset!r:.20}"
 
     async def _missed(self, receipts: dict[BaseMessage, Receipt], copies: dict[BaseMessage, DeadLetterCopy]) -> Kept:
         """Return the dead letters whose stored copies have not reached their subscriptions."""
