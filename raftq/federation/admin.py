@@ -48,7 +48,7 @@ from raftq.federation.member import ClusterClient, MemberClient, log
 from raftq.federation.moves import compat, ending
 from raftq.federation.moves.checks import check_move
 from raftq.federation.moves.exact import held_messages, move_exactly, obstacle
-from raftq.federation.moves.republishing import Progress, RepublishingMove, adopt_copy
+from raftq.federation.moves.republishing import Progress, RepublishingMove, adopt_copy, is_own_queue
 from raftq.federation.moves.stalled import is_paused
 from raftq.federation.queues import extend_dead_letter_queue, holds_messages
 from raftq.federation.sending import moving_error
@@ -304,7 +304,7 @@ class FederationAdministration:
         if (move := queue.layout.move) is None:
             for member in map(registry.member, queue.layout.parts):
                 with suppress(ConnectionFailed):
-                    await member.run(compat.reopen_source(queue, member))
+                    await member.run(compat.reopen_source(registry, queue, member))
         elif move.phase == "switching":
             raise moving_error(name, queue.layout)
         elif queue.layout.is_cancelling:
@@ -338,6 +338,8 @@ class FederationAdministration:
             if cluster in (await self._registry.fetch(name)).layout.involved:
                 return  # A later move has made it.
             with suppress(QueueNotFound):
+                if await is_own_queue(target, copy):
+                    return
                 await target.update_queue(name, protected=False, dead_letter_queue=None)
                 await target.call(ops.DELETE_QUEUE(name=name, force=True, id=copy.id))
         except ConnectionFailed:
@@ -422,6 +424,19 @@ class FederationAdministration:
             await self.drain_cluster(name)
         await self._registry.call_home(ops.REMOVE_FEDERATION_CLUSTER(name=name))
 
+    async def _has_deleted_source(self, queue: QueueRecord, move: Move) -> bool:
+        """Whether a move that publishes again has deleted its source, which the layout still names as a part."""
+        if move.phase != "switching" or move.source not in queue.layout.parts:
+            return False
+        source = self._registry.member(move.source)
+        try:
+            part = await source.run(source.get_queue(queue.name))
+        except QueueNotFound:
+            return True
+        except ConnectionFailed:  # It may be lost too, and is then removed next.
+            return False
+        return part.id != queue.layout.parts[move.source] or part.state == "deleting"
+
     async def _abandon(self, queue: QueueRecord, cluster: str) -> None:
         """Remove a lost cluster from a queue's layout, and give its keys to the remaining parts."""
         registry, move = self._registry, queue.layout.move
@@ -431,7 +446,10 @@ class FederationAdministration:
         if move and queue.layout.is_switching_exactly and cluster == move.target:
             queue = await ending.without_target(registry, queue)
         layout, move = queue.layout, queue.layout.move
-        parts = {name: part for name, part in layout.parts.items() if name != cluster}
+        lost = {cluster}
+        if move and move.target == cluster and await self._has_deleted_source(queue, move):
+            lost.add(move.source)
+        parts = {name: part for name, part in layout.parts.items() if name not in lost}
         others = sorted(parts)
         if move and move.source == cluster != move.target:
             target = registry.member(move.target)
@@ -442,8 +460,8 @@ class FederationAdministration:
             await registry.write(queue.name, queue.revision, None)
             return
         # Keys hash to slots, each of which names a cluster.
-        slots = tuple(others[at % len(others)] if name == cluster else name for at, name in enumerate(layout.slots))
+        slots = tuple(others[at % len(others)] if name in lost else name for at, name in enumerate(layout.slots))
         move = None if move and cluster in (move.source, move.target) else move
         ended = await registry.update(queue, parts=parts, slots=slots, move=move)
         if move is None and layout.move and layout.move.source in parts:
-            await compat.reopen_source(ended, registry.member(layout.move.source))
+            await compat.reopen_source(registry, ended, registry.member(layout.move.source))

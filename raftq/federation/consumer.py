@@ -23,7 +23,7 @@ from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient
 from raftq.federation.message import AnyFederated
 from raftq.federation.receiving import rotated
-from raftq.federation.subscriptions import PartSubscriptions
+from raftq.federation.subscriptions import PartSubscriptions, PausedSubscriptions
 
 _FOLLOW_SECONDS: Final = 0.2
 
@@ -42,6 +42,8 @@ class FederatedConsumer(Generic[AnyFederated]):
         self._queue = queue
         # Creates the subscription in parts that lack it.
         self._subscriptions = PartSubscriptions(registry)
+        self._paused = PausedSubscriptions(registry)
+        self._subscription: str = options.get("subscription", DEFAULT_SUBSCRIPTION)
         self._reconnects = bool(options.get("reconnect"))
         self._options: dict[str, Any] = options | {"reconnect": True}
         self._parts: dict[MemberClient, Consumer[AnyFederated]] = {}
@@ -161,6 +163,7 @@ class FederatedConsumer(Generic[AnyFederated]):
                     *(self._open_part(each) for each in unopened if not refusal),
                 )
                 self._notify()
+                await self._paused.keep(self._queue, self._subscription, layout)
                 if not members or self._reconnects:
                     working = registry.now()
                 elif self._active:  # A lost cluster stays active until its probes have failed.
@@ -176,9 +179,8 @@ class FederatedConsumer(Generic[AnyFederated]):
 
     async def _subscribe(self, layout: Layout) -> RaftqError | None:
         """Make sure that every part has the subscription. Return the error if no part may be opened yet."""
-        name = self._options.get("subscription", DEFAULT_SUBSCRIPTION)
         try:
-            await self._subscriptions.ensure(self._queue, name, layout)
+            await self._subscriptions.ensure(self._queue, self._subscription, layout)
         except RaftqError as error:
             if not (error.retriable or isinstance(error, QueueNotFound)):
                 raise

@@ -96,6 +96,11 @@ class ClusterClient(PartitionClient):
         """The URL without credentials."""
         return parse_url(self._url).public_url
 
+    @property
+    def epoch(self) -> object:
+        """An object that is replaced whenever a connection to the cluster breaks."""
+        return self._router.epoch
+
     def allow(self, seconds: float) -> float:
         """Return the timeout for a request that normally takes `seconds`, raised if this cluster has been slow."""
         return self._router.allow(seconds)

@@ -239,5 +239,5 @@ async def end_move(registry: Registry, rebuilt: QueueRecord, located: list[Found
         if each.member.name not in queue.layout.parts:
             await ending.remove_copy(queue, each.member)
         else:
-            await compat.reopen_source(queue, each.member)
+            await compat.reopen_source(registry, queue, each.member)
             await adopt_copy(each.member, queue.name)

@@ -21,7 +21,7 @@ from raftq.client.transport.wait_queue import TimedSemaphore
 from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import REFRESH_SECONDS, Registry
 from raftq.federation.member import MemberClient
-from raftq.federation.subscriptions import PartSubscriptions
+from raftq.federation.subscriptions import PartSubscriptions, PausedSubscriptions
 
 _RETRY_SECONDS: Final = 0.05
 _RENEWALS_PER_SECOND: Final = 200
@@ -43,6 +43,7 @@ class FederatedReceiver:
         self._places = WeakValueDictionary[tuple[str, str], TimedSemaphore]()
         """By queue and subscription, for as long as it has a call (rule 2)."""
         self._watching_calls = 0
+        self._paused = PausedSubscriptions(registry)
 
     async def receive(
         self,
@@ -66,6 +67,7 @@ class FederatedReceiver:
         try:
             while True:
                 layout = (await registry.lookup(queue)).layout
+                await self._paused.keep(queue, subscription, layout)
                 found: list[Item] = []
                 working = []
                 problem: RaftqError | None = None

@@ -191,6 +191,43 @@ class PartSubscriptions:
         self._checked[key] = parts, now + min(seconds, _CHECK_SECONDS)
 
 
+class PausedSubscriptions:
+    """Keeps a receiver's subscription from expiring in the parts that a move has closed to receivers.
+
+    Their clusters know nothing of that pause, and would discard the subscription's messages.
+    """
+
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+        self._renewed: dict[tuple[str, str], tuple[Layout, float]] = {}
+        """By queue and subscription: the layout at the last renewal, and when the next is due."""
+
+    async def keep(self, queue: str, name: str, layout: Layout) -> None:
+        """Count a receive as use in those parts."""
+        move, registry, key = layout.move, self._registry, (queue, name)
+        if move is None or move.source not in layout.parts or move.source in layout.readable:
+            self._renewed.pop(key, None)
+            return
+        known, due_at = self._renewed.get(key, (None, 0.0))
+        if known == layout and registry.now() < due_at:
+            return
+        # Before the last step, a subscription on the target may have begun in only some partitions.
+        clusters = [move.source, move.target] if move.phase == "switching" else [move.source]
+        members = list(map(registry.member, clusters))
+        self._renewed[key] = layout, registry.now() + PROBE_SECONDS  # Concurrent receives need not ask too.
+        seconds = _CHECK_SECONDS
+        found: dict[MemberClient, SubscriptionSpec | None] = {}
+        with suppress(RaftqError):  # The other parts can still serve the receiver.
+            found = await _find(members, queue, name)
+        for member, spec in found.items():
+            if spec is not None and spec.expires_us:
+                await renew(member, queue, spec)
+                seconds = min(seconds, spec.expires_us / SECOND_US / 4)
+        if members[0] not in found:  # It may be back in time.
+            seconds = min(seconds, PROBE_SECONDS)
+        self._renewed[key] = layout, registry.now() + seconds
+
+
 def _is_lasting(spec: SubscriptionSpec | None) -> bool:
     """Whether the subscription exists and never expires.
 
@@ -221,6 +258,12 @@ async def _keep(member: MemberClient, queue: str, spec: SubscriptionSpec, *, is_
             *(spec.name, queue, member.name),
         )
         await member.run(subscribe_like(member, queue, spec))
-    elif spec.expires_us:  # A receive may be filled by other parts. A watch counts as use.
+    else:  # A receive may be filled by other parts.
+        await renew(member, queue, spec)
+
+
+async def renew(member: MemberClient, queue: str, spec: SubscriptionSpec) -> None:
+    """Put off the expiry of a part's subscription, if it has one. A watch counts as use."""
+    if spec.expires_us:
         with suppress(RaftqError):
             await member.run(member.wait_for_messages(queue, spec.name, 0))

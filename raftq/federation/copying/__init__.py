@@ -7,6 +7,7 @@ The target assigns its own offsets and delivery state. For a copy that keeps bot
 - `paging`: reads their offsets from the source, page by page.
 - `publish_options`: the queue options under which a message was published.
 - `rejoining`: reassembles batches that the source has split into single messages.
+- `continuity`: notices a source that has lost messages, and gives their offsets to others.
 - `origin`: the identity of a source, which survives its move to another cluster.
 - `compat`: the duplicates of a source of release 0.2.0.
 """

@@ -40,6 +40,7 @@ from raftq.client.reading.absent import NO_OFFSETS, AbsentOffsets
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import Busy, OffsetOutOfRange, UnsupportedVersion
 from raftq.federation.copying.cancellations import Cancellations
+from raftq.federation.copying.continuity import Continuity, CopiedMessage, copy_at
 from raftq.federation.copying.duplicates import DuplicateFinder
 from raftq.federation.copying.publish_options import OptionHistory, PublishOptions
 from raftq.federation.copying.rejoining import rejoined
@@ -70,6 +71,7 @@ class RepublishingCopy:
         """Called once the target has stored a position that follows offsets which are not copied."""
         # Finds the messages that the source stores, but has discarded as duplicates.
         self.duplicates = DuplicateFinder(*source, partition)
+        self.continuity = Continuity(*source, partition)
         # Its `pending` has the cancelled source offsets whose copies are not cancelled yet.
         self._cancellations = Cancellations(self._source, self._from.name, partition)
         self.copied_ids: set[bytes] | None = None
@@ -97,6 +99,22 @@ class RepublishingCopy:
         self.position = self._writer.first_sequence
         return self
 
+    async def watch_source(self, on_step_back: Callable[[int], None], known: CopiedMessage | None = None) -> None:
+        """Check, now and while copying, that the source has not lost what was copied (`continuity.py`).
+
+        `known` is the last message that an earlier copier has written, in case the target has dropped its copy.
+        """
+        continuity = self.continuity
+        continuity.on_step_back = on_step_back
+        if self.position and continuity.last is None:
+            offset = self._writer.previous_offset
+            if offset < 0:  # The target has forgotten the producer, or has no copy yet.
+                offset = max((await self._target.held(self.target_queue, self.partition)).stop - 1, 0)
+            continuity.last = await copy_at(self._target, self.target_queue, self.partition, offset, self.producer)
+            if continuity.last is None and known and known.offset < self.position:
+                continuity.last = known
+        await continuity.confirm(self.position)
+
     async def start_at(self, offset: int) -> None:
         """Leave out the offsets below this one. Opening anew for that would fence a newer copier."""
         self.position = await self._writer.skip_to(offset)
@@ -119,6 +137,7 @@ class RepublishingCopy:
         self._spooled = None
         async with aclosing(stretches):
             async for stretch in stretches:
+                await self.continuity.check(self.position)
                 await self._copy_stretch(stretch, self._fetched_duplicates.popleft())
                 stop = stretch.offsets.stop
         await self._writer.flush()
@@ -287,6 +306,7 @@ class RepublishingCopy:
             on_ack = partial(self._note_copied, copied, follows_gap=bool(gap))
             self._writer.write(self._schedule(columns), on_ack, gap=gap)
             self.position = copied.stop
+            self.continuity.last = CopiedMessage.of(batch, last - 1, copied[-1])
 
     def _note_copied(self, offsets: range, *, follows_gap: bool) -> None:
         if follows_gap:

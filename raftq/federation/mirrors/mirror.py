@@ -24,6 +24,7 @@ from raftq.client.partitions import PartitionClient
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, OffsetOutOfRange, QueueNotEmpty, QueueNotFound, RaftqError
 from raftq.federation.copying.cancellations import has_delayed
+from raftq.federation.copying.continuity import Continuity
 from raftq.federation.copying.origin import origin
 from raftq.federation.copying.partition import RepublishingCopy, open_copies
 from raftq.federation.copying.publish_options import OptionHistory, PublishOptions
@@ -118,6 +119,8 @@ class Mirror:
         """The partitions whose initial backlog may have gaps (`first_pass.py`); of a log, until a first copy."""
         self._opened: tuple[QueueInfo, ...] = ()
         """The source's and the target's queue, once a session has been opened."""
+        self._continuities: dict[int, Continuity] = {}
+        """By partition, from the last session."""
 
     async def run(self, *, once: bool = False) -> None:
         """Copy until cancelled, waiting through outages; with `once`, up to the present end.
@@ -126,7 +129,8 @@ class Mirror:
             ProducerFenced: Another mirror has taken over.
             QueueNotFound: The source's queue is missing, or either queue was deleted meanwhile.
             QueueNotEmpty: The target holds messages from elsewhere.
-            OffsetOutOfRange: Retention removed messages that were not copied yet.
+            OffsetOutOfRange: Retention removed messages that were not copied yet, or the source has lost some
+                that were.
             InvalidArgument: The mirror would close a loop.
             UnsupportedVersion: The source needs feature level 3 for this queue.
         """
@@ -197,6 +201,7 @@ class Mirror:
         session, loop = await self._open(), asyncio.get_running_loop()
         begun = check_at = loop.time()
         while loop.time() < begun + _REOPEN_SECONDS:
+            await self._confirm_source(session)
             if checks := loop.time() >= check_at:
                 check_at = loop.time() + _CHECK_SECONDS
                 await self._secure(session)
@@ -212,10 +217,16 @@ class Mirror:
             if checks:
                 is_delayed = await has_delayed(self._target, self._target_queue)
                 await together(copy.copy_cancellations(may_be_scheduled=is_delayed) for copy in session.copies)
+                await self._confirm_source(session)
                 await session.hold.advance(session.positions)
             if once:
                 return await self._catch_up(session)
         return False
+
+    async def _confirm_source(self, session: _MirrorSession) -> None:
+        """Call it before the hold advances, which would release the messages at reused offsets."""
+        unconfirmed = [copy for copy in session.copies if not copy.continuity.is_confirmed]
+        await together(copy.continuity.confirm(copy.position) for copy in unconfirmed)
 
     async def _catch_up(self, session: _MirrorSession) -> bool:
         """Copy the values of keys that were overwritten meanwhile. Returns False if the session is out of date.
@@ -310,6 +321,22 @@ class Mirror:
             )
         self.stats.skipped += len(gap)
 
+    def _on_step_back(self, partition: int) -> None:
+        problem = (
+            f"partition {partition} of queue {self._queue!r} has lost messages that were mirrored, as after a "
+            "recovery or a restore, and new messages at their offsets would not be copied"
+        )
+        if not self._allow_gaps:
+            raise OffsetOutOfRange(
+                f"{problem}; mirror it with another --target-queue, or leave them out with --allow-gaps"
+            )
+        log.warning("%s", problem)
+
+    async def _watch_source(self, copy: RepublishingCopy) -> None:
+        earlier = self._continuities.get(copy.partition)
+        await copy.watch_source(self._on_step_back, earlier.last if earlier else None)
+        self._continuities[copy.partition] = copy.continuity
+
     def _loop(self) -> InvalidArgument:
         return InvalidArgument(
             f"this mirror would close a loop: the target's queue {self._target_queue!r} is "
@@ -352,6 +379,7 @@ class Mirror:
         copies = list(map(new_copy, range(len(queue.groups))))
         await open_copies(copies)
         await together(find_position(copy) for copy in copies if not copy.position)
+        await together(map(self._watch_source, copies))
         if await self._closes_loop(lineage):
             raise self._loop()
         bounds = await source.bounds(queue)

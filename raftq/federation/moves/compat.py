@@ -3,13 +3,17 @@
 It can go when no supported client is of that release.
 """
 
+from contextlib import suppress
+
 from raftq.base.placement.federation import QueueRecord
+from raftq.errors import QueueNotFound
+from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient
 from raftq.federation.moves import ending
-from raftq.federation.moves.republishing import close_part
+from raftq.federation.moves.republishing import close_part, remove_guards
 
 
-async def reopen_source(queue: QueueRecord, member: MemberClient) -> None:
+async def reopen_source(registry: Registry, queue: QueueRecord, member: MemberClient) -> None:
     """Put a move's source queue back into service.
 
     The old client ends the move in the registry without telling a source that is fenced or closed.
@@ -17,5 +21,7 @@ async def reopen_source(queue: QueueRecord, member: MemberClient) -> None:
     await ending.clean_source(queue, member)
     part = queue.layout.parts[member.name]
     found = await member.departure(queue.name, part)
+    with suppress(QueueNotFound):
+        await remove_guards(registry, queue, member)
     if found.has_left and not found.move:
         await close_part(member, queue.name, part, None)

@@ -26,14 +26,24 @@ from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.errors import Busy, OffsetOutOfRange, ProtocolError, QueueNotEmpty, QueueNotFound
+from raftq.errors import (
+    Busy,
+    ConnectionFailed,
+    InvalidArgument,
+    OffsetOutOfRange,
+    ProtocolError,
+    QueueExists,
+    QueueNotEmpty,
+    QueueNotFound,
+)
 from raftq.federation.clusters.registry import STALE_SECONDS, Registry
 from raftq.federation.clusters.tenancy import copy_quota, create_part
 from raftq.federation.copying.cancellations import has_delayed
 from raftq.federation.copying.partition import RepublishingCopy, open_copies
 from raftq.federation.copying.publish_options import OptionHistory
 from raftq.federation.member import MemberClient
-from raftq.federation.subscriptions import check_unfiltered
+from raftq.federation.moves.ending import find_queue
+from raftq.federation.subscriptions import check_unfiltered, copy_subscriptions, renew, specs_of
 
 Progress = Callable[[str, int, int | None], None]
 """Takes a description of the step, the messages copied so far, and their total if it is known."""
@@ -57,6 +67,35 @@ async def adopt_copy(target: MemberClient, name: str) -> int:
 
 async def is_unfinished_copy(target: MemberClient, name: str) -> bool:
     return MOVE_GUARD_PREFIX in (await target.describe_queue(name)).subscriptions
+
+
+async def is_own_queue(target: MemberClient, queue: QueueInfo) -> bool:
+    """Whether a queue on a move's target has had messages that are no copies, so that the move must leave it alone.
+
+    A copy gets its placeholder subscription before its first message.
+    """
+    if await is_unfinished_copy(target, queue.name):
+        return False
+    return any(each.stop for each in await target.bounds(queue))
+
+
+async def remove_guards(registry: Registry, queue: QueueRecord, source: MemberClient) -> None:
+    """Undo what a last step that will not be finished has done to the subscriptions of its source.
+
+    A guard would keep every message for good.
+    """
+    name = queue.name
+    present = (await source.describe_queue(name)).subscriptions
+    guards = [each for each in present if each.startswith(f"{MOVE_GUARD_PREFIX}-")]
+    if not guards or (await registry.fetch(name)).revision != queue.revision:  # A new move needs its guard.
+        return
+    if others := sorted(queue.layout.parts.keys() - {source.name}):
+        model = registry.member(others[0])
+        with suppress(ConnectionFailed):  # A receiver then creates its subscription.
+            await model.run(copy_subscriptions(model, source, name, registry.timeout))
+    if (await source.describe_queue(name)).subscriptions.keys() <= set(guards):
+        await source.subscribe(name, DEFAULT_SUBSCRIPTION)
+    await together(source.unsubscribe(name, each) for each in guards)
 
 
 async def close_part(source: MemberClient, name: str, queue: int, destination: Destination | None) -> None:
@@ -129,6 +168,9 @@ class RepublishingMove:
 
         The real ones start where the copy reaches them.
         """
+        present = await find_queue(self._target, self._name)
+        if present is not None and await is_own_queue(self._target, present):
+            raise QueueExists(f"cluster {self._target.name!r} has a queue {self._name!r} of its own")
         config = (await self._source.get_queue(self._name)).config
         await create_part(self._source, self._target, self._name, exported_options(config))
         await self._target.subscribe(self._name, MOVE_GUARD_PREFIX)
@@ -155,6 +197,7 @@ class RepublishingMove:
                 older = (await source.describe_queue(name)).subscriptions
                 guard = f"{MOVE_GUARD_PREFIX}-{self._registry.outside.entropy.bits(64):x}"
                 await source.subscribe(name, guard, start="latest")
+                await self._renew_subscriptions()
                 await self._copy()
                 await together(source.unsubscribe(name, each) for each in older)
                 if summary.config.get("protected"):
@@ -167,6 +210,11 @@ class RepublishingMove:
             f"clients keep sending to {name!r} on cluster {source.name!r}; stop those that bypass "
             "the federation or cannot reach its home cluster, then repeat the move"
         )
+
+    async def _renew_subscriptions(self) -> None:
+        """Keep the target's subscriptions from expiring between the last copy and their receivers' arrival."""
+        specs = await specs_of(self._target, self._name, self._registry.timeout)
+        await together(renew(self._target, self._name, each) for each in specs.values())
 
     async def _copy(self) -> None:
         source, target, name = self._source, self._target, self._name
@@ -215,6 +263,9 @@ class RepublishingMove:
             copy.history = OptionHistory.read(page, queue.config)
             copy.note_source_state(page)
             ranges, more = page["ranges"], page["more"]
+            has_unsettled = any(begin < page["end"] for begin, *_ in page["subscriptions"])
+            if has_unsettled:
+                await copy.watch_source(self._refuse_step_back)
             if queue.config.get("retain") == "log":
                 ranges, more = [(first, page["end"])], False
             for begin, *row in sorted(page["subscriptions"]):
@@ -230,6 +281,13 @@ class RepublishingMove:
                 await copy.copy(start, stop)
             if not more:
                 return
+
+    def _refuse_step_back(self, partition: int) -> None:
+        raise InvalidArgument(
+            f"partition {partition} of queue {self._name!r} has lost messages that were copied, as after a recovery "
+            "or a restore, and new messages at their offsets would be lost; consume the queue through the URL of "
+            f"cluster {self._source.name!r}, then repeat the move"
+        )
 
     async def _subscribe(self, copy: RepublishingCopy, spec: SubscriptionSpec, begin: int) -> None:
         """Start a subscription on the target at the copy of source offset `begin`."""

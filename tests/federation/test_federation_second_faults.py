@@ -1,0 +1,214 @@
+"""Mirrors and moves that meet a second fault, or a long interruption."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from federation_world import bodies, numbered, simulate, take_all, until
+
+from raftq import InvalidArgument, OffsetOutOfRange, QueueExists
+from raftq.federation.member import MemberClient
+from raftq.federation.mirrors.mirror import Mirror
+from raftq.federation.moves import republishing
+from raftq.federation.moves.republishing import RepublishingMove
+
+
+class InterruptedMoveError(Exception):
+    pass
+
+
+async def interrupt_move(client, phase, to="b", **options):
+    def progress(text, _copied, _total):
+        if text.endswith(phase):
+            raise InterruptedMoveError
+
+    with pytest.raises(InterruptedMoveError):
+        await client.move_queue("q", to, progress=progress, **options)
+
+
+async def interrupt_switch(client, monkeypatch, step, **options):
+    """Interrupt a move to b before a `step` of its last phase."""
+    owner, name = {
+        "copy": (RepublishingMove, "_copy"),
+        "unsubscribe": (MemberClient, "unsubscribe"),
+        "delete": (MemberClient, "call"),
+        "adopt": (republishing, "adopt_copy"),
+    }[step]
+    original = getattr(owner, name)
+    phases = [""]
+
+    async def fail_in_switch(*arguments):
+        is_step = step != "delete" or arguments[1]["do"] == "delete_queue"
+        if is_step and phases[-1].endswith("switching"):
+            raise InterruptedMoveError
+        return await original(*arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(owner, name, fail_in_switch)
+        with pytest.raises(InterruptedMoveError):
+            await client.move_queue("q", "b", progress=lambda text, *_: phases.append(text), **options)
+
+
+def copy_of_disk(world, host):
+    disk = world.machines[host].disk
+    copy = disk.copy(is_wanted=lambda _path: True, keeps_unsynced=lambda _path: True)
+    copy.call_later = disk.call_later
+    return copy
+
+
+async def restart(world, host, disk=None):
+    world.power_loss(host)
+    await asyncio.sleep(1)
+    if disk is not None:
+        world.machines[host].disk = disk
+    world.start(host)
+
+
+@pytest.mark.parametrize("sent_again", [2, 5, 8])
+@pytest.mark.parametrize("is_running", [False, True])
+def test_a_mirror_stops_when_its_source_reuses_copied_offsets(is_running, sent_again):
+    async def scenario(world, _):
+        async with world.direct("a") as a, world.direct("b") as b:
+            await a.create_queue("q")
+            await b.create_queue("q", **({"audit_retention": 0} if is_running else {}))
+            await a.send_many("q", numbered(5))
+            await Mirror(a, b, "q").run(once=True)
+            earlier = copy_of_disk(world, "a")
+            await a.send_many("q", numbered(10, 5))
+            mirror = Mirror(a, b, "q")
+            running = asyncio.create_task(mirror.run(once=not is_running))
+            await until(lambda: mirror.stats.copied == 5)
+            assert bodies(await take_all(b)) == numbered(10)
+            await restart(world, "a", earlier)
+            async with world.direct("a") as sender:
+                await sender.send_many("q", numbered(100 + sent_again, 100))
+            with pytest.raises(OffsetOutOfRange, match=r"has lost messages.*--target-queue"):
+                async with asyncio.timeout(20):
+                    await (running if is_running else Mirror(a, b, "q").run(once=True))
+            assert await take_all(b) == []
+            await Mirror(a, b, "q", "new").run(once=True)
+            assert bodies(await take_all(b, "new")) == numbered(5) + numbered(100 + sent_again, 100)
+            await Mirror(a, b, "q", allow_gaps=True).run(once=True)
+            assert bodies(await take_all(b)) == numbered(100 + sent_again, 105)
+
+    simulate(scenario, members="ab")
+
+
+@pytest.mark.parametrize("options", [{}, {"audit_retention": 0}, {"retain": "log", "index_keys": True, "keep_last": 1}])
+def test_a_mirror_goes_on_after_restarts_of_its_source(options):
+    async def scenario(world, _):
+        async with world.direct("a") as a, world.direct("b") as b:
+            await a.create_queue("q", **options)
+            mirror = Mirror(a, b, "q")
+            running = asyncio.create_task(mirror.run())
+            for number in range(3):
+                await a.send("q", b"%d" % number, key=b"k")
+                await until(lambda: mirror.stats.copied > number)  # noqa: B023
+                await take_all(a)
+                await restart(world, "a")
+            await asyncio.sleep(10)
+            assert not running.done()
+            running.cancel()
+            await Mirror(a, b, "q").run(once=True)
+
+    simulate(scenario, members="ab")
+
+
+def test_a_move_is_refused_while_its_source_has_messages_at_offsets_that_it_has_copied():
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a", "b"])
+        async with world.direct("a") as a:
+            await asyncio.sleep(1)
+            earlier = copy_of_disk(world, "a")
+            await a.send_many("q", numbered(5))
+            await interrupt_move(client, "switching")
+            await restart(world, "a", earlier)
+        async with world.direct("a") as a:
+            await a.send_many("q", numbered(105, 100))
+            with pytest.raises(InvalidArgument, match="has lost messages"):
+                await client.move_queue("q", "b")
+            assert bodies(await take_all(a)) == numbered(105, 100)
+        await client.move_queue("q", "b")
+        assert bodies(await take_all(client)) == numbered(5)
+
+    simulate(scenario, members="ab")
+
+
+@pytest.mark.parametrize("step", ["copy", "unsubscribe", "delete", "adopt"])
+@pytest.mark.parametrize("clusters", [["a"], ["a", "b"], ["a", "b", "c"]])
+def test_a_queue_works_after_the_target_of_its_last_step_is_given_up(clusters, step, monkeypatch):
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=clusters)
+        await client.send_many("q", numbered(12))
+        await interrupt_switch(client, monkeypatch, step, source="a")
+        world.power_loss("b")
+        await client.remove_cluster("b", force=True)
+        if step == "adopt" and "c" not in clusters:
+            assert await client.list_queues() == []
+            return
+        await take_all(client)
+        await client.send_many("q", numbered(40, 20), keys=numbered(20))
+        assert sorted(bodies(await take_all(client))) == numbered(40, 20)
+        left = (await client.describe_queue("q")).subscriptions
+        assert {name: counts.depth for name, counts in left.items()} == {"default": 0}
+
+    simulate(scenario, **({"max_feature_level": 2} if clusters == ["a"] else {}))
+
+
+@pytest.mark.parametrize("level", [{}, {"max_feature_level": 2}])
+def test_an_interrupted_move_leaves_the_targets_own_queue_alone(level):
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a"])
+        await client.send("q", b"federated")
+        await interrupt_move(client, "preparing")
+        async with world.direct("b") as b:
+            await b.create_queue("q")
+            await b.send("q", b"own")
+            with pytest.raises(QueueExists, match="of its own"):
+                await client.move_queue("q", "b")
+            await client.cancel_move("q")
+            assert bodies(await take_all(b)) == [b"own"]
+        assert bodies(await take_all(client)) == [b"federated"]
+
+    simulate(scenario, members="ab", **level)
+
+
+@pytest.mark.parametrize("receiver", ["receive", "consumer"])
+@pytest.mark.parametrize("step", ["copying", "copy", "adopt"])
+@pytest.mark.parametrize("clusters", [["a"], ["a", "b"]])
+def test_a_subscription_in_use_outlasts_a_move_that_pauses_delivery(clusters, step, receiver, monkeypatch):
+    async def never_exact(*_):
+        return "the test says so"
+
+    monkeypatch.setattr("raftq.federation.admin.obstacle", never_exact)
+
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=clusters)
+        await client.subscribe("q", "s", expires_after=8)
+        await client.send_many("q", numbered(10))
+        await take_all(client)
+        if step == "copying":
+            await interrupt_move(client, step)
+        else:
+            await interrupt_switch(client, monkeypatch, step)
+        found = []
+
+        async def receive(other):
+            while receiver == "receive":
+                found.extend(await take_all(other, subscription="s"))
+            async with other.consumer("q", subscription="s") as consumer:
+                async for message in consumer:
+                    found.append(message)
+                    await message.ack()
+
+        async with world.client("receiver") as other:
+            receiving = asyncio.create_task(receive(other))
+            await asyncio.sleep(25)
+            await client.move_queue("q", "b")
+            await asyncio.sleep(4)
+            receiving.cancel()
+            with suppress(asyncio.CancelledError):
+                await receiving
+        assert sorted(bodies(found)) == numbered(10)
+
+    simulate(scenario, members="ab")
