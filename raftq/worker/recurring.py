@@ -21,7 +21,6 @@ from raftq.base.backoff import Backoff
 from raftq.base.env.clock import mocked_offset
 from raftq.base.filters import FilterValue
 from raftq.base.limits import DEFAULT_MESSAGE_BYTES, SECOND
-from raftq.base.placement.federation import slot_of
 from raftq.base.reserved_names import SCHEDULE_HEADER, SCHEDULED_AT_HEADER
 from raftq.base.task_groups import together
 from raftq.base.text.commands import queue_command
@@ -31,7 +30,7 @@ from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.settings import ClientOptions
 from raftq.client.internal.state import outside_of
 from raftq.errors import InvalidArgument, QueueFull, RaftqError
-from raftq.federation.internal.requests import call_any_part, count_slots, on_available_parts
+from raftq.federation.internal.requests import call_any_part, count_slots, on_available_parts, slot_of
 from raftq.federation.internal.workers import ClusterOptions
 from raftq.worker.grants import check_may_send
 from raftq.worker.logs import escape, log

@@ -8,6 +8,7 @@ from contextlib import suppress
 from itertools import chain, compress
 from typing import Any, Final
 
+from raftq.base.placement.federation import slot_of
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
 from raftq.client.administration.listings import list_names
@@ -20,7 +21,7 @@ from raftq.federation.client import AsyncFederatedClient
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient
 
-__all__ = ["call_any_part", "clusters_with", "count_slots", "fetch_names", "on_available_parts"]
+__all__ = ["call_any_part", "clusters_with", "count_slots", "fetch_names", "on_available_parts", "slot_of"]
 
 _LOOKUPS_AT_ONCE: Final = 32
 
