@@ -7,6 +7,8 @@ import pytest
 from federation_world import bodies, numbered, simulate, take_all, until
 
 from raftq import InvalidArgument, OffsetOutOfRange, QueueExists
+from raftq.base.limits import SECOND
+from raftq.broker.queue.state import producers
 from raftq.federation.member import MemberClient
 from raftq.federation.mirrors.mirror import Mirror
 from raftq.federation.moves import republishing
@@ -212,3 +214,17 @@ def test_a_subscription_in_use_outlasts_a_move_that_pauses_delivery(clusters, st
         assert sorted(bodies(found)) == numbered(10)
 
     simulate(scenario, members="ab")
+
+
+def test_a_move_continues_after_its_target_has_forgotten_the_producer(monkeypatch):
+    monkeypatch.setattr(producers, "PRODUCER_EXPIRES_MICROS", 5 * SECOND)
+
+    async def scenario(_world, client):
+        await client.create_queue("q", clusters=["a"], partitions=2)
+        await client.send_many("q", numbered(10), keys=numbered(10))
+        await interrupt_move(client, "switching")
+        await asyncio.sleep(45)
+        await client.move_queue("q", "b")
+        assert sorted(bodies(await take_all(client))) == numbered(10)
+
+    simulate(scenario, members="ab", max_feature_level=2)

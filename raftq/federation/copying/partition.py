@@ -107,13 +107,24 @@ class RepublishingCopy:
         continuity = self.continuity
         continuity.on_step_back = on_step_back
         if self.position and continuity.last is None:
-            offset = self._writer.previous_offset
-            if offset < 0:  # The target has forgotten the producer, or has no copy yet.
-                offset = max((await self._target.held(self.target_queue, self.partition)).stop - 1, 0)
-            continuity.last = await copy_at(self._target, self.target_queue, self.partition, offset, self.producer)
+            continuity.last = await self._last_copy()
             if continuity.last is None and known and known.offset < self.position:
                 continuity.last = known
         await continuity.confirm(self.position)
+
+    async def _last_copy(self) -> CopiedMessage | None:
+        offset = self._writer.previous_offset
+        if offset < 0:  # The target has forgotten the producer, or has no copy yet.
+            held = await self._target.held(self.target_queue, self.partition)
+            if not held:
+                return None
+            offset = held[-1]
+        return await copy_at(self._target, self.target_queue, self.partition, offset, self.producer)
+
+    async def recover_position(self) -> None:
+        """If the target has forgotten the idle producer, go on after its last message, provided that is a copy."""
+        if not self.position and (last := await self._last_copy()):
+            await self.start_at(last.offset + 1)
 
     async def start_at(self, offset: int) -> None:
         """Leave out the offsets below this one. Opening anew for that would fence a newer copier."""

@@ -227,6 +227,7 @@ class RepublishingMove:
             for partition in range(len(old.groups))
         ]
         await open_copies(copies)
+        await together(each.recover_position() for each in copies)
         bounds_of_source = await source.bounds(old)
         await together(self._copy_partition(old, each, bounds_of_source[each.partition].start) for each in copies)
         is_delayed = await has_delayed(target, name)
