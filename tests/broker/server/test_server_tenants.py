@@ -336,6 +336,22 @@ def test_a_send_stops_counting_however_it_ends(world, ending):
         assert world.login("bob", name).publish(queue, [b"small"]).count == 1
 
 
+@pytest.mark.parametrize("down_seconds", [1, 1.7, 2.4])
+def test_a_restarted_node_learns_at_once_who_is_at_the_limit(world, down_seconds):
+    limit(world, "bob", stored_bytes=1_000)
+    bob = world.login("bob")
+    queue = create(bob, "bob-jobs")
+    bob.publish(queue, [bytes(1_000)])
+    restarted = next(name for name in NAMES if name not in (world.leader(0), world.leader(1)))
+    world.kill(restarted)
+    world.run(down_seconds)
+    world.start(restarted)
+    world.until(lambda: len(world.nodes[restarted].host.links.up()) == 2)
+    world.run(0.5)
+    bob = world.login("bob", restarted)
+    assert accepted(lambda _: bob.publish(queue, [bytes(100)]), 3) == 0
+
+
 def test_a_dead_letter_that_replaces_another_counts_with_its_own_size(world):
     limit(world, "bob", stored_bytes=10_000)
 

@@ -35,7 +35,7 @@ _REPORT_ROWS: Final = 2_000
 _PARTITIONS_PER_TICK: Final = 2_000
 """A tick measures this many partitions of a group. Further queues that have changed wait for the next tick."""
 _FULL_REPORT_TICKS: Final = 8
-"""Other reports carry only changes, which a peer can miss."""
+"""Other reports carry the changes, which a peer can miss, and the users who have reached half their quota."""
 _RECOUNT_BYTES_PER_TICK: Final = 2 * MIB
 
 _UserGroup = tuple[str, GroupId]
@@ -250,7 +250,7 @@ class StoredBytes:
                 meter.due |= dict.fromkeys(changed or ())
                 meter.recount(near_quota)
                 meter.measure(metadata)
-                rows += [] if meter.unknown else self._news(number, meter.totals)
+                rows += [] if meter.unknown else self._news(number, meter.totals, near_quota)
         self._measured.update({(user, group): size for user, group, size in rows})
         self._report(rows)
         self._measured = {
@@ -263,12 +263,14 @@ class StoredBytes:
             self._totals[user] += size
         self._accepted_before, self._accepted = self._accepted, Counter()
 
-    def _news(self, group: GroupId, totals: Counter[str]) -> list[ops.StoredRow]:
+    def _news(self, group: GroupId, totals: Counter[str], near_quota: set[str]) -> list[ops.StoredRow]:
         is_full = not self._ticks % _FULL_REPORT_TICKS
+        # A node that has just started would otherwise admit these users' sends until the next full report.
+        repeated = {user for user in near_quota if totals[user]}
         return [
             (user, group, totals[user])
             for user in sorted(self._users)
-            if is_full or totals[user] != self._measured.get((user, group), 0)
+            if is_full or user in repeated or totals[user] != self._measured.get((user, group), 0)
         ]
 
     def _report(self, rows: list[ops.StoredRow]) -> None:
