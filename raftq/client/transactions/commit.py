@@ -122,15 +122,6 @@ class _CommitDeadline(RetryDeadline):
     def backoff_reason(self) -> WireError | None:
         return self._backoff.reason
 
-    @property
-    def verdicts(self) -> tuple[type[RaftqError], ...]:
-        """The refusals that prove that the commit was not applied; see `GroupSession.command`.
-
-        A shared commit is split when a queue is full, even after a lost attempt. Otherwise all its members
-        would wait until they fit at once.
-        """
-        return (Conflict, QueueFull) if self._members else (Conflict,)
-
     def begin_attempt(self, size: int) -> None:
         """Record that an attempt of `size` bytes is about to be sent.
 
@@ -327,7 +318,7 @@ class TransactionCommit:
         session = self._sessions.of(through)
         while True:
             try:
-                reply = await session.command(make, _committed, deadline, None, write=write, verdicts=deadline.verdicts)
+                reply = await session.command(make, _committed, deadline, None, write=write, is_commit=True)
                 break
             except SessionExpired as error:
                 if deadline.unknown:

@@ -24,12 +24,14 @@ Rules:
    command may come too late to prevent the requeue.
 7. A receive that gets Moved is not retried here: its caller must look the queue's groups up again.
 8. While a receive's response is held up on a slow link, its deliveries are extended (`in_transit.py`).
-9. A *verdict* is a final refusal, such as a conflict, that the group does not store. So a delayed attempt
-   could still succeed. If there may be such an attempt, the session attaches again, which fences it, and
-   retries once more. A refusal can be a verdict only if the group first looks for earlier attempts.
+9. A *verdict* is a refusal of a commit that the group gives only after it has looked for earlier attempts. It is
+   not stored, so a delayed attempt could still succeed. If there may be such an attempt, the session attaches
+   again, which fences it, and retries once more.
 10. A receive that holds up an ack gives up its number, and starts again (`displacing.py`).
 11. A freed number wakes one command. Receives, extensions and other writes take turns. Otherwise a burst of
     one kind would hold up the others, and deliveries would expire.
+12. Between its attempts, a commit keeps its number only if one of them may be applied. One that waits for a full
+    queue would otherwise block the session's later commands, including the acks that make room for it.
 """
 
 import asyncio
@@ -59,7 +61,17 @@ from raftq.client.transport.response import PromptResponse
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
 from raftq.client.transport.wait_queue import TimedSemaphore, WaitQueue
-from raftq.errors import Busy, ConnectionFailed, ProtocolError, RaftqError, SessionExpired, Timeout, TransactionAborted
+from raftq.errors import (
+    Busy,
+    Conflict,
+    ConnectionFailed,
+    ProtocolError,
+    QueueFull,
+    RaftqError,
+    SessionExpired,
+    Timeout,
+    TransactionAborted,
+)
 
 Result = TypeVar("Result")
 EncodedRequest = tuple[int, list[Buffer]]
@@ -78,6 +90,7 @@ _LOCK_GRACE_SECONDS: Final = 0.1
 EXPIRED_TRIES: Final = 2
 """An outdated attachment also gets SessionExpired, so attach again once before believing it."""
 
+_VERDICTS: Final = (Conflict, QueueFull)
 _SEEN_MAX: Final = SESSION_REPLIES
 FORMER_SESSIONS_MAX: Final = 64
 """Expired sessions whose messages the client still recognizes as its own."""
@@ -273,16 +286,17 @@ class GroupSession:
         late: tuple[QueueId, str] | None,
         credit: ReceiveCredit | None = None,
         write: PendingWrite | None = None,
-        verdicts: tuple[type[RaftqError], ...] = (),
         waiting: WaitQueue | None = None,
+        *,
+        is_commit: bool = False,
     ) -> Result:
         """Run one numbered command, retrying until it gets a response.
 
         `read` runs before the number is freed, so that its deliveries are recorded by then.
         `late` is the queue and subscription of a receive, for requeueing a late delivery.
         `write` describes the messages of a transaction, which may have to wait for admission.
-        `verdicts` are the refusals that end the command as not applied (rule 9).
         `waiting` is where it waits for a number, if not among the writes (rule 11).
+        `is_commit` applies rules 9 and 12. Other commands can be refused after a part was applied.
 
         Raises: SessionExpired (the session is replaced), Moved or Displaced (only a receive), RaftqError.
         """
@@ -325,19 +339,25 @@ class GroupSession:
                     if expired >= EXPIRED_TRIES or session != self.id:
                         self._replace(session)
                         raise
-                except verdicts:
-                    if header is None or self._accept_verdict(header, unfenced, deadline):
-                        raise
                 except TransactionAborted:
                     raise  # Only a new transaction with new deliveries can succeed.
                 except (RaftqError, NotLeader, Moved) as error:
-                    if isinstance(error, RaftqError) and error.outcome == "unknown":
+                    if is_commit and header and isinstance(error, _VERDICTS):
+                        if not self._accept_verdict(header, unfenced, deadline):
+                            continue
+                        if not error.retriable:
+                            raise
+                        unfenced = None
+                    elif isinstance(error, RaftqError) and error.outcome == "unknown":
                         uncertain, unfenced = True, header.attachment if header else unfenced
                     self._note_failure(error, number, write if header else None)
                     if late is not None and isinstance(error, Moved):
                         if uncertain:  # An attach lists what the earlier attempt delivered.
                             self._in_background(self._attach_again(number))
                         raise
+                    if is_commit and unfenced is None:  # Rule 12.
+                        self._end_command(number)
+                        number = 0
                     await deadline.after(error)
         finally:
             if uncertain:

@@ -21,11 +21,12 @@ from raftq import (
     QueueFull,
     Receipts,
     SessionExpired,
+    StorageFull,
     Throttled,
     Timeout,
     TransactionAborted,
 )
-from raftq.base.limits import KIB, MAX_TRANSACTION_BATCHES
+from raftq.base.limits import KIB, MAX_TRANSACTION_BATCHES, SESSION_REPLIES
 from raftq.base.wire.frames import FrameKind
 from raftq.base.wire.transactions import decode_commit
 from raftq.broker.metadata.transactions import ONE_NUMBER
@@ -264,6 +265,44 @@ async def test_a_full_queue_splits_a_commit_only_after_fencing_a_delayed_attempt
     assert results[3].outcome == "not_applied"
     with pytest.raises(SessionExpired):
         await delayed[0]()
+
+
+@with_pipeline(max_messages=5)
+async def test_a_client_drains_the_full_queue_for_which_its_transactions_wait(pipeline):
+    count = 2 * SESSION_REPLIES
+    calls = pipeline.start(await pipeline.jobs(count))
+    await asyncio.sleep(0.1)
+    await pipeline.client.ack(await pipeline.client.receive(pipeline.sink, max_messages=5))
+    assert sum(call.done() for call in calls) <= 10
+    await pipeline.client.update_queue(pipeline.sink, max_messages=count)
+    assert await kinds(calls) == [Receipts] * count
+
+
+@pytest.mark.parametrize(
+    "refusals",
+    [[QueueFull], [Throttled], [StorageFull], [Busy], [Timeout, QueueFull]],
+    ids=lambda refusals: "-".join(each.__name__ for each in refusals),
+)
+def test_a_commit_that_is_being_refused_holds_up_no_other_call(world, monkeypatch, refusals):
+    async def scenario(pipeline):
+        first, second, *others = await pipeline.jobs(2 + 2 * SESSION_REPLIES)
+        pipeline.disturbances = [refuse(kind()) for kind in refusals + refusals[-1:] * 1_000]
+        refused = asyncio.create_task(forward_both(pipeline, first, second))
+        await asyncio.sleep(0.1)
+        for job in others:
+            await pipeline.client.ack(job)
+        assert not refused.done()
+        pipeline.disturbances.clear()
+        await refused
+        assert await pipeline.output() == [b"both"]
+
+    async def forward_both(pipeline, *jobs):
+        async with pipeline.client.transaction() as transaction:
+            await transaction.send(pipeline.sink, b"both")
+            await transaction.ack(jobs)
+
+    scenario.__name__ = "-".join(["refused", *(kind.__name__ for kind in refusals)])
+    with_pipeline()(scenario)(world, monkeypatch)
 
 
 @with_pipeline()
