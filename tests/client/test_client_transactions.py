@@ -7,6 +7,7 @@ import pytest
 from fake_server import K, run
 
 from raftq.base import batch
+from raftq.base.limits import MAX_TRANSACTION_BYTES, MIB
 from raftq.broker.queue.state.deliveries import Deliveries
 from raftq.errors import (
     Busy,
@@ -81,6 +82,34 @@ def test_an_exception_aborts_and_gives_back_with_its_text():
             assert (letter.reason, letter.error) == ("delivery_limit", "no use for it")
 
     run(scenario)
+
+
+@pytest.mark.parametrize("error", [MessageTooLarge, InvalidArgument, CrossGroupTransaction])
+def test_a_message_whose_output_can_never_be_committed_becomes_a_dead_letter(error):
+    async def poison(tx):
+        await forward(tx)
+        if error is MessageTooLarge:
+            for _ in range(MAX_TRANSACTION_BYTES // MIB + 1):
+                await tx.send("out", bytes(MIB))
+        elif error is InvalidArgument:
+            await tx.send("out", b"", dedup_id="refused")
+        else:
+            await tx.send("away", b"")
+
+    async def scenario(cluster):
+        async with prepare(cluster) as client:
+            cluster.create_queue("away")
+            away = cluster.queues["away"]
+            cluster.queues["away"] = type(away)("away", away.id, (2,), away.config)
+            await client.send("in", b"bad")
+            for _ in range(2):
+                with pytest.raises(error) as raised:
+                    await transact(client, poison)
+            group = cluster.groups[cluster.queues["in"].groups[0]]
+            (letter,) = group.machine.dead_letters(cluster.queues["in"].id, 0, "default")
+            assert (letter.reason, letter.error) == ("delivery_limit", str(raised.value))
+
+    run(scenario, groups=2)
 
 
 def test_an_exception_whose_text_is_not_unicode_is_kept_all_the_same():

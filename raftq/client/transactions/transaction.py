@@ -9,7 +9,7 @@ Rules:
 1. `message.ack()` on a message received in the transaction is part of the transaction.
 2. Messages that it received and did not acknowledge are requeued when it ends. After an exception
    all are, and that counts as a failure, so that a poison message becomes a dead letter. A refused
-   commit does not count as a failure.
+   commit counts only if its contents are invalid, because every later attempt would be refused too.
 3. If the commit's outcome is unknown, messages return only through their visibility timeout.
 4. A cancelled transaction requeues the messages that it received. If its commit is under way, either that
    comes first and the requeue does nothing, or the requeue comes first and aborts the commit.
@@ -21,7 +21,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from types import TracebackType
-from typing import Generic, Self, Unpack
+from typing import Final, Generic, Self, Unpack
 
 from raftq.base.batch import Headers
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
@@ -39,10 +39,11 @@ from raftq.client.transactions.append import AppendArguments, stored_bodies
 from raftq.client.transactions.commit import ClientParts, TransactionCommit
 from raftq.client.transactions.committer import Committer
 from raftq.client.transactions.transaction_buffer import cross_group_error
-from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
+from raftq.errors import CrossGroupTransaction, InvalidArgument, MessageTooLarge, RaftqError
 
 _REQUEUE_SECONDS_MIN = 0.5
 """The time to requeue messages after a commit that has used up the client's timeout."""
+_INVALID_CONTENTS: Final = (CrossGroupTransaction, InvalidArgument, MessageTooLarge)
 
 
 class Transaction(DirectSettler, Generic[AnyMessage]):
@@ -355,9 +356,11 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         except RaftqError as error:
             if error.outcome == "not_applied" and commit.received:
                 seconds_left = self._seconds - (clock.monotonic() - began_us) / SECOND_US
+                is_failure = isinstance(error, _INVALID_CONTENTS)
+                reason = str(error) if is_failure else ""
                 with suppress(TimeoutError):
                     async with asyncio.timeout(max(seconds_left, _REQUEUE_SECONDS_MIN)):
-                        await commit.requeue(commit.received, "", count=False)
+                        await commit.requeue(commit.received, reason, count=is_failure)
             raise
         self._receipts = stored.receipts()
         commit.buffer.set_versions(self._receipts)
