@@ -17,6 +17,7 @@ import json
 import logging
 import os
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
@@ -30,7 +31,9 @@ import raftq
 log = logging.getLogger("outbox")
 
 QUEUE = "payments"
-BATCH_ROWS = 200
+BATCH_KEYS = 200
+BATCH_LATER_ROWS = 2_000
+BATCH_SECONDS = 2.0
 POLL_SECONDS = 0.1
 SEND_SECONDS = 10.0
 RECONNECT_SECONDS = 1.0
@@ -84,14 +87,20 @@ def pay(database: psycopg.Connection, account: str, cents: int) -> None:
 
 # --- The relay -----------------------------------------------------------------------------------
 
-# There is no "last id sent", because a smaller id can commit later. A row waits for the earlier
-# rows of its key, including those that another relay has locked and those that failed.
+# There is no "last id sent", because a smaller id can commit later. The relay that locks a key's oldest
+# row sends its later rows too. A query for each row would fall ever further behind a busy key.
+# The `>=` forces the index: with `=` or NOT EXISTS, PostgreSQL may compare all pairs of a key's rows.
 CLAIM = """
 SELECT id, event::text, key, body FROM outbox AS candidate
-WHERE queue = %s AND retry_at <= now() AND NOT EXISTS (
-    SELECT FROM outbox WHERE queue = candidate.queue AND key = candidate.key AND id < candidate.id
-)
+WHERE queue = %s AND retry_at <= now() AND (key IS NULL OR id = (
+    SELECT id FROM outbox WHERE queue = candidate.queue AND key >= candidate.key ORDER BY key, id LIMIT 1
+))
 ORDER BY id LIMIT %s FOR UPDATE SKIP LOCKED
+"""
+LATER_ROWS = """
+SELECT id, event::text, key, body FROM outbox
+WHERE queue = %s AND key = ANY(%s) AND id <> ALL(%s)
+ORDER BY id LIMIT %s
 """
 POSTPONE = """
 UPDATE outbox SET failures = failures + 1, error = %s,
@@ -128,19 +137,37 @@ async def send(client: raftq.AsyncClient, queue: str, row: Row) -> str | None:
     return None
 
 
+async def send_in_order(client: raftq.AsyncClient, queue: str, rows: list[Row]) -> list[tuple[str | None, int]]:
+    """Send one key's rows until one fails or the batch's time is up. Return the error and id of each that was tried."""
+    deadline = time.monotonic() + BATCH_SECONDS
+    results = []
+    for row in rows:
+        error = await send(client, queue, row)
+        results.append((error, row.id))
+        if error is not None or time.monotonic() > deadline:
+            break
+    return results
+
+
 async def relay_batch(database: psycopg.AsyncConnection, client: raftq.AsyncClient, queue: str) -> int:
     """Send the rows that are due, delete those that were stored, and return how many were tried."""
     async with database.transaction(), database.cursor(row_factory=class_row(Row)) as cursor:
         await cursor.execute(LIMIT_LOCKS)
-        await cursor.execute(CLAIM, (queue, BATCH_ROWS))
-        rows = await cursor.fetchall()
-        if rows:
-            errors = await asyncio.gather(*(send(client, queue, row) for row in rows))
-            results = [(error, row.id) for error, row in zip(errors, rows, strict=True)]
-            sent = [row_id for error, row_id in results if error is None]
-            await cursor.execute("DELETE FROM outbox WHERE id = ANY(%s)", (sent,))
-            await cursor.executemany(POSTPONE, [each for each in results if each[0] is not None])
-    return len(rows)
+        await cursor.execute(CLAIM, (queue, BATCH_KEYS))
+        oldest = await cursor.fetchall()
+        if not oldest:
+            return 0
+        runs = {row.key or row.id: [row] for row in oldest}  # Rows without a key do not wait for each other.
+        keys = [row.key for row in oldest if row.key]
+        await cursor.execute(LATER_ROWS, (queue, keys, [row.id for row in oldest], BATCH_LATER_ROWS))
+        for row in await cursor.fetchall():
+            runs[row.key].append(row)
+        outcomes = await asyncio.gather(*(send_in_order(client, queue, rows) for rows in runs.values()))
+        results = [result for outcome in outcomes for result in outcome]
+        sent = [row_id for error, row_id in results if error is None]
+        await cursor.execute("DELETE FROM outbox WHERE id = ANY(%s)", (sent,))
+        await cursor.executemany(POSTPONE, [each for each in results if each[0] is not None])
+    return len(results)
 
 
 async def relay(database_url: str, queue: str) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import importlib.util
 import itertools
 import json
+import math
 import os
 import re
 import subprocess
@@ -138,7 +139,9 @@ def test_a_row_stays_until_a_quorum_has_its_message(postgres, database, tmp_path
         check_waits_for_quorum(lambda: asyncio.run(relay()), has_original=rows)
 
 
-def test_a_second_relay_does_not_overtake_the_first(scenario, database):
+def test_a_second_relay_does_not_overtake_the_first(scenario, database, monkeypatch):
+    monkeypatch.setattr(outbox, "BATCH_SECONDS", math.inf)
+
     async def main():
         async with scenario() as run:
 
@@ -149,11 +152,44 @@ def test_a_second_relay_does_not_overtake_the_first(scenario, database):
 
             outbox.pay(database, "ada", 1)
             outbox.pay(database, "ada", 2)
-            assert await run.relay(second_relay) == 1
-            assert await run.relay() == 1
+            assert await run.relay(second_relay) == 2
             assert [each for each in await run.handle_all() if each != 3] == [1, 2]
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(("seconds", "batches"), [(math.inf, [5, 0]), (-1, [3, 1, 1, 0])])
+def test_a_batch_sends_the_later_rows_of_a_key_while_it_has_time(scenario, database, monkeypatch, seconds, batches):
+    monkeypatch.setattr(outbox, "BATCH_SECONDS", seconds)
+
+    async def main():
+        async with scenario() as run:
+            for cents in (1, 2, 3):
+                outbox.pay(database, "ada", cents)
+            for _ in range(2):
+                outbox.pay(database, "", 9)  # It has no key.
+            assert [await run.relay() for _ in batches] == batches
+            assert [each for each in await run.handle_all() if each != 9] == [1, 2, 3]
+
+    asyncio.run(main())
+
+
+def rows_examined(plan):
+    """Count the rows that the nodes of an executed query plan have returned or filtered out."""
+    rows = plan["Actual Rows"] + plan.get("Rows Removed by Filter", 0) + plan.get("Rows Removed by Join Filter", 0)
+    return rows * plan["Actual Loops"] + sum(map(rows_examined, plan.get("Plans", ())))
+
+
+@pytest.mark.parametrize("analyzed_keys", [[], ["ada"], ["ada", "bob"]], ids=len)
+def test_the_work_of_a_claim_grows_no_faster_than_the_backlog(database, analyzed_keys):
+    rows_per_key = 1_000
+    insert = "INSERT INTO outbox (queue, key, body) SELECT %s, %s, '' FROM generate_series(1, %s)"
+    for key in ("ada", "bob"):
+        database.execute(insert, (QUEUE, key, rows_per_key))
+        if key in analyzed_keys:
+            database.execute("ANALYZE outbox")
+    [[plan]] = database.execute("EXPLAIN (ANALYZE, FORMAT JSON)" + outbox.CLAIM, (QUEUE, 200)).fetchone()
+    assert rows_examined(plan["Plan"]) < 20 * rows_per_key
 
 
 @pytest.mark.parametrize(("window", "deliveries"), [(3600, [1]), (0.05, [1, 1])])
