@@ -6,6 +6,9 @@ queue's name even if the metadata group's log is encrypted or left out.
 
 A cluster forgets deleted queues and old partition moves. The catalog keeps them as long as the archive may
 have their entries, which could not be found otherwise.
+
+A restore or a forced recovery can take a queue from the cluster without a deletion. The catalog then marks it as
+deleted, or it would keep its name from the queue that the cluster has.
 """
 
 from collections.abc import Mapping
@@ -79,7 +82,10 @@ class MetadataFollower:
     def _merge(self, machine: MetadataMachine) -> None:
         for row in machine.queue_history.values():
             history.merge(self._history, row)
-        for queue_id, current in history.known_queues(machine.queues(), self._history).items():
+        known = history.known_queues(machine.queues(), self._history)
+        for queue_id in self.queues.keys() - known.keys():
+            self._mark_as_deleted(queue_id)
+        for queue_id, current in known.items():
             cataloged = self.queues.get(queue_id)
             moves = set(cataloged.history.moves) if cataloged else set()
             moves.update(current.history.moves)
@@ -89,6 +95,16 @@ class MetadataFollower:
             if cataloged is None or not _is_equal(cataloged, merged):
                 self._changed.add(queue_id)
         self.groups = {row.group: row for row in machine.groups()}
+
+    def _mark_as_deleted(self, queue_id: QueueId) -> None:
+        cataloged = self.queues[queue_id]
+        if cataloged.history.definition:  # Only a deleted queue has one.
+            return
+        rows = {queue_id: cataloged.history}
+        history.note(rows, (cataloged.queue, None), self._position.log_time)
+        with_all_moves = replace(rows[queue_id], moves=cataloged.history.moves)
+        self.queues[queue_id] = cataloged._replace(history=with_all_moves)
+        self._changed.add(queue_id)
 
     def forget(self, before: Micros) -> None:
         """Drop the queues that were deleted before this time."""

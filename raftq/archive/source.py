@@ -7,7 +7,8 @@ after a forced recovery, and the archive has two versions of the indexes that fo
 Rules:
 
 1. One version is read: the old one for a time up to the fork, and otherwise the new one. Mixing them would
-   give a state that the cluster never had.
+   give a state that the cluster never had. A time between the archiver's last look at the old version and the
+   first entry of the new one is refused: the old version may have grown until then.
 2. A replay that reaches a gap fails, and so does a log whose end a damaged record may have named. Either
    would otherwise give a wrong result without a warning.
 """
@@ -16,7 +17,7 @@ from collections.abc import AsyncGenerator, Iterator, Sequence
 from functools import cached_property
 from pathlib import Path
 
-from raftq.archive.format import ArchivedInterval, IntervalOffsets
+from raftq.archive.format import ArchivedInterval, IntervalOffsets, LogBreak
 from raftq.archive.reader import read_chain
 from raftq.archive.repository import ArchiveRepository
 from raftq.base.ids import GroupId, Index, Micros, Offset, Partition, QueueId
@@ -84,12 +85,24 @@ def _version_at(intervals: list[ArchivedInterval], moment: Micros | None) -> lis
     selected: list[ArchivedInterval] = []
     for interval in intervals:
         after = interval.after  # The gap or fork before it, if any.
-        if selected and after is not None and after.kind == "fork":
-            if moment is not None and moment <= after.log_time:
+        if after is not None and after.kind == "fork":
+            if selected and moment is not None and moment <= after.log_time:
                 break
+            _check_is_seen(moment, interval, after)
             selected = [older for older in selected if older.start.index < interval.start.index]
         selected.append(interval)
     return selected
+
+
+def _check_is_seen(moment: Micros | None, interval: ArchivedInterval, fork: LogBreak) -> None:
+    """Raise MomentOutOfRange for a time of which the archive has neither version of the log (rule 1)."""
+    starts_in_new_log = interval.start.log_time > fork.log_time
+    resumes_at = interval.start.log_time if starts_in_new_log else interval.first_time
+    if moment is not None and fork.log_time < moment < resumes_at:
+        raise MomentOutOfRange(
+            f"the log archive has a gap in group {interval.group}, from {utc(fork.log_time)} to {utc(resumes_at)}, "
+            "when the cluster went on with another log, as after a forced recovery or a restore"
+        )
 
 
 class _ArchivedLog:

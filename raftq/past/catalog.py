@@ -10,7 +10,7 @@ its snapshot holds those deleted queues.
 """
 
 from collections.abc import Iterable, Mapping
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Self
 
 from raftq.base.ids import METADATA_GROUP, Index, QueueId
 from raftq.broker.metadata import MetadataMachine, history
@@ -23,6 +23,24 @@ _ATTEMPTS: Final = 3
 _NAMES_IN_ERROR: Final = 20
 
 
+class NameClaim(NamedTuple):
+    """Orders the queues that have had one name, so that the name stands for the greatest.
+
+    Ids do not tell. After a restore they restart lower, and a log archive still lists the lost queues. A restore can
+    also bring back a deleted queue, which then has the name again, although a newer queue had it meanwhile.
+    """
+
+    is_undeleted: bool
+    created_at: int
+    queue: int
+
+    @classmethod
+    def of(cls, queue: int, created_at: int, deleted_at: int | None, *, moment: int | None) -> Self:
+        """A queue's claim at a log time or, for None, at the end of the logs."""
+        is_undeleted = deleted_at is None or (moment is not None and moment < deleted_at)
+        return cls(is_undeleted=is_undeleted, created_at=created_at, queue=queue)
+
+
 class Catalog(NamedTuple):
     """What the metadata group knows. All tables are empty if it cannot be read."""
 
@@ -33,6 +51,8 @@ class Catalog(NamedTuple):
     """By queue id, the moves of its partitions between groups that took effect or were cancelled."""
     created_at: Mapping[int, int] = {}
     """By queue id, the log time of its creation, or 0 if that is unknown."""
+    deleted_at: Mapping[int, int] = {}
+    """By the id of each deleted queue, the log time of its deletion."""
 
     @property
     def moved(self) -> frozenset[tuple[int, int]]:
@@ -64,12 +84,14 @@ class Catalog(NamedTuple):
         """
         named = [number for number, queue in self.queues.items() if queue.name == name]
         if named:
-            # After a restore, ids restart lower. A log archive still lists the lost queues, with higher ids.
-            named.sort(key=lambda number: (self.created_at.get(number, 0), number))
-            if before is None:
-                return named[-1]
-            earlier = [number for number in named if self.created_at.get(number, 0) < before]
-            return earlier[-1] if earlier else named[0]
+            claims = [
+                NameClaim.of(number, self.created_at.get(number, 0), self.deleted_at.get(number), moment=before)
+                for number in named
+            ]
+            earlier = [claim for claim in claims if before is None or claim.created_at < before]
+            if earlier:
+                return max(earlier).queue
+            return min(named, key=lambda number: (self.created_at.get(number, 0), number))
         if name.isdecimal():
             # Without a catalog, any id may exist.
             may_exist = not self.groups or int(name) <= max(self.queues, default=0)
@@ -107,13 +129,16 @@ def read_catalog(replicas: Iterable[ReplicaFiles]) -> Catalog:
 def catalog_from(metadata: Metadata) -> Catalog:
     queues: dict[int, Queue] = {}
     created_at: dict[int, int] = {}
+    deleted_at: dict[int, int] = {}
     moves: dict[int, tuple[PastMove, ...]] = {}
     for queue_id, recorded in metadata.queues.items():
         queues[queue_id] = recorded.queue
         created_at[queue_id] = recorded.history.created_at
+        if recorded.history.definition:
+            deleted_at[queue_id] = recorded.history.deleted_at
         if recorded.history.moves:
             moves[queue_id] = recorded.history.moves
-    return Catalog(metadata.groups, queues, moves, created_at)
+    return Catalog(metadata.groups, queues, moves, created_at, deleted_at)
 
 
 def read_metadata(replicas: Iterable[ReplicaFiles]) -> Metadata:

@@ -29,7 +29,7 @@ from raftq.log.storage.kept.format import PlacementKey
 from raftq.log.storage.offline import GROUP_PREFIX, find_replicas, open_directory
 from raftq.log.storage.reader import Replica, read_replica
 from raftq.past import directory as directories
-from raftq.past.catalog import read_metadata
+from raftq.past.catalog import NameClaim, read_metadata
 from raftq.past.inventory import scan_directory
 from raftq.past.kept import open_kept, read_piece
 from raftq.past.location import list_names
@@ -89,17 +89,23 @@ class Files:
 
 def named_queue(queues: Mapping[QueueId, KnownQueue], name: str, moment: Micros | None) -> QueueInfo:
     """Internal: the newest queue that had this name at that time. Raises: QueueNotFound."""
-    named = [queues[queue_id] for queue_id in sorted(queues) if queues[queue_id].queue.name == name]
+    named = [candidate for candidate in queues.values() if candidate.queue.name == name]
     if moment is not None:
         named = [candidate for candidate in named if candidate.existed_at(moment)]
     if not named:
         when = "" if moment is None else "at that time, "
         raise QueueNotFound(f"no queue was called {name!r} {when}as far as these logs reach back")
-    newest = named[-1]  # Queue ids only rise.
+    newest = max(named, key=lambda candidate: _claim(candidate, moment))
     queue = newest.queue
     partitions = len(queue.groups) if moment is None else newest.partitions_at(moment)
     config = cast("ops.StoredConfig", queue.config)
     return QueueInfo(queue.name, queue.queue, queue.groups[:partitions], config, partitions)
+
+
+def _claim(known: KnownQueue, moment: Micros | None) -> NameClaim:
+    history = known.history
+    deleted_at = history.deleted_at if history.definition else None
+    return NameClaim.of(known.queue.queue, history.created_at, deleted_at, moment=moment)
 
 
 def find_batch(entries: Iterable[Entry], queue: QueueId, partition: Partition, offset: Offset) -> Entry | None:

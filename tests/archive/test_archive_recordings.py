@@ -200,6 +200,22 @@ def test_a_restore_that_the_archiver_has_missed_gives_no_offset_twice(tmp_path):
     assert [row["offset"] for row in played(source, allow_gaps=True)["jobs", 0]] == sorted(offsets)
 
 
+def test_an_export_says_how_to_get_the_earlier_queue_of_a_name(tmp_path):
+    store = MemoryStore()
+    with ServerCluster("n1", groups=1) as world:
+        work(world, 3, partitions=1)
+        world.carry_out(lambda client: client.delete_queue("jobs"))
+        work(world, 1, partitions=1)
+        archive(world, store)
+    source = write_store(store, tmp_path / "archive")
+    newer = export(source, tmp_path / "newer")
+    [warning] = newer.warnings
+    until = warning.partition("--until ")[2].split()[0]
+    older = export(source, tmp_path / "older", until=until)
+    assert (older.messages, newer.messages) == (3, 1)
+    assert older.warnings == export(source, tmp_path / "newer", since=until).warnings == []
+
+
 def test_the_former_name_of_export_files_still_imports():
     from raftq.spark.pipeline.recordings.export_files import read_manifest
 

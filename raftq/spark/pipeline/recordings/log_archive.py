@@ -52,7 +52,22 @@ def open_log_archive(
     queues = recorded_queues(logs.catalog, cluster, names, records, source.copies.absent)
     unbounded = _interval_splits(source, names) if by_interval else group_splits(source, names, queues)
     splits = [split._replace(span=span) for split in unbounded]
-    return Recording(logs.name, queues, splits, is_ordered=not by_interval, gaps=[gap.text for gap in gaps])
+    lacking = [*(gap.text for gap in gaps), *_earlier_namesakes(logs, names, span)]
+    return Recording(logs.name, queues, splits, is_ordered=not by_interval, gaps=lacking)
+
+
+def _earlier_namesakes(logs: ArchivedLogs, names: Mapping[int, str], span: TimeSpan) -> Iterator[str]:
+    """Describe the deleted queues of the span that are left out, because a name stands for one queue."""
+    catalog = logs.catalog
+    chosen_names = set(names.values())
+    for queue_id, deleted_at in sorted(catalog.deleted_at.items()):
+        name = catalog.queues[queue_id].name
+        created_at = catalog.created_at[queue_id]
+        if name in chosen_names and queue_id not in names and span.overlaps(created_at, deleted_at):
+            yield (
+                f"another queue called {name!r} existed from {utc(created_at)} to {utc(deleted_at)}, and is left "
+                f"out; for its messages, use --until {utc(deleted_at)} and another destination"
+            )
 
 
 def _missing_files(source: ArchiveSource) -> dict[PartKey, ArchiveGap]:
