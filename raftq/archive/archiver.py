@@ -8,8 +8,8 @@ Rules:
 1. The archive is read before the lock is written, so a cluster that may not continue it leaves no trace.
 2. The lock is written only once, and the holder's commits show that it still runs. The lock is thus only
    advisory: the conditional writes of `journal.py` stop an archiver that has lost it without noticing.
-3. The log lease is renewed while the store is down, and outlasts a run with `follow`. Otherwise an outage
-   or a restart would leave a gap.
+3. The log lease is renewed while the store or a leader is away, and outlasts a run with `follow` (`leases.py`).
+   Otherwise an outage or a restart would leave a gap.
 4. Once a run has opened an archive, it never begins a new one. An empty store is then a missing mount.
 """
 
@@ -18,33 +18,29 @@ import math
 import re
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
-from functools import partial
 from typing import Final, NamedTuple
-
-from xxhash import xxh3_64_intdigest
 
 from raftq.archive import ownership
 from raftq.archive.chain import RecordChain, is_unchanged, later_prunes
 from raftq.archive.contents import ArchiveContents
 from raftq.archive.format import ArchiveOrigin, IntervalsPruned
 from raftq.archive.journal import Journal
+from raftq.archive.leases import ArchiverLeases
 from raftq.archive.reader import read_chain
 from raftq.archive.repository import ArchiveRepository
 from raftq.archive.retries import ArchiverRetries, FinalRefusal, refusals_are_final
-from raftq.archive.rounds import ArchiverOptions, ArchiverRounds, describe_refusal
+from raftq.archive.rounds import ArchiverOptions, ArchiverRounds
 from raftq.archive.stats import ArchiveStats
 from raftq.archive.strays import describe_strays, find_strays
 from raftq.base.env import Clock
 from raftq.base.env.offload import offload
 from raftq.base.env.process import is_alive
 from raftq.base.limits import SECOND
-from raftq.base.wire.operations import ARCHIVER_HOLDER
 from raftq.copies.backup.locks import StoreLock
 from raftq.copies.backup.repository import BackupRepository
 from raftq.copies.backup.store import Store, delete_or_replace
 from raftq.errors import AuthenticationFailed, Busy, Corrupted, CredentialsExpired, InvalidArgument, RaftqError
 from raftq.past.cluster import Cluster, Identity
-from raftq.past.lease import LogLease
 from raftq.past.record import utc
 
 ROUND_SECONDS: Final = 5
@@ -102,9 +98,7 @@ class Archiver:
         self._retries = ArchiverRetries()
         self._last_journal: Journal | None = None
         """The journal of the previous attempt, which shows what the store should hold."""
-        self._last_lease: Callable[[Cluster], LogLease] | None = None
-        """Makes the previous attempt's log lease again, on a new connection."""
-        self._has_taken_lease = False
+        self._leases = ArchiverLeases(str(store), seconds=LEASE_SECONDS, follows=options.follow, warn=self._warn_once)
         self._reported: set[str] = set()
         """The findings that were warned of, so that a retry does not repeat them."""
 
@@ -126,17 +120,12 @@ class Archiver:
     async def _attempt(self) -> None:
         repository = ArchiveRepository(self._store)
         async with self._connect() as cluster, AsyncExitStack() as stack:
-            with refusals_are_final():
-                identity = await self._identify(cluster)
-            self._retries.has_reached_cluster = True
-            if self._last_lease is not None:
-                # This comes before any use of the store, which may be down for longer than a log lease lasts.
-                lease = self._last_lease(cluster)
-                await lease.renew()
-                for address in lease.ended_on:  # The nodes where an administrator has ended it.
-                    self._warn_once(describe_refusal(address, lease.problems[address]))
-            journal = await self._open(repository, identity, stack)
-            lease = await self._take_log_lease(cluster, journal.contents, stack)
+            async with self._leases.while_opening(cluster):
+                with refusals_are_final():
+                    identity = await self._identify(cluster)
+                self._retries.has_reached_cluster = True
+                journal = await self._open(repository, identity, stack)
+                lease = await self._leases.take(cluster, journal.contents, stack)
             rounds = ArchiverRounds(
                 cluster,
                 repository,
@@ -157,28 +146,6 @@ class Archiver:
             if self._retries.has_reached_cluster and cluster.rereads_credentials():
                 raise CredentialsExpired(f"{error}; waiting for new credentials") from None
             raise
-
-    async def _take_log_lease(self, cluster: Cluster, contents: ArchiveContents, stack: AsyncExitStack) -> LogLease:
-        """Make the nodes keep every entry that is not archived. It is renewed until `stack` ends."""
-        # Every run on this archive has the same 63-bit key, so it takes over its predecessor's log lease.
-        key = xxh3_64_intdigest(b"%d" % contents.origin.created_at) >> 1
-        new_lease = partial(
-            Cluster.lease,
-            holder=ARCHIVER_HOLDER,
-            hold_others=True,  # Keeps all entries of the groups that `after` does not name.
-            seconds=LEASE_SECONDS,
-            key=key,
-            release=not self._options.follow,  # Otherwise it stays until it expires.
-        )
-        ends = {group: log.current.end.index for group, log in contents.logs.items()}
-        # Only a new run takes back a log lease that an administrator has ended. A retry must not, because
-        # an archiver that keeps failing is the usual reason to end one.
-        lease = new_lease(cluster, after=ends, retake=not self._has_taken_lease)
-        await stack.enter_async_context(lease)
-        self._has_taken_lease = True
-        # The rounds advance `lease.after` in place, so a retry renews from the last commit.
-        self._last_lease = partial(new_lease, after=lease.after)
-        return lease
 
     async def _run_rounds(self, rounds: ArchiverRounds, journal: Journal) -> None:
         is_new_archive = not journal.contents.logs
@@ -290,8 +257,7 @@ class Archiver:
             # Looking before writing keeps an archiver that is just starting from seeing a conflict too.
             lock.check_others()
         except Busy:
-            # The other archiver advances the log lease now. Renewing it from here would move it back.
-            self._last_lease = None
+            self._leases.leave_to_other_archiver()
             raise
         return lock
 

@@ -84,7 +84,7 @@ class ArchiveContents(Struct):
     pruned_files: list[str] = []
     """The files that the newest prune dropped. The next run deletes any that a kill has left."""
     replaced_drafts: list[str] = []
-    """The drafts that the newest record replaced. The next run deletes any that a kill has left."""
+    """The drafts that the newest record replaced."""
     restated_at: int = 0
     """The number of the newest restatement, or 0."""
 

@@ -24,10 +24,12 @@ Rules:
 4. Files are deleted only after a record has pruned them. With the prune in a mere draft, the chain would
    still name files that are gone.
 5. A store that refuses to delete or replace files, for lack of permission say, must not stop the copying.
+6. Drafts that could not be deleted are deleted once the store allows it. They hold messages, and no prune names them.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -167,7 +169,8 @@ class Journal:
         self._must_rebuild_head = chain.head_number == 0
         """Whether the stored head is missing, damaged or of format 1."""
         self._head_bytes = 0
-        self._may_delete_drafts = True
+        self._has_left_drafts = False
+        """Whether a deletion of drafts has failed, and those may still be there."""
 
     @property
     def position(self) -> JournalPosition:
@@ -184,8 +187,7 @@ class Journal:
         """Take up the deletions that a killed run has left. `sizes` has every file in the store."""
         self._head_bytes = sizes.get(formats.HEAD, 0)
         self.undeleted = [name for name in self._recorded.pruned_files if name in sizes]
-        left_drafts = [name for name in self._recorded.replaced_drafts if name in sizes]
-        await offload(self._delete_drafts, left_drafts)
+        await offload(self._delete_drafts, _replaced_drafts(sizes))
         if self.contents.origin.was_version_1 and compat.BARRIER not in sizes:
             # An archiver of format 1 deletes files that it does not know, so it must never run here again.
             await offload(self._check_tip)
@@ -361,16 +363,22 @@ class Journal:
         self._write_prune_notice()
 
     def _delete_drafts(self, names: Sequence[str]) -> None:
-        if not names or not self._may_delete_drafts:
+        """Delete these drafts, which ascend, and any that an earlier failure has left."""
+        if not names:
             return
+        had_left_drafts = self._has_left_drafts
+        self._has_left_drafts = True
         self._check_tip()
-        try:
+        # Credentials that may not delete are supported. Readers ignore the drafts that stay behind.
+        with suppress(*REFUSALS):
             # The newest goes first, so that a reader or a copy never finds a draft after a missing one.
-            for name in reversed(names):
+            for name in reversed(names[-self._pace.drafts_max :]):
                 self._store.delete(name)
-        except REFUSALS:
-            # Credentials that may not delete are supported. Readers ignore the drafts that stay behind.
-            self._may_delete_drafts = False
+            older = names[: -self._pace.drafts_max]
+            if had_left_drafts:
+                older = _replaced_drafts({name for name, _size in self._store.walk()})
+            self._store.delete_all(older)
+            self._has_left_drafts = False
 
     def _delete_pruned(self) -> None:
         if not self.undeleted:
@@ -386,6 +394,12 @@ class Journal:
         recorded = self._recorded
         notice = PruneNotice(origin=recorded.origin, number=recorded.number, firsts=recorded.firsts)
         self._store.write(formats.NEWEST_PRUNE, formats.encode(notice))
+
+
+def _replaced_drafts(names: Collection[str]) -> list[str]:
+    """The drafts among these files whose record is among them too, ascending. A lost record's drafts are evidence."""
+    drafts = (match for match in map(formats.DRAFT_NAME.fullmatch, names) if match is not None)
+    return sorted(draft.string for draft in drafts if formats.record_name(int(draft["number"])) in names)
 
 
 def _has_prune(steps: Sequence[ArchiveStep]) -> bool:

@@ -10,6 +10,7 @@ Rules:
 3. One group's failure does not stop the others, unless it is a refusal that would hit them all.
 4. `journal.py` remembers only the files of the newest prune. So there is no further prune until those are
    deleted, or they would stay for ever.
+5. The first round also prunes before it copies. On a full store the copying fails, and only a prune makes room.
 """
 
 from collections.abc import Callable
@@ -91,6 +92,7 @@ class ArchiverRounds:
         """Those of them on which an administrator has ended it."""
         self._next_delete_at = 0
         self._next_prune_at = 0
+        self._is_first_round = True
 
     async def run(self, *, is_final: bool) -> dict[GroupId, RaftqError]:
         """Run one round. Returns the errors of the groups that could not be copied to their end."""
@@ -105,6 +107,9 @@ class ArchiverRounds:
         groups = metadata.groups
         followed = self._update_listing(groups, metadata_extent)
         self._update_catalog(groups)  # The archive's list of groups and queues.
+        if self._is_first_round and options.keep_for is not None:
+            await self._make_room(metadata_extent)
+        self._is_first_round = False
         errors = await self._copy_groups(followed, metadata_extent)
         # The copied entries can belong to queues that were created meanwhile, which the catalog must name.
         await metadata.refresh()
@@ -212,6 +217,14 @@ class ArchiverRounds:
         # cannot empty the archive.
         now = min(metadata_extent.until, self._clock.wall())
         return now - int(self._options.keep_for * SECOND)
+
+    async def _make_room(self, metadata_extent: ReplayableRange) -> None:
+        """Prune, and delete the pruned files at once."""
+        firsts_before = self._journal.contents.firsts
+        await self._prune(metadata_extent, is_final=False)
+        if self._journal.contents.firsts != firsts_before:
+            await self._commit()
+            await self._delete_pruned(is_final=False)
 
     async def _prune(self, metadata_extent: ReplayableRange, *, is_final: bool) -> None:
         journal = self._journal

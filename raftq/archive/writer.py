@@ -6,14 +6,14 @@ audited and replayed by itself, and older ones can be pruned.
 Before it appends, the writer checks that the cluster's log still leads through the archive's last entry.
 If not, it begins an interval that records a break, so that two different logs never look like one:
 
-    gap   The cluster has compacted the next entries. Copying resumes at its oldest snapshot.
+    gap   No replica has the next entries. Copying resumes at the leader's oldest snapshot.
     fork  The cluster has other entries, after a forced recovery or a restore. Copying resumes where the
           logs part. The old entries stay in the archive, which may have their only copy.
 
 Damage in the archive does not stop the writer: it takes the next snapshot from the cluster instead.
 """
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import aclosing, suppress
 from typing import Final, NamedTuple
 
@@ -41,7 +41,7 @@ from raftq.log.machine import Machine
 from raftq.log.raft.entry import COMMANDS, Entry, commands
 from raftq.log.storage.batch_index import stamped
 from raftq.past.cluster import LiveLog
-from raftq.past.record import ReplayableRange, Start, begin, replay_to, utc
+from raftq.past.record import BEGINNING, ReplayableRange, Start, begin, replay_to, utc
 
 _COMPARE_IDLE_MICROS: Final = 60 * SECOND
 """How often the last entry of an idle group is fetched, to compare it with the archive's."""
@@ -113,10 +113,12 @@ class GroupWriter:
         oldest = extent.starts[0]  # A start is a snapshot's position, or the log's beginning.
         if not self._has_begun:
             # History from before the archive is not expected. But a newer group should be archived whole.
-            gap = None
-            if absent_at > 0 and oldest.index > 0:
-                gap = LogBreak("gap", index=Index(0), log_time=absent_at)
-            await self._begin_at(oldest, gap)
+            if absent_at == 0 or oldest.index == 0:
+                await self._begin_at(oldest, None)
+            elif await self._has_first_entry(extent):
+                await self._begin_at(BEGINNING, None)
+            else:
+                await self._begin_at(oldest, LogBreak("gap", index=Index(0), log_time=absent_at))
         end = self._archived.current.end
         try:
             is_same_log = await self._is_same_log(extent, end)
@@ -130,6 +132,13 @@ class GroupWriter:
                 await self._fork(extent)
         await self._append(extent.last)
         self._archived.until = max(extent.until, self._archived.until)
+
+    async def _has_first_entry(self, extent: ReplayableRange) -> bool:
+        """Whether some replica has the log's first entry, which the leader lacks."""
+        try:
+            return await self._is_same_log(extent, BEGINNING)
+        except MomentOutOfRange:
+            return False
 
     async def _is_same_log(self, extent: ReplayableRange, end: Start) -> bool:
         """Whether the cluster's log leads through the archive's `end`. Raises: MomentOutOfRange."""
@@ -163,7 +172,7 @@ class GroupWriter:
     async def _append(self, stop: Index) -> None:
         buffered: list[Entry] = []
         buffered_bytes = 0
-        async with aclosing(self._log.entries(self._archived.current.end, stop)) as entries:
+        async with aclosing(self._available_entries(stop)) as entries:
             async for entry in entries:
                 begins_interval = self._begins_interval(entry, buffered, buffered_bytes)
                 if begins_interval or buffered_bytes >= self._sizes.chunk_bytes:
@@ -179,6 +188,16 @@ class GroupWriter:
                 buffered.append(entry)
                 buffered_bytes += entry.size
         await self._flush(buffered)
+        reached = self._archived.current.end.index
+        if reached < stop:
+            raise MomentOutOfRange(f"entry {reached + 1} was compacted during the copy")
+
+    async def _available_entries(self, stop: Index) -> AsyncGenerator[Entry, None]:
+        """The entries after the archive's end, until one is gone. Those before it must be stored all the same."""
+        with suppress(MomentOutOfRange):
+            async with aclosing(self._log.entries(self._archived.current.end, stop)) as entries:
+                async for entry in entries:
+                    yield entry
 
     def _begins_interval(self, entry: Entry, buffered: list[Entry], buffered_bytes: int) -> bool:
         """Whether `entry` must be the first of a new interval."""

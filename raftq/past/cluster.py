@@ -2,15 +2,20 @@
 
 Nodes serve chunks within their bandwidth limit for catching up, so a long replay delays no other requests.
 
-The chunks of one replay may come from different leaders. Each entry is therefore verified against the
+Replicas compact independently, and a new one lacks the entries before its first snapshot. So entries that a
+leader lacks are fetched from another replica.
+
+The chunks of one replay may come from different nodes. Each entry is therefore verified against the
 running (chain) hash of the one before it, back to the snapshot or the beginning of the log. Otherwise a
 damaged entry, or one of another history, would silently lead to a wrong state. A snapshot has its own checksum.
 """
 
 from collections.abc import AsyncGenerator, Iterator, Sequence
+from contextlib import suppress
 from types import TracebackType
-from typing import Any, Protocol, Self
+from typing import Any, Final, Protocol, Self
 
+from raftq.base.addresses import Address
 from raftq.base.ids import METADATA_GROUP, GroupId, Index, Micros, Offset, Partition, QueueId
 from raftq.base.limits import FEATURE_LEVEL, SNAPSHOT_CHUNK_BYTES
 from raftq.base.wire import operations as ops
@@ -22,7 +27,7 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.client.transport.tls import Trust, network_for
 from raftq.client.transport.url import parse_url
-from raftq.errors import Corrupted, InvalidArgument, ProtocolError, UnsupportedVersion
+from raftq.errors import Corrupted, InvalidArgument, MomentOutOfRange, ProtocolError, RaftqError, UnsupportedVersion
 from raftq.log.host import identity as identities
 from raftq.log.host.identity import Identity
 from raftq.log.raft.entry import Entry, parse, verify
@@ -35,6 +40,8 @@ from raftq.past.record import RecordedLog, ReplayableRange, Start
 __all__ = ["Cluster", "Identity", "LiveLog", "parse_entries"]
 
 _CLIENT_NAME = "raftq-past"
+_CONNECT_SECONDS: Final = 2.0
+"""A node that is down delays the search for a replica by this much."""
 
 
 class LiveLog(RecordedLog, Protocol):
@@ -164,8 +171,9 @@ class _LeaderLog:
     async def entries(self, start: Start, stop: Index) -> AsyncGenerator[Entry, None]:
         index = start.index
         chain = start.chain
+        replica: Address | None = None
         while index < stop:
-            reply = await self._request(ops.LOG_ENTRIES(group=self._group, first=index + 1))
+            reply, replica = await self._chunk(Index(index + 1), replica)
             if not reply["entries"]:  # Without this check, the loop would never end.
                 raise ProtocolError(f"the node sent neither entry {index + 1} nor an error")
             for entry in parse_entries(reply["entries"]):
@@ -176,6 +184,24 @@ class _LeaderLog:
                 yield entry
                 index = entry.index
                 chain = entry.chain
+
+    async def _chunk(self, first: Index, replica: Address | None) -> tuple[ops.Entries, Address | None]:
+        """Entries from `first` on, and the node that had them, or None for the leader. `replica` is asked first."""
+        if replica is not None:
+            with suppress(RaftqError):
+                return await self._chunk_of_replica(first, replica), replica
+        try:
+            return await self._request(ops.LOG_ENTRIES(group=self._group, first=first)), None
+        except MomentOutOfRange:
+            for address in self._router.node_addresses():
+                with suppress(RaftqError):  # Also the refusal of a release without this operation.
+                    return await self._chunk_of_replica(first, address), address
+            raise
+
+    async def _chunk_of_replica(self, first: Index, address: Address) -> ops.Entries:
+        connection = await self._router.to_address(address, self._router.allow_network(_CONNECT_SECONDS))
+        request = ops.LOG_REPLICA_ENTRIES(group=self._group, first=first)
+        return await connection.control(request, self._timeout_seconds)
 
     async def chain_at(self, index: Index) -> bytes:
         reply = await self._request(ops.LOG_ENTRIES(group=self._group, first=index))

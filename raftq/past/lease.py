@@ -61,7 +61,7 @@ class LogLease:
         self._hold_others = hold_others
         self._seconds = seconds
         self._key = router.outside.entropy.below(1 << 63) if key is None else key
-        self._ends_on_exit = release
+        self.ends_on_exit = release
         self._retakes = retake
         self._granted: dict[Address, None] = {}
         """The nodes that have ever granted it. Unlike a set, a dict keeps simulated runs repeatable."""
@@ -82,7 +82,7 @@ class LogLease:
 
     async def __aexit__(self, *_: object) -> None:
         await cancel_all([self._renewing])
-        if self._ends_on_exit:
+        if self.ends_on_exit:
             await self._send(self._granted, seconds=0)
 
     async def renew(self) -> None:

@@ -1,6 +1,9 @@
 """`raftq archive` in a simulated cluster: the archive replays to the cluster's state, whatever fails."""
 
+import errno
+import math
 import random
+from contextlib import suppress
 from itertools import count, pairwise
 from urllib.parse import quote
 
@@ -12,15 +15,26 @@ from support.server_world import SECOND, ServerCluster
 from support.small_segments import SMALL
 
 from raftq.archive import archiver
+from raftq.archive import format as formats
 from raftq.archive.journal import JournalPace
 from raftq.archive.metrics import ArchiveCollector
 from raftq.archive.reader import verify_chain
 from raftq.archive.repository import ArchiveRepository
 from raftq.archive.source import Archive
 from raftq.archive.writer import IntervalSizes
+from raftq.base.wire import operations as ops
 from raftq.broker.queue.machine import QueueMachine
 from raftq.copies.backup import credentials
-from raftq.errors import AccessDenied, AuthenticationFailed, Busy, InvalidArgument, MomentOutOfRange, OffsetOutOfRange
+from raftq.errors import (
+    AccessDenied,
+    AuthenticationFailed,
+    Busy,
+    Corrupted,
+    InvalidArgument,
+    MomentOutOfRange,
+    OffsetOutOfRange,
+)
+from raftq.past.catalog import Metadata, catalog_from
 from raftq.past.lives import history
 from raftq.past.record import replay_to
 from raftq.past.states import queue_at
@@ -173,6 +187,174 @@ def test_the_lag_rises_while_the_store_is_full_and_the_lease_holds(world, store,
         catch_up(world, job)
         assert lag() < 1
         assert job.stats.gaps == 0
+
+
+def lease_count(world, name="n1"):
+    return len(world.nodes[name].context.log_leases.leases)
+
+
+def test_the_lease_holds_while_no_majority_is_left(store, monkeypatch):
+    monkeypatch.setattr(archiver, "LEASE_SECONDS", 20)
+    with ServerCluster(groups=1, tuning=SMALL) as world, following(world, store):
+        world.kill("n2")
+        world.kill("n3")
+        for _ in range(20):
+            world.run(5)
+            assert lease_count(world) == 1
+
+
+def test_restarts_of_the_archiver_while_the_store_is_down_leave_no_gap(world, store, monkeypatch):
+    monkeypatch.setattr(archiver, "LEASE_SECONDS", 20)
+    work(world, 1, audit_retention=0)
+    with following(world, store):
+        pass
+    store.files_max = 0
+    for _ in range(6):
+        with pytest.raises(OSError, match="No space"):
+            archive(world, store, follow=True)
+        work(world, 20, size=4_000)
+        world.run(10)
+    store.files_max = None
+    with following(world, store):
+        assert lease_count(world) == 1
+        with pytest.raises(Busy):
+            archive(world, store, machine="b", follow=True)
+        assert lease_count(world) == 1, "an archiver that is refused keeps nothing"
+    check_whole(world, store)
+
+
+@pytest.mark.parametrize("is_new_group", [False, True])
+def test_entries_that_a_replaced_leader_lacks_come_from_another_replica(store, is_new_group):
+    with ServerCluster(groups=1, tuning=SMALL) as world:
+        work(world, 1, audit_retention=0)
+        with following(world, store) as job:
+            store.files_max = 0
+            queue = "own" if is_new_group else "jobs"
+            group = 2 if is_new_group else 1
+            work(world, 0, queue, audit_retention=0, dedicated=is_new_group)
+            work(world, 60, queue, size=4_000)
+            # A leader that has the entries in memory would send those instead of a snapshot.
+            for name in world.names:
+                world.kill(name)
+                world.start(name)
+                world.run(3)
+            world.kill("n1")
+            world.wipe("n1")
+            world.start("n1")
+            world.run(3)
+            world.carry_out(lambda client: client.replace_node("n1"))
+            world.run(20)
+            work(world, 40, queue, size=4_000)
+            world.carry_out(lambda client: client._call(ops.TRANSFER_LEADER(group=group, name="n1")))
+            world.run(1)
+            assert world.leader(group) == "n1"
+            assert world.group("n1", group).log.extent.gone_through > 100
+            store.files_max = None
+            catch_up(world, job)
+            check_whole(world, store, was_killed=True)
+
+
+class SmallVolume(MemoryStore):
+    bytes_max = math.inf
+
+    def write(self, name, data):
+        if sum(map(len, self.files.values())) + len(data) > self.bytes_max:
+            raise OSError(errno.ENOSPC, "No space left on device", name)
+        super().write(name, data)
+
+
+def test_a_prune_makes_room_on_a_full_volume(world):
+    store = SmallVolume()
+    work(world, 30, size=4_000, partitions=1)
+    archive(world, store)
+    world.run(30)
+    work(world, 10, size=4_000)
+    store.bytes_max = sum(map(len, store.files.values())) + 10_000
+    with pytest.raises(OSError, match="No space"):
+        archive(world, store)
+    archive(world, store, keep_for=20)
+    check_whole(world, store, was_killed=True)
+    assert life(world, store, 39) == LIFE
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_no_message_outlives_its_prune_in_a_draft_whose_deletion_was_refused(world, store, restarts):
+    def refuse(_):
+        raise AccessDenied("no deletes")
+
+    def has_secret():
+        return any(b"secret" in data for data in map(plain_bytes, store.files.values()))
+
+    def plain_bytes(data):
+        if not data.startswith(b"raftq-archive"):
+            return data
+        with suppress(Corrupted):
+            steps = formats.decode("", data, formats.ArchiveRecord).steps
+            return b"".join(file.inline for step in steps for file in getattr(step, "files", ()))
+        return b""
+
+    def keep_busy(job, rounds):
+        for _ in range(rounds):
+            work(world, 1)
+            catch_up(world, job)
+
+    work(world, 1, partitions=1)
+    with following(world, store, keep_for=40) as job:
+        store.delete = refuse
+        world.carry_out(lambda client: client.send("jobs", b"secret"))
+        keep_busy(job, 12)
+        assert has_secret()
+        if not restarts:
+            del store.delete
+            world.run(600)  # The pause after a refused prune.
+            keep_busy(job, 8)
+            assert not has_secret()
+    if restarts:
+        del store.delete
+        world.run(60)
+        archive(world, store, keep_for=40)
+        assert not has_secret()
+
+
+def test_a_name_stands_for_the_queue_that_a_restore_has_left(store):
+    def create_and_archive(world, *names):
+        for sent, name in enumerate(names, start=1):
+            work(world, sent, name, partitions=1)
+        archive(world, store)
+
+    with ServerCluster("n1", groups=1) as world:
+        work(world, 1, partitions=1)
+        world.carry_out(lambda client: client.delete_queue("jobs"))
+        create_and_archive(world, "other", "jobs", "mail")
+    # The same seed gives a cluster with the same id, like one that was put back to before the deletion.
+    with ServerCluster("n1", groups=1) as restored:
+        work(restored, 1, partitions=1)
+        restored.run(20)
+        work(restored, 4)
+        create_and_archive(restored, "mail")
+        moment = contents(store).until // 1_000 / 1_000
+        for name, sent in (("jobs", 5), ("mail", 1)):
+            [partition] = finish(restored, queue_at(Archive(store), name, time=moment))
+            assert partition.next_offset == sent
+            assert life(restored, store, sent - 1, name) == LIFE
+        catalog = catalog_from(Metadata(contents(store).groups, contents(store).queues))
+        assert [catalog.queue_id(name) for name in ("jobs", "mail")] == [1, 2]
+
+
+def test_a_time_that_the_archiver_missed_before_a_restore_is_refused(store):
+    with ServerCluster("n1", groups=1) as world:
+        work(world, 1, partitions=1)
+        work(world, 5)
+        archive(world, store)
+        seen_at = contents(store).until // 1_000 / 1_000
+    with ServerCluster("n1", groups=1) as restored:
+        work(restored, 1, partitions=1)
+        restored.run(20)
+        work(restored, 3)
+        archive(restored, store)
+        assert finish(restored, queue_at(Archive(store), "jobs", time=seen_at))[0].next_offset == 6
+        with pytest.raises(MomentOutOfRange, match="another log"):
+            finish(restored, queue_at(Archive(store), "jobs", time=seen_at + 5))
 
 
 def test_a_lapsed_lease_leaves_a_gap_with_its_times(world, store, monkeypatch):

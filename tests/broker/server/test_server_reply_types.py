@@ -203,6 +203,7 @@ def use_groups(world, wire, queue):
     index = control(do="log_extent", group=group)["starts"][-1][0]
     control(do="log_snapshot", group=group, index=index, position=0)
     control(do="log_entries", group=group, first=1)
+    control(do="log_replica_entries", group=group, first=1)
     control(do="log_find", group=group, **of, offset=0)
     control(do="log_lease", lease=1, holder="test", ttl_us=60_000_000, after=[[group, 0]])
     control(do="status")

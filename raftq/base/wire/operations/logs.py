@@ -45,6 +45,10 @@ LOG_ENTRIES = Operation("log_entries", GetEntries, Entries, "audit", "group lead
 """Complete committed entries from `first` on, in log format: at least one, and about 256 KiB. Fails
 with MomentOutOfRange outside the retained log."""
 
+LOG_REPLICA_ENTRIES = Operation("log_replica_entries", GetEntries, Entries, "audit", page_bytes=256 * KIB)
+"""Like `log_entries`, from the responding node's own replica. Replicas compact independently, so a follower can
+have entries that its leader lacks. Fails with MomentOutOfRange if the node has no replica."""
+
 GetSnapshot = TypedDict("GetSnapshot", {"group": GroupNumber, "index": Positive, "position": int})
 SnapshotChunk = TypedDict("SnapshotChunk", {"data": bytes, "done": bool})
 LOG_SNAPSHOT = Operation("log_snapshot", GetSnapshot, SnapshotChunk, "audit", "group leader", page_bytes=256 * KIB)

@@ -1,6 +1,6 @@
 """Serves the `log_*` operations, which export Raft logs and snapshots in chunks for replays and audits.
 
-A group's leader serves committed entries. Any node serves its own files, which a reader protects from
+A group's leader serves committed entries. Any node serves its own entries and files, which a reader protects from
 compaction with a log lease (`log_leases.py`). Requests are served in order, within the node's bandwidth
 budget for replicas that catch up, so a long audit costs no more than a lagging replica.
 """
@@ -193,7 +193,18 @@ class LogExport:
     @serves(ops.LOG_ENTRIES)
     async def _entries(self, call: ServerCall, fields: ops.GetEntries) -> ops.Entries:
         await self._budget.admit(call)
-        first, group, log = Index(fields["first"]), call.group, call.group.log
+        return self._applied_entries(call.group, Index(fields["first"]))
+
+    @serves(ops.LOG_REPLICA_ENTRIES)
+    async def _replica_entries(self, call: ServerCall, fields: ops.GetEntries) -> ops.Entries:
+        await self._budget.admit(call)
+        group = self._context.host.groups.get(fields["group"])
+        if group is None or group.stopped:
+            raise MomentOutOfRange(f"this node has no replica of group {fields['group']}")
+        return self._applied_entries(group, Index(fields["first"]))
+
+    def _applied_entries(self, group: Group, first: Index) -> ops.Entries:
+        log = group.log
         gone = log.extent.gone_through
         if not gone < first <= group.applied_index:
             raise MomentOutOfRange(
