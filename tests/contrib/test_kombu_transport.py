@@ -334,6 +334,13 @@ def test_a_queue_stays_permanent_although_its_first_declaration_is_renewed(conne
     assert expire() == {"jobs"}
 
 
+def test_a_permanent_declaration_ends_a_lease_that_release_0_8_0_has_begun(connect, monkeypatch):
+    monkeypatch.setattr(queues, "MAINTAIN_SECONDS", 0.05)
+    channel = declare(connect(), "jobs").channel
+    channel._write("lease", "jobs", time.time() + 86_400)
+    until(lambda: not channel._tables().leases)
+
+
 def test_a_queue_that_cannot_be_deleted_keeps_no_other_from_expiring(connect, node, prefix, expire):
     protected = {f"protected{number}" for number in range(10)}
     with connect() as gone, node.client() as client:
