@@ -6,14 +6,13 @@ A tick is one scheduled time. Every worker sends every tick, with a dedup id, so
    the queue.
 2. Before each send, the worker reads the queue's options and its cluster's time. So neither a wrong
    clock, a pause nor a shortened window makes it send a tick whose id the queue has forgotten.
-3. On a federated queue, a tick's id or key selects its slot, and only that slot's part can tell whether it was sent.
-   So a tick never goes to another part. Each slot has a loop of its own, or one part's outage would stop all ticks.
+3. On a federated queue, a tick's id or key selects its part, and only that part can tell whether it was sent. So a tick
+   never goes to another. Each range of ids has a loop of its own, or one part's outage would stop all ticks.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import UTC
-from functools import partial
 from typing import Any, Final
 
 from raftq import AsyncClient, AsyncFederatedClient, FederatedQueue, QueueSummary, Receipt
@@ -30,7 +29,7 @@ from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.settings import ClientOptions
 from raftq.client.internal.state import outside_of
 from raftq.errors import InvalidArgument, QueueFull, RaftqError
-from raftq.federation.internal.requests import call_any_part, count_slots, on_available_parts, slot_of
+from raftq.federation.internal.requests import call_any_part, key_ranges, on_available_parts
 from raftq.federation.internal.workers import ClusterOptions
 from raftq.worker.grants import check_may_send
 from raftq.worker.logs import escape, log
@@ -107,8 +106,8 @@ class _TickSender:
         """How far the cluster's clock is ahead of this machine's."""
         self._highest_us: int | None = None
         """The most that the cluster's clock has been ahead of the monotonic one."""
-        self._slots = 1
-        """Among how many slots the ticks are divided. A schedule's `key` puts all in one."""
+        self._ranges: list[Callable[[bytes], bool]] = [lambda _id: True]
+        """The ranges of dedup ids among which the ticks are divided. A schedule's `key` puts all in one."""
         self._has_logged_next_run = False
 
     async def open(self) -> None:
@@ -116,7 +115,7 @@ class _TickSender:
             await self._check_queue()
             await self._check_parts()
             if not self._schedule.key:
-                self._slots = await count_slots(self._client, self._schedule.queue)
+                self._ranges = await key_ranges(self._client, self._schedule.queue)
 
         try:
             await Reconnector(self._outside, self._schedule.queue, enabled=True).run(check)
@@ -146,13 +145,13 @@ class _TickSender:
 
     async def run(self, *, only_due: bool) -> RaftqError | None:
         """Keep sending ticks. With `only_due`, return None once none is due, or else the queue's refusal."""
-        refusals = await together(self._run_slot(slot, only_due=only_due) for slot in range(self._slots))
+        refusals = await together(self._run_range(each, only_due=only_due) for each in self._ranges)
         return next((each for each in refusals if each is not None), None)
 
-    def _is_in_slot(self, slot: int, tick: int) -> bool:
-        return self._slots == 1 or slot_of(self._dedup_id(tick).encode(), self._slots) == slot
+    async def _run_range(self, has_id: Callable[[bytes], bool], *, only_due: bool) -> RaftqError | None:
+        def is_own(tick: int) -> bool:
+            return has_id(self._dedup_id(tick).encode())
 
-    async def _run_slot(self, slot: int, *, only_due: bool) -> RaftqError | None:
         ticks, pause = None, 0.0
         while True:
             try:
@@ -162,7 +161,7 @@ class _TickSender:
                 self._follow_clock(described, asked_at)
                 self._check_filter(described)
                 age_us = self._clock.monotonic() - self._started_at
-                ticks = ticks or PendingTicks(self._schedule, self._now() - age_us, partial(self._is_in_slot, slot))
+                ticks = ticks or PendingTicks(self._schedule, self._now() - age_us, is_own)
                 if (tick := self._next(ticks)) <= self._now():
                     self._check_age(tick, window_us)
                     await self._send(tick)
@@ -238,7 +237,7 @@ class _TickSender:
             if tick <= self._now():
                 log.info("schedule %r: sending the tick of %s, unless it was sent", schedule.name, due_at)
             elif not ticks.is_own(schedule.tick_after(self._now())):
-                pass  # The loop of another slot has the next run.
+                pass  # The loop of another range has the next run.
             elif self._has_logged_next_run:
                 log.debug("schedule %r: next run at %s", schedule.name, due_at)
             else:

@@ -96,6 +96,10 @@ class Layout(Struct, frozen=True, forbid_unknown_fields=True):
         paused = self.move.source if self.move and self.move.phase != "preparing" else None
         return [name for name in sorted(self.parts) if name != paused]
 
+    def is_in_slot(self, slot: int, key: bytes) -> bool:
+        """Whether a key or dedup id selects this slot."""
+        return xxh3_64_intdigest(key, _SLOT_SEED) % len(self.slots) == slot
+
     def cluster_for(self, key: bytes, available: list[str]) -> str | None:
         """The cluster that takes a message with this key now; None if it has to wait."""
         rest, slot = divmod(xxh3_64_intdigest(key, _SLOT_SEED), len(self.slots))
@@ -104,11 +108,6 @@ class Layout(Struct, frozen=True, forbid_unknown_fields=True):
         if self.prefer == "availability" and available:
             return available[rest % len(available)]
         return None
-
-
-def slot_of(key: bytes, slots: int) -> int:
-    """Return the slot that a key or dedup id selects, in a layout with that many `slots`."""
-    return xxh3_64_intdigest(key, _SLOT_SEED) % slots
 
 
 class Destination(Struct, frozen=True):

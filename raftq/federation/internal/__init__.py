@@ -3,6 +3,6 @@
 It is the counterpart of `raftq.client.internal`, and the same import contract enforces it.
 
 - `requests`: send a request to the clusters that have a part of a queue.
-- `messages`: tell and set the cluster that a message comes from.
+- `messages`: set the cluster that a message comes from.
 - `workers`, `serving`: the variants of the client that a worker and a gateway use.
 """

@@ -1,5 +1,5 @@
-"""Tells and sets the cluster that a federated message comes from, as for its copy in a handler process."""
+"""Sets the cluster that a federated message comes from, as for its copy in a handler process."""
 
-from raftq.federation.message import cluster_of, on_cluster
+from raftq.federation.message import on_cluster
 
-__all__ = ["cluster_of", "on_cluster"]
+__all__ = ["on_cluster"]

@@ -5,10 +5,10 @@ One that takes a `QueueClient` also serves the client of a single cluster, so th
 
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import chain, compress
 from typing import Any, Final
 
-from raftq.base.placement.federation import slot_of
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
 from raftq.client.administration.listings import list_names
@@ -21,7 +21,7 @@ from raftq.federation.client import AsyncFederatedClient
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient
 
-__all__ = ["call_any_part", "clusters_with", "count_slots", "fetch_names", "on_available_parts", "slot_of"]
+__all__ = ["call_any_part", "clusters_with", "fetch_names", "key_ranges", "on_available_parts"]
 
 _LOOKUPS_AT_ONCE: Final = 32
 
@@ -34,12 +34,15 @@ async def clusters_with(client: QueueClient[Any], queue: str) -> Sequence[AsyncC
     return [client]
 
 
-async def count_slots(client: QueueClient[Any], queue: str) -> int:
-    """Return the number of slots to which the queue's keys are hashed. It is 1 in a single cluster."""
+async def key_ranges(client: QueueClient[Any], queue: str) -> list[Callable[[bytes], bool]]:
+    """Divide the queue's keys and dedup ids into ranges, and return a test for each.
+
+    A range is in one cluster, and moves whole. So its sends succeed or wait together.
+    """
     if isinstance(client, AsyncFederatedClient):
-        record = await client._registry.lookup(queue)  # noqa: SLF001
-        return len(record.layout.slots)
-    return 1
+        layout = (await client._registry.lookup(queue)).layout  # noqa: SLF001
+        return [partial(layout.is_in_slot, slot) for slot in range(len(layout.slots))]
+    return [lambda _key: True]
 
 
 async def call_any_part(client: QueueClient[Any], queue: str, request: ops.Call[ops.Reply]) -> ops.Reply:

@@ -14,10 +14,10 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
+from raftq import BlockingFederatedMessage, FederatedMessage
 from raftq.base.task_groups import together
 from raftq.client.internal.messages import BaseMessage
 from raftq.errors import RaftqError
-from raftq.federation.internal.messages import cluster_of
 from raftq.federation.internal.workers import MemberClient, WorkerClient
 from raftq.jobs.core.monitor import ApplicationMonitor
 from raftq.jobs.core.note_writers import show_prefix
@@ -100,8 +100,9 @@ class FederatedMonitor:
         self, message: BaseMessage, work: Callable[[ApplicationMonitor], Coroutine[Any, Any, _Result]]
     ) -> _Result | None:
         """Ask the cluster that has delivered the message. Return None if it is down or has no part."""
+        assert isinstance(message, FederatedMessage | BlockingFederatedMessage)
         for member, monitor in self._monitors.items():
-            if member.name == cluster_of(message):
+            if member.name == message.cluster:
                 return await _unless_down(member, work(monitor))
         return None
 
