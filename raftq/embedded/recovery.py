@@ -21,7 +21,7 @@ from raftq.base.text.parsing import parse_path
 from raftq.broker.server.replicas import manifest, recover, rejoin
 from raftq.broker.server.replicas.inspection import ReplicaReport
 from raftq.broker.server.replicas.recover import RecoveryDecision, whole_node
-from raftq.broker.server.replicas.survivors import SurvivorReport, share_of, survivor
+from raftq.broker.server.replicas.survivors import SurvivorReport, UnmarkedTail, share_of, survivor
 from raftq.embedded.real_environment import environment_of
 from raftq.errors import InvalidArgument
 
@@ -31,6 +31,7 @@ __all__ = [
     "RecoveryDecision",
     "ReplicaReport",
     "SurvivorReport",
+    "UnmarkedTail",
     "share_of",
     "whole_node",
 ]

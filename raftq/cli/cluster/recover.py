@@ -32,6 +32,7 @@ from raftq.embedded.recovery import (
     RecoveryDecision,
     ReplicaReport,
     SurvivorReport,
+    UnmarkedTail,
     share_of,
     whole_node,
 )
@@ -343,6 +344,8 @@ class _ReportedReplica(msgspec.Struct):
     obstacle: str
     lost_messages: int = 0
     published: int = 0
+    unmarked: int = 0
+    unmarked_messages: int = 0
 
 
 class _SurvivorReport(msgspec.Struct):
@@ -374,6 +377,7 @@ def _survivor_of(report: _SurvivorReport) -> SurvivorReport:
         positions={each.group: (each.last_term, each.last_index) for each in usable},
         lost={each.group: each.lost_messages for each in usable},
         published={each.group: each.published for each in usable if each.published},
+        unmarked={each.group: UnmarkedTail(each.unmarked, each.unmarked_messages) for each in usable},
     )
 
 
@@ -539,6 +543,7 @@ def _result(
                 "needs_accept_loss": held.needs_consent,
                 "needed_bytes": held.needed_bytes,
                 "published": held.published,
+                "unmarked_messages": held.unmarked_messages,
             }
             for held in replicas
         ],

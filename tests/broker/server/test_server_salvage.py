@@ -10,7 +10,7 @@ from support.replacing import ask, restore
 from support.stopped_cluster import StoppedCluster, find_body, force, stored_entries
 
 from raftq.broker.server.replicas import manifest, recover
-from raftq.broker.server.replicas.survivors import SurvivorReport, share_of
+from raftq.broker.server.replicas.survivors import SurvivorReport, share_of, survivor
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.log.host import identity as identities
 from raftq.log.host.tuning import Tuning
@@ -543,3 +543,25 @@ def test_the_survivor_that_loses_least_is_chosen(lost, other_index, other_publis
     current = SurvivorReport("current", "1", {0: (1, 1), 1: (2, 1_000)}, {1: lost}, {1: 10_000})
     other = SurvivorReport("other", "1", {1: (2, other_index)}, {}, {1: other_published})
     assert share_of(current, [current, other]).sources[1] == best
+
+
+def test_a_deposed_leader_gets_no_credit_for_messages_that_it_never_committed():
+    with backlog(3).copy() as world:
+        world.start()
+        deposed = world.leader(1)
+        connection = world.connect(deposed)
+        others = [name for name in world.names if name != deposed]
+        for name in others:
+            world.kill(name)
+        connection.ask_publish({"id": 1}, [b"never acknowledged"] * 50)
+        world.run(0.2)
+        world.kill(deposed)
+        world.start(*others)
+        current = world.leader(1)
+        world.carry_out(lambda client: client.send_many("orders", [b"acknowledged"] * 40))
+        world.kill(current)
+        for number in range(5):
+            destroy(world.machines[current].disk, number)
+        reports = [survivor(name, 1, Offline(world, name).holdings()) for name in (deposed, current)]
+        assert [(each.published[1], each.lost[1]) for each in reports] == [(150, 0), (140, 5)]
+        assert share_of(reports[0], reports).sources[1] == current

@@ -105,6 +105,11 @@ class SalvagedBodies:
         """The number of offsets that the group's partitions have assigned."""
         return sum(needs.end for needs in self._partitions.values())
 
+    def count_unmarked(self) -> int:
+        """Count the messages that were sent in the entries after the commit index. Raises: Corrupted, OSError."""
+        entries = self._log.entries(self._log.commit_index, self._log.last.index)
+        return sum(stamp.count for _, entry in entries for stamp, _ in _publishes(entry))
+
     @property
     def truncates(self) -> bool:
         """Whether the recovery must truncate the log, so that replicas expect kept files before its base."""

@@ -64,6 +64,8 @@ class ReplicaReport(NamedTuple):
     """The number of offsets that its partitions have assigned, by which survivors are compared."""
     is_log_sound: bool = True
     """Whether its log has no damage. It may still have lost messages from its kept files."""
+    unmarked_messages: int = 0
+    """The number of messages that were sent in its `unmarked` entries."""
 
     @property
     def unmarked(self) -> int:
@@ -227,6 +229,7 @@ class Inspection:
             needs_consent=salvaged.needs_consent,
             needed_bytes=salvaged.needed_bytes(),
             published=salvaged.bodies.published if salvaged.bodies else 0,
+            unmarked_messages=salvaged.bodies.count_unmarked() if salvaged.bodies else 0,
         )
 
     def _consequences(self, salvaged: SalvagedReplica) -> Iterator[str]:

@@ -12,6 +12,13 @@ from raftq.broker.server.replicas.inspection import ReplicaReport
 from raftq.errors import InvalidArgument
 
 
+class UnmarkedTail(NamedTuple):
+    """The end of a log that is not known to be committed."""
+
+    entries: int = 0
+    messages: int = 0
+
+
 class SurvivorReport(NamedTuple):
     """What one data directory can contribute to a recovery."""
 
@@ -24,6 +31,7 @@ class SurvivorReport(NamedTuple):
     """The number of messages that each replica needs and lacks."""
     published: Mapping[GroupId, int] = {}
     """The number of offsets that each replica has assigned. An older release does not report it."""
+    unmarked: Mapping[GroupId, UnmarkedTail] = {}
 
 
 class RecoveryAssignment(NamedTuple):
@@ -43,6 +51,7 @@ def survivor(node: str, origin: int, reports: Sequence[ReplicaReport]) -> Surviv
         positions={each.group: (each.last_term, each.last_index) for each in usable},
         lost={each.group: each.losses.discarded_messages for each in usable},
         published={each.group: each.published for each in usable if each.published},
+        unmarked={each.group: UnmarkedTail(each.unmarked, each.unmarked_messages) for each in usable},
     )
 
 
@@ -89,7 +98,8 @@ def _best(survivors: Sequence[SurvivorReport], group: GroupId, *, preferred: str
     """The node whose replica loses the least; empty if none has the group.
 
     Without damage, that is the newest log by Raft's rule. A replica loses the messages whose bodies it lacks,
-    and what the newest log has beyond its own.
+    and what the newest log has beyond their common part. A log that ends in an older term may be a deposed leader's,
+    whose uncommitted end must not make up for the acknowledged messages that it lacks.
     """
     holders = sorted((each for each in survivors if group in each.positions), key=lambda each: each.node)
     if not holders:
@@ -98,11 +108,13 @@ def _best(survivors: Sequence[SurvivorReport], group: GroupId, *, preferred: str
 
     def rank(survivor: SurvivorReport) -> tuple[int, tuple[int, int], bool]:
         position = survivor.positions[group]
-        _, last_index = position
-        _, newest_index = newest.positions[group]
-        behind = max(newest_index - last_index, 0)
+        last_term, last_index = position
+        newest_term, newest_index = newest.positions[group]
+        doubtful = survivor.unmarked.get(group, UnmarkedTail()) if last_term < newest_term else UnmarkedTail()
+        behind = max(newest_index - (last_index - doubtful.entries), 0)
         if group in survivor.published:
-            behind = max(behind, newest.published.get(group, 0) - survivor.published[group])
+            common_messages = survivor.published[group] - doubtful.messages
+            behind = max(behind, newest.published.get(group, 0) - common_messages)
         return -(survivor.lost.get(group, 0) + behind), position, survivor.node == preferred
 
     return max(holders, key=rank).node
