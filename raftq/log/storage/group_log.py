@@ -250,10 +250,15 @@ class GroupLog(LogWriter):
     @property
     def needs_snapshot(self) -> bool:
         """Whether the snapshot that a replay of this log must start from is lost."""
-        newest, contents = self._snapshots.newest, self._contents
+        newest = self._snapshots.newest
+        return self._earliest_start > (0 if newest is None else newest.index)
+
+    @property
+    def _earliest_start(self) -> Index:
+        """The index of the oldest snapshot from which this log could be replayed; 0 if it needs none."""
+        contents = self._contents
         # The entry before the log, the last installed snapshot, and the last entry with compacted bodies.
-        needed = max(contents.base.index, contents.reset_index, contents.not_whole_through)
-        return needed > (0 if newest is None else newest.index)
+        return max(contents.base.index, contents.reset_index, contents.not_whole_through)
 
     def scrub(self) -> Iterator[int]:
         """Verify all files once, yielding the bytes read in each step."""
@@ -282,6 +287,13 @@ class GroupLog(LogWriter):
     def lost_snapshot(self) -> bool:
         """Whether a corrupted snapshot is newer than all valid ones."""
         return self._snapshots.has_lost_newest
+
+    @property
+    def lost_spare_snapshot(self) -> bool:
+        """Whether corruption has left the log a single snapshot to be replayed from."""
+        if not (self._snapshots.corrupted and self._earliest_start):
+            return False
+        return sum(meta.index >= self._earliest_start for meta in self._snapshots.good) == 1
 
     # --- Reading (the core's LogReader) -------------------------------------------------------
 

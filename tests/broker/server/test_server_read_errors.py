@@ -599,3 +599,24 @@ def test_a_snapshot_that_a_repair_rejects_is_replaced_on_a_follower(caplog):
         assert all(log.condition is Condition.OK for log in logs(world))
         assert "snapshot is damaged" in caplog.text
         world.carry_out(check_all_is_there)
+
+
+@pytest.mark.parametrize("finder", ["scrub", "start"])
+def test_a_corrupted_older_snapshot_is_replaced_before_the_newest_is_corrupted_too(finder):
+    with ServerCluster("n1", groups=1, tuning=TUNING) as world:
+        world.carry_out(age)
+        world.run(5)
+        [disk], [log] = disks(world), logs(world)
+        assert log.snapshot.index < log.last_index
+        for path in snapshots(disk)[:-1]:
+            disk.flip_bit(path, 99)
+        if finder == "scrub":
+            scrub(world)
+        else:
+            world.kill("n1")
+            world.start()
+        world.run(5)
+        world.kill("n1")
+        flip_snapshots(disk, 1)
+        world.start()
+        world.carry_out(check_all_is_there)

@@ -7,7 +7,8 @@ Rules:
 
 1. A snapshot that fails its checksum is no longer served. One that cannot be read is tried again first.
 2. A lost newest snapshot is replaced at once from the state in memory. Waiting for the next entry would
-   leave the followers of an idle group without one.
+   leave the followers of an idle group without one. So is the older of two: a quiet group takes its next snapshot
+   after months, and until then one more flipped bit would cost this replica its whole state.
 3. A leader that cannot read a snapshot transfers its leadership. Its disk may not read the replacement
    either, and a follower gets a snapshot only from the leader.
 """
@@ -91,11 +92,17 @@ class SnapshotChecker:
         if group.log.reject_snapshot(index, str(error)):
             _log.error("snapshot is damaged, replacing it", group=group.group, index=index, reason=str(error))
 
-    def _replace_lost(self, now: Micros, *, has_state: bool) -> None:
+    @property
+    def _can_replace(self) -> bool:
+        """Whether a snapshot is lost, and one of the current state would take its place."""
         group = self._group
         log = group.log
-        # A snapshot of an earlier state, as during a replay, would not take the lost one's place.
-        if not (log.lost_snapshot and has_state and group.applied_index >= max(log.snapshots.corrupted)):
+        if log.lost_snapshot:
+            return group.applied_index >= max(log.snapshots.corrupted)  # During a replay, the state is earlier.
+        return log.lost_spare_snapshot and group.applied_index > log.snapshot.index
+
+    def _replace_lost(self, now: Micros, *, has_state: bool) -> None:
+        if not (has_state and self._can_replace):
             self._next_replacement = NEVER
             self._replacement_pauses = _REPLACE_BACKOFF_MICROS.pauses()
         elif self._next_replacement == NEVER or now >= self._next_replacement:
