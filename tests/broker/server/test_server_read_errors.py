@@ -169,6 +169,18 @@ def test_a_lasting_error_without_a_copy_stops_the_node(names):
         assert "check the disk" in str(world.failures[0])
 
 
+def test_repairs_that_a_node_cannot_read_back_do_not_put_off_its_exit():
+    with with_orders() as world:
+        world.machines["n1"].disk.unreadable.add("group-1/")
+        log = world.group("n1", 1).log
+        world.machines["n1"].process.call(log.record_damage, log.last_index, log.last_index, "a read has failed")
+        world.run(EXIT_SECONDS - 1)
+        assert log.patches.repaired_entries
+        assert not world.failures
+        world.until(lambda: world.failures, EXIT_SECONDS / 2)
+        assert "check the disk" in str(world.failures[0])
+
+
 def test_a_node_stops_only_once_its_next_segment_has_long_failed_to_open(monkeypatch):
     def refuse(*_, **__):
         raise OSError(errno.EIO, "Input/output error")

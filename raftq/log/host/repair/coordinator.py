@@ -35,7 +35,7 @@ from raftq.log.raft.messages import Append
 from raftq.log.storage.snapshots import SnapshotWriter
 
 _REFETCH_BACKOFF_MICROS: Final = Backoff(first=SECOND // 4, limit=2 * UNREADABLE_EXIT_MICROS)
-"""A disk that reads nothing back loses each repair again. These pauses end that cycle, and at last the node."""
+"""A disk that reads nothing back loses each repair again. These pauses slow that cycle until the node stops."""
 
 
 class RepairCoordinator:
@@ -127,7 +127,7 @@ class RepairCoordinator:
 
         Call it before taking a Ready from the core, so that its messages already reflect any new damage.
         """
-        self._rereader.tick(now)
+        self._rereader.tick(now, awaits_read_back=self._awaits_read_back)
         if self._group.stopped:
             return
         self._server.tick(now)
@@ -146,6 +146,11 @@ class RepairCoordinator:
             # The stored snapshot is lost but the state machine is intact, so take a new one.
             self._snapshot_soon()
         self.scrubber.tick(now)
+
+    @property
+    def _awaits_read_back(self) -> bool:
+        """Whether a repair is complete, and a new core is about to read it."""
+        return (self._core_is_stale or self.fetcher.renews_core) and not self.fetcher.is_open
 
     def report_damage(self) -> None:
         """Mark the damage in the core, before it sends any message that reports an intact log."""

@@ -9,6 +9,8 @@ Rules:
    would stay down in a process that looks alive, and no supervisor would act.
 2. That time counts only while all peers are connected. One that is down may come back with the data.
 3. Corruption alone never stops the node. A restart would not help, and its other groups still serve.
+4. A repair that a new Raft core will read back ends the error only once that has succeeded. On a disk that reads
+   nothing, each repair would otherwise start the time again.
 """
 
 import errno
@@ -59,10 +61,14 @@ class Rereader:
         self._sample: _RepairSample | None = None
         self._stalled_since = NEVER
 
-    def tick(self, now: Micros) -> None:
+    def tick(self, now: Micros, *, awaits_read_back: bool) -> None:
+        """Take a step. `awaits_read_back` tells whether a new core has yet to read a repair (rule 4)."""
         unreadable = self._count_unreadable()
         if not unreadable:
-            self._reset()
+            self._end_attempts()
+            if not awaits_read_back:
+                self._sample = None
+                self._stalled_since = NEVER
             return
         if self.deadline == NEVER:
             reason = self._group.log.read_error
@@ -84,12 +90,10 @@ class Rereader:
             return log.unreadable.count
         return log.kept.files.count_unreadable()
 
-    def _reset(self) -> None:
+    def _end_attempts(self) -> None:
         self.deadline = NEVER
         self._round = None
         self._rounds = 0
-        self._sample = None
-        self._stalled_since = NEVER
 
     def _pause(self, now: Micros) -> None:
         self.deadline = Micros(now + _BACKOFF_MICROS.pause(self._rounds))
