@@ -102,6 +102,24 @@ def test_the_message_after_a_lost_entry_is_kept():
         expect_orders(world, without(4, 5))
 
 
+@pytest.mark.parametrize("has_ids", [False, True])
+def test_the_report_warns_that_a_lost_message_keeps_its_dedup_id(has_ids):
+    async def send(client):
+        await client.create_queue("orders", dedup_window="1h")
+        for number, body in enumerate(ORDERS):
+            await client.send("orders", body, dedup_id=str(number) if has_ids or number > 6 else None)
+
+    with StoppedCluster(("n1",), send, tuning=BACKLOG).copy() as world:
+        for number in 5, 6:
+            destroy(world.machines["n1"].disk, number)
+        _, report = force(world, "n1", accepts_loss=True)
+        warning = (
+            "send these again under new dedup ids, because their old ones still count as duplicates: "
+            "queue 'orders' (id 1), partition 0: offsets 5 to 6 (2 in all)"
+        )
+        assert [each for each in report.problems if "dedup" in each] == [warning] * has_ids
+
+
 def test_a_gap_after_the_snapshot_ends_the_log():
     with backlog().copy() as world:
         destroy(world.machines["n1"].disk, 90)

@@ -247,10 +247,19 @@ class Inspection:
         if salvaged.bodies is None and loses_users(self._disk, salvaged.log, self._identity):
             yield "all users are lost: the node admits nobody until you start it with --admin-password-file"
         if salvaged.bodies is not None:
+            yield from self._remembered_ids(salvaged.bodies)
             yield from self._forgotten_queues(salvaged.bodies)
         rule = levels.KEPT_FILES
         if salvaged.bodies and salvaged.bodies.commands() and not rule.at(self._identity.level):
             yield f"its recovery raises the feature level to {rule.level}, which every node must then support"
+
+    def _remembered_ids(self, bodies: SalvagedBodies) -> Iterator[str]:
+        """Describe the lost messages that cannot be sent again as they were."""
+        for partition, offsets in by_partition(tuple(bodies.lost_with_dedup_ids()), self._queue_name):
+            yield (
+                "send these again under new dedup ids, because their old ones still count as duplicates: "
+                f"{partition}: {offsets}"
+            )
 
     def _forgotten_queues(self, bodies: SalvagedBodies) -> Iterator[str]:
         """Describe the messages of queues whose creation is among the dropped entries of group 0."""
