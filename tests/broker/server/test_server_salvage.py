@@ -583,3 +583,24 @@ def test_a_deposed_leader_gets_no_credit_for_messages_that_it_never_committed():
         reports = [survivor(name, 1, Offline(world, name).holdings()) for name in (deposed, current)]
         assert [(each.published[1], each.lost[1]) for each in reports] == [(150, 0), (140, 5)]
         assert share_of(reports[0], reports).sources[1] == current
+
+
+def test_the_messages_of_a_queue_that_went_with_the_end_of_the_metadata_log_need_consent():
+    with backlog().copy() as world:
+        disk = world.machines["n1"].disk
+        path, _, _ = next(row for row in stored_entries(disk, "group-0") if b"orders" in bytes(row[2].vectors[0]))
+        for each in disk.paths():
+            if each.startswith("group-0/segment-") and each >= path.removesuffix(".log"):
+                disk.lose_file(each)
+        metadata, report = Offline(world, "n1").holdings()
+        assert (metadata.condition, len(metadata.losses.dropped_entries)) == ("amnesiac", 0)
+        assert report.problems == (
+            "lost with their queue if group 0 is recovered here: queue 1, partition 0: offsets 0 to 99 (100 in all)",
+        )
+        with pytest.raises(InvalidArgument, match=r"group 1 has messages of a queue.*--accept-loss"):
+            force(world, "n1", [0, 1])
+        force(world, "n1", [0, 1], accepts_loss=True)
+        world.start()
+        world.run(5)
+        world.kill("n1")
+        assert [each.forgotten for each in Offline(world, "n1").holdings()] == [(), ()]

@@ -15,6 +15,7 @@ from raftq.base.env import Disk, File
 from raftq.base.ids import METADATA_GROUP, NOBODY, GroupId, Index, QueueId, ReplicaId, Term
 from raftq.base.limits import KIB, MIB
 from raftq.broker.metadata import MetadataMachine
+from raftq.broker.queue.commands.losses import LostRange
 from raftq.broker.server.replicas import manifest
 from raftq.broker.server.replicas.bodies import SalvagedBodies, replayed, salvage_log
 from raftq.broker.server.replicas.copying import copy_bytes
@@ -66,6 +67,8 @@ class ReplicaReport(NamedTuple):
     """Whether its log has no damage. It may still have lost messages from its kept files."""
     unmarked_messages: int = 0
     """The number of messages that were sent in its `unmarked` entries."""
+    forgotten: tuple[LostRange, ...] = ()
+    """The messages that are lost with their queue if group 0 is recovered from this directory."""
 
     @property
     def unmarked(self) -> int:
@@ -222,17 +225,19 @@ class Inspection:
         except RaftqError as error:
             return report._replace(obstacle=f"its state cannot be loaded: {error}")
         is_damaged = report.condition == "ok" and salvaged.needs_consent
+        forgotten = self._forgotten(salvaged.bodies)
         return report._replace(
             condition="damaged" if is_damaged else report.condition,
-            problems=(*report.problems, *self._consequences(salvaged)),
+            problems=(*report.problems, *self._consequences(salvaged, forgotten)),
             losses=salvaged.losses,
             needs_consent=salvaged.needs_consent,
             needed_bytes=salvaged.needed_bytes(),
             published=salvaged.bodies.published if salvaged.bodies else 0,
             unmarked_messages=salvaged.bodies.count_unmarked() if salvaged.bodies else 0,
+            forgotten=forgotten,
         )
 
-    def _consequences(self, salvaged: SalvagedReplica) -> Iterator[str]:
+    def _consequences(self, salvaged: SalvagedReplica, forgotten: tuple[LostRange, ...]) -> Iterator[str]:
         for path, error in salvaged.log.read_errors.items():
             yield (
                 f"{path} cannot be read ({error}), and counts as damaged. If the error can pass or "
@@ -248,7 +253,8 @@ class Inspection:
             yield "all users are lost: the node admits nobody until you start it with --admin-password-file"
         if salvaged.bodies is not None:
             yield from self._remembered_ids(salvaged.bodies)
-            yield from self._forgotten_queues(salvaged.bodies)
+        for partition, offsets in by_partition(forgotten, self._queue_name):
+            yield f"lost with their queue if group 0 is recovered here: {partition}: {offsets}"
         rule = levels.KEPT_FILES
         if salvaged.bodies and salvaged.bodies.commands() and not rule.at(self._identity.level):
             yield f"its recovery raises the feature level to {rule.level}, which every node must then support"
@@ -261,24 +267,20 @@ class Inspection:
                 f"{partition}: {offsets}"
             )
 
-    def _forgotten_queues(self, bodies: SalvagedBodies) -> Iterator[str]:
-        """Describe the messages of queues whose creation is among the dropped entries of group 0."""
-        if METADATA_GROUP not in manifest.groups_here(self._disk):
-            return
+    def _forgotten(self, bodies: SalvagedBodies | None) -> tuple[LostRange, ...]:
+        """The messages of queues that this directory's replica of group 0 does not know, or has lost."""
+        if bodies is None or METADATA_GROUP not in manifest.groups_here(self._disk):
+            return ()
         try:
-            log = self._metadata_log()
+            self._metadata_log()
         except OSError:  # Group 0 cannot be recovered here then.
-            return
-        if log.last.index == log.known_index:
-            return
+            return ()
         metadata = self._metadata()
-        forgotten = tuple(
+        return tuple(
             each
             for each in bodies.retained()
             if metadata.queue_by_id(each.queue) is None and not metadata.was_deleted(each.queue)
         )
-        for partition, offsets in by_partition(forgotten, self._queue_name):
-            yield f"lost with their queue if group 0 is recovered here: {partition}: {offsets}"
 
     def _queue_name(self, queue: QueueId) -> str:
         found = self._metadata().queue_by_id(queue)

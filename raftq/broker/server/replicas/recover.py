@@ -202,6 +202,12 @@ def check(
             )
         if by_group[group].needs_consent and not accepts_loss:
             raise InvalidArgument(_consent_text(group, by_group[group].losses))
+    forgetting = [each.group for each in by_group.values() if each.forgotten]
+    if METADATA_GROUP in groups and forgetting and not accepts_loss:
+        raise InvalidArgument(
+            f"group {forgetting[0]} has messages of a queue that this replica of group 0 does not know, as `raftq "
+            "cluster recover --data DIR` lists; use another survivor, or add --accept-loss if none knows it"
+        )
 
 
 def _consent_text(group: GroupId, losses: LostMessages) -> str:
