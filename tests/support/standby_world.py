@@ -3,10 +3,12 @@
 import asyncio
 from contextlib import asynccontextmanager
 from copy import deepcopy
+from functools import partial
 
 from raftq import AsyncClient
 from raftq.copies.standby.mirror import StandbyMirror
 from raftq.sim.environment.hardware import Hardware
+from raftq.sim.operators import recovering
 from support.server_world import CLIENT_PORT, SHORT_LOGS, ServerCluster
 
 HOUR = 3_600
@@ -115,3 +117,11 @@ def roll_back(sites, before, between):
     east.kill("e1")
     disk._names, disk._durable_names = earlier, dict(earlier)
     east.start()
+
+
+def recover_whole(sites):
+    """The primary's only node is recovered with its metadata, which gives the cluster a new id."""
+    sites.east.kill("e1")
+    recover = partial(recovering.recover_groups, groups=[0], rejoins=False)
+    sites.run(lambda _: recovering.offline(sites.east.machines["e1"], recover), sites.west)
+    sites.east.start()

@@ -261,21 +261,25 @@ class StandbyQueues:
         return problems | dict.fromkeys(self._left_without_queue(catalog), _WITHOUT_QUEUE)
 
     def _left_without_queue(self, catalog: ops.Catalog) -> list[str]:
-        """The names of the standbys whose queue is gone, and that are kept or whose id is now another queue's.
+        """The names of the standbys whose queue is gone, and that are kept or whose ids name something else now.
 
         No queue of the primary reports a problem for them.
         """
         names = {self._selection.target_name(each["name"]) for each in catalog["queues"]}
+        chosen = {self._selection.target_name(each["name"]) for each in self._selection.of(catalog)}
         numbers = {each["id"] for each in catalog["queues"]}
+        # A recovery of the whole primary changes its id. The standbys of the queues that it still has show the old one.
+        former = {row["source"] for row in self.rows.values() if row["name"] in chosen and row["state"] in WAITING}
         found = []
         for row in self.rows.values():
-            is_waiting = row["source"] == catalog["cluster"] and row["state"] in WAITING
+            is_own = row["source"] == catalog["cluster"]
+            is_waiting = (is_own or row["source"] in former) and row["state"] in WAITING
             is_selected = self._selection.names_target(row["name"])
             if not is_waiting or not is_selected or row["name"] in names:
                 continue
             # If the primary has not gone back, such a standby is another mirror's renamed copy.
             is_id_reused = row["source_queue"] in numbers and not self._may_delete(row)
-            if row["run"] == KEPT_RUN or is_id_reused:
+            if not is_own or row["run"] == KEPT_RUN or is_id_reused:
                 found.append(row["name"])
         return found
 

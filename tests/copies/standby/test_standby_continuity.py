@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 from support.backup_world import drain
 from support.kept_copies import churn, groups
-from support.standby_world import Sites, following, numbered, roll_back, states, sync
+from support.standby_world import Sites, following, numbered, recover_whole, roll_back, states, sync
 
 from raftq.base.ids import NEVER
 from raftq.base.limits import SECOND
@@ -290,3 +290,22 @@ def test_reports_are_joined_only_if_nothing_can_lie_between_them(second, since):
     history.note(report(20, members=[(7, 5)]), asked_at=99, now=100, epoch=object())
     history.note(second, asked_at=199, now=200, epoch=object())
     assert history.unbroken_since == since
+
+
+def test_a_mirror_names_the_standby_of_a_queue_that_a_recovery_of_the_whole_primary_has_lost():
+    async def before(east, _):
+        await east.create_queue("old")
+
+    async def between(east, west):
+        await east.create_queue("lost")
+        await east.send("lost", b"only copy")
+        await sync(east, west)
+
+    async def after(east, west):
+        with pytest.raises(QueueExists, match="'lost' is not followed: the primary no longer has this queue"):
+            await sync(east, west)
+
+    with Sites() as sites:
+        roll_back(sites, before, between)
+        recover_whole(sites)
+        sites.run(after)
