@@ -219,6 +219,7 @@ def test_promote_prints_the_others_if_a_queue_has_no_copy(run, monkeypatch):
         ("queue", "promote", "q", "--all"),
         ("mirror", "q", "--standby"),
         ("mirror", "q", "--resend"),
+        ("mirror", "q", "--accept-duplicates", "--to", "west"),
         ("mirror", "q", "--resend", "--standby", "--to", "west"),
         ("mirror", "q", "--standby", "--remove"),
     ],
@@ -229,7 +230,7 @@ def test_contradictory_options_are_refused(run, arguments):
 
 @pytest.mark.cluster
 def test_a_resend_says_how_to_keep_the_dead_letters(tmp_path, run, monkeypatch):
-    async def resend(*_):
+    async def resend(*_, **__):
         return [ResentQueue("q", resent=1, dead=2)]
 
     async def main():

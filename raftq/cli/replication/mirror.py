@@ -45,6 +45,12 @@ _TargetQueue = Annotated[str | None, typer.Option(metavar="NAME", help="The name
 _Hold = Annotated[str | None, typer.Option(metavar="NAME", help="With --remove: a hold's name, instead of --to.")]
 _Standby = Annotated[bool, typer.Option("--standby", help="Follow acks too, and deliver nothing until promoted.")]
 _Resend = Annotated[bool, typer.Option("--resend", help="After a failover, send what the promoted queues never got.")]
+_AcceptRelocation = Annotated[
+    bool, typer.Option("--accept-relocation", help="With --resend: the old primary was recovered or relocated.")
+]
+_AcceptDuplicates = Annotated[
+    bool, typer.Option("--accept-duplicates", help="With --resend: even if an earlier run may be forgotten.")
+]
 
 
 class _MirrorSide(NamedTuple):
@@ -99,6 +105,8 @@ def mirror(
     hold: _Hold = None,
     standby: _Standby = False,
     resend: _Resend = False,
+    accept_relocation: _AcceptRelocation = False,
+    accept_duplicates: _AcceptDuplicates = False,
 ) -> None:
     """Copy a queue to another cluster continuously, exactly once and in order.
 
@@ -125,7 +133,9 @@ def mirror(
     if once + audit + remove + show > 1:
         raise typer.BadParameter("give at most one of --once, --audit, --remove and --list")
     if resend and (standby or once or audit or remove or show or allow_gaps or metrics):
-        raise typer.BadParameter("--resend takes only --from, --to and --target-queue")
+        raise typer.BadParameter("--resend takes only --from, --to, --target-queue and the --accept options")
+    if (accept_relocation or accept_duplicates) and not resend:
+        raise typer.BadParameter("--accept-relocation and --accept-duplicates need --resend")
     if standby and (audit or remove or show or allow_gaps):
         raise typer.BadParameter(
             "--standby takes no --audit, --remove, --list or --allow-gaps; to end it, stop it and "
@@ -151,7 +161,8 @@ def mirror(
     if audit:
         _audit(sides, queue, target_queue, master, as_json=as_json)
     elif resend:
-        loop.run(_resend(sides, queue, target_queue, as_json=as_json))
+        run = partial(_resend, accept_relocation=accept_relocation, accept_duplicates=accept_duplicates)
+        loop.run(run(sides, queue, target_queue, as_json=as_json))
     elif standby:
         loop.run(_follow(sides, queue, target_queue, metrics, once=once, as_json=as_json))
     else:
@@ -199,11 +210,13 @@ async def _follow(
             await follow(job, patterns, once=once, as_json=as_json)
 
 
-async def _resend(sides: list[_MirrorSide], patterns: str, target_queue: str | None, *, as_json: bool) -> None:
+async def _resend(
+    sides: list[_MirrorSide], patterns: str, target_queue: str | None, *, as_json: bool, **consent: bool
+) -> None:
     from raftq.copies.standby.resending import resend  # noqa: PLC0415
 
     async with sides[0].client() as reader, sides[1].client() as writer:
-        results = await resend(reader, writer, patterns, target_queue)
+        results = await resend(reader, writer, patterns, target_queue, **consent)
     if as_json:
         for each in results:
             print_json(asdict(each))
@@ -212,14 +225,14 @@ async def _resend(sides: list[_MirrorSide], patterns: str, target_queue: str | N
         print_table(("queue", "resent", "dead", "left out"), rows)
     for each in results:
         if each.problem:
-            print_warning(f"nothing was resent to {each.name}: {each.problem}", as_json=as_json)
-        elif each.left_out:
+            print_warning(f"resending to {each.name} is incomplete: {each.problem}", as_json=as_json)
+        if each.left_out:
             print_warning(
-                f"{each.name} is a log with indexed keys, and lacks "
-                f"{counted(each.left_out, 'message')}; its writers must decide what to write again",
+                f"the readers of the log {each.name} lack {counted(each.left_out, 'message')} that the source "
+                "has finished or indexed by key; its writers must decide what to write again",
                 as_json=as_json,
             )
-        elif each.dead:
+        if each.dead:
             print_warning(
                 f"{each.name} has {counted(each.dead, 'dead letter')} that only the source has, and a "
                 "repetition can miss what you redrive there; to keep them, restore the queue from "

@@ -6,27 +6,36 @@ messages are published again, at new offsets. Rules:
 1. The old primary's state decides, because its log also has cancelled, acknowledged and duplicate messages. A
    message is sent if some subscription there has it ready, delayed or in flight.
 2. A named producer sends them, with the old offsets as its sequence numbers. So the target knows where an
-   interrupted run has stopped, and a repeated run sends nothing twice.
+   interrupted run has stopped, and a repeated run sends nothing twice. It forgets an idle producer, so a run that
+   finds none long after the failover needs the operator's consent.
 3. A log with indexed keys gets nothing. An old message would follow the key's newer ones, without the version
    check that its writer has asked for.
+4. A message keeps its dedup id only within its own window. Later, the id would drop it or a new message.
+5. No message of the target makes room for an old one, as it would with `overflow="drop_oldest"`.
 """
 
+from collections import defaultdict
 from contextlib import aclosing
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from raftq.base import levels
 from raftq.base.batch import DEDUP, Batch
+from raftq.base.ids import NEVER
+from raftq.base.limits import PRODUCER_EXPIRES_MICROS
 from raftq.base.reserved_names import HOLD_PREFIX
 from raftq.base.text.commands import queue_command
 from raftq.base.wire import operations as ops
 from raftq.client.internal.message_walk import MessageStateRange, MessageWalker
+from raftq.client.internal.requests import ControlRequests
 from raftq.client.partitions import Columns, PartitionWriter, StoredBatch, Stretch
 from raftq.client.producing.outgoing import full_at
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.copies.backup.cluster import ClusterRequests
+from raftq.copies.standby.originals import CopiedOriginals
 from raftq.copies.standby.selection import QueueSelection
-from raftq.errors import Busy, QueueNotFound
+from raftq.errors import Busy, InvalidArgument, MessageTooLarge, QueueFull, QueueNotFound, Throttled
 from raftq.federation.copying.partition import LONG_AGO, copied_columns
 from raftq.federation.copying.publish_options import OptionHistory
 from raftq.federation.member import ClusterClient
@@ -34,6 +43,18 @@ from raftq.federation.mirrors.holds import partition_state
 
 _AT_ONCE: Final = 0
 """The due time of a message that is not delayed."""
+_NO_EXPIRY: Final = 0
+_REFUSALS: Final = (InvalidArgument, MessageTooLarge, QueueFull, Throttled)
+"""They concern one queue, so the others go on."""
+_NOT_PROMOTED: Final = "the target has no promoted standby of this queue"
+_OTHER_CLUSTER: Final = (
+    "its standby was copied from a cluster with another id; if the source is that cluster after a recovery or a "
+    "relocation, add --accept-relocation"
+)
+_FORGOTTEN: Final = (
+    "the target would have forgotten a resend from more than seven days ago; if there was none, or duplicates do no "
+    "harm, add --accept-duplicates"
+)
 
 
 @dataclass
@@ -46,9 +67,9 @@ class ResentQueue:
     dead: int = 0
     """The dead letters, which are not sent."""
     left_out: int = 0
-    """The messages of a log with indexed keys, which are not sent."""
+    """The messages that the readers of a log lack: the finished ones, or all if it has indexed keys."""
     problem: str | None = None
-    """Why the queue was not examined."""
+    """Why some messages, or all, were not sent."""
 
 
 @dataclass(frozen=True)
@@ -59,12 +80,35 @@ class _Side:
     queue: QueueInfo
 
 
+@dataclass(frozen=True, kw_only=True)
+class _QueueResend:
+    """The resending of one queue."""
+
+    source: _Side
+    target: _Side
+    row: ops.StandbyStatus
+    origins: dict[str, ops.StandbyStatus]
+    """The promoted standbys of the queues that forward dead letters to it, by their names on the source."""
+    source_time: int
+    """The source's wall clock when the run began."""
+    may_begin: bool
+    """Whether a partition gets messages if it knows of no earlier run."""
+    result: ResentQueue
+
+    @property
+    def keeps_history(self) -> bool:
+        config = self.source.queue.config
+        return config.get("retain") == "log" or bool(config.get("keep_last"))
+
+
 @dataclass
 class _Unfinished:
     """The messages of some offsets that a subscription of the old primary has not finished."""
 
     due_times: dict[int, int] = field(default_factory=dict)
     """By offset, when each message that is still to be delivered becomes ready."""
+    waiting: set[int] = field(default_factory=set)
+    """Those of them that are ready or delayed."""
     dead: set[int] = field(default_factory=set)
 
     def add(self, row: MessageStateRange, stop: int) -> None:
@@ -73,76 +117,116 @@ class _Unfinished:
         if row.state == "dead":
             self.dead.update(offsets)
             return
+        if row.state != "in_flight":
+            self.waiting.update(offsets)
         due = row.until_us if row.state == "delayed" else _AT_ONCE
         for offset in offsets:
             self.due_times[offset] = min(due, self.due_times.get(offset, due))
 
 
 async def resend(
-    source: ClusterClient, target: ClusterClient, patterns: str, target_queue: str | None = None
+    source: ClusterClient,
+    target: ClusterClient,
+    patterns: str,
+    target_queue: str | None = None,
+    *,
+    accept_relocation: bool = False,
+    accept_duplicates: bool = False,
 ) -> list[ResentQueue]:
     """Resend for the source's queues that match `patterns`, and for their dead-letter queues.
+
+    `accept_relocation` takes the source for the old primary although its cluster id is another.
+    `accept_duplicates` resends although the target may have forgotten an earlier run.
 
     Raises: QueueNotFound if none matches; RaftqError.
     """
     selection = QueueSelection(patterns, target_queue)
-    catalog, _ = await ClusterRequests(source).catalog()
-    promoted = {
-        row["name"]: row
-        for row in await target.cluster.standbys()
-        if row["state"] == "promoted" and row["source"] == catalog["cluster"]
-    }
-    selection.add_dead_letter_queues(list(promoted.values()))
+    catalog, source_time = await ClusterRequests(source).catalog()
+    _, target_time = await ClusterRequests(target).catalog()
+    promoted = {row["name"]: row for row in await target.cluster.standbys() if row["state"] == "promoted"}
+    own = {name: row for name, row in promoted.items() if accept_relocation or row["source"] == catalog["cluster"]}
+    selection.add_dead_letter_queues(list(own.values()))
+    rows: dict[str, ops.StandbyStatus] = {}
+    origins: dict[str, dict[str, ops.StandbyStatus]] = defaultdict(dict)
+    for queue in catalog["queues"]:
+        row = own.get(selection.target_name(queue["name"]))
+        if row is not None and row["source_queue"] == queue["id"]:
+            rows[queue["name"]] = row
+            origins[queue["config"].get("dead_letter_queue", "")][queue["name"]] = row
     results = []
     for queue in selection.of(catalog):
-        result = ResentQueue(selection.target_name(queue["name"]))
-        row = promoted.get(result.name)
-        if row is None or row["source_queue"] != queue["id"]:
-            result.problem = "the target has no promoted standby of this queue"
-        else:
-            old = _Side(source, await source.current_queue(queue["name"]))
-            new = _Side(target, await target.current_queue(result.name))
-            await _resend_queue(old, new, row, result)
+        name = queue["name"]
+        result = ResentQueue(selection.target_name(name))
         results.append(result)
+        if name not in rows:
+            is_of_other_cluster = result.name in promoted and result.name not in own
+            result.problem = _OTHER_CLUSTER if is_of_other_cluster else _NOT_PROMOTED
+            continue
+        # Every earlier run was after the checkpoint.
+        is_remembered = target_time - rows[name]["cut_at"] < PRODUCER_EXPIRES_MICROS
+        try:
+            job = _QueueResend(
+                source=_Side(source, await source.current_queue(name)),
+                target=_Side(target, await target.current_queue(result.name)),
+                row=rows[name],
+                origins=origins[name],
+                source_time=source_time,
+                may_begin=is_remembered or accept_duplicates,
+                result=result,
+            )
+            await _resend_queue(job)
+        except _REFUSALS as error:
+            result.problem = str(error)
     if not results:
         raise QueueNotFound(f"no queue of the source matches {patterns!r}")
     return results
 
 
-async def _resend_queue(source: _Side, target: _Side, row: ops.StandbyStatus, result: ResentQueue) -> None:
+async def _resend_queue(job: _QueueResend) -> None:
+    """Raises: RaftqError."""
+    source, target, row = job.source, job.target, job.row
     partitions = len(source.queue.groups)
     if len(target.queue.groups) < partitions:
-        result.problem = (
+        raise InvalidArgument(
             "the source has more partitions; add them on the target with "
-            f"`{queue_command('update', result.name, '--partitions', partitions)}`"
+            f"`{queue_command('update', row['name'], '--partitions', partitions)}`"
         )
-        return
-    config = source.queue.config
-    keeps_history = config.get("retain") == "log" or config.get("keep_last")
+    originals = CopiedOriginals()
+    await originals.read(target.client, row, job.origins)
     # The checkpoint lacks the partitions that were added after it.
     starts = dict(enumerate(row["ends"]))
     producer = f"resend/{row['source']}/{row['source_queue']}"
     for partition in range(partitions):
         state = await partition_state(source.client, source.queue.name, partition)
         missing = range(starts.get(partition, 0), state["end"])
-        if keeps_history and config.get("index_keys"):
-            result.left_out += len(missing)
+        if job.keeps_history and source.queue.config.get("index_keys"):
+            job.result.left_out += len(missing)
         elif missing:
             writer = await target.client.writer(target.queue, partition, producer)
-            await _PartitionResend(source, target, partition, state, writer).run(missing, result)
+            await _PartitionResend(job, partition, state, writer, originals).run(missing)
 
 
 class _PartitionResend:
     """Resends the messages of one partition, in their order, to the same partition of the target."""
 
     def __init__(
-        self, source: _Side, target: _Side, partition: int, state: ops.Unsettled, writer: PartitionWriter
+        self,
+        job: _QueueResend,
+        partition: int,
+        state: ops.Unsettled,
+        writer: PartitionWriter,
+        originals: CopiedOriginals,
     ) -> None:
-        self._source = source
-        self._target = target
+        self._job = job
+        self._source = job.source
+        self._target = job.target
+        self._originals = originals
         self._partition = partition
         self._writer = writer
-        self._history = OptionHistory.read(state, source.queue.config)
+        self._history = OptionHistory.read(state, job.source.queue.config)
+        next_expiry = state.get("next_expiry", 0)
+        self._expired_before = NEVER if next_expiry is None else next_expiry
+        """The source has ended every time to live before this log time. A node before release 0.9.0 does not tell."""
         self._subscriptions = [name for _, name, *_ in state["subscriptions"] if not name.startswith(HOLD_PREFIX)]
         self._position = writer.first_sequence
         """The source's offset below which nothing is left to send."""
@@ -150,15 +234,17 @@ class _PartitionResend:
         self._may_declare_gaps = False
         """Whether a batch can leave out sequence numbers. Otherwise each gap waits for two commits."""
 
-    async def run(self, offsets: range, result: ResentQueue) -> None:
-        """Send those of the offsets that are still to be delivered, and count them in `result`."""
+    async def run(self, offsets: range) -> None:
+        """Send those of the offsets that are still to be delivered, and count them in the result."""
+        result = self._job.result
         self._may_declare_gaps = await self._target.client.has(levels.SEQUENCE_GAPS)
         stretches = self._source.client.stretches(self._source.queue, self._partition, offsets)
         async with aclosing(stretches):
             async for stretch in stretches:
                 unfinished = await self._unfinished(stretch.offsets)
                 result.dead += len(unfinished.dead - unfinished.due_times.keys())
-                result.resent += await self._send_stretch(stretch, unfinished.due_times)
+                for run, columns in self._unsent(stretch, unfinished):
+                    await self._send(run, columns)
         await self._writer.flush()
 
     async def _unfinished(self, offsets: range) -> _Unfinished:
@@ -173,45 +259,87 @@ class _PartitionResend:
                 start = page.stop if page.has_more else offsets.stop
         return found
 
-    async def _send_stretch(self, stretch: Stretch, due_times: dict[int, int]) -> int:
-        """Send the messages in `due_times` that no earlier run has sent, and return their number."""
+    def _unsent(self, stretch: Stretch, unfinished: _Unfinished) -> list[tuple[range, Columns]]:
+        """Return the messages to deliver that no earlier run has sent, and count those that readers lose."""
         most = full_at(self._target.queue.config, len(self._target.queue.groups)).messages
-        unread = set(due_times)
+        unread = set(unfinished.due_times)
         parts: list[tuple[range, Columns]] = []
         for stored in stretch.batches:
             batch = Batch(bytes(stored.data))
-            offsets = range(stored.base_offset, stored.base_offset + batch.count)
+            stop = min(stored.base_offset + batch.count, stretch.offsets.stop)
+            offsets = range(max(stored.base_offset, stretch.offsets.start), stop)
             wanted = [offset for offset in offsets if offset in unread]
             unread.difference_update(wanted)
+            if self._job.keeps_history:
+                self._job.result.left_out += len(set(offsets).difference(wanted, unfinished.dead))
+            if wanted and self._originals:
+                headers = dict(enumerate(batch.headers(0, batch.count), stored.base_offset))
+                wanted = [offset for offset in wanted if not self._originals.has_original_of(headers[offset])]
             for run in _runs(wanted, most=most, boundary=self._position):
-                parts.append((run, self._columns(stored, batch, run, due_times)))
+                parts.append((run, self._columns(stored, batch, run, unfinished)))
         if unread:  # Going on would pass these offsets for good.
             raise Busy(
                 f"queue {self._source.queue.name!r} did not return its waiting message "
                 f"{self._partition}/{min(unread)}; try again"
             )
-        unsent = [(run, columns) for run, columns in parts if run.start >= self._position]
-        for run, columns in unsent:
-            gap = run.start - self._position
-            if gap and not self._may_declare_gaps:
-                await self._writer.skip_to(run.start)
-                gap = 0
-            await self._writer.ready(is_sparse=bool(gap))
-            self._writer.write(columns, gap=gap)
-            self._position = run.stop
-        return sum(len(run) for run, _ in unsent)
+        return [(run, columns) for run, columns in parts if run.start >= self._position]
 
-    def _columns(self, stored: StoredBatch, batch: Batch, offsets: range, due_times: dict[int, int]) -> Columns:
+    async def _send(self, offsets: range, columns: Columns) -> None:
+        if not self._position and not self._job.may_begin:
+            raise InvalidArgument(_FORGOTTEN)
+        if self._target.queue.config.get("overflow") == "drop_oldest":
+            await self._require_room(columns)
+        gap = offsets.start - self._position
+        if gap and not self._may_declare_gaps:
+            await self._writer.skip_to(offsets.start)
+            gap = 0
+        await self._writer.ready(is_sparse=bool(gap))
+        self._writer.write(columns, on_ack=partial(self._count, offsets), gap=gap)
+        self._position = offsets.stop
+
+    def _count(self, offsets: range) -> None:
+        self._job.result.resent += len(offsets)
+
+    async def _require_room(self, columns: Columns) -> None:
+        """Wait until the messages fit without dropping others (rule 5). Raises: QueueFull."""
+        await self._writer.flush()
+        count = len(columns.bodies)
+        parts = (*columns.bodies, *(columns.keys or ()), *(columns.headers or ()))
+        size = sum(len(each) for each in parts if each)
+        name = self._target.queue.name
+        requests = ControlRequests(self._target.client, self._target.client.timeout)
+        back_off = requests.start_retries()
+        while True:
+            pages = await requests.call_in_pages(ops.DESCRIBE_QUEUE(name=name))
+            rows = [row for page in pages for row in page["partitions"] if row["partition"] == self._partition]
+            if all(count <= row.get("free_messages", count) and size <= row.get("free_bytes", size) for row in rows):
+                return
+            await back_off(
+                QueueFull(f"queue {name!r} would drop its oldest messages for these; consume, or raise the limit")
+            )
+
+    def _columns(self, stored: StoredBatch, batch: Batch, offsets: range, unfinished: _Unfinished) -> Columns:
         """Return these messages of the batch, with the times at which they are due and expire."""
         config = self._target.queue.config
         part = slice(offsets.start - stored.base_offset, offsets.stop - stored.base_offset)
         appended = self._history.wall_time(stored.log_time)
-        columns = copied_columns(batch, appended, self._history.at(stored.base_offset), part)
+        options = self._history.at(stored.base_offset)
+        columns = copied_columns(batch, appended, options, part)
+        if columns.expire:
+            # A message that waits after the source has ended its time to live was redriven, and has none.
+            ended_before = min(self._expired_before, self._job.source_time)
+            log_times = options.expiry(batch, stored.log_time, part) or ()
+            expire = [
+                _NO_EXPIRY if log_time < ended_before and offset in unfinished.waiting else time
+                for offset, time, log_time in zip(offsets, columns.expire, log_times, strict=True)
+            ]
+            columns = columns._replace(expire=expire if any(expire) else None)
         # The queue's own delay must not apply a second time.
         at_once = LONG_AGO if config.get("delay_us") else _AT_ONCE
-        due = [due_times[offset] or at_once for offset in offsets]
+        due = [unfinished.due_times[offset] or at_once for offset in offsets]
         columns = columns._replace(due=due if any(due) else None)
-        if batch.header.flags & DEDUP and config.get("dedup_window_us"):
+        is_in_window = self._job.source_time < appended + options.dedup_window_us
+        if batch.header.flags & DEDUP and config.get("dedup_window_us") and is_in_window:
             ids = [self._first_use(each) for each in batch.dedup_hashes[part]]
             columns = columns._replace(dedup_hashes=ids)
         return columns

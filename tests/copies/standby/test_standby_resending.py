@@ -5,21 +5,30 @@ import asyncio
 import pytest
 from support.backup_world import HOUR, drain
 from support.server_world import CLIENT_PORT
-from support.standby_world import Sites, numbered, sync
+from support.standby_world import Sites, numbered, recover_whole, sync
 
+from raftq.base.limits import SECOND
+from raftq.broker.queue.administration import tick
+from raftq.broker.queue.state import producers
 from raftq.client.partitions import PartitionWriter
+from raftq.copies.standby import resending
 from raftq.copies.standby.resending import ResentQueue, resend
 from raftq.errors import QueueNotFound
 from raftq.federation.member import ClusterClient
 
 
 @pytest.fixture
-def run():
-    """Runs `scenario(east, west)` with clients that can copy batches."""
+def sites():
+    """Two sites whose clients can copy batches."""
     with Sites() as sites:
         outside = sites.east.client_environment
         sites.client = lambda site: ClusterClient(f"{site.names[0]}:{CLIENT_PORT}", outside=outside)
-        yield sites.run
+        yield sites
+
+
+@pytest.fixture
+def run(sites):
+    return sites.run
 
 
 async def fail_over(east, west):
@@ -134,7 +143,7 @@ def test_a_message_of_a_log_is_resent_if_any_subscription_waits_for_it(run):
         await east.send_many("q", numbered(3))
         await drain(east, "q")
         await (await take(east, "q", subscription="slow")).ack()
-        await resend(east, west, "q")
+        assert await resend(east, west, "q") == [ResentQueue("q", resent=2, left_out=1)]
         assert (await take(west, "q", subscription="slow")).body == b"1"
         assert await drain(west, "q") == [b"1", b"2"]
 
@@ -246,3 +255,181 @@ def test_a_target_that_takes_no_declared_gaps_gets_the_same_messages(run, monkey
         assert await drain(west, "q") == numbered(6)[1::2]
 
     run(scenario)
+
+
+def test_an_id_whose_window_has_ended_drops_neither_its_message_nor_a_newer_one(run):
+    async def scenario(east, west):
+        await east.create_queue("q", dedup_window=10)
+        await fail_over(east, west)
+        for name in ("before", "after"):
+            await east.send("q", f"old {name}".encode(), dedup_id=name)
+        await asyncio.sleep(30)
+        await west.send("q", b"new before", dedup_id="before")
+        await resend(east, west, "q")
+        await west.send("q", b"new after", dedup_id="after")
+        assert await drain(west, "q") == [b"new before", b"old before", b"old after", b"new after"]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(("options", "ttl"), [({}, 2), ({"message_ttl": 2}, None)])
+def test_a_message_that_was_redriven_after_its_time_to_live_is_delivered(run, options, ttl):
+    async def scenario(east, west):
+        await east.create_queue("q", **options)
+        await fail_over(east, west)
+        await east.send("q", b"redriven", ttl=ttl)
+        await asyncio.sleep(5)
+        await east.redrive("q")
+        await resend(east, west, "q")
+        assert await drain(west, "q") == [b"redriven"]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("cause", ["in flight", "overdue timer"])
+def test_a_message_that_is_about_to_be_expired_is_not_delivered(run, monkeypatch, cause):
+    async def scenario(east, west):
+        await east.create_queue("q", on_expiry="discard")
+        await fail_over(east, west)
+        await east.send("q", b"expired", ttl=2)
+        with monkeypatch.context() as patch:
+            if cause == "in flight":
+                await take(east, "q")
+            else:
+                patch.setattr(tick, "end_lifetimes", lambda _state, _meta, _partition, most: (most, []))
+            await asyncio.sleep(2.2)
+            assert await resend(east, west, "q") == [ResentQueue("q", resent=1)]
+        await asyncio.sleep(1)
+        assert await drain(west, "q") == []
+
+    run(scenario)
+
+
+def test_a_dead_letter_is_not_resent_if_the_standby_had_its_original(run):
+    async def scenario(east, west):
+        await east.create_queue("failed")
+        await east.create_queue("q", dead_letter_queue="failed", message_ttl=20)
+        await east.send("q", b"copied")
+        await fail_over(east, west)
+        await east.send("q", b"not copied")
+        assert await drain(west, "q") == [b"copied"]
+        await asyncio.sleep(30)
+        assert await resend(east, west, "q") == [ResentQueue("failed", resent=1), ResentQueue("q")]
+        assert await drain(west, "failed") == [b"not copied"]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("origin", ["later subscription", "later queue", "earlier copy"])
+def test_a_dead_letter_is_resent_if_the_standby_may_have_lacked_its_original(run, origin):
+    async def scenario(east, west):
+        await east.create_queue("failed")
+        await east.create_queue("q", dead_letter_queue="failed", retain="log")
+        await east.send("q", b"bad")
+        await sync(east, west)
+        if origin == "earlier copy":
+            await sync(east, west, "failed")
+        await west.cluster.promote("*")
+        if origin == "later queue":
+            await drain(east, "q")
+            await east.delete_queue("q", force=True)
+            await east.create_queue("q", dead_letter_queue="failed")
+            await east.send("q", b"bad")
+        subscription = "default"
+        if origin == "later subscription":
+            subscription = "later"
+            await east.subscribe("q", subscription, start="earliest")
+        await (await take(east, "q", subscription=subscription)).nack(reject=True)
+        await asyncio.sleep(2)
+        await resend(east, west, "failed")
+        assert await drain(west, "failed") == [b"bad"]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    "limit",
+    [
+        {"max_messages": 3},
+        {"max_messages": 3, "overflow": "drop_oldest"},
+        {"max_bytes": 3_500, "overflow": "drop_oldest"},
+    ],
+)
+def test_a_full_queue_keeps_its_messages_and_does_not_stop_the_others(run, limit):
+    old = [b"old %d" % number + bytes(1_000) for number in range(3)]
+    new = [b"new %d" % number + bytes(1_000) for number in range(2)]
+
+    async def scenario(east, west):
+        await east.create_queue("full", **limit)
+        await east.create_queue("other")
+        await fail_over(east, west)
+        await east.send_many("full", old)
+        await east.send("other", b"m")
+        await west.send_many("full", new)
+        full, other = await resend(east, west, "*")
+        assert (full.resent, bool(full.problem), other) == (1, True, ResentQueue("other", resent=1))
+        assert await drain(west, "full") == [*new, old[0]]
+        assert await resend(east, west, "full") == [ResentQueue("full", resent=2)]
+        assert await drain(west, "full") == old[1:]
+
+    run(scenario)
+
+
+def test_a_message_that_has_become_too_large_does_not_stop_the_other_queues(run):
+    async def scenario(east, west):
+        for name in ("small", "other"):
+            await east.create_queue(name)
+        await fail_over(east, west)
+        for name in ("small", "other"):
+            await east.send(name, bytes(2_000))
+        await west.update_queue("small", max_message_bytes=1_024)
+        small, other = await resend(east, west, "*")
+        assert "max_message_bytes" in small.problem
+        assert (small.resent, other) == (0, ResentQueue("other", resent=1))
+        await west.update_queue("small", max_message_bytes=2_000)
+        assert await resend(east, west, "small") == [ResentQueue("small", resent=1)]
+
+    run(scenario)
+
+
+def test_a_run_that_the_target_may_have_forgotten_is_repeated_only_with_consent(run, monkeypatch):
+    for module in (producers, resending):
+        monkeypatch.setattr(module, "PRODUCER_EXPIRES_MICROS", 20 * SECOND)
+
+    async def scenario(east, west):
+        for name in ("idle", "q"):
+            await east.create_queue(name)
+        await fail_over(east, west)
+        await east.send("q", b"m")
+        await resend(east, west, "q")
+        assert await drain(west, "q") == [b"m"]
+        await asyncio.sleep(60)
+        for _ in range(2):
+            idle, refused = await resend(east, west, "*")
+            assert (idle, refused.resent) == (ResentQueue("idle"), 0)
+            assert "--accept-duplicates" in refused.problem
+        assert await resend(east, west, "q", accept_duplicates=True) == [ResentQueue("q", resent=1)]
+        assert await resend(east, west, "q") == [ResentQueue("q")]
+        assert await drain(west, "q") == [b"m"]
+
+    run(scenario)
+
+
+def test_an_old_primary_that_was_recovered_resends_with_consent_and_once(sites):
+    async def before(east, west):
+        await east.create_queue("q")
+        await east.send("q", b"copied")
+        await fail_over(east, west)
+        await east.send("q", b"resent")
+        await resend(east, west, "q")
+        await east.send("q", b"missing")
+
+    async def after(east, west):
+        [refused] = await resend(east, west, "q")
+        assert "--accept-relocation" in refused.problem
+        assert await resend(east, west, "q", accept_relocation=True) == [ResentQueue("q", resent=1)]
+        assert await drain(west, "q") == [b"copied", b"resent", b"missing"]
+
+    sites.run(before)
+    recover_whole(sites)
+    sites.run(after)

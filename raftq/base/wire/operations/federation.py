@@ -293,6 +293,7 @@ class Unsettled(TypedDict):
     withdrawn: NotRequired[list[OffsetRange]]
     folded: NotRequired[list[OffsetRange]]
     folded_below: NotRequired[int]
+    next_expiry: NotRequired[int | None]
 
 
 UNSETTLED = Operation("unsettled", FromOffset, Unsettled, "receive", "partition leader", linearizable=True)
@@ -301,8 +302,8 @@ subscription needs, dead letters included. `repeated` lists the discarded duplic
 `recorded_from` on. `options` are in microseconds and bytes; `earlier_options` gives them for older offsets, or
 null where they are unknown. `holds` is null below feature level 3. `folded` lists finished messages, all below
 `folded_below`, that may have been duplicates or cancelled. `withdrawn` is `cancelled` without a log's expired
-messages. It is present only if ready messages of the partition may have been cancelled. Release 0.2.0 has none
-of the optional fields."""
+messages. It is present only if ready messages of the partition may have been cancelled. `next_expiry` is the
+earliest log time at which a time to live has yet to be ended. Release 0.2.0 has none of the optional fields."""
 
 
 class Undelivered(TypedDict):

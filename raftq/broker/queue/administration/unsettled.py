@@ -96,6 +96,7 @@ def unsettled(partition: Partition, start: int, shared: SharedState) -> dict[str
     if not levels.ORIGINS.at(level) and partition.version > 1:
         periods = [(end, None)]
     holds = [[name, *hold] for name, hold in partition.holds.items()]
+    expiry = partition.timers.next_expiry()
     page = {
         "ranges": ranges,
         "more": next(needed, None) is not None,
@@ -108,6 +109,7 @@ def unsettled(partition: Partition, start: int, shared: SharedState) -> dict[str
         "options": publish_options(partition.config),
         "earlier_options": periods,
         "lead": list(shared.lead),
+        "next_expiry": None if expiry is None else expiry[0],
         "holds": holds if levels.MIRROR_HOLDS.at(level) else None,
         "starts": [[each.name, each.start] for each in subscriptions],
         "subscriptions": rows,
