@@ -504,6 +504,12 @@ class QueueMachine:
         transit = self.transit(queue, partition)
         return None if transit is None else transit.error()
 
+    def is_gone(self, queue: QueueId, partition: Partition) -> bool:
+        """Whether the group has dropped the partition, after a deletion or a move, and has not got it back."""
+        key = (queue, partition)
+        is_here = key in self._state.partitions or key in self._state.transits
+        return not is_here and self._state.was_dropped(queue, partition)
+
     @property
     def has_moves(self) -> bool:
         """Whether a partition is in `transits`, or another group's session has a proxy (a guest) here."""

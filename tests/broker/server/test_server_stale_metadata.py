@@ -2,6 +2,7 @@
 
 import asyncio
 import pickle
+from contextlib import nullcontext, suppress
 
 import pytest
 from support.server_world import CLIENT_PORT, NAMES, ServerCluster
@@ -10,7 +11,7 @@ from raftq.base.wire import operations as ops
 from raftq.client.client import AsyncClient
 from raftq.client.results import Listing, require_complete
 from raftq.client.transport.routing import Router
-from raftq.errors import AccessDenied, NoQuorum, QueueNotFound, RaftqError
+from raftq.errors import AccessDenied, Busy, NoQuorum, QueueNotFound, RaftqError
 from raftq.jobs.calls.queue_lookup import may_exist
 
 
@@ -161,6 +162,28 @@ def test_a_client_gets_past_a_node_that_is_cut_off(world, leader, follower, scen
     world.isolate(follower)
     run_at(world, leader, change)
     run_at(world, follower, scenario, dead_letter_queue="dead")
+
+
+@pytest.mark.parametrize("has_quorum", [False, True])
+@pytest.mark.parametrize("scenario", [cursors_listed, keys_listed, letters_listed])
+def test_a_node_that_missed_a_deletion_does_not_read_the_former_queue(
+    world, leader, follower, scenario, has_quorum, monkeypatch
+):
+    """Only the metadata group is cut off, so the node reaches the group that had the former queue."""
+    deaf = [world.group(follower, 0)]
+    kind = type(deaf[0])
+    step = kind.step
+    monkeypatch.setattr(kind, "step", lambda group, message: group in deaf or step(group, message))
+    world.isolate(follower)
+    run_at(world, leader, change)
+    world.fabric.heal()
+    deaf += [world.group(name, 0) for name in NAMES]
+    world.run(3)
+    if has_quorum:
+        world.loop.call_later(3, deaf.clear)
+    # Without a quorum, the client may or may not find a node that knows the present queue.
+    with nullcontext() if has_quorum else suppress(Busy):
+        run_at(world, follower, scenario, timeout=10)
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,7 @@ from raftq.broker.server.routing.activation import activate_for_command, activat
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.locks import KeyedLocks
 from raftq.broker.server.routing.server_call import ServerCall
-from raftq.broker.server.stats.hosted import check_available, check_count, hosted
+from raftq.broker.server.stats.hosted import check_available, check_count, check_readable, hosted
 from raftq.broker.server.stats.logs import cursor_lags
 from raftq.broker.server.subscriptions.cancels import with_matches
 from raftq.errors import Busy, InvalidArgument, ProtocolError, QueueFull
@@ -130,7 +130,7 @@ async def _group_backlog(call: ServerCall, fields: ops.InGroup) -> ops.Count:
 @serves(ops.GROUP_LETTERS)
 async def _group_letters(call: ServerCall, fields: ops.GetLetters) -> ops.LetterPage:
     machine, (queue, partition), name = call.machine, call.partition, fields["subscription"]
-    check_available(machine, queue, [partition])
+    check_readable(machine, queue, [partition])
     if partition in machine.without_subscription(queue, name):
         raise InvalidArgument(f"the queue has no subscription {name!r}; describe the queue to list its subscriptions")
     limit = _SCANNED_MAX if fields["reason"] else fields["limit"]
@@ -162,7 +162,7 @@ async def _group_offsets_at(call: ServerCall, fields: ops.AtTime) -> ops.GroupOf
 
 @serves(ops.GROUP_CURSORS)
 async def _group_cursors(call: ServerCall, fields: ops.InGroup) -> ops.GroupCursors:
-    check_available(call.machine, fields["queue"], fields["partitions"])
+    check_readable(call.machine, fields["queue"], fields["partitions"])
     reply: ops.GroupCursors = {
         "cursors": [
             (number, cursor, offset)

@@ -19,7 +19,7 @@ from raftq.broker.queue.state.partition import Partition
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.fan_out import by_group
 from raftq.broker.server.routing.server_call import ServerCall
-from raftq.broker.server.stats.hosted import check_available, hosted
+from raftq.broker.server.stats.hosted import check_readable, hosted
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.log.host import Group
 
@@ -42,7 +42,7 @@ async def _largest_keys(call: ServerCall, fields: ops.GetKeys) -> ops.Keys:
 
 def _partitions(machine: QueueMachine, fields: ops.InGroup) -> list[Partition]:
     """Return the group's partitions that the request names. Raises: Busy, QueueNotFound."""
-    check_available(machine, fields["queue"], fields["partitions"])
+    check_readable(machine, fields["queue"], fields["partitions"])
     return hosted(machine, fields["queue"], fields["partitions"])
 
 

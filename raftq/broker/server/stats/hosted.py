@@ -4,7 +4,7 @@ Late in a move two groups briefly have a partition, and neither serves it: the s
 and the target has not opened it. A report must count it once, so the metadata decides whose state counts.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from raftq.base.ids import GroupId, QueueId
 from raftq.base.ids import Partition as PartitionNumber
@@ -52,6 +52,21 @@ def check_available(machine: QueueMachine, queue: QueueId, numbers: Iterable[int
     for number in numbers:
         if error := machine.unavailable(queue, PartitionNumber(number)):
             raise error
+
+
+def check_readable(machine: QueueMachine, queue: QueueId, numbers: Sequence[int]) -> None:
+    """As `check_available`, and refuse with Busy if the group has dropped one of the partitions.
+
+    The asking node's metadata is then stale, and an empty result would pass for that of the name's present queue.
+    """
+    check_available(machine, queue, numbers)
+    for number in numbers:
+        if machine.is_gone(queue, PartitionNumber(number)):
+            raise Busy(
+                f"partition {number} of queue {queue} was deleted or moved, and the node that was asked has not "
+                "learned of that yet; retry, or see `raftq cluster status`",
+                retry_after=0.1,
+            )
 
 
 def check_count(machine: QueueMachine, queue: QueueId, count: int) -> None:
