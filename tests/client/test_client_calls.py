@@ -2,20 +2,24 @@
 
 import asyncio
 import random
+from contextlib import contextmanager
 from functools import wraps
 from inspect import signature
+from unittest import mock
 
 import pytest
 from support.secured_world import SecuredWorld
 
 from raftq import errors
 from raftq.base.outcomes import combined
+from raftq.base.placement.partitioner import partition_for
 from raftq.client.producing import producer as producing
 from raftq.client.producing.encoding import Envelope, encode_many
 from raftq.client.producing.identity import ProducerIdentity
 from raftq.client.producing.many import cut
 from raftq.client.producing.outgoing import BatchLimits, OutgoingBatch
 from raftq.client.producing.send_queue import SendQueue
+from raftq.log.host import Group
 
 
 def simulated(test):
@@ -403,3 +407,69 @@ async def test_sends_behind_a_full_buffer_wait_while_others_are_stored(client, a
         await asyncio.sleep(client.timeout / 2)
         await admin.ack(await admin.receive("q"))
     assert [each.offset for each in await sending] == list(range(6))
+
+
+@contextmanager
+def without_quorum(group):
+    """The replicas of this group hear nothing of each other."""
+    step = Group.step
+    with mock.patch.object(Group, "step", lambda replica, message: replica.group == group or step(replica, message)):
+        yield
+
+
+async def queue_in_two_groups(admin, count):
+    """Create a queue, and return its two groups and keys that alternate between them."""
+    await admin.create_queue("q", partitions=2)
+    groups = [each.group for each in (await admin.describe_queue("q")).partitions]
+    assert groups[0] != groups[1]
+    by_partition = {partition_for(b"%d" % number, 2): b"%d" % number for number in range(20)}
+    return groups, [by_partition[number % 2] for number in range(count)]
+
+
+@pytest.mark.parametrize("has_unconfirmed_ack", [False, True])
+@simulated
+async def test_a_group_that_is_down_holds_up_no_other_at_a_consumers_close(client, admin, has_unconfirmed_ack):
+    groups, keys = await queue_in_two_groups(admin, 8)
+    consumer = await client.consumer("q", prefetch=100).open()
+    for key in keys:
+        await admin.send("q", b"", key=key)
+        await asyncio.sleep(0.1)
+    acked, failed = await anext(consumer), await anext(consumer)
+    assert (acked.partition, failed.partition) == (0, 1)
+    if not has_unconfirmed_ack:
+        await acked.ack()
+        await consumer.flush()
+    with without_quorum(groups[0]):
+        if has_unconfirmed_ack:
+            await acked.ack()
+        closing = asyncio.create_task(consumer.__aexit__(ValueError, ValueError("bad"), None))
+        await asyncio.sleep(10)
+        again = await admin.receive("q", max_messages=10)
+        assert {each.offset: each.failures for each in again} == {0: 1, 1: 0, 2: 0, 3: 0}
+        await closing
+
+
+@pytest.mark.parametrize("reconnect", [False, True])
+@simulated
+async def test_auto_ack_yields_what_it_has_settled_although_another_group_is_down(client, admin, reconnect):
+    groups, keys = await queue_in_two_groups(admin, 40)
+    options = {"auto_ack": True, "prefetch": 100, "visibility_timeout": 600, "reconnect": reconnect}
+    yielded = []
+
+    async def consume():
+        async for message in consumer:
+            yielded.append(message)
+
+    async with client.consumer("q", **options) as consumer:
+        for key in keys:
+            await admin.send("q", b"", key=key)
+            await asyncio.sleep(0.1)
+        yielded += [await anext(consumer) for _ in range(15)]
+        with without_quorum(groups[0]):
+            consuming = asyncio.create_task(consume())
+            await asyncio.sleep(100)
+        await asyncio.sleep(20)
+        assert consuming.done() is not reconnect
+    await outcomes([consuming])
+    left = [each for each in await admin.receive("q", max_messages=100) if each.partition == 1]
+    assert sorted(each.offset for each in yielded + left if each.partition == 1) == list(range(20))

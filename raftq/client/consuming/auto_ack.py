@@ -5,21 +5,27 @@ That gives at-most-once delivery.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final
 
 from raftq.client.consuming.confirmations import receipts_in
 from raftq.client.consuming.feed import ConsumerFeed
-from raftq.client.message import AnyMessage, DeliveryReceipt
-from raftq.errors import StaleReceipt
+from raftq.client.consuming.prefetch import PrefetchBuffer
+from raftq.client.consuming.reconnect import Reconnector
+from raftq.client.message import AnyMessage
+from raftq.errors import RaftqError, StaleReceipt
 
 AHEAD_MAX: Final = 1_000
 """The most messages acknowledged together."""
+
+Ack = Callable[[Sequence[AnyMessage]], Awaitable[None]]
 
 
 async def acknowledge_ahead(
     feed: ConsumerFeed[AnyMessage],
     asked: asyncio.Event,
-    ack: Callable[[Sequence[AnyMessage]], Awaitable[None]],
+    ack: Ack[AnyMessage],
+    reconnect: Reconnector,
     now: Callable[[], int],
     wake: Callable[[], None],
 ) -> None:
@@ -41,14 +47,32 @@ async def acknowledge_ahead(
         some = [buffer.pending.popleft() for _ in range(min(count, len(buffer.pending)))]
         feed.unacked.end(some)
         buffer.acking = len(some)
-        stale: set[DeliveryReceipt] = set()
-        try:
-            await ack(some)
-        except StaleReceipt as error:
-            stale = set(receipts_in(error))
-        buffer.acked += [message for message in some if message.receipt not in stale]
-        buffer.acking = 0
+        await reconnect.run(partial(_attempt, buffer, some, ack, wake))
         done = now()
         took = done - begun
         asked.clear()
         wake()
+
+
+async def _attempt(
+    buffer: PrefetchBuffer[AnyMessage], unconfirmed: list[AnyMessage], ack: Ack[AnyMessage], wake: Callable[[], None]
+) -> None:
+    """Acknowledge the messages, and move the confirmed ones from the list to the application.
+
+    That holds after an error too. A second ack would find them stale, and nobody would ever get them.
+
+    Raises: RaftqError, unless all others are stale.
+    """
+    try:
+        await ack(unconfirmed)
+    except RaftqError as error:
+        failed = set(receipts_in(error)) or {message.receipt for message in unconfirmed}
+        buffer.acked += [message for message in unconfirmed if message.receipt not in failed]
+        unconfirmed[:] = [message for message in unconfirmed if message.receipt in failed]
+        if not isinstance(error, StaleReceipt):
+            buffer.acking = len(unconfirmed)
+            wake()
+            raise
+    else:
+        buffer.acked += unconfirmed
+    buffer.acking = 0

@@ -20,6 +20,8 @@ Rules:
 5. Only `take_ready` and `ack_nowait` may be called from other threads.
 6. The consumer checks the queue's options while it receives or buffers messages.
 7. A second close waits for the first. Otherwise a client would disconnect before the last acks.
+8. Closing settles in each group separately. Otherwise one that is down would let the others' messages expire,
+   which counts as a failure.
 """
 
 import asyncio
@@ -31,9 +33,10 @@ from types import TracebackType
 from typing import Any, Final, Generic, Self, Unpack
 
 from raftq.base.failures import OVERDUE
+from raftq.base.ids import GroupId
 from raftq.base.limits import MAX_RECEIVE_MESSAGES, VISIBILITY_MICROS_MAX
 from raftq.base.redaction import printable
-from raftq.base.task_groups import cancel_all
+from raftq.base.task_groups import cancel_all, finish_all
 from raftq.base.text.parsing import Duration, Size, duration_us, parse_size, shown
 from raftq.base.text.plurals import counted
 from raftq.base.wire.requests import NACK
@@ -50,6 +53,7 @@ from raftq.client.consuming.reconnect import Reconnector, log
 from raftq.client.consuming.scheduler import MessageScheduler
 from raftq.client.consuming.settle import (
     DirectSettler,
+    RangesByTarget,
     SettlerProxy,
     Settling,
     SourceRange,
@@ -299,18 +303,43 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
     async def _settle_rest(self, unused: list[AnyMessage], failure: BaseException | None) -> None:
         """Send the last acks, requeue what the application never got, and nack the cause of a `failure`."""
         await self._gate.close()
-        with suppress(RaftqError, TimeoutError):  # The visibility timeout requeues them.
-            async with asyncio.timeout(self._seconds):
-                await self._acks.settle()
-                with suppress(StaleReceipt):
-                    await self._settling.settle(runs_of(unused), NACK, count=False)
-                self.feed.skipped.make_all_due()
-                await self._requeue_skipped()
-                if failure is not None and self._unacked.count == 1:
-                    reason = sendable(str(failure) or type(failure).__name__)
-                    [ranges] = self._unacked.ranges().values()
-                    record_losses(self._unacked.within(ranges), "its consumer has nacked it")
-                    await self._settling.settle(by_target(ranges), NACK, reason=reason)
+        self.feed.skipped.make_all_due()
+        skipped = self.feed.skipped.take_due()
+        requeued = runs_of(unused)
+        acked = runs_of(self._acks.unconfirmed())
+        groups = dict.fromkeys(target.group for target in (*acked, *requeued, *skipped, *self._unacked.ranges()))
+
+        async def settle_in(group: GroupId) -> None:
+            with suppress(RaftqError, TimeoutError):  # The visibility timeout requeues them.
+                async with asyncio.timeout(self._seconds):
+                    await self._acks.settle_group(group)
+                    await self._requeue_in(group, requeued)
+                    await self._requeue_in(group, skipped)
+                    if failure is not None:
+                        await self._nack_cause_in(group, failure)
+
+        try:
+            await finish_all(map(settle_in, groups))
+        finally:
+            self._settling.requeue(skipped)  # A cancelled close would not find them again.
+
+    async def _requeue_in(self, group: GroupId, runs: RangesByTarget) -> None:
+        """Requeue one group's ranges, and remove them from `runs`. Raises: RaftqError."""
+        own = {target: items for target, items in runs.items() if target.group == group}
+        with suppress(StaleReceipt):
+            await self._settling.settle(own, NACK, count=False)
+        for target in own:
+            del runs[target]
+
+    async def _nack_cause_in(self, group: GroupId, failure: BaseException) -> None:
+        """Nack the only unsettled message, if it is of this group. Raises: RaftqError."""
+        if self._unacked.count != 1:
+            return
+        [(target, ranges)] = self._unacked.ranges().items()
+        if target.group == group:
+            reason = sendable(str(failure) or type(failure).__name__)
+            record_losses(self._unacked.within(ranges), "its consumer has nacked it")
+            await self._settling.settle(by_target(ranges), NACK, reason=reason)
 
     async def _finish_close(self, unused: list[AnyMessage]) -> None:
         """Finish a close that was cancelled. The consumer stays registered, so that its client waits for this."""
@@ -797,10 +826,10 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
     async def _acknowledge_ahead(self) -> None:
         async def ack(messages: Sequence[AnyMessage]) -> None:
             self._wake_fetcher()
-            await self._reconnect.run(partial(self._settling.ack, messages))
+            await self._settling.ack(messages)
 
         try:
-            await acknowledge_ahead(self.feed, self._asked, ack, self._clock.monotonic, self._wake)
+            await acknowledge_ahead(self.feed, self._asked, ack, self._reconnect, self._clock.monotonic, self._wake)
         except RaftqError as error:
             self._fail(error)
 
