@@ -21,3 +21,7 @@ registry, in the metadata of the home cluster, stores each queue's layout: its p
 
 A module that defines a public class stays where it is, because pickles name it.
 """
+
+from raftq.base.installation import require_own_client
+
+require_own_client(__name__)

@@ -38,6 +38,8 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
+from raftq.base.installation import require_own_client
+
 if TYPE_CHECKING:
     from raftq.errors import InvalidCall, JobFailed, JobNotFound, Timeout
     from raftq.jobs.app import Jobs
@@ -101,6 +103,7 @@ if not TYPE_CHECKING:  # A type checker that saw this would accept any misspelt 
             if name.isidentifier() and not name.startswith("_") and find_spec(f"{__name__}.{name}"):
                 return import_module(f"{__name__}.{name}")
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        require_own_client(__name__)
         for path, names in _MODULES.items():
             module = import_module(f"raftq.{path}")
             globals().update({each: getattr(module, each) for each in names.split()})

@@ -67,7 +67,11 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
-from raftq.worker.schedule import Schedule
+from raftq.base.installation import require_own_client
+
+require_own_client(__name__)
+
+from raftq.worker.schedule import Schedule  # noqa: E402 - it imports the client.
 
 if TYPE_CHECKING:
     from raftq.worker.worker import Worker

@@ -53,6 +53,19 @@ input()
 program = "from raftq.cli.servers.node_processes import read_assignment; assert read_assignment().settings.name == 'n1'"
 subprocess.run([sys.executable, "-c", program], input=child.settings(None), check=True)
 """
+LATE_IMPORT = """
+import raftq
+{first}
+print("running", flush=True)
+input()
+try:
+    raftq.Client
+    {late}
+except ImportError as error:
+    print(error)
+else:
+    print("loaded")
+"""
 HANDLER = """
 import os, pathlib
 
@@ -146,6 +159,26 @@ def test_a_node_loads_its_link_to_other_clusters(installed):
         print(file=dialer.stdin, flush=True)
         installed.wait_for("the link", lambda: dialer.poll() is not None)
         assert dialer.returncode == 0, installed.log()
+
+
+@pytest.mark.parametrize("installed", ["upgrade"], indirect=True)
+@pytest.mark.parametrize(
+    ("first", "late", "says"),
+    [
+        ("raftq.Client", "raftq.FederatedClient", "restart the process"),
+        ("raftq.Client", "raftq.Worker", "restart the process"),
+        ("raftq.Client", "from raftq.jobs import Jobs", "restart the process"),
+        ("", "raftq.FederatedClient, raftq.Worker; from raftq.jobs import Jobs", "loaded"),
+    ],
+    ids=["federation", "worker", "jobs", "no-client"],
+)
+def test_a_late_import_works_or_asks_for_a_restart(installed, first, late, says):
+    with installed.running("-c", LATE_IMPORT.format(first=first, late=late)) as program:
+        installed.wait_for("the imports", lambda: "running" in installed.log())
+        installed.switch()
+        print(file=program.stdin, flush=True)
+        installed.wait_for("the late import", lambda: program.poll() is not None)
+        assert installed.log().strip().endswith(says)
 
 
 def test_a_child_of_a_node_reads_the_settings_of_its_supervisor(installed):
