@@ -36,7 +36,7 @@ Rules:
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -309,12 +309,7 @@ class GroupSession:
             while True:
                 header = None
                 try:
-                    if not number and self._is_stuck():
-                        self._connection = None  # Attaching frees the abandoned numbers.
-                    if write and number:
-                        connection = await self._ready(deadline, write)
-                    else:
-                        connection = await self._attached(deadline)
+                    connection = await self._connection_for(number, deadline, write)
                     if not number:
                         number = await self._reserve(deadline, waiting)
                         session = self.id
@@ -363,6 +358,14 @@ class GroupSession:
             if uncertain:
                 self._abandon(number, late)
             self._end_command(number)
+
+    def _connection_for(
+        self, number: int, deadline: RetryDeadline, write: PendingWrite | None
+    ) -> Awaitable[Connection]:
+        """Return the wait for a command's next attempt. Its `number` is 0 until it has one."""
+        if not number and self._is_stuck():
+            self._connection = None  # Attaching frees the abandoned numbers.
+        return self._ready(deadline, write) if write and number else self._attached(deadline)
 
     def _end_command(self, number: int) -> None:
         if not number:
