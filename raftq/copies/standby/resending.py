@@ -183,7 +183,7 @@ async def resend(
 
 
 async def _resend_queue(job: _QueueResend) -> None:
-    """Raises: RaftqError."""
+    """Resend what each partition of the target lacks. Raises: RaftqError."""
     source, target, row = job.source, job.target, job.row
     partitions = len(source.queue.groups)
     if len(target.queue.groups) < partitions:
