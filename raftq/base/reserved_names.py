@@ -196,7 +196,7 @@ KOMBU_NAME_LABEL: Final = _declare(ReservedName(
 ))
 KOMBU_DECLARED_LABEL: Final = _declare(ReservedName(
     "label", "kombu-declared", owner="contrib.kombu",
-    meaning="Celery has declared this queue. Its `x-` arguments are labels too, under their own names.",
+    meaning="Celery has created this queue, with this lifetime. Its `x-` arguments are labels too, under their names.",
     is_copied=True,
 ))
 KOMBU_PRIORITY_LABEL: Final = _declare(ReservedName(

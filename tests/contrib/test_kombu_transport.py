@@ -18,7 +18,7 @@ from support.waiting import until
 import raftq
 from raftq.base.env.tls import certificates
 from raftq.base.wire.control import check_queue_name
-from raftq.contrib.kombu import deadlines, lengths, mapping, queues, topology
+from raftq.contrib.kombu import deadlines, lengths, mapping, queues, relay, topology
 from raftq.contrib.kombu.arguments import QueueSettings
 from raftq.embedded import Node
 
@@ -325,6 +325,77 @@ def test_no_declaration_makes_a_permanent_queue_temporary(connect, expire, lifet
     assert drain(declare(connect(), "jobs")) == ["kept"]
 
 
+@pytest.mark.parametrize("name", ["jobs", f"tenant-{uuid.UUID(int=1)}"])
+@pytest.mark.parametrize("first", [{}, {"expires": 60 * 86_400}, {"expires": 60 * 86_400, "auto_delete": True}])
+def test_only_an_exclusive_queue_is_purged_by_an_exclusive_declaration(connect, name, first):
+    queue = declare(connect(), name, **first)
+    queue.channel.Producer().publish("kept", routing_key=name)
+    with connect() as other, pytest.raises(ResourceLocked):
+        declare(other, name, exclusive=True)
+    assert drain(queue) == ["kept"]
+
+
+@pytest.mark.parametrize("lifetime", [{"expires": 60}, {"auto_delete": True}])
+def test_no_declaration_brings_the_expiry_of_a_queue_forward(connect, expire, lifetime):
+    with connect() as first:
+        declare(first, "jobs", expires=60 * 86_400)
+    with connect() as other:
+        other.Consumer([Queue("jobs", **lifetime)], on_message=print).consume()
+    assert expire() == {"jobs"}
+
+
+def test_a_refused_declaration_does_not_keep_a_queue_from_expiring(connect, monkeypatch):
+    with connect() as gone:
+        declare(gone, "q", expires=60)
+    channel = connect().default_channel
+    leases = dict(channel._tables().leases)
+    monkeypatch.setattr(queues, "time", SimpleNamespace(time=lambda: time.time() + 400))
+    with pytest.raises(ResourceLocked, match="shared"):
+        declare(connect(), "q", exclusive=True)
+    assert channel._tables().leases == leases
+
+
+def test_an_auto_delete_queue_expires_soon_after_it_was_consumed(connect, expire):
+    with connect() as gone:
+        gone.Consumer([Queue("replies", auto_delete=True, expires=60 * 86_400)], on_message=print).consume()
+    assert expire() == set()
+
+
+@pytest.mark.parametrize("creator", ["kombu", "raftq"])
+def test_a_stray_lease_ends_no_permanent_queue(connect, node, prefix, expire, creator):
+    """Release 0.8.0 begins one with any temporary declaration, and `raftq queue delete` leaves one behind."""
+    with connect() as gone, node.client() as client:
+        if creator == "kombu":
+            declare(gone, "jobs")
+        else:
+            client.create_queue(f"{prefix}jobs")
+    connect().default_channel._write("lease", "jobs", time.time() + 600)
+    with connect() as other, pytest.raises(ResourceLocked, match="permanent"):
+        declare(other, "jobs", exclusive=True)
+    assert expire() == {"jobs"}
+
+
+@pytest.mark.parametrize("is_of_release_0_8_0", [False, True])
+def test_an_exclusive_queue_is_emptied_for_its_next_owner(connect, node, prefix, is_of_release_0_8_0):
+    crashed = connect()
+    declare(crashed, "q", exclusive=True).channel.Producer().publish("stale", routing_key="q")
+    crashed.transport._broker._abort()
+    with node.client() as client:
+        if is_of_release_0_8_0:
+            client.update_queue(f"{prefix}q", labels={"kombu-declared": "true"})
+        until(lambda: not client.describe_queue(f"{prefix}kombu.lock.q").outlook.waiting_consumers)
+    assert drain(declare(connect(), "q", exclusive=True)) == []
+
+
+def test_the_binding_of_a_deleted_queue_does_not_hide_the_alternate_exchange(connect, node, prefix):
+    declare(connect(), "q", Exchange("x", arguments={"alternate-exchange": "rest"}), "key")
+    rest = declare(connect(), "r", Exchange("rest", "fanout"))
+    with node.client() as client:
+        client.delete_queue(f"{prefix}q")
+    connect().Producer().publish("kept", exchange="x", routing_key="key")
+    assert drain(rest) == ["kept"]
+
+
 def test_a_queue_stays_permanent_although_its_first_declaration_is_renewed(connect, expire):
     with connect() as old:
         declare(old, "jobs", auto_delete=True)
@@ -435,6 +506,48 @@ def test_a_user_needs_permissions_only_on_its_prefix(tmp_path):
             declare(connection, "q")
         with pytest.raises(ChannelError, match="AuthenticationFailed"):
             Connection(node.url, userid="shop", password="wrong").connect()
+
+
+def test_dead_letters_are_routed_once_the_permission_is_granted(tmp_path, monkeypatch):
+    monkeypatch.setattr(relay, "DENIED_SECONDS", 0.05, raising=False)
+    with Node(data=tmp_path, admin_password="admin password", shared=True) as node, node.client() as admin:
+        admin.create_user("shop", password="shop password")
+        admin.grant("shop", ["send", "manage"])
+        for names in ("jobs*", "kombu.topology"):
+            admin.grant("shop", ["receive"], queues=names)
+        with Connection(node.url, userid="shop", password="shop password") as connection:
+            dead = declare(connection, "jobs.dead", Exchange("dead", "fanout"))
+            jobs = declare(connection, "jobs", queue_arguments={"x-dead-letter-exchange": "dead"})
+            connection.Producer().publish("rejected", routing_key="jobs")
+            jobs.get().reject()
+            admin.grant("shop", ["receive"])
+            assert until(lambda: drain(dead)) == ["rejected"]
+
+
+@pytest.mark.parametrize(
+    ("by_sender", "by_log", "is_revoked"),
+    [
+        pytest.param(-1, -1, True, id="earlier"),
+        pytest.param(1, 1, False, id="later"),
+        pytest.param(-1, 86_400, True, id="the task's log is ahead"),
+        pytest.param(60, -1, True, id="the sender's clock is ahead"),
+        pytest.param(86_400, -86_400, False, id="the revocation's log is ahead"),
+    ],
+)
+def test_one_wrong_clock_does_not_decide_whether_a_task_is_revoked(
+    connect, node, prefix, by_sender, by_log, is_revoked
+):
+    """The task was sent this many seconds after the revocation, by each clock."""
+    broker = connect().default_channel._broker
+    broker.run(broker.revocations.add(["id"]))
+    broker.run(broker.revocations.follow())
+    with node.client() as client:
+        [record] = client.reader(f"{prefix}kombu.revocations", follow=False)
+    log_time = record.source.log_time_us(record.offset) + by_log * 1_000_000
+    source = SimpleNamespace(log_time_us=lambda _: log_time)
+    task = SimpleNamespace(offset=0, source=source, timestamp=record.timestamp + by_sender)
+    assert broker.revocations.covers("id", task) == is_revoked
+    assert not broker.revocations.covers("other", task)
 
 
 def test_each_connection_is_warned_that_single_active_consumer_is_ignored(connect, caplog):

@@ -7,7 +7,7 @@ countdown, headers, and messages that are delayed or unacknowledged.
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Final, Self
+from typing import Any, Final, Literal, Self
 
 from amqp.exceptions import PreconditionFailed
 
@@ -16,6 +16,11 @@ from raftq.base.queue_options import DEFAULTS
 from raftq.base.reserved_names import KOMBU_DECLARED_LABEL, KOMBU_NAME_LABEL, KOMBU_PRIORITY_LABEL
 from raftq.client.options import QueueOptions
 from raftq.contrib.kombu import limits
+
+Lifetime = Literal["permanent", "expiring", "auto-delete", "exclusive"]
+
+_UNKNOWN_LIFETIME: Final = "true"
+"""The label of a queue that release 0.8.0 or an earlier one has created."""
 
 QUORUM_DELIVERY_LIMIT: Final = 20
 """RabbitMQ's default for quorum queues."""
@@ -117,11 +122,13 @@ def _dead_lettering(relay_queue: str) -> QueueOptions:
     return {"dead_letter_queue": relay_queue, "on_expiry": "dead_letter"}
 
 
-def new_options(name: str, arguments: Mapping[str, Any], overrides: QueueOptions, relay_queue: str) -> QueueOptions:
+def new_options(
+    name: str, arguments: Mapping[str, Any], overrides: QueueOptions, relay_queue: str, lifetime: Lifetime
+) -> QueueOptions:
     """Return the options of a new queue. In `relay_queue`, dead letters wait to be routed."""
     given = checked(arguments)
     labels = {key: str(value) for key, value in given.items()}
-    labels[KOMBU_DECLARED_LABEL] = "true"
+    labels[KOMBU_DECLARED_LABEL] = lifetime
     if (highest := int(arguments.get("x-max-priority") or 0)) > MAX_PRIORITIES:
         labels[KOMBU_PRIORITY_LABEL] = str(highest)
     options: QueueOptions = {
@@ -182,6 +189,15 @@ def changed_options(
     if labels != before:
         options["labels"] = labels
     return options, conflicts
+
+
+def may_be_created_as(config: Mapping[str, Any], *lifetimes: Lifetime) -> bool:
+    """Whether kombu has created the queue with one of these lifetimes, or with one that it did not record."""
+    return _labels_in(config).get(KOMBU_DECLARED_LABEL) in (*lifetimes, _UNKNOWN_LIFETIME)
+
+
+def was_created_as(config: Mapping[str, Any], lifetime: Lifetime) -> bool:
+    return _labels_in(config).get(KOMBU_DECLARED_LABEL) == lifetime
 
 
 def was_declared(config: Mapping[str, Any]) -> bool:

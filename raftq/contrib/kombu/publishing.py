@@ -58,7 +58,13 @@ class Publisher:
         body = mapping.encode(message, exchange, key)
         if not exchange:
             return await self._send(key, body, message)
-        return await self.send_to(await self.route(exchange, key), body, message)
+        # `raftq queue delete` leaves a queue's bindings, which must not keep the message from an alternate exchange.
+        deleted: set[str] = set()
+        while queues := (await self._queues.topology.read()).route(exchange, key, deleted):
+            if await self.send_to(queues, body, message):
+                return True
+            deleted |= queues
+        return False
 
     async def send_to(
         self, queues: Iterable[str], body: bytes, message: Mapping[str, Any], *, acks: str | None = None

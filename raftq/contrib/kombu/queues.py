@@ -4,8 +4,10 @@ A temporary queue has an expiry time, stored as a "lease" record in the log that
 Connections that declared the queue keep postponing that time, and any connection deletes the queue
 once it has passed.
 
-A lease begins only with its queue, and a permanent declaration ends it. Otherwise one process with
-other settings would have a permanent queue deleted with its backlog.
+A declaration can lengthen a queue's life, but never shorten it. Otherwise one process with other settings
+would have a queue purged or deleted with its backlog. So a lease begins only with its queue, and a permanent
+declaration ends it. A lease names no particular queue, so it counts only if the queue's own label says that
+it was created as a temporary one.
 """
 
 import asyncio
@@ -23,7 +25,7 @@ from raftq.base.limits import MIB
 from raftq.base.redaction import printable
 from raftq.client.options import QueueOptions
 from raftq.contrib.kombu import arguments, mapping, worker
-from raftq.contrib.kombu.arguments import QueueSettings
+from raftq.contrib.kombu.arguments import Lifetime, QueueSettings
 from raftq.contrib.kombu.full_disk import DeferringTopology
 from raftq.contrib.kombu.locks import ExclusiveQueueLocks, is_private
 from raftq.contrib.kombu.logs import log
@@ -45,6 +47,15 @@ class QueueDeclaration:
     auto_delete: bool
     exclusive: bool
     was_consumed: bool = False
+    """Whether this connection has consumed a queue that was created with `auto_delete`."""
+
+    @property
+    def lifetime(self) -> Lifetime:
+        if self.exclusive:
+            return "exclusive"
+        if self.auto_delete:
+            return "auto-delete"
+        return "permanent" if self.expiry_seconds is None else "expiring"
 
     @property
     def expiry_seconds(self) -> float | None:
@@ -58,6 +69,10 @@ class QueueDeclaration:
 
 def has_consumers(found: QueueDescription) -> bool:
     return bool(found.in_flight or found.outlook.waiting_consumers)
+
+
+def _may_expire(found: QueueDescription) -> bool:
+    return arguments.may_be_created_as(found.config, "expiring", "auto-delete", "exclusive")
 
 
 class DeclaredQueues:
@@ -100,9 +115,9 @@ class DeclaredQueues:
             log.warning("queue %r: x-single-active-consumer is not supported", queue)
         if known is None and (declaration.exclusive or await self._has_lease(queue)):
             await self._locks.check(queue)
-        # No other process can have made such a queue permanent.
-        is_own = declaration.exclusive and is_private(queue)
-        await self._renew(queue, known or declaration, may_begin=is_own)
+        is_claim = declaration.exclusive and known is None
+        if not is_claim:  # A claim that is refused again and again must not keep the queue from expiring.
+            await self._renew(queue, known or declaration)
         try:
             found = await self.describe(queue)
         except QueueNotFound:
@@ -112,14 +127,15 @@ class DeclaredQueues:
             found = await self.describe(queue)
         else:
             if known is None:
-                await self._check_lifetime(queue, declaration)
+                await self._check_lifetime(queue, declaration, found)
             await self._update(queue, declaration, found.config)
-            if declaration.exclusive and known is None:
+            if is_claim:
                 if found.outlook.waiting_consumers:
                     raise ResourceLocked(f"queue {queue!r} is used by another connection")
+                await self._renew(queue, declaration)
                 await self.purge(queue)  # Left by an owner that crashed.
                 found = await self.describe(queue)
-        if declaration.exclusive and known is None:
+        if is_claim:
             await self._locks.hold(queue)
         self._declared.setdefault(queue, declaration)
         return found
@@ -127,15 +143,21 @@ class DeclaredQueues:
     async def _has_lease(self, queue: str) -> bool:
         return queue in (await self.topology.read()).leases
 
-    async def _check_lifetime(self, queue: str, declaration: QueueDeclaration) -> None:
-        """Warn of a temporary declaration of a permanent queue. Raises: ResourceLocked if it is exclusive."""
-        if declaration.expiry_seconds is None or await self._has_lease(queue):
+    async def _check_lifetime(self, queue: str, declaration: QueueDeclaration, found: QueueDescription) -> None:
+        """Warn of a temporary declaration of a permanent queue. Raises: ResourceLocked if it cannot be exclusive."""
+        if declaration.expiry_seconds is None:
             return
-        if declaration.exclusive:
+        if is_private(queue) and declaration.exclusive and arguments.was_created_as(found.config, "exclusive"):
+            # A full disk may have refused the lease of this process's earlier connection.
+            await self._renew(queue, declaration, may_begin=True)
+        is_temporary = _may_expire(found) and await self._has_lease(queue)
+        if declaration.exclusive and not (is_temporary and arguments.may_be_created_as(found.config, "exclusive")):
+            kind = "shared" if is_temporary else "permanent"
             raise ResourceLocked(
-                f"queue {queue!r} is permanent, so it cannot be exclusive; delete it, or use another name"
+                f"queue {queue!r} is {kind}, so it cannot be exclusive; delete it, or use another name"
             )
-        log.warning("queue %r is permanent, and stays so although it is declared to expire", queue)
+        if not is_temporary:
+            log.warning("queue %r is permanent, and stays so although it is declared to expire", queue)
 
     async def restore(self, queue: str) -> bool:
         """Create a deleted queue again if this connection declared it. Return whether it did."""
@@ -148,8 +170,9 @@ class DeclaredQueues:
         return self._options if declaration.expiry_seconds is None else {}
 
     async def _create(self, queue: str, declaration: QueueDeclaration) -> None:
-        given = declaration.arguments
-        options = arguments.new_options(queue, given, self._overrides(declaration), self.relay_queue)
+        options = arguments.new_options(
+            queue, declaration.arguments, self._overrides(declaration), self.relay_queue, declaration.lifetime
+        )
         await self._prepare_relay_queue(options)
         with suppress(QueueExists):
             await self._client.create_queue(self.stored_name(queue), **options)
@@ -180,7 +203,9 @@ class DeclaredQueues:
 
     async def mark_consumed(self, queue: str) -> None:
         if (declaration := self._declared.get(queue)) and declaration.auto_delete:
-            declaration.was_consumed = True
+            if not declaration.was_consumed:
+                found = await self.describe(queue)
+                declaration.was_consumed = arguments.may_be_created_as(found.config, "auto-delete")
             await self._renew(queue, declaration)
 
     async def purge(self, queue: str) -> int:
@@ -210,7 +235,9 @@ class DeclaredQueues:
         seconds, now = declaration.expiry_seconds, time.time()
         if seconds is None:
             await self.topology.write("lease", queue, None)
-        elif until is None or not 0 < until - now - seconds < 2 * MIN_EXPIRY_SECONDS:
+            return
+        spare = 0.0 if until is None else until - now - seconds
+        if spare <= 0 or (declaration.was_consumed and spare >= 2 * MIN_EXPIRY_SECONDS):
             await self.topology.write("lease", queue, now + seconds + MIN_EXPIRY_SECONDS)
 
     async def maintain(self) -> None:
@@ -233,13 +260,23 @@ class DeclaredQueues:
 
     async def _delete_if_abandoned(self, queue: str) -> None:
         try:
-            if queue in await self._expired() and not await self.is_in_use(queue):
-                await self.delete(queue)
+            if queue in await self._expired():
+                await self._expire(queue)
         except RaftqError as error:
             if error.retriable:
                 raise
             # A lasting refusal must not keep the other queues from expiring.
             log.info("cannot delete the expired queue %r: %s", queue, printable(error))
+
+    async def _expire(self, queue: str) -> None:
+        with suppress(QueueNotFound):
+            found = await self.describe(queue)
+            if not _may_expire(found):
+                await self.topology.write("lease", queue, None)
+                return
+            if has_consumers(found):
+                return
+        await self.delete(queue)
 
     async def _expired(self) -> set[str]:
         expiries = (await self.topology.read()).leases

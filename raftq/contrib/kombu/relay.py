@@ -24,6 +24,8 @@ from raftq.errors import AccessDenied, QueueFull, QueueNotFound, RaftqError
 
 POLL_SECONDS: Final = 2.0
 """How often a connection looks for a relay queue that does not exist yet."""
+DENIED_SECONDS: Final = 60.0
+"""How often a connection asks again for a relay queue that it may not read."""
 _BATCH: Final = 50
 _FIRST_BATCH_SECONDS: Final = 5.0
 """A destination that is full or down must not keep a consumer from starting."""
@@ -56,9 +58,9 @@ class KombuRelay:
 
     async def _run(self, first_batch: Awaitable[RaftqError | None]) -> None:
         error = await first_batch
-        while not isinstance(error, AccessDenied):
+        while True:
             if error is not None:
-                await asyncio.sleep(POLL_SECONDS)
+                await asyncio.sleep(DENIED_SECONDS if isinstance(error, AccessDenied) else POLL_SECONDS)
             error = await self._try_batch(wait=_WAIT_SECONDS)
 
     async def _try_batch(self, wait: float) -> RaftqError | None:

@@ -3,13 +3,17 @@
 Celery remembers them only in running workers, for three hours, while a task with a countdown may
 wait in the cluster through any number of deployments. A stored revocation applies only to messages
 that were published before it, so a task id can be used again.
+
+No clock orders two queues for certain: a group's log time can be days ahead, and a sender's clock can be wrong.
+The senders' clocks decide. Log time can also revoke, but only within the three hours in which a running worker
+would discard the task anyway.
 """
 
 import asyncio
 import json
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, Self
 
 from kombu import serialization
 from kombu.exceptions import KombuError
@@ -25,6 +29,18 @@ KEPT_MAX: Final = 50_000
 REFRESH_SECONDS: Final = 60.0
 _RETAIN_BYTES: Final = 16 * MIB
 _IDS_PER_RECORD: Final = 1_000
+_CELERY_REMEMBERS_SECONDS: Final = 3 * 3600
+
+
+class _SendTime(NamedTuple):
+    """When a task or a revocation was sent, by its sender's clock and by its group's."""
+
+    timestamp: float
+    log_time_us: int
+
+    @classmethod
+    def of(cls, message: Message) -> Self:
+        return cls(timestamp=message.timestamp, log_time_us=message.source.log_time_us(message.offset))
 
 
 def revoked_by(message: Mapping[str, Any]) -> list[str]:
@@ -46,13 +62,17 @@ class Revocations:
     def __init__(self, client: AsyncClient, name: str) -> None:
         self._client = client
         self._name = name
-        self._times: dict[str, int] = {}
-        """Task id -> log time of its latest revocation."""
+        self._times: dict[str, _SendTime] = {}
+        """Task id -> the time of its latest revocation."""
         self._reader: Reader[Message] | None = None
         self._task: asyncio.Task[None] | None = None
 
     def covers(self, task_id: str, message: Message) -> bool:
-        return message.source.log_time_us(message.offset) <= self._times.get(task_id, -1)
+        if (revoked := self._times.get(task_id)) is None:
+            return False
+        sent = _SendTime.of(message)
+        allowance = _CELERY_REMEMBERS_SECONDS if sent.log_time_us <= revoked.log_time_us else 0
+        return sent.timestamp <= revoked.timestamp + allowance
 
     async def add(self, ids: list[str]) -> None:
         starts = range(0, len(ids), _IDS_PER_RECORD)
@@ -85,8 +105,8 @@ class Revocations:
             async for record in self._reader:
                 with suppress(ValueError, TypeError):  # A stray message must not stop a worker.
                     for task_id in json.loads(record.body):
-                        self._times[task_id] = record.source.log_time_us(record.offset)
+                        self._times[task_id] = _SendTime.of(record)
         except (QueueNotFound, AccessDenied, OffsetOutOfRange):
             self._reader = None
         if len(self._times) > KEPT_MAX:
-            self._times = dict(sorted(self._times.items(), key=lambda item: item[1])[-KEPT_MAX:])
+            self._times = dict(sorted(self._times.items(), key=lambda item: item[1].log_time_us)[-KEPT_MAX:])

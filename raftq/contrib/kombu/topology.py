@@ -83,17 +83,18 @@ class RoutingTables:
     def is_bound(self, exchange: str, key: str, queue: str) -> bool:
         return [key, queue] in self.bindings.get(exchange, ())
 
-    def route(self, exchange: str, key: str) -> set[str]:
-        """Return the matching queues of the exchange, or else of its alternate exchanges."""
+    def route(self, exchange: str, key: str, deleted: Container[str] = ()) -> set[str]:
+        """Return the matching queues of the exchange, or else of its alternate exchanges, apart from `deleted`."""
         tried = set()
         while exchange not in tried:
             if not exchange:
-                return {key}
+                return set() if key in deleted else {key}
             tried.add(exchange)
             kind = self.exchanges.get(exchange)
             if queues := {
                 queue
                 for pattern, queue in self.bindings.get(exchange, ())
+                if queue not in deleted
                 if pattern == key or kind == "fanout" or (kind == "topic" and topic_matches(pattern, key))
             }:
                 return queues
