@@ -20,7 +20,6 @@ from raftq.base.task_groups import cancel_all, together
 from raftq.base.text.commands import raftq_command
 from raftq.base.wire import operations as ops
 from raftq.client.results import require_complete
-from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.url import parse_url
 from raftq.errors import (
     AccessDenied,
@@ -45,10 +44,10 @@ from raftq.federation.clusters.registry import Registry
 from raftq.federation.clusters.shards import ATTEMPT_SECONDS
 from raftq.federation.clusters.tenancy import check_quotas
 from raftq.federation.member import ClusterClient, MemberClient, log
-from raftq.federation.moves import compat, ending
+from raftq.federation.moves import compat, ending, orphans
 from raftq.federation.moves.checks import check_move
 from raftq.federation.moves.exact import held_messages, move_exactly, obstacle
-from raftq.federation.moves.republishing import Progress, RepublishingMove, adopt_copy, is_own_queue
+from raftq.federation.moves.republishing import Progress, RepublishingMove, is_own_queue
 from raftq.federation.moves.stalled import is_paused
 from raftq.federation.queues import extend_dead_letter_queue, holds_messages
 from raftq.federation.sending import moving_error
@@ -86,24 +85,6 @@ async def _why_not_exact(queue: QueueRecord, source: MemberClient, target: Membe
     if reason and is_marked:
         raise AccessDenied(f"the move of queue {queue.name!r} cannot be continued: {reason}")
     return reason
-
-
-async def _keep_copy(target: MemberClient, copy: QueueInfo) -> bool:
-    """Put a move's target queue into service after its source was lost. Return whether it was kept.
-
-    The copy of an exact move is of use only if it is complete, and is otherwise deleted.
-    """
-    if ending.attempt_of(copy) is None:
-        await adopt_copy(target, copy.name)
-        return True
-    if imported := await ending.import_of(target, copy.id):
-        await ending.copy_config(target, copy.id, copy.config, None)
-        with suppress(InvalidArgument):
-            reply = await target.call(ops.END_MOVE(move=imported["move"], switch=True))
-            if reply["move"]["phase"] == "switched":
-                return True
-    await target.call(ops.DELETE_QUEUE(name=copy.name, force=True, id=copy.id))
-    return False
 
 
 def _is_on(queue: QueueRecord, cluster: str) -> bool:
@@ -454,7 +435,7 @@ class FederationAdministration:
         if move and move.source == cluster != move.target:
             target = registry.member(move.target)
             copy = await ending.find_queue(target, queue.name)
-            if copy is not None and await _keep_copy(target, copy):
+            if copy is not None and await orphans.keep_copy(target, copy, layout):
                 parts[move.target], others = copy.id, [move.target]
         if not parts:
             await registry.write(queue.name, queue.revision, None)

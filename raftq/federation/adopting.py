@@ -23,7 +23,7 @@ from raftq.federation.clusters.shards import ATTEMPT_SECONDS
 from raftq.federation.clusters.slot_markers import are_complete, read_notes
 from raftq.federation.member import MemberClient, log
 from raftq.federation.moves import ending
-from raftq.federation.rebuilding import FoundQueue, end_move, inspect, layout_of, may_be_part
+from raftq.federation.rebuilding import FoundQueue, end_move, inspect, layout_of, may_be_part, remove_copies
 from raftq.federation.subscriptions import specs_of, subscribe_like
 
 _AT_ONCE: Final = 32
@@ -226,17 +226,16 @@ async def _follow_moves(registry: Registry, queue: QueueRecord, gone: list[str],
 
 
 async def _write_record(registry: Registry, name: str, revision: int, located: list[FoundQueue]) -> bool:
-    assert registry.shards is not None
     located = [
-        await inspect(registry.shards.home, each.member, each.queue)
+        await inspect(registry, each.member, each.queue)
         for each in located
         if await _exists(each.member, name, each.queue.id)
     ]
     if (layout := layout_of(located)) is None:
         return False
     queue = QueueRecord(name, await registry.write(name, revision, layout), layout)
-    if any(each.departure.destination or each.is_copy for each in located):
-        await end_move(registry, queue, located)
+    await remove_copies(registry, queue, located)
+    await end_move(registry, queue)
     return True
 
 

@@ -5,7 +5,8 @@ A queue whose name the shard owned becomes a part of the federated queue if it h
 (`clusters/slot_markers.py`), or a move has marked it. The operator decides about the others, unless the
 markers found under their name already account for all hash slots of the key space.
 
-An exact move (`moves/exact.py`) whose source has switched is finished, and any other is cancelled.
+An exact move (`moves/exact.py`) whose source has switched is finished, and any other is cancelled. If its source
+is lost, a complete copy takes its place.
 """
 
 from collections.abc import Callable, Iterable
@@ -15,7 +16,7 @@ from typing import Final, Literal, NamedTuple, TypedDict
 import msgspec
 
 from raftq.base.placement.federation import Layout, Move, QueueRecord
-from raftq.base.placement.shards import ShardMap, pages
+from raftq.base.placement.shards import ShardMap, is_rebuilt, pages
 from raftq.base.reserved_names import MOVE_LABEL, UPSTREAM_CURSOR_PREFIX
 from raftq.base.security.permissions import SYSTEM_QUEUES
 from raftq.base.task_groups import at_most, together
@@ -23,11 +24,11 @@ from raftq.base.text.commands import raftq_command
 from raftq.base.text.plurals import abridged
 from raftq.base.wire import operations as ops
 from raftq.client.results import QueueSummary, require_complete
-from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, RaftqError
+from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.clusters.slot_markers import SlotMarker, are_complete, noted_layout, read_notes
 from raftq.federation.member import DepartureStatus, MemberClient
-from raftq.federation.moves import compat, ending
+from raftq.federation.moves import compat, ending, orphans
 from raftq.federation.moves.republishing import adopt_copy, is_unfinished_copy
 
 _AT_ONCE: Final = 32
@@ -56,10 +57,13 @@ class FoundQueue(NamedTuple):
     notes: list[SlotMarker]
     is_federated: bool
     """It has a marker, or is the source or the copy of a move."""
+    arriving_from: str | None = None
+    """The source of the exact move that fills it."""
 
     @property
     def is_copy(self) -> bool:
-        return f"label:{MOVE_LABEL}" in self.queue.config
+        """Whether it is the copy of an exact move that has not opened it."""
+        return self.arriving_from is not None or f"label:{MOVE_LABEL}" in self.queue.config
 
     @property
     def is_mirror(self) -> bool:
@@ -90,9 +94,10 @@ async def rebuild(
     by_name = await _find_queues(registry, shards, lambda name: pair_of(name) in found)
     located, rows = _choose(by_name, unnoted), list[RebuiltQueue]()
     for at, name in enumerate(sorted(located)):
+        skipped = _clusters(by_name[name]) - _clusters(located[name])
+        located[name] = await _settle_orphans(located[name], _lost_names(registry, shards))
         if layout := layout_of(located[name]):
             found[pair_of(name)].append(QueueRecord(name, shards.rebuilt_revision + at, layout))
-        skipped = _clusters(by_name[name]) - _clusters(located[name])
         parts = sorted(layout.parts if layout else ())
         rows.append({"name": name, "clusters": parts, "skipped": sorted(skipped)})
     count = 0
@@ -104,14 +109,31 @@ async def rebuild(
             report(count := count + len(page))
         await _restore(registry, shards, lost, receiver, b"[[],{}]", is_last=True)
     for record in (record for records in found.values() for record in records):
-        if any(each.departure.destination or each.is_copy for each in located[record.name]):
-            await end_move(registry, record, located[record.name])
+        await remove_copies(registry, record, located[record.name])
     if changed := {name for name, some in located.items() if not _is_noted(some)}:
         # For the next rebuild. Read them again: the lost shard may have transferred the real records.
         with suppress(RaftqError):
             queues = [each for each in await registry.list_queues() if each.name in changed]
             await at_most(_AT_ONCE, (registry.note(each.name, each.layout) for each in queues))
     return rows
+
+
+async def _settle_orphans(located: list[FoundQueue], lost: set[str]) -> list[FoundQueue]:
+    """Open or delete each exact copy whose source is on a `lost` cluster, and return the queues that remain."""
+    if are_complete(_notes(located)):  # No part is missing, so a copy is left over from a cancelled move.
+        return located
+    remaining = []
+    for each in located:
+        member, name = each.member, each.queue.name
+        if each.arriving_from not in lost:
+            remaining.append(each)
+        elif await orphans.open_if_complete(member, await member.current_queue(name)):
+            remaining.append(each._replace(queue=await member.get_queue(name), arriving_from=None))
+    return remaining
+
+
+def _lost_names(registry: Registry, shards: ShardMap) -> set[str]:
+    return {each.name for each in registry.clusters.values() if each.id in shards.lost}
 
 
 def _clusters(located: list[FoundQueue]) -> set[str]:
@@ -160,16 +182,19 @@ def may_be_part(queue: QueueSummary) -> bool:
     return queue.name not in SYSTEM_QUEUES and queue.state not in {"standby", "deleting"}
 
 
-async def inspect(home: str, member: MemberClient, queue: QueueSummary) -> FoundQueue:
+async def inspect(registry: Registry, member: MemberClient, queue: QueueSummary) -> FoundQueue:
     """Collect the evidence about one queue. An exact move of it that has not switched is cancelled first."""
+    assert registry.shards is not None
     departure = await member.departure(queue.name, queue.id)
     if departure.move and not departure.has_left:  # A fenced queue does not list its cursors.
         await ending.end_move(member, departure.move, switch=False)
         departure = await member.departure(queue.name, queue.id)
-    found = FoundQueue(member, queue, departure, [], [], is_federated=True)
+    arrival = await orphans.arrival_of(member, queue.id, registry.clusters)
+    source = arrival.source if arrival and not arrival.is_open else None
+    found = FoundQueue(member, queue, departure, [], [], is_federated=True, arriving_from=source)
     if not (found.is_copy or found.has_switched):
         found.cursors.extend(await member.cursors(queue.name))
-        found.notes.extend(read_notes(home, member, queue.id, found.cursors))
+        found.notes.extend(read_notes(registry.shards.home, member, queue.id, found.cursors))
         if not (found.notes or departure.destination):
             found = found._replace(is_federated=await is_unfinished_copy(member, queue.name))
     return found
@@ -182,7 +207,7 @@ async def _find_queues(
     located: dict[str, list[FoundQueue]] = {}
 
     async def add(member: MemberClient, queue: QueueSummary) -> None:
-        found = await inspect(shards.home, member, queue)
+        found = await inspect(registry, member, queue)
         located.setdefault(queue.name, []).append(found)
 
     async def search(member: MemberClient) -> None:
@@ -226,18 +251,30 @@ def _creator(located: Iterable[FoundQueue]) -> str | None:
     return min(filter(None, (each.queue.creator for each in located)), default=None)
 
 
-async def end_move(registry: Registry, rebuilt: QueueRecord, located: list[FoundQueue]) -> None:
-    """Finish or cancel the move of a queue whose record was rebuilt.
+async def remove_copies(registry: Registry, rebuilt: QueueRecord, located: list[FoundQueue]) -> None:
+    """Delete the unfinished copies that are no part of a rebuilt record.
 
     Does nothing if the record differs: the lost shard may have transferred the real one, which then stands.
     """
-    queue = await registry.fetch(rebuilt.name)
-    if queue != rebuilt:
-        return
+    copies = [each for each in located if each.is_copy and each.member.name not in rebuilt.layout.parts]
+    if copies and await registry.fetch(rebuilt.name) == rebuilt:
+        await together(ending.remove_copy(rebuilt, each.member) for each in copies)
+
+
+async def end_move(registry: Registry, queue: QueueRecord) -> None:
+    """Finish the move in a rebuilt record, and undo what any other has done to its parts."""
     queue = await ending.finish_decided(registry, queue)
-    for each in located:
-        if each.member.name not in queue.layout.parts:
-            await ending.remove_copy(queue, each.member)
-        else:
-            await compat.reopen_source(registry, queue, each.member)
-            await adopt_copy(each.member, queue.name)
+    for member in map(registry.member, queue.layout.parts):
+        with suppress(QueueNotFound):
+            await compat.reopen_source(registry, queue, member)
+            await adopt_copy(member, queue.name)
+
+
+async def end_moves(registry: Registry, shards: ShardMap) -> None:
+    """Run `end_move` for the records as a rebuild has left them.
+
+    They are read from the registry, so that a repeated command completes one that failed after storing them.
+    """
+    lost = _lost_names(registry, shards)
+    rebuilt = filter(is_rebuilt, await registry.list_queues())
+    await at_most(_AT_ONCE, (end_move(registry, each) for each in rebuilt if lost.isdisjoint(each.layout.involved)))

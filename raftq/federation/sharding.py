@@ -20,7 +20,7 @@ from raftq.federation.adopting import Adoption, adopt
 from raftq.federation.clusters.health import ShardRow, probe_shards
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.moves.republishing import Progress
-from raftq.federation.rebuilding import RebuiltQueue, Unnoted, rebuild
+from raftq.federation.rebuilding import RebuiltQueue, Unnoted, end_moves, rebuild
 
 _POLL_SECONDS: Final = 0.1
 _NOTES_AT_ONCE: Final = 16
@@ -159,6 +159,8 @@ class ShardAdministration:
                 await self._await_change(lost, _ignore)
             else:
                 await self._call_home(ops.REMOVE_SHARD(name=lost))
+        if shards.lost:
+            await end_moves(registry, shards)
 
     async def _call_home(self, request: ops.Call[ops.Reply]) -> ops.Reply:
         try:

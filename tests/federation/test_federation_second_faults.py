@@ -228,3 +228,44 @@ def test_a_move_continues_after_its_target_has_forgotten_the_producer(monkeypatc
         assert sorted(bodies(await take_all(client))) == numbered(10)
 
     simulate(scenario, members="ab", max_feature_level=2)
+
+
+@pytest.mark.parametrize("sent_later", [0, 2])
+def test_a_running_mirror_copies_again_what_its_target_has_lost(sent_later):
+    async def scenario(world, _):
+        async with world.direct("a") as a, world.direct("b") as b:
+            await a.create_queue("q", retain="log")
+            await a.send_many("q", numbered(5))
+            mirror = Mirror(a, b, "q")
+            running = asyncio.create_task(mirror.run())
+            await until(lambda: mirror.stats.copied == 5)
+            disk = copy_of_disk(world, "b")
+            await a.send_many("q", numbered(10, 5))
+            await until(lambda: mirror.stats.copied == 10)
+            await restart(world, "b", disk)
+            await a.send_many("q", numbered(10 + sent_later, 10))
+            await asyncio.sleep(10)
+            assert not running.done()
+            assert bodies(await take_all(b)) == numbered(10 + sent_later)
+            running.cancel()
+
+    simulate(scenario, members="", outsiders="ab")
+
+
+@pytest.mark.parametrize("use", ["send", "receive"])
+def test_a_running_client_follows_a_home_cluster_whose_revisions_have_gone_back(use):
+    async def scenario(world, client):
+        disk = copy_of_disk(world, "h0")
+        for number in range(10):
+            await client.create_queue(f"other-{number}", clusters=["a"])
+        await client.create_queue("q", clusters=["a"])
+        await client.send("q", b"0")
+        await restart(world, "h0", disk)
+        async with world.client() as admin:
+            await admin.create_queue("q", clusters=["a"])
+            await admin.move_queue("q", "b")
+            sender, receiver = (client, admin) if use == "send" else (admin, client)
+            await sender.send("q", b"1")
+            assert bodies(await take_all(receiver)) == numbered(2)
+
+    simulate(scenario, members="ab")

@@ -28,6 +28,9 @@ POINTS: Final = 256
 """Shares differ by about a sixteenth: one over the square root."""
 MAX_SHARDS: Final = 32
 RING_SIZE: Final = 1 << 64
+_REVISIONS_PER_RING: Final = 1 << 40
+REBUILT_MAX: Final = 1 << 32
+"""A rebuild numbers its records. The members may hold more queues than a shard's limit."""
 PAGE_PARTS: Final = 500
 """The `Layout.parts` and `Layout.slots` in one page of records, which stays far below a command's largest size."""
 _SEED: Final = 2
@@ -105,7 +108,7 @@ class ShardMap(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def rebuilt_revision(self) -> int:
         """The revision for rebuilt records. It is above all earlier ones, since no ring lasts 2**40 changes."""
-        return self.ring_epoch << 40
+        return self.ring_epoch * _REVISIONS_PER_RING
 
     def owner(self, name: str) -> str:
         """Return the id of the cluster that stores this name's record once any change of the ring has ended."""
@@ -144,3 +147,9 @@ def pages(records: Iterable[QueueRecord]) -> Iterator[tuple[QueueRecord, ...]]:
             yield tuple(page)
             page, parts = [], 0
     yield tuple(page)
+
+
+def is_rebuilt(queue: QueueRecord) -> bool:
+    """Whether a rebuild has written this record, and nothing has changed it since."""
+    ring, number = divmod(queue.revision, _REVISIONS_PER_RING)
+    return ring > 0 and number < REBUILT_MAX

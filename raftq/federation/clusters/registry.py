@@ -316,7 +316,12 @@ class Registry:
 
     async def fetch(self, name: str) -> QueueRecord:
         """The current record. Raises: QueueNotFound."""
-        found = self._learn(await self._call(ops.FEDERATION(name=name)))
+        known = self._queues.get(name)
+        reply = await self._call(ops.FEDERATION(name=name))
+        if known and any(revision < known[0].revision for _, revision, _ in reply["queues"]):
+            # This reply is not just late: a restore has taken the registry back. The cached record would outrank all.
+            self._forget(name)
+        found = self._learn(reply)
         if not found:
             self._forget(name)
             raise QueueNotFound(

@@ -22,7 +22,7 @@ from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
 from raftq.client.partitions import PartitionClient
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.errors import InvalidArgument, OffsetOutOfRange, QueueNotEmpty, QueueNotFound, RaftqError
+from raftq.errors import InvalidArgument, OffsetOutOfRange, QueueNotEmpty, QueueNotFound, RaftqError, SequenceGap
 from raftq.federation.copying.cancellations import has_delayed
 from raftq.federation.copying.continuity import Continuity
 from raftq.federation.copying.origin import origin
@@ -198,7 +198,21 @@ class Mirror:
 
     async def _run_session(self, *, once: bool) -> bool:
         """Open both queues and copy until they must be opened again. Return whether the mirror is done."""
-        session, loop = await self._open(), asyncio.get_running_loop()
+        epoch = self._target.epoch
+
+        def may_have_gone_back() -> bool:
+            """A target that was recovered or restored has an earlier position, which only opening it tells."""
+            return self._target.epoch is not epoch
+
+        try:
+            return await self._follow(await self._open(), may_have_gone_back, once=once)
+        except SequenceGap:
+            if may_have_gone_back():
+                return False
+            raise
+
+    async def _follow(self, session: _MirrorSession, is_outdated: Callable[[], bool], *, once: bool) -> bool:
+        loop = asyncio.get_running_loop()
         begun = check_at = loop.time()
         while loop.time() < begun + _REOPEN_SECONDS:
             await self._confirm_source(session)
@@ -221,6 +235,8 @@ class Mirror:
                 await session.hold.advance(session.positions)
             if once:
                 return await self._catch_up(session)
+            if is_outdated():
+                break
         return False
 
     async def _confirm_source(self, session: _MirrorSession) -> None:

@@ -4,5 +4,6 @@
   finishes one whose client has died.
 - `republishing`: moves it by publishing its messages again, where an exact move is impossible. `checks` first
   finds what that would lose.
+- `orphans`: keeps or deletes a copy whose source is lost.
 - `compat`: completes a cancellation by a client of release 0.2.0.
 """

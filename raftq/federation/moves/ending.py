@@ -38,6 +38,11 @@ def advice(name: str, target: str) -> str:
     )
 
 
+def note_of(cluster: str) -> str:
+    """Return the text with which an export or import names the other cluster."""
+    return f"cluster {cluster!r}"
+
+
 def attempt_of(queue: QueueInfo) -> int | None:
     """If this queue is an unfinished copy, return its attempt: the registry revision with which that move began."""
     label = str(queue.config.get(_LABEL_OPTION))

@@ -190,7 +190,7 @@ class ExactMove:
             self._report("waiting for consumers")
             await wait_for_consumers(self._registry, source, name)
         destination = target.destination(new.id, self._queue.revision)
-        note = f"cluster {target.name!r}"
+        note = ending.note_of(target.name)
         # The export is the source's side of the move, and the import the target's.
         request = ops.BEGIN_EXPORT(name=name, id=old.id, note=note, destination=msgspec.to_builtins(destination))
         export = (await source.call(request))["move"]
@@ -199,7 +199,7 @@ class ExactMove:
             raise self._cancelled()
         if len(export["parts"]) != len(new.groups):
             raise Busy(f"queue {name!r} has grown meanwhile; repeat the move")
-        note = f"cluster {source.name!r}"
+        note = ending.note_of(source.name)
         imported = (
             await import_of(target, new.id)
             or (await target.call(ops.BEGIN_IMPORT(name=name, id=new.id, note=note)))["move"]

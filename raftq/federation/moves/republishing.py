@@ -142,6 +142,7 @@ class RepublishingMove:
                 await self._create_target()
         if move is None or move.phase != "switching":
             await self._enter("copying")
+            await self._replace_lost_target()
             await self._wait_for_consumers()
             for _ in range(2):  # The second pass takes what arrived during the first.
                 await self._copy()
@@ -168,13 +169,23 @@ class RepublishingMove:
 
         The real ones start where the copy reaches them.
         """
+        config = (await self._source.get_queue(self._name)).config
         present = await find_queue(self._target, self._name)
         if present is not None and await is_own_queue(self._target, present):
             raise QueueExists(f"cluster {self._target.name!r} has a queue {self._name!r} of its own")
-        config = (await self._source.get_queue(self._name)).config
         await create_part(self._source, self._target, self._name, exported_options(config))
         await self._target.subscribe(self._name, MOVE_GUARD_PREFIX)
         await self._target.unsubscribe(self._name, DEFAULT_SUBSCRIPTION)
+
+    async def _replace_lost_target(self) -> None:
+        """Create the target again if it was deleted during an interruption. The last step cannot be cancelled."""
+        if self._is_merge:
+            return
+        with suppress(QueueNotFound):
+            if await is_unfinished_copy(self._target, self._name):
+                return
+        await self._create_target()
+        await copy_quota(self._source, self._target, self._name)
 
     async def _wait_for_consumers(self) -> None:
         """Wait for the messages in flight. Those that are still being handled afterwards are delivered again."""
@@ -192,6 +203,7 @@ class RepublishingMove:
             if summary.id != self._queue.layout.parts[source.name]:
                 return
             if summary.state not in ("sealing", "deleting"):
+                await self._replace_lost_target()
                 await close_part(source, name, summary.id, self._target.destination())
                 # Listed before the guard exists, so two clients never remove each other's guards.
                 older = (await source.describe_queue(name)).subscriptions

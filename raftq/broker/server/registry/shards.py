@@ -11,6 +11,7 @@ import msgspec
 
 from raftq.base.env.entropy import secure_bytes
 from raftq.base.placement.federation import ClusterRecord, QueueRecord, unknown_cluster
+from raftq.base.placement.shards import REBUILT_MAX
 from raftq.base.security import scram
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
@@ -24,8 +25,6 @@ from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.errors import AccessDenied, Busy, InvalidArgument, ProtocolError
 
-_REBUILT_MAX: Final = 1 << 32
-"""A rebuild numbers its records. The members may hold more queues than a shard's limit."""
 _BETWEEN_CLUSTERS: Final = (
     commands.InstallShardMap,
     commands.CheckShardSettled,
@@ -148,6 +147,6 @@ class ShardOperations:
         await self._links.propose(receiver, commands.ReceiveRecords(ring, lost, records, creators))
         if fields["is_last"]:
             # The receiver's revisions go on above those of all rebuilt records.
-            floor = role.map.rebuilt_revision + _REBUILT_MAX
+            floor = role.map.rebuilt_revision + REBUILT_MAX
             await self._links.propose(receiver, commands.ActivateRecords(ring, lost, 0, floor))
         return {}

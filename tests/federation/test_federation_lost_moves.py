@@ -1,0 +1,195 @@
+"""A move whose source, copy or record is lost leaves a working queue with every message that survived.
+
+Giving up a cluster ends a move in the same way, whether the registry still has its record or rebuilds it.
+"""
+
+import asyncio
+
+import pytest
+from federation_world import bodies, numbered, simulate, take_all, until
+from test_federation_second_faults import InterruptedMoveError, interrupt_move, interrupt_switch
+
+from raftq import QueueExists
+from raftq.base.wire import operations as ops
+from raftq.federation import sharding
+from raftq.federation.moves import ending
+
+pytestmark = pytest.mark.simulation
+
+
+@pytest.fixture
+def republishing_moves(monkeypatch):
+    async def obstacle(*_):
+        return "the test says so"
+
+    monkeypatch.setattr("raftq.federation.admin.obstacle", obstacle)
+
+
+async def give_up(world, client, cluster, shard):
+    world.power_loss(cluster)
+    if cluster == shard:
+        await client.remove_shard(cluster, force=True)
+    await client.remove_cluster(cluster, force=True)
+
+
+async def check_works(world, client):
+    """Every part takes messages, and keeps none after they are consumed."""
+    await client.send_many("q", numbered(20), keys=numbered(20))
+    assert sorted(bodies(await take_all(client))) == sorted(numbered(20))
+    for cluster in (await client.get_queue("q")).clusters:
+        async with world.direct(cluster) as direct:
+            subscriptions = (await direct.describe_queue("q")).subscriptions
+            assert {name: each.depth for name, each in subscriptions.items()} == {"default": 0}
+
+
+@pytest.mark.parametrize("step", ["finish", "_complete_config", "end_move"])
+@pytest.mark.parametrize("clusters", ["a", "ac"])
+@pytest.mark.parametrize("shard", ["a", "c"])
+def test_a_complete_copy_replaces_its_lost_source(shard, clusters, step, monkeypatch):
+    async def interrupt(*_, **__):
+        raise InterruptedMoveError
+
+    async def scenario(world, client):
+        await client.add_shard(shard)
+        await client.create_queue("q", clusters=list(clusters))
+        await client.send_many("q", numbered(20), keys=numbered(20))
+        with monkeypatch.context() as patch:
+            patch.setattr(ending, step, interrupt)
+            with pytest.raises(InterruptedMoveError):
+                await client.move_queue("q", "b", source="a")
+        await give_up(world, client, "a", shard)
+        assert sorted(bodies(await take_all(client))) == sorted(numbered(20))
+        await check_works(world, client)
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("shard", ["a", "c"])
+def test_an_incomplete_copy_of_a_lost_source_is_deleted(shard):
+    async def scenario(world, client):
+        await client.add_shard(shard)
+        await client.create_queue("q", clusters=["a", "c"])
+        await interrupt_move(client, "copying", source="a")
+        await give_up(world, client, "a", shard)
+        async with world.direct("b") as b:
+            assert await b.list_queues() == []
+        await check_works(world, client)
+
+    simulate(scenario)
+
+
+def test_a_rebuild_leaves_an_import_alone_that_is_no_move():
+    async def scenario(world, client):
+        await client.add_shard("a")
+        async with world.direct("b") as b:
+            queue = await b.create_queue("q")
+            await b.call(ops.BEGIN_IMPORT(name="q", id=queue.id, note="a backup"))
+            world.power_loss("a")
+            await client.remove_shard("a", force=True, unnoted="skip")
+            assert (await ending.import_of(b, queue.id))["phase"] == "copying"
+            assert (await b.get_queue("q")).id == queue.id
+
+    simulate(scenario)
+
+
+def test_a_rebuild_finishes_an_exact_move_whose_copy_has_lost_its_label(monkeypatch):
+    async def interrupt(*_, **__):
+        raise InterruptedMoveError
+
+    async def scenario(world, client):
+        await client.add_shard("c")
+        await client.create_queue("q", clusters=["a"])
+        with monkeypatch.context() as patch:
+            patch.setattr(ending, "end_move", interrupt)
+            with pytest.raises(InterruptedMoveError):
+                await client.move_queue("q", "b")
+        await give_up(world, client, "c", "c")
+        await check_works(world, client)
+
+    simulate(scenario)
+
+
+@pytest.mark.usefixtures("republishing_moves")
+@pytest.mark.parametrize("step", ["before", "copy", "unsubscribe", "delete", "adopt"])
+@pytest.mark.parametrize(("lost", "shard"), [("a", "a"), ("a", "c"), ("c", "c")])
+def test_a_move_that_publishes_again_leaves_no_subscription_behind(lost, shard, step, monkeypatch):
+    async def scenario(world, client):
+        await client.add_shard(shard)
+        await client.create_queue("q", clusters=["a"])
+        await client.send_many("q", numbered(20))
+        if step == "before":
+            await interrupt_move(client, "switching")
+        else:
+            await interrupt_switch(client, monkeypatch, step)
+        await give_up(world, client, lost, shard)
+        assert set(bodies(await take_all(client))) == set(numbered(20))
+        await check_works(world, client)
+
+    simulate(scenario)
+
+
+@pytest.mark.usefixtures("republishing_moves")
+def test_a_repeated_rebuild_ends_the_moves_that_the_first_has_left(monkeypatch):
+    rebuild = sharding.rebuild
+
+    async def rebuild_until_stored(registry, *arguments):
+        async def interrupt(_name):
+            raise InterruptedMoveError
+
+        with monkeypatch.context() as patch:
+            patch.setattr(registry, "fetch", interrupt)
+            await rebuild(registry, *arguments)
+        raise InterruptedMoveError
+
+    async def scenario(world, client):
+        await client.add_shard("c")
+        await client.create_queue("q", clusters=["a"])
+        await interrupt_switch(client, monkeypatch, "copy")
+        world.power_loss("c")
+        with monkeypatch.context() as patch:
+            patch.setattr(sharding, "rebuild", rebuild_until_stored)
+            with pytest.raises(InterruptedMoveError):
+                await client.remove_shard("c", force=True)
+        await until(lambda: not world.nodes["h0"].metadata.machine.shard_role.map.previous)
+        await client.remove_shard("c", force=True)
+        await check_works(world, client)
+
+    simulate(scenario)
+
+
+@pytest.mark.usefixtures("republishing_moves")
+@pytest.mark.parametrize("phase", ["preparing", "copying", "switching"])
+def test_a_repeated_move_replaces_a_deleted_copy_but_not_a_queue_of_the_target(phase):
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a"])
+        await client.send_many("q", numbered(20))
+        await interrupt_move(client, phase)
+        async with world.direct("b") as b:
+            if phase != "preparing":
+                await b.delete_queue("q", force=True)
+            await b.create_queue("q")
+            await b.send("q", b"own")
+            with pytest.raises(QueueExists, match="of its own"):
+                await client.move_queue("q", "b")
+            assert bodies(await take_all(b)) == [b"own"]
+            await b.delete_queue("q")
+        await client.move_queue("q", "b")
+        assert bodies(await take_all(client)) == numbered(20)
+        await check_works(world, client)
+
+    simulate(scenario, members="ab")
+
+
+def test_a_queue_of_the_target_does_not_replace_a_lost_source():
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a", "c"])
+        await interrupt_move(client, "preparing", source="a")
+        async with world.direct("b") as b:
+            await b.create_queue("q")
+            await b.send("q", b"own")
+            await give_up(world, client, "a", None)
+            await asyncio.sleep(2)
+            await check_works(world, client)
+            assert bodies(await take_all(b)) == [b"own"]
+
+    simulate(scenario)
