@@ -84,3 +84,16 @@ def test_no_queue_expires_while_its_owner_cannot_renew_it(node, disk, monkeypatc
         with node.client() as client:
             until(lambda: len(reads) > 10 or "t.replies" not in [each.name for each in client.list_queues()])
         assert queue.get().payload == "kept"
+
+
+@pytest.mark.cluster
+@on_pools(default=["prefork"])
+def test_a_task_that_cannot_publish_does_not_use_up_its_delivery_limit(site, disk):
+    app = site.configure({"x-delivery-limit": 1}, options={"timeout": 3})
+    record = app.tasks["record"]
+    (record.si("first") | record.si("second")).apply_async()
+    disk.fill()
+    worker = site.worker()
+    until(lambda: worker.log().count("could not publish") >= 2)
+    disk.free()
+    until(lambda: site.events("done-second"))

@@ -378,7 +378,9 @@ class Channel(base.StdChannel):
             if unacked.must_run_again:
                 task_id = printable(unacked.headers.get("id"))
                 log.warning("task %s could not publish during an outage, and is requeued", task_id)
-                requeue = True
+                # The task is not at fault. If this counted, a full disk would turn the backlog into dead letters.
+                deliveries.settle_soon([unacked.stored], "requeue")
+                return
             # Unlike "requeue", "retry" counts against the queue's delivery limit.
             again: Outcome = "retry" if unacked.settings.counts_requeues else "requeue"
             deliveries.settle_soon([unacked.stored], again if requeue else "reject")
