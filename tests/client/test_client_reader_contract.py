@@ -10,6 +10,7 @@ from support.server_world import ServerCluster
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import NotLeader
 from raftq.base.wire.reading import LATEST
+from raftq.broker.server.routing.router import Router
 from raftq.client.partitions import PartitionClient
 from raftq.client.reading.requests import QueueReads
 from raftq.errors import Busy, InvalidArgument, OffsetOutOfRange, QueueNotFound, RaftqError
@@ -95,6 +96,36 @@ def test_latest_misses_nothing_if_opening_fails(world):
             assert await bodies(reader) == [b"second"]
 
     world.carry_out(scenario, timeout=5)
+
+
+def test_closing_commits_nothing_and_a_closed_reader_can_commit(world):
+    async def scenario(client):
+        await client.create_queue("log", retain="log")
+        await client.send_many("log", [b"a", b"b"])
+        async with client.reader("log", cursor="c") as reader:
+            await anext(reader)
+        assert await client.cursors("log") == {}
+        await reader.commit()
+        assert await client.cursors("log") == {"c": {0: 1}}
+
+    world.carry_out(scenario)
+
+
+def test_with_reconnect_opening_and_committing_wait_through_an_outage(world):
+    async def scenario(client):
+        await client.create_queue("log", retain="log")
+        await client.send("log", b"a")
+        reader = client.reader("log", cursor="c", reconnect=True)
+        await anext(reader)
+        world.fabric.partition(["client"], world.names)
+        unopened = client.reader("log", start="latest", reconnect=True)
+        calls = [asyncio.ensure_future(each) for each in (reader.commit(), unopened.open())]
+        await asyncio.sleep(30)
+        world.fabric.heal()
+        assert await asyncio.gather(*calls, return_exceptions=True) == [None, unopened]
+        assert await client.cursors("log") == {"c": {0: 1}}
+
+    world.carry_out(scenario, timeout=1.5)
 
 
 @pytest.mark.parametrize("partition", [0, "all"])
@@ -238,6 +269,24 @@ def test_duplicates_are_known_without_their_subscription_below_level_3():
         world.settings = {"max_feature_level": 2}
         world.start()
         world.carry_out(scenario)
+
+
+def test_a_reader_of_all_partitions_does_not_leave_out_one_without_a_leader(world, monkeypatch):
+    async def scenario(client):
+        await client.create_queue("log", retain="log", partitions=2)
+        await send_keys(client)
+        first, lost = (each.group for each in (await client.describe_queue("log")).partitions)
+        assert first != lost
+        reader = await client.reader("log", partition="all", follow=False).open()
+        for name in ("leading", "leader_node"):
+            find = getattr(Router, name)
+            monkeypatch.setattr(Router, name, lambda it, group, find=find: None if group == lost else find(it, group))
+        with pytest.raises(RaftqError):
+            await bodies(reader)
+        monkeypatch.undo()
+        assert sorted(await bodies(reader)) == sorted(KEYS)
+
+    world.carry_out(scenario, timeout=2)
 
 
 def test_a_reader_of_all_partitions_includes_added_ones(world):

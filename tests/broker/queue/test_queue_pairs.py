@@ -164,10 +164,10 @@ def test_a_key_goes_on_without_its_dead_letters():
     client = Client(world)
     world.publish(3, keys=[b"a"] * 3)
     client.nack(client.take(1))
-    second = client.take(1)
-    assert offsets(*second.ranges) == [1]
+    deliveries = client.receive(1)
+    assert [offsets(*delivery.ranges) for delivery in deliveries] == [[1]]
     world.operate(commands.encode_redrive)
-    client.ack(second)
+    client.ack(deliveries[0])
     assert given(client) == [0, 2]
 
 
@@ -183,7 +183,9 @@ def test_a_nacked_message_keeps_its_place_in_timestamp_order():
     delivery = client.take(3)
     assert offsets(*delivery.ranges) == [1, 0, 3]
     client.nack(delivery, (0, 1))
-    assert given(client) == [0, 2]
+    # One at a time, because a delivery sorts what it has taken.
+    assert given(client, 1) == [0]
+    assert given(client) == [2]
 
 
 # --- Time to live ----------------------------------------------------------------------------------
@@ -194,7 +196,8 @@ def test_a_life_begins_with_the_sending():
     for options in ({"delay": 5}, {"ordering": "timestamp", "reorder_window": 5}):
         world = CheckedQueue(message_ttl=3, **options)
         world.publish(1, times=world.now)
-        world.tick(9)
+        world.tick(6)
+        assert given(Client(world)) == []
         assert world.dead()[0].reason == "expired"
 
 
@@ -221,6 +224,7 @@ def test_a_second_life_ends_only_if_the_first_had_not():
     assert world.stats().dead == 1
     world.operate(commands.encode_redrive)
     world.tick(1_000)
+    client.nack(client.take())
     assert given(client) == [0]
 
 
@@ -277,7 +281,8 @@ def test_a_nacked_message_keeps_its_priority():
     world.publish(3, priorities=[0, 1, 0])
     client.nack(client.take(2))
     world.publish(1, priorities=[1])
-    assert given(client) == [1, 3, 0, 2]
+    # One at a time, because a delivery sorts what it has taken.
+    assert [given(client, 1) for _ in range(4)] == [[1], [3], [0], [2]]
 
 
 @means("priorities", '`overflow="drop_oldest"`')

@@ -174,6 +174,17 @@ def test_a_release_past_a_dead_letter_waits_until_it_is_purged():
     assert world.release((0, 3)).messages == 2
 
 
+def test_a_replica_refuses_to_release_a_message_in_flight():
+    world = CheckedQueue()
+    world.publish(2)
+    client = Client(world)
+    client.ack(client.take(), (0, 1))
+    # It is applied without the world's invariants, so that the reply alone decides.
+    command = world.machine.release_command(world.index, CHAIN, (RetentionBound(QUEUE, 0, 2),))
+    reply = world.machine.apply(Meta(world.index + 1, 1, world.now, 0), command, b"").reply
+    assert isinstance(reply, InvalidArgument)
+
+
 @planted("truncation_unchecked")
 def test_a_checker_can_be_checked():
     world = CheckedQueue()

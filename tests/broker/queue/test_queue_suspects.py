@@ -44,6 +44,17 @@ def test_only_started_messages_count_also_after_a_restore(how):
     assert world.stats().dead == 1
 
 
+@pytest.mark.parametrize("how", ["expiry", "crash"])
+def test_a_message_that_was_only_prefetched_does_not_fail(how):
+    world = CheckedQueue(delivery_limit=1)
+    world.apply(encode_activate_level())
+    world.publish(3)
+    client = Client(world)
+    client.take(prefetch=True)
+    abandon(world, client, how)
+    assert (world.stats().ready, world.stats().dead) == (3, 0)
+
+
 def test_a_message_may_be_started_twice():
     world = CheckedQueue(delivery_limit=1)
     world.apply(encode_activate_level())

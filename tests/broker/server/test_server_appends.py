@@ -4,6 +4,7 @@ import asyncio
 import pickle
 
 import pytest
+from support.server_world import ServerCluster
 
 import raftq
 from raftq import Conflict, InvalidArgument
@@ -83,6 +84,23 @@ async def test_appends_that_share_a_commit_fail_separately(client, log, monkeypa
     monkeypatch.setattr("raftq.broker.queue.producing.admit.MAX_INDEXED_KEYS", 3)
     found = await each_of((b"a", a[0].offset), (b"c", None), (b"b", b[0].offset))
     assert list(map(type, found)) == [raftq.Receipts, InvalidArgument, raftq.Receipts]
+
+
+@pytest.mark.parametrize("acks", ["quorum", "leader"])
+def test_an_append_waits_for_a_quorum_whatever_the_queue_asks(acks):
+    with ServerCluster(groups=1) as world:
+        world.carry_out(lambda client: client.create_queue("log", retain="log", acks=acks))
+        leader = world.leader(1)
+
+        async def scenario(client):
+            await client.append("log", [b"1"])
+            await asyncio.sleep(1)
+            world.isolate(leader)
+            with pytest.raises(TimeoutError):
+                # The others elect no leader in so short a time.
+                await asyncio.wait_for(client.append("log", [b"2"]), 0.1)
+
+        world.carry_out(scenario)
 
 
 def time_out_once(monkeypatch, *, arrives):

@@ -217,3 +217,13 @@ def test_a_log_that_is_ahead_reports_wall_times(ahead):
         assert reason.facts["until"] / SECOND == pytest.approx(now(ahead) + 100, abs=1)
 
     ahead.carry_out(scenario)
+
+
+@pytest.mark.parametrize("is_leader", [True, False])
+def test_one_clock_that_stays_ahead_expires_nothing(is_leader):
+    with ServerCluster(groups=1, tuning=TUNING) as world:
+        send_backlog(world)
+        wrong = next(name for name in world.names if (name == world.leader(1)) == is_leader)
+        world.machines[wrong].clock.jump_wall(DAY * SECOND)
+        world.run(3 * CONFIRM)
+        assert_ready(world, b"expires")

@@ -7,7 +7,9 @@ from support.server_world import CLIENT_PORT, NAMES, ServerCluster
 
 from raftq.client.client import AsyncClient
 from raftq.errors import TransactionAborted
+from raftq.sim.environment.hardware import Hardware
 
+URL = "raftq://" + ",".join(f"{name}:{CLIENT_PORT}" for name in NAMES)
 COMMIT_MICROS = 1_300
 """A commit takes less on this quiet cluster."""
 
@@ -17,8 +19,7 @@ class Pipeline:
 
     def __init__(self, world, *, partitions=1, **options):
         self.world = world
-        url = "raftq://" + ",".join(f"{name}:{CLIENT_PORT}" for name in NAMES)
-        self.client = AsyncClient(url, outside=world.client_environment, timeout=20.0)
+        self.client = AsyncClient(URL, outside=world.client_environment, timeout=20.0)
         self.run(self.client.create_queue("in", partitions=partitions, **options))
         self.run(self.client.create_queue("out", partitions=partitions, colocate_with="in"))
         self.ending = False
@@ -60,6 +61,31 @@ class Pipeline:
             reader = self.client.reader(queue, partition=partition, follow=False)
             found += [message.body async for message in reader]
         return found
+
+
+def test_a_consumer_that_dies_before_its_commit_has_acknowledged_and_sent_nothing():
+    with ServerCluster(groups=1) as world:
+        pipeline = Pipeline(world)
+        pipeline.run(pipeline.client.send("in", b"input"))
+        machine = Hardware(world.loop, world.fabric, "consumer", seed=1)
+        process, environment = machine.start()
+        acked = []
+
+        async def consume():
+            # A process that is killed never leaves the block.
+            tx = await AsyncClient(URL, outside=environment).transaction().__aenter__()
+            [message] = await tx.receive("in", wait=5)
+            await tx.send("out", b"output")
+            await message.ack()
+            acked.append(message.body)
+
+        process.spawn(consume())
+        world.until(lambda: acked)
+        world.run(1)
+        machine.kill()
+        again = pipeline.run(pipeline.client.receive("in", wait=5))
+        assert [message.body for message in again] == [b"input"]
+        assert pipeline.run(pipeline.there("out")) == []
 
 
 @pytest.mark.parametrize("power", [False, True], ids=["kill", "power loss"])

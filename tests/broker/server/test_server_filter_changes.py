@@ -100,6 +100,17 @@ def test_the_backlog_its_order_and_the_dead_letters_stay(world):
     world.carry_out(scenario)
 
 
+def test_every_partition_has_the_new_filter_when_the_change_returns(world):
+    async def scenario(client):
+        await create_topic(client, partitions=4)
+        await change(client, "b")
+        receipts = await send(client, "ab" * 20)
+        assert {each.partition for each in receipts} == {0, 1, 2, 3}
+        assert await drain(client) == "b" * 20
+
+    world.carry_out(scenario)
+
+
 def test_consumers_with_any_of_its_filters_continue_and_undo_nothing(world, caplog):
     async def scenario(client):
         await create_topic(client, partitions=4)
@@ -238,7 +249,14 @@ def test_an_interrupted_change_serves_consumers_and_is_finished_unasked(world, m
     if has_failover:
         world.kill(*leaders)
     monkeypatch.undo()
-    world.until(lambda: filters(world) == [encode_filter(wanting("b"))] * 6)
+    world.run(10)
+
+    async def finish(client):
+        await send(client, "ab" * 20)
+        assert await drain(client) == "b" * 20
+
+    world.carry_out(finish)
+    assert filters(world) == [encode_filter(wanting("b"))] * 6
 
 
 def test_leaders_stop_comparing_filters_that_agree(monkeypatch):

@@ -2,12 +2,13 @@
 
 import asyncio
 import random
+from dataclasses import replace
 from functools import partial
 
 import pytest
 from support.backup_world import drain, run
 from support.server_moves import move
-from support.server_world import ServerCluster
+from support.server_world import SHORT_LOGS, ServerCluster
 from support.waiting import until_async
 
 import raftq
@@ -212,6 +213,32 @@ def test_a_deletion_that_is_retried_keeps_its_bound_and_its_order(world, monkeyp
             assert of_key == list(range(of_key[0], 100, 2))
 
     run(world, scenario)
+
+
+def test_a_deletion_within_a_batch_outlasts_a_snapshot_and_a_restart():
+    async def delete(client):
+        await client.create_queue("log", **LOG)
+        await client.send_many("log", [b"0", b"1", b"2", b"3"], keys=[b"a", b"b", b"a", b"b"])
+        assert await client.delete_key("log", b"a") == 2
+        await assert_deleted(client)
+
+    async def assert_deleted(client):
+        assert [each.body async for each in client.reader("log", follow=False)] == [b"1", b"3"]
+        assert await offsets(client, b"a") == []
+
+    async def write_until_snapshot(client):
+        await client.create_queue("other")
+        for _ in range(2 * tuning.snapshot_entries):
+            await client.send("other", b"x")
+
+    tuning = replace(SHORT_LOGS, snapshot_entries=20)
+    with ServerCluster("n1", groups=1, tuning=tuning) as world:
+        world.carry_out(delete)
+        world.carry_out(write_until_snapshot)
+        world.run(3)
+        world.kill("n1")
+        world.start()
+        world.carry_out(assert_deleted)
 
 
 def test_bad_deletions_are_refused(world):

@@ -211,6 +211,21 @@ def test_a_session_that_reattaches_in_time_keeps_its_deliveries(world):
     assert again.settle(session, world.queue, delivered) == ()
 
 
+def test_a_new_leader_gives_a_broken_connection_its_second_again(world):
+    client, session = consumer(world, world.others[0])
+    world.client.publish(world.queue, [b"x"])
+    client.receive(session, world.queue)
+    client.transport.abort()
+    world.run(0.5)
+    world.kill(world.chief)
+    world.leader(world.number, among=world.others)
+    other, its_session = consumer(world, world.others[1])
+    world.run(0.7)
+    assert bodies_of(other.receive(its_session, world.queue)) == []
+    world.run(1)
+    assert bodies_of(other.receive(its_session, world.queue)) == [b"x"]
+
+
 def test_attach_reports_a_delivery_that_was_lost_in_transit(world):
     client, session = consumer(world)
     world.client.publish(world.queue, [b"x"])

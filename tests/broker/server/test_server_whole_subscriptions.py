@@ -195,7 +195,10 @@ def test_a_change_that_stops_at_any_write_delivers_nothing_partly_and_is_recover
                         await take("q", subscription=name)
             left[0] = 1_000
             await asyncio.sleep(5)
-            assert holders(world, name) in {0, 6}
+            described = await client.describe_queue("q")
+            holding = sum(name in each.subscriptions for each in described.partitions)
+            assert holding in {0, 6}
+            assert holders(world, name) == holding
             assert not any(each.cursors for each in partitions(world))
         assert partial
 
