@@ -6,8 +6,8 @@ Giving up a cluster ends a move in the same way, whether the registry still has 
 import asyncio
 
 import pytest
+from federation_interruptions import InterruptedMoveError, interrupt_move, interrupt_switch
 from federation_world import bodies, numbered, simulate, take_all, until
-from test_federation_second_faults import InterruptedMoveError, interrupt_move, interrupt_switch
 
 from raftq import QueueExists
 from raftq.base.wire import operations as ops
