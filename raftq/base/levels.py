@@ -3,9 +3,12 @@
 The feature level versions the replicated behavior, so that releases can be mixed during an upgrade.
 A log starts at level 1 and an entry raises it, so each entry replays under the rules it was written
 with. The level of a released rule never changes. Code tests `levels.BACKUPS.at(level)`, or in a queue
-group `state.has(levels.BACKUPS)`, and does not compare a level with a number. A log goes beyond `LOG_LEVEL` only
-when a command needs it. That is what "raises a group's log" means below. Outside a state machine, the
+group `state.has(levels.BACKUPS)`, and does not compare a level with a number. Outside a state machine, the
 level in the node's identity file says whether a rule above `LOG_LEVEL` applies.
+
+A cluster rises to `AUTOMATIC_LEVEL` by itself. Up to there, a log goes beyond `LOG_LEVEL` only when a command needs
+it, which is what "raises a group's log" means below. Only a new cluster, or one that is told to, goes higher, and
+then all its logs do.
 """
 
 from dataclasses import dataclass
@@ -213,3 +216,5 @@ JOINT_MOVES: Final = Rule(8, "exchanging voters in one change")
 """A move demotes the old replica as it promotes the new one. Only the nodes' level counts."""
 FILTER_CHANGES: Final = Rule(8, "changing a filter")
 """One filter of a subscription can replace another. Only such a change raises a group's log."""
+
+# --- Level 9, release 0.9.0 --------------------------------------------------------------------

@@ -14,10 +14,12 @@ OFFSET_MAX = (1 << 63) - 1
 """The highest offset that a request may name."""
 FORMAT_VERSION = 1
 """The version byte of a batch, entry, write unit, segment and snapshot."""
-FEATURE_LEVEL = 8
+FEATURE_LEVEL = 9
 """The highest feature level this version supports. Every log starts at level 1."""
+AUTOMATIC_LEVEL = 8
+"""The highest feature level that an upgraded cluster takes without being told to."""
 LOG_LEVEL = 3
-"""The highest feature level that every log activates. The metadata log goes higher once a command needs it.
+"""Up to `AUTOMATIC_LEVEL`, the highest feature level that every log activates before a command needs more.
 
 Tools of earlier releases replay the logs of a running cluster, and cannot follow an activation
 that they do not know.

@@ -92,7 +92,7 @@ def _notes(facts: Facts) -> Iterator[Finding]:
         text = (
             f"The feature level is held at {min(limits.values())} of {FEATURE_LEVEL} by "
             f"{abridged(list(limits), SHOWN_MAX)}. Once you need no way back, restart with this release "
-            "and without --max-feature-level."
+            f"and without --max-feature-level, and run `raftq cluster raise-level {FEATURE_LEVEL}`."
         )
         yield Finding("held_feature_level", text)
     placement = facts.status.get("placement", ())

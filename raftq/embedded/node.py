@@ -88,6 +88,8 @@ class Node(Lifecycle[BlockingNode]):
         expected_members: Warn if the stored members differ from these. The default is `members`;
             an empty mapping disables the check.
         max_feature_level: Keep the cluster at this feature level, so that an upgrade can be rolled back.
+        raise_level_to: Raise an upgraded cluster to this feature level, once every node is up and supports
+            it. That ends the way back. Without it, such a cluster rises no higher than level 8.
         election_timeout: Seconds without a leader before an election, 0.1 to 30; by default 0.3.
         heartbeat_interval: Seconds between heartbeats; by default a sixth of `election_timeout`.
         metrics_max_queues: How many queues get metrics of their own; by default 1,000.
@@ -141,6 +143,7 @@ class Node(Lifecycle[BlockingNode]):
         labels: Mapping[str, str] | None = None,
         expected_members: Mapping[str, str] | None = None,
         max_feature_level: int | None = None,
+        raise_level_to: int | None = None,
         election_timeout: Duration | None = None,
         heartbeat_interval: Duration | None = None,
         metrics_max_queues: int | None = None,
@@ -180,6 +183,7 @@ class Node(Lifecycle[BlockingNode]):
             labels=dict(labels or {}),
             expected_members=None if expected_members is None else dict(expected_members),
             max_feature_level=max_feature_level,
+            raise_level_to=raise_level_to,
             election_timeout=election_timeout,
             heartbeat_interval=heartbeat_interval,
             metrics_max_queues=metrics_max_queues,

@@ -102,6 +102,7 @@ class NodeOptions:
     clock: Clock | None
     seeds: str | Sequence[str] | None = None
     erase_within: Duration | None = None
+    raise_level_to: int | None = None
     is_replication_factor_given: bool = False
     """The factor itself is never None, because a child process of an older release would refuse that."""
 
@@ -201,6 +202,7 @@ class LoopRuntime:
             buffer_bytes=buffer_share(options.buffer_memory, processes=1),
             ballast_bytes=BALLAST_BYTES,  # A spare file, which the node deletes on a full disk.
             max_feature_level=max_feature_level or FEATURE_LEVEL,
+            raise_level_to=options.raise_level_to or 1,
             tuning=read_tuning(
                 options.election_timeout,
                 options.heartbeat_interval,
@@ -527,7 +529,12 @@ def _check_feature_level(options: NodeOptions) -> None:
     highest = options.max_feature_level
     if highest not in (None, *range(1, FEATURE_LEVEL + 1)):
         raise InvalidArgument(f"max_feature_level must be 1 to {FEATURE_LEVEL}, not {highest!r}")
-    if options.erase_within is not None and not levels.ERASURE.at(highest or FEATURE_LEVEL):
+    supported = highest or FEATURE_LEVEL
+    if options.raise_level_to not in (None, *range(1, supported + 1)):
+        raise InvalidArgument(
+            f"raise_level_to must be 1 to {supported}, which this node supports, not {options.raise_level_to!r}"
+        )
+    if options.erase_within is not None and not levels.ERASURE.at(supported):
         raise InvalidArgument(f"{levels.ERASURE.requirement}; remove it or max_feature_level")
 
 

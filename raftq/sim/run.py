@@ -21,7 +21,6 @@ from unittest.mock import patch
 from raftq.base import levels
 from raftq.base.env import Environment
 from raftq.base.ids import Micros, QueueId
-from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.task_groups import together
 from raftq.client.client import AsyncClient
 from raftq.log.host.tuning import Tuning
@@ -461,7 +460,7 @@ class _SimulationRun:
         if cluster.monitor.kept.corrupted:
             scrub(cluster)
             self._wait("corrupted files to be repaired", CONVERGE_SECONDS_MAX, lambda: is_scrubbed(cluster))
-        self._wait("the newest feature level", CONVERGE_SECONDS_MAX, lambda: cluster.is_upgraded)
+        self._wait("the final feature level", CONVERGE_SECONDS_MAX, lambda: cluster.is_upgraded)
         self._wait("equal replicas", CONVERGE_SECONDS_MAX, lambda: has_converged(cluster))
         self.scaler.check()
         compare(cluster, workload.ledger, [plan.name for plan in workload.queues])
@@ -481,7 +480,7 @@ class _SimulationRun:
     def _upgrade(self) -> None:
         # If the old node has been removed, the level has risen already, and later messages met no upgrade.
         agreed = [node.host.identity.level for node in self.cluster.servers.values()]
-        if self.mix_runner and FEATURE_LEVEL not in agreed:
+        if self.mix_runner and self.cluster.setup.final_level not in agreed:
             self.mix_runner.history.note_everywhere(coverage.UPGRADE)
         self.cluster.upgrade()
 

@@ -56,6 +56,8 @@ class NodeConfig:
     replication_factor: Literal[1, 3, 5] = 3
     """Applies to a new cluster only."""
     max_feature_level: int = FEATURE_LEVEL
+    raise_level_to: int = 1
+    """The node raises its cluster to this feature level once all members support it."""
     tuning: Tuning = DEFAULT_TUNING
     """Election timing, file sizes, and when groups take snapshots and compact."""
     open_files: int = 1 << 20

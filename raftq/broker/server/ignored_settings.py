@@ -158,6 +158,7 @@ TREATMENTS: Final[dict[str, Treatment | Callable[[Comparison], Iterator[str]]]] 
     "name": Treatment.REFUSED,
     "join": Treatment.REFUSED,
     "max_feature_level": Treatment.REFUSED,
+    "raise_level_to": Treatment.APPLIED,
     # A group takes the shortest period among its nodes, which meets the deadline of each.
     "erase_within": Treatment.APPLIED,
     **dict.fromkeys(

@@ -30,6 +30,7 @@ from raftq.broker.server.admin import (
     cluster,
     damage_check,
     departures,
+    feature_level,
     federation,
     group_operations,
     growth,
@@ -139,6 +140,7 @@ _HANDLER_MODULES = (
     cluster,
     damage_check,
     departures,
+    feature_level,
     federation,
     group_operations,
     imported,
@@ -213,6 +215,7 @@ class Node:
             on_link_lost=self.events.link_lost.emit,
             has_queues=self._has_queues,
             supported_level=config.max_feature_level,
+            requested_level=config.raise_level_to,
             tuning=config.tuning,
             hooks=config.hooks,
         )

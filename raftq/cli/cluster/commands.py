@@ -7,12 +7,14 @@ import typer
 
 from raftq.base import levels
 from raftq.base.ids import METADATA_GROUP
+from raftq.base.limits import AUTOMATIC_LEVEL
 from raftq.base.text.commands import raftq_command
 from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
 from raftq.cli.cluster import scaling
 from raftq.cli.cluster.abandon import abandon
 from raftq.cli.cluster.check import check
+from raftq.cli.cluster.feature_level import raise_level
 from raftq.cli.cluster.log_leases import end_log_lease, log_leases
 from raftq.cli.cluster.recover import recover
 from raftq.cli.cluster.relocate import relocate
@@ -34,6 +36,7 @@ app.command()(relocate)
 for _command in scaling.COMMANDS:
     app.command()(_command)
 app.command()(wait_to_stop)
+app.command()(raise_level)
 app.command()(log_leases)
 app.command()(end_log_lease)
 
@@ -226,6 +229,9 @@ def _feature_level_line(found: ops.Status) -> str:
     waiting = [name for name, own in supported.items() if own < highest]
     if highest > level and waiting:
         return f"feature level {level}; level {highest} waits for {', '.join(waiting)}"
+    if highest > level >= AUTOMATIC_LEVEL:
+        command = raftq_command("cluster raise-level", str(highest))
+        return f"feature level {level}; once you need no way back to the earlier release, run `{command}`"
     return f"feature level {level}"
 
 

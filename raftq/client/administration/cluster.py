@@ -247,6 +247,21 @@ class ClusterAdmin:
         """Return which groups and queues would lose quorum if the nodes `names` failed now."""
         return await self._call(ops.WHAT_IF(names=",".join(names)))
 
+    async def raise_level(self, level: int) -> int:
+        """Raise the cluster to the feature level `level`, unless it is there already, and return its level.
+
+        This cannot be undone, and releases that lack the level can then neither run a node nor replay a log.
+
+        Raises:
+            UnsupportedVersion: A node is down, or does not support the level.
+        """
+        try:
+            return (await self._call(ops.RAISE_LEVEL(level=level)))["feature_level"]
+        except ProtocolError as error:
+            if not older_nodes.lacks_operation(error):
+                raise
+            raise older_nodes.too_old("raising the feature level needs release 0.9.0") from error
+
     async def abandon(
         self, *groups: int, all_lost: bool = False, lost: Iterable[str] = (), dry_run: bool = False
     ) -> Abandoned:

@@ -103,6 +103,7 @@ class BlockingClusterAdmin(BlockingWrapper[ClusterAdmin]):
     remove = blocking(ClusterAdmin.remove)
     transfer = blocking(ClusterAdmin.transfer)
     what_if = blocking(ClusterAdmin.what_if)
+    raise_level = blocking(ClusterAdmin.raise_level)
     abandon = blocking(ClusterAdmin.abandon)
     configure = blocking(ClusterAdmin.configure)
     wait = blocking(ClusterAdmin.wait)

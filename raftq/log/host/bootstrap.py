@@ -42,7 +42,10 @@ _log = logger("raftq.host")
 
 
 class Bootstrap:
-    """One node's side of bootstrap. `send` sends a message to a peer; `save` stores the identity."""
+    """One node's side of bootstrap. `send` sends a message to a peer; `save` stores the identity.
+
+    `founding` is called on the coordinator while all members are connected and none is active.
+    """
 
     def __init__(
         self,
@@ -51,6 +54,7 @@ class Bootstrap:
         save: Callable[[Identity], None],
         send: Callable[[str, bytes], None],
         mint: Callable[[], ClusterId],
+        founding: Callable[[], None],
         activating: Callable[[Identity], None],
         activated: Callable[[Identity], None],
     ) -> None:
@@ -58,6 +62,7 @@ class Bootstrap:
         self._save = save
         self._send = send
         self._new_cluster_id = mint
+        self._founding = founding
         self._activating = activating
         self._activated = activated
         self._reports: dict[str, dict[str, Any]] = {}
@@ -312,6 +317,7 @@ class Bootstrap:
             if report["state"] != "prepared" or report["cluster"] != cluster
         ]
         if not unprepared:
+            self._founding()
             for name in others:
                 self._send(name, cbor.encode({"do": "activate", "cluster": cluster}))
             self._activate()

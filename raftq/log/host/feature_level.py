@@ -3,7 +3,8 @@
 A node names the highest level it supports in its peer handshake. A node that is connected to all
 other members *requires* the lowest of their levels: it records that level in its identity file,
 refuses peers that do not support it, and tells the others, which then require it too. Only then may
-it propose that level's activation in the groups it leads.
+it propose that level's activation in the groups it leads. A level above `AUTOMATIC_LEVEL` is required
+first by a node that founds a cluster or is told to, because it ends the way back to the earlier release.
 
 Invariant: a node receives entries or snapshots of a level only after it requires that level. The
 sender requires it already, and its announcement is ahead of them on the same connection. An older
@@ -15,6 +16,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from raftq.base import levels
+from raftq.base.limits import AUTOMATIC_LEVEL
 from raftq.base.observability.logs import logger
 from raftq.base.wire import cbor
 from raftq.base.wire.frames import FrameKind
@@ -29,11 +31,15 @@ ANNOUNCEMENT: Final = "level"
 
 
 class LevelAgreement:
-    """One node's side of the agreement. `save` makes an identity durable and current."""
+    """One node's side of the agreement. `save` makes an identity durable and current.
 
-    def __init__(self, links: Links, save: Callable[[Identity], None]) -> None:
+    The node raises the cluster to `requested_level` once all members support that.
+    """
+
+    def __init__(self, links: Links, save: Callable[[Identity], None], requested_level: int = 1) -> None:
         self._links = links
         self._save = save
+        self._ceiling = max(AUTOMATIC_LEVEL, requested_level)
         self._announced: dict[str, int] = {}
         """What each peer requires. Kept because an empty node acts on it only once it has joined."""
 
@@ -62,15 +68,22 @@ class LevelAgreement:
         levels[links.identity.name] = links.supported_level
         return {member.name: levels.get(member.name) for member in links.identity.members}
 
+    def _common(self) -> int:
+        return min(level or 1 for level in self.supported().values())
+
+    def found_cluster(self) -> None:
+        """Require the highest level that all members support. A new cluster has no release to go back to."""
+        self.advance(at_least=self._common())
+
     def advance(self, at_least: int = 1) -> None:
-        """Require the level that all members support, or that a peer requires.
+        """Require the level that all members support and that needs no request, or that a peer requires.
 
         If that cannot be stored, peers that require it are disconnected until it can.
         """
         links = self._links
         if links.identity.state == "empty" or links.identity.level >= links.supported_level:
             return
-        common = min(level or 1 for level in self.supported().values())
+        common = min(self._common(), self._ceiling)
         level = max(at_least, common, *(self._announced.get(node, 1) for node in links.up()))
         try:
             if level > links.identity.level:

@@ -82,6 +82,7 @@ class Host:
         on_link_lost: Callable[[str], None],
         has_queues: Callable[[], bool] = lambda: True,
         supported_level: int = FEATURE_LEVEL,
+        requested_level: int = 1,
         tuning: Tuning = DEFAULT_TUNING,
         hooks: GroupHooks | None = None,
     ) -> None:
@@ -122,11 +123,12 @@ class Host:
             save=self._save,
             send=lambda node, body: self.links.link(node).send(FrameKind.BOOTSTRAP, body),
             mint=lambda: ClusterId(environment.entropy.bits(128)),
+            founding=self._founding,
             activating=activating,
             activated=activated,
         )
         # Agrees with the peers on the feature level.
-        self.levels = LevelAgreement(self.links, self.bootstrap_state.store)
+        self.levels = LevelAgreement(self.links, self.bootstrap_state.store, requested_level)
         # The generation counts writes to the data directory. With it, the guard detects outdated copies.
         store, run = GenerationStore(environment.disk), environment.entropy.bits(64) or 1
         self._generations = tracker.GenerationTracker(store, self.links, loop, run=run, failed=failed)
@@ -137,6 +139,9 @@ class Host:
     @property
     def identity(self) -> Identity:
         return self.links.identity
+
+    def _founding(self) -> None:
+        self.levels.found_cluster()
 
     def _save(self, identity: Identity) -> None:
         identities.save(self.environment.disk, identity)

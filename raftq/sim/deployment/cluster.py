@@ -278,6 +278,7 @@ class SimCluster:
             tuning=self._tuning,
             buffer_bytes=self._buffer_bytes,
             hooks=self.monitor,
+            raise_level_to=self.setup.final_level,
             admin_verifier=None if joins else self.setup.admin_verifier,
         )
         while True:
@@ -370,15 +371,15 @@ class SimCluster:
             self.loop.call_after(START_PAUSE_MICROS, self._spread_level)
 
     def is_level_held(self) -> bool:
-        """Whether some node may not know yet that the cluster has the newest feature level."""
+        """Whether some node may not know yet that the cluster has its final feature level."""
         agreed = (node.host.identity.level for node in self.servers.values())
-        return bool(self.held_back) or min(agreed, default=0) < FEATURE_LEVEL
+        return bool(self.held_back) or min(agreed, default=0) < self.setup.final_level
 
     @property
     def is_upgraded(self) -> bool:
-        """Whether every running replica is at the newest feature level."""
+        """Whether every running replica is at the final feature level."""
         return all(
-            active_level(applied_level(group), node.host.identity.level) == FEATURE_LEVEL
+            active_level(applied_level(group), node.host.identity.level) >= self.setup.final_level
             for node in self.servers.values()
             for group in node.host.groups.values()
         )

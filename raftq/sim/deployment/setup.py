@@ -6,7 +6,7 @@ Every mode of the simulator uses it.
 from typing import Final, NamedTuple
 
 from raftq.base import levels
-from raftq.base.limits import FEATURE_LEVEL
+from raftq.base.limits import AUTOMATIC_LEVEL, FEATURE_LEVEL
 from raftq.sim.deployment import users
 from raftq.sim.environment.entropy import generator
 
@@ -16,6 +16,8 @@ class ClusterSetup(NamedTuple):
 
     has_users: bool = False
     level: int = FEATURE_LEVEL
+    final_level: int = FEATURE_LEVEL
+    """The level after the upgrade. At `AUTOMATIC_LEVEL`, nobody tells the cluster to go higher."""
 
     @property
     def needs_upgrade(self) -> bool:
@@ -40,9 +42,13 @@ def draw_setup(seed: int, needs: levels.Rule = levels.BASE) -> ClusterSetup:
     """Return a seed's setup. Any four successive seeds are with and without users, both old and new.
 
     The cluster supports `needs` from the start. Unless that forbids it, an old cluster starts below
-    `levels.REMOVAL`, because only some workloads use a later level.
+    `levels.REMOVAL`, because only some workloads use a later level. Half of the old clusters end at
+    `AUTOMATIC_LEVEL`, where groups raise their logs on demand.
     """
     has_users, is_old = seed % 2 == 0, seed % 4 >= 2
     lowest = max(needs.level, (levels.USERS if has_users else levels.BASE).level)
     level = generator(seed, "level").choice((lowest, *range(lowest, levels.REMOVAL.level)))
-    return ClusterSetup(has_users, level if is_old else FEATURE_LEVEL)
+    if not is_old:
+        return ClusterSetup(has_users)
+    final_level = generator(seed, "final level").choice((max(lowest, AUTOMATIC_LEVEL), FEATURE_LEVEL))
+    return ClusterSetup(has_users, level, final_level)

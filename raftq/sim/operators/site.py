@@ -89,6 +89,7 @@ class SimSite:
                 is_joining=host in joiners,
                 tuning=self._tuning,
                 max_feature_level=self.setup.level if host == hosts[0] else FEATURE_LEVEL,
+                raise_level_to=self.setup.final_level,
                 admin_verifier=None if host in joiners else self.setup.admin_verifier,
             )
             self.commands[host] = CommandLine(config, self.url_of(hosts) if host in joiners else None)
@@ -202,7 +203,7 @@ class SimSite:
         self.kill(host)
 
     async def upgrade(self) -> None:
-        """Restart the node that pins the feature level, and wait until all have the newest."""
+        """Restart the node that pins the feature level, and wait until all have the final one."""
         for host in self.nodes:
             line = self.commands[host]
             if line.config.max_feature_level < FEATURE_LEVEL:
@@ -212,9 +213,9 @@ class SimSite:
                 self.start(host)
 
         def is_upgraded(host: str) -> bool:
-            return host in self.servers and self.servers[host].host.identity.level == FEATURE_LEVEL
+            return host in self.servers and self.servers[host].host.identity.level >= self.setup.final_level
 
-        await self.until("the newest feature level", lambda: all(map(is_upgraded, self.nodes)))
+        await self.until("the final feature level", lambda: all(map(is_upgraded, self.nodes)))
 
     def jump_wall(self, node: str, by: Micros) -> None:
         self.machine(node).clock.jump_wall(by)

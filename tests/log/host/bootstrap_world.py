@@ -48,6 +48,7 @@ class Node:
             save=self.save,
             send=lambda to, body: self.world.send(self.name, to, body),
             mint=self.world.mint,
+            founding=lambda: None,
             activating=self.activating,
             activated=self.activated,
         )

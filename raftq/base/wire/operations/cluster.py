@@ -432,6 +432,12 @@ ANNOUNCE_STOP = Operation(
 for 60 s or until it restarts. Returns the nodes with either notice, and those that may stop at any moment."""
 
 
+RaiseLevel = TypedDict("RaiseLevel", {"level": Positive})
+RaisedLevel = TypedDict("RaisedLevel", {"feature_level": int})
+RAISE_LEVEL = Operation("raise_level", RaiseLevel, RaisedLevel, "admin", "metadata leader")
+"""Raises the cluster to a feature level, and returns its level. Refused unless every node is up and supports it."""
+
+
 class Abandon(DryRun):
     groups: Annotated[list[Annotated[list[int], "group, generation"]], Field(high=4_096)]
     lost: NotRequired[Annotated[str, Field(high=65_535)] | None]

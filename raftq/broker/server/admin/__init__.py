@@ -3,7 +3,7 @@
 queues            queues, queue_names, colocation, create_pacing, declared_config, growth, federation
 their contents    messages, sweep, originals, offsets, all_readers, waking
 sessions          sessions, tenants
-cluster           cluster, join, discovery, scaling, abandon, stop_notices
+cluster           cluster, join, discovery, scaling, abandon, stop_notices, feature_level
 partition moves   partition_moves, partition_export, partition_import, departures, move_steps, move_checks,
                   damage_check
 inspection        status, racks, cluster_facts, trial, describe, moved_erasure, queue_stats, keys, paging

@@ -1,8 +1,8 @@
 """Serves `raftq audit --url` of a release that can replay the logs, but lacks the cluster's feature level.
 
 Such a tool refuses a node whose identity file names a higher level than its own. So `log_export.py`
-sends it that file with the level that the logs really need. This module can be deleted once `LOG_LEVEL`, which
-every group's log activates, has reached `FEATURE_LEVEL`.
+sends it that file with the level that the logs really need. This module can be deleted once no supported
+cluster is at `AUTOMATIC_LEVEL` or below: above it, every log has the cluster's level.
 """
 
 from collections.abc import Iterable

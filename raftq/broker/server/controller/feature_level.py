@@ -1,10 +1,10 @@
 """Tells a group's feature level, and builds the command that raises it to the one that the nodes agreed on.
 
-The reconciler proposes that in each group that this node leads, up to `LOG_LEVEL`. A higher level enters a
-log only when a request needs it (`routing/activation.py`), so that older tools can replay most logs.
+The reconciler proposes that in each group that this node leads. A level between `LOG_LEVEL` and `AUTOMATIC_LEVEL`
+enters a log only when a request needs it (`routing/activation.py`), so that older tools can replay most logs.
 """
 
-from raftq.base.limits import LOG_LEVEL
+from raftq.base.limits import AUTOMATIC_LEVEL, LOG_LEVEL
 from raftq.broker.metadata import ActivateLevel, MetadataMachine, encode
 from raftq.broker.queue.commands.activate import encode_activate_level
 from raftq.broker.queue.machine import QueueMachine
@@ -18,13 +18,14 @@ def applied_level(group: Group) -> int:
 
 
 def active_level(applied: int, agreed: int) -> int:
-    """The level in effect at a replica. An agreed level above `LOG_LEVEL` counts without an entry in its log."""
-    return max(applied, agreed) if applied >= LOG_LEVEL else applied
+    """The level in effect at a replica. One that a request would activate counts without an entry in its log."""
+    on_demand = min(agreed, AUTOMATIC_LEVEL)
+    return max(applied, on_demand) if applied >= LOG_LEVEL else applied
 
 
 def activation(group: Group, agreed: int) -> bytes | None:
     """The command that raises the group to the agreed level; None if it needs none."""
-    level = min(agreed, LOG_LEVEL)
+    level = agreed if agreed > AUTOMATIC_LEVEL else min(agreed, LOG_LEVEL)
     if applied_level(group) >= level:
         return None
     if isinstance(group.machine, MetadataMachine):

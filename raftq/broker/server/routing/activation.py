@@ -1,6 +1,6 @@
 """Activates a higher feature level in a queue group when a request is the first to need it.
 
-A group stays at `LOG_LEVEL` until then, even after all nodes have agreed on a higher one. The handlers of
+Up to `AUTOMATIC_LEVEL`, a group stays at `LOG_LEVEL` until then, whatever the nodes have agreed on. The handlers of
 CONTROL operations call these functions before they propose a command, or after it was refused.
 """
 
