@@ -73,6 +73,7 @@ def test_filtered_and_acknowledged_messages_stay_apart_and_none_is_lost(monkeypa
     assert (report.verdict, report.messages) == ("passed", ROUNDS * BATCH), report.finding_lines()
 
 
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_the_first_filter_closes_a_growing_archive_to_older_tools(monkeypatch):
     def newest_version():
         marked = [item for item in store.files.items() if item[1].startswith(b"raftq-archive ")]

@@ -150,14 +150,14 @@ def archive(site):
     assert [each["what"] for each in events] == ["published", "delivered", "acknowledged"]
 
 
-def use(east_url, west_url, root, level):
+def use(east_url, west_url, root, level, *, can_replay=True):
     notes = json.loads((root / "notes.json").read_text())
     with Site(east_url, west_url, root) as site:
         copy_whole_queues(site, notes)
         mirror(site)
         work(site)
         receive_through_the_gateway(site)
-        if level >= 5:
+        if level >= 5 and can_replay:
             archive(site)
         check_copy(site.east, notes, [b"added"])
     compat_services.use(east_url, west_url, root, level)
@@ -165,4 +165,6 @@ def use(east_url, west_url, root, level):
 
 if __name__ == "__main__":
     print(raftq.__file__)
-    use(sys.argv[1], sys.argv[2], Path(sys.argv[3]), int(sys.argv[4]))
+    tool_level, cluster_level = map(int, sys.argv[4:])
+    can_replay = cluster_level <= 8  # Above that, every log has the cluster's level.
+    use(sys.argv[1], sys.argv[2], Path(sys.argv[3]), tool_level, can_replay=can_replay)

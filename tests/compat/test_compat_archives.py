@@ -40,7 +40,7 @@ from compat_sixth_services import check_removed
 from compat_third_services import check_paused, check_tenant
 
 import raftq
-from raftq.base.limits import FEATURE_LEVEL, LOG_LEVEL
+from raftq.base.limits import AUTOMATIC_LEVEL, FEATURE_LEVEL, LOG_LEVEL
 from raftq.copies.backup import credentials
 from raftq.embedded import Node
 
@@ -126,11 +126,13 @@ def test_every_feature_continues_from_snapshots_and_logs(commit, notes, tmp_path
     assert sum(len([*tmp_path.glob(f"{name}/*/snapshot-*")]) for name in ("east", "west")) == 6
     with (
         clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS),
-        clusters(tmp_path, max_feature_level=level) as (east, west),
+        clusters(tmp_path, max_feature_level=level, raise_level_to=level) as (east, west),
         Site(east.url, west.url, tmp_path) as site,
     ):
         usual = min(level, LOG_LEVEL)
         expected = levels_of_east(commit, usual), levels_of_west(commit, usual)
+        if level > AUTOMATIC_LEVEL:
+            expected = {level}, {level}
         wait_for(f"level {level}", lambda: (levels(east), levels(west)) == expected)
         for phase in PHASES:
             queue_features(compat_features.check, east.url, phase)

@@ -8,7 +8,7 @@ import pytest
 from compat_archive import replayed, unpack
 from compat_processes import FIRST, HERE
 
-from raftq.base.limits import FEATURE_LEVEL
+from raftq.base.limits import AUTOMATIC_LEVEL
 from raftq.embedded import Node
 from raftq.errors import UnsupportedVersion
 
@@ -54,7 +54,7 @@ def test_every_feature_survives_in_snapshots_and_logs(data, level):
 
 
 def test_a_node_below_the_stored_level_refuses_to_start(data):
-    refusal = f"needs feature level {FEATURE_LEVEL}.*`max_feature_level`"
+    refusal = f"needs feature level {AUTOMATIC_LEVEL}.*`max_feature_level`"
 
     async def main():
         async with node_on(data):

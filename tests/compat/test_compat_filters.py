@@ -9,7 +9,7 @@ from compat_processes import CURRENT, SEVENTH, SIXTH, WAIT_SECONDS, Nodes, spawn
 from compat_site import PASSWORD
 
 import raftq
-from raftq.base.limits import FEATURE_LEVEL
+from raftq.base.limits import AUTOMATIC_LEVEL
 from raftq.embedded import Node
 
 pytestmark = pytest.mark.cluster
@@ -73,7 +73,7 @@ def test_filters_and_grants_wait_for_a_rolling_upgrade_and_serve_old_clients(tre
                 for address in nodes.listen.values():
                     check_both_are_refused(f"raftq://{nodes.login}{address}")
                 restart(nodes, name, tree)
-            wait_for_level(nodes, FEATURE_LEVEL)
+            wait_for_level(nodes, AUTOMATIC_LEVEL)
             client.subscribe("orders", "billing", filter=FILTER)
             client.grant("billing", ["receive"], "orders~billing")
             assert run(released, "-c", SEND_AND_RECEIVE, url, billing_url) == (0, "order.eu.paid")
@@ -82,7 +82,7 @@ def test_filters_and_grants_wait_for_a_rolling_upgrade_and_serve_old_clients(tre
         check_healthy(nodes)
         nodes.stop("n3")
         assert nodes.start("n3", released).wait(WAIT_SECONDS) == 1
-        assert f"needs feature level {FEATURE_LEVEL}" in nodes.log("n3")
+        assert f"needs feature level {AUTOMATIC_LEVEL}" in nodes.log("n3")
 
 
 def check_both_are_refused(url):
@@ -136,7 +136,7 @@ def with_tools(released, tmp_path):
         url = as_user(east.url, "admin")
         with raftq.Client(url, timeout=WAIT_SECONDS) as client:
             client.create_queue("orders", partitions=1)
-            assert client.status()["feature_level"] == FEATURE_LEVEL
+            assert client.status()["feature_level"] == AUTOMATIC_LEVEL
             yield client, failures
 
 
@@ -177,7 +177,7 @@ def test_a_change_waits_for_a_rolling_upgrade_and_keeps_the_backlog(tree_of, tmp
                 with pytest.raises(raftq.UnsupportedVersion, match="level 8"):
                     client.update_subscription("orders", "billing", filter={"type": "refund"})
                 restart(nodes, name, CURRENT)
-            wait_for_level(nodes, FEATURE_LEVEL)
+            wait_for_level(nodes, AUTOMATIC_LEVEL)
             client.update_subscription("orders", "billing", filter={"type": "refund"})
             status, output = run(released, "-c", SEND_AND_RECEIVE, url, url)
             assert (status, sorted(output.split())) == (0, ["earlier", "refund"])

@@ -12,7 +12,7 @@ from compat_site import command, drain, settle, take
 
 import raftq
 from raftq.archive.archiver import LEASE_SECONDS
-from raftq.base.limits import FEATURE_LEVEL, LOG_LEVEL, SECOND
+from raftq.base.limits import AUTOMATIC_LEVEL, LOG_LEVEL, SECOND
 from raftq.broker.queue.machine import QueueMachine
 from raftq.embedded import Node
 from raftq.past.cluster import Cluster
@@ -146,7 +146,7 @@ def archivers_leases(client):
 def current_node(data):
     with Node(data=data, groups=1) as node:
         with node.client(timeout=WAIT_SECONDS) as client:
-            wait_for("the level", lambda: client.status()["feature_level"] == FEATURE_LEVEL)
+            wait_for("the level", lambda: client.status()["feature_level"] == AUTOMATIC_LEVEL)
         yield node
 
 

@@ -52,7 +52,7 @@ from compat_sixth_services import SIXTH_SERVICES
 from compat_third_services import THIRD_SERVICES
 
 import raftq
-from raftq.base.limits import FEATURE_LEVEL
+from raftq.base.limits import AUTOMATIC_LEVEL, FEATURE_LEVEL
 from raftq.embedded import Node
 from raftq.gateway.clients import GatewayClients
 from raftq.gateway.settings import Settings
@@ -82,15 +82,15 @@ def run_python(tree, *arguments):
 
 @contextmanager
 def with_a_fair_queue(root):
-    """Its entries replay only at level 3. Yields the URL of a node at the current level."""
-    with Node(data=root / "node") as node:
+    """Its entries replay only at level 3. Yields the URL of a node whose logs rise on demand."""
+    with Node(data=root / "node", max_feature_level=AUTOMATIC_LEVEL) as node:
         node.ready()
         with node.client() as client:
             client.create_queue("fair", fair=True)
             client.send("fair", b"x", key=b"k")
             drain(client, "fair", 1)
             status = client.status()
-        assert {each["feature_level"] for each in (status, *status["groups"])} == {FEATURE_LEVEL}
+        assert {each["feature_level"] for each in (status, *status["groups"])} == {AUTOMATIC_LEVEL}
         yield node.url
 
 
@@ -285,7 +285,7 @@ def check_refuses_the_data(nodes, name, release):
     nodes.stop(name)
     before = nodes.files(name)
     assert nodes.start(name, release).wait(WAIT_SECONDS) == 1
-    assert f"needs feature level {FEATURE_LEVEL}" in nodes.log(name)
+    assert f"needs feature level {AUTOMATIC_LEVEL}" in nodes.log(name)
     assert nodes.files(name) == before
 
 
@@ -318,7 +318,7 @@ def test_a_rolling_upgrade_from_level_2_loses_nothing(release, second_release, t
             step("n1", CURRENT)
             restart(nodes, "n3", CURRENT)
             progress()
-            wait_for_level(nodes, FEATURE_LEVEL)
+            wait_for_level(nodes, AUTOMATIC_LEVEL)
             with raftq.Client(nodes.url, timeout=WAIT_SECONDS) as client:
                 client.update_queue("jobs", semantics="sqs")  # The released consumer goes on.
             move_partitions("backlog", "held", "jobs", "load")
@@ -373,7 +373,7 @@ def test_a_rolling_upgrade_from_level_3_loses_nothing(tree_of, tmp_path):
             step("n1", CURRENT)
             assert all(levels(nodes, name) == {3} for name in nodes.names)
             step("n3", CURRENT)
-            wait_for_level(nodes, FEATURE_LEVEL)
+            wait_for_level(nodes, AUTOMATIC_LEVEL)
             progress()
         check_healthy(nodes)
         check_refuses_the_data(nodes, "n3", released)
@@ -404,7 +404,7 @@ def test_a_rolling_upgrade_from_level_4_loses_nothing(tree_of, tmp_path):
                 federation.send(f"q{number}", b"x")
                 restart(nodes, name, tree)
                 progress()
-            wait_for_level(nodes, FEATURE_LEVEL)
+            wait_for_level(nodes, AUTOMATIC_LEVEL)
             assert [each["records"] for each in federation.remove_shard("home")] == [5]
             assert [drain(federation, f"q{number}", 1) for number in range(5)] == [[b"x"]] * 5
             progress()
@@ -430,7 +430,7 @@ def test_jobs_outlast_an_upgrade_and_results_wait_for_it(tree_of, tmp_path):
         with pytest.raises(raftq.UnsupportedVersion, match="level 6"):
             double.enqueue(1)
         restart(nodes, "n1", CURRENT)
-        wait_for_level(nodes, FEATURE_LEVEL)
+        wait_for_level(nodes, AUTOMATIC_LEVEL)
         assert jobs.get(backlog[0].id).cancel()
         job = double.enqueue(21)
         jobs.worker(burst=True).run()
@@ -461,7 +461,7 @@ def test_a_rolling_upgrade_from_level_5_loses_nothing(tree_of, tmp_path):
                         client.cancel("exports", unwanted, ready=True)
                     restart(nodes, name, tree)
                     progress()
-                wait_for_level(nodes, FEATURE_LEVEL)
+                wait_for_level(nodes, AUTOMATIC_LEVEL)
                 assert client.cancel("exports", unwanted, ready=True) == 1
                 assert drain(client, "exports", 1) == [b"wanted"]
                 progress()
@@ -486,7 +486,7 @@ def test_a_rolling_upgrade_from_level_6_loses_nothing(tree_of, tmp_path):
                 for name in nodes.names:
                     restart(nodes, name, CURRENT)
                     progress()
-                wait_for_level(nodes, FEATURE_LEVEL)
+                wait_for_level(nodes, AUTOMATIC_LEVEL)
             for name, (_, check) in SIXTH_SERVICES.items():
                 check(site, name, kept[name])
         check_healthy(nodes)
@@ -510,7 +510,7 @@ def test_a_rolling_upgrade_from_level_7_loses_nothing(tree_of, tmp_path):
                 for name, tree in [*steps, ("n3", CURRENT)]:
                     restart(nodes, name, tree)
                     progress()
-                wait_for_level(nodes, FEATURE_LEVEL)
+                wait_for_level(nodes, AUTOMATIC_LEVEL)
             for name, (_, check) in services.items():
                 check(site, name, kept[name])
         check_healthy(nodes)
@@ -629,7 +629,7 @@ def test_an_upgraded_cluster_passes_the_former_limit_on_queues(tree_of, tmp_path
             nodes.start("n3", tree_of(THIRD))
             wait_for("n3 to rejoin", lambda: is_serving(nodes, "n3"))
             restart(nodes, "n3", CURRENT)
-            wait_for_level(nodes, FEATURE_LEVEL)
+            wait_for_level(nodes, AUTOMATIC_LEVEL)
             client.create_queue("fourth")
             client.send("fourth", b"x")
             for name in nodes.names:

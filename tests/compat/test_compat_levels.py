@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 from raftq.base import levels
-from raftq.base.limits import FEATURE_LEVEL, LOG_LEVEL
+from raftq.base.limits import AUTOMATIC_LEVEL, FEATURE_LEVEL, LOG_LEVEL
 from raftq.broker import queue
 
 RELEASED = {
@@ -44,7 +44,7 @@ def test_every_rule_is_at_a_supported_level():
 
 
 def test_no_rule_of_a_queue_group_is_above_the_level_of_the_logs():
-    """It would never apply, unless `LOG_LEVEL` is raised or a group activates it on first use."""
+    """It would never apply, unless a group activates it on first use. Above `AUTOMATIC_LEVEL`, all logs rise."""
     source = "".join(path.read_text() for path in Path(queue.__file__).parent.rglob("*.py"))
     used = set(re.findall(r"\blevels\.([A-Z_]+)\b", source))
     assert (
@@ -54,6 +54,7 @@ def test_no_rule_of_a_queue_group_is_above_the_level_of_the_logs():
             - {"QUEUE_WIDE_SUBSCRIPTIONS", "KEPT_FILES", "CLEANUP", "KEY_INDEX", "READY_CANCELS"}
             - {"REMOVAL", "ERASURE", "FILTERS", "FULL_KEY_SCANS", "SCATTERED_JOINS", "BULK_EXPIRY"}
             - {"WAKES", "FILTER_CHANGES"}
+            if RULES[name].level <= AUTOMATIC_LEVEL
         )
         == LOG_LEVEL
     )

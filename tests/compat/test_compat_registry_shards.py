@@ -9,7 +9,7 @@ from compat_processes import CURRENT, HERE, THIRD, WAIT_SECONDS, Nodes, spawn, w
 from typer.testing import CliRunner
 
 import raftq
-from raftq.base.limits import FEATURE_LEVEL
+from raftq.base.limits import AUTOMATIC_LEVEL
 from raftq.cli.main import app
 from raftq.embedded import Node
 
@@ -49,7 +49,7 @@ def test_a_released_client_follows_the_shards(tree_of, count, tmp_path):
                 client.add_shard("a")
             home.stop(name)
             home.start(name, CURRENT)
-        wait_for("the new level", lambda: home.status("n1").get("feature_level") == FEATURE_LEVEL)
+        wait_for("the new level", lambda: home.status("n1").get("feature_level") == AUTOMATIC_LEVEL)
 
         assert "100.0%" in command(home.url, "shard add a")
         shards = command(members["a"].url, "shard add b --json")["shards"]

@@ -9,7 +9,7 @@ import pytest
 from compat_load import check_healthy, levels, restart, under_load, wait_for_level
 from compat_processes import CURRENT, WAIT_SECONDS, Nodes, run_script, wait_for
 
-from raftq.base.limits import FEATURE_LEVEL
+from raftq.base.limits import AUTOMATIC_LEVEL, FEATURE_LEVEL
 from raftq.embedded import Cluster
 
 pytestmark = pytest.mark.cluster
@@ -57,14 +57,14 @@ def test_a_rolling_upgrade_under_load_loses_nothing_and_then_refuses_the_release
             shutil.copytree(tmp_path / "n3", tmp_path / "backup")
             restart(nodes, "n3", CURRENT)
             progress()
-            wait_for_level(nodes, FEATURE_LEVEL)
+            wait_for_level(nodes, AUTOMATIC_LEVEL)
             progress()
             check_healthy(nodes)
 
             nodes.stop("n3")
             before = nodes.files("n3")
             assert nodes.start("n3", release).wait(WAIT_SECONDS) == 1
-            assert f"needs feature level {FEATURE_LEVEL}; upgrade raftq" in nodes.log("n3")
+            assert f"needs feature level {AUTOMATIC_LEVEL}; upgrade raftq" in nodes.log("n3")
             assert nodes.files("n3") == before
 
             # On a level-1 directory the release starts, but gets no connection to its peers.

@@ -14,7 +14,7 @@ from compat_processes import CURRENT, FIFTH, Nodes, spawn, wait_for
 from compat_singles import run
 
 import raftq
-from raftq.base.limits import FEATURE_LEVEL
+from raftq.base.limits import AUTOMATIC_LEVEL
 
 pytestmark = [pytest.mark.cluster, pytest.mark.soak]
 
@@ -91,7 +91,7 @@ def test_kept_batches_shrink_at_level_6_and_the_released_commands_go_on(tree_of,
                 assert all(keeps(nodes, each, SETTLED_JOB) for each in nodes.names)
                 restart(nodes, name, CURRENT)
                 progress()
-            wait_for_level(nodes, FEATURE_LEVEL)
+            wait_for_level(nodes, AUTOMATIC_LEVEL)
             churn_until(nodes, "singles", lambda name: not keeps(nodes, name, SETTLED_JOB))
             progress()
 

@@ -9,7 +9,7 @@ from compat_load import check_healthy, restart, wait_for_level
 from compat_processes import CURRENT, THIRD, Nodes, spawn, wait_for
 from compat_site import gateway, sqs
 
-from raftq.base.limits import FEATURE_LEVEL
+from raftq.base.limits import AUTOMATIC_LEVEL
 from raftq.embedded import Node
 
 pytestmark = pytest.mark.cluster
@@ -41,7 +41,7 @@ def test_retries_are_found_once_the_level_has_risen(tmp_path):
         set_scope(endpoint, "messageGroup")
         assert send(endpoint, "a", "0") != backlog["0"]
     with Node(data=tmp_path) as node, node.client() as client, gateway(node.url) as endpoint:
-        wait_for("the new level", lambda: client.status()["feature_level"] == FEATURE_LEVEL)
+        wait_for("the new level", lambda: client.status()["feature_level"] == AUTOMATIC_LEVEL)
         assert send(endpoint, "a", "1") == backlog["1"]
 
 
@@ -59,7 +59,7 @@ def test_retries_are_found_once_every_node_is_upgraded(tree_of, tmp_path):
                 again = send(new, "a", str(number))
                 assert backlog[str(number)] != again == send(old, "a", str(number))
                 restart(nodes, name, CURRENT)
-            wait_for_level(nodes, FEATURE_LEVEL)
+            wait_for_level(nodes, AUTOMATIC_LEVEL)
             assert send(new, "a", "3") == backlog["3"]
             other = send(old, "b", "3")
             assert send(new, "b", "3") == other
@@ -68,7 +68,7 @@ def test_retries_are_found_once_every_node_is_upgraded(tree_of, tmp_path):
                 nodes.stop(name)
                 assert send(new, "b", "3") == other
                 nodes.start(name, CURRENT)
-                wait_for_level(nodes, FEATURE_LEVEL)
+                wait_for_level(nodes, AUTOMATIC_LEVEL)
             assert sqs(old, "ListQueueTags", QueueUrl="q.fifo") == {}
             found = sqs(old, "ReceiveMessage", QueueUrl="q.fifo", MaxNumberOfMessages=10)
         bodies = sorted(each["Body"] for each in found["Messages"])

@@ -8,7 +8,7 @@ from compat_load import check_healthy, restart, wait_for_level
 from compat_processes import CURRENT, FOURTH, Nodes, spawn, wait_for
 
 import raftq
-from raftq.base.limits import FEATURE_LEVEL
+from raftq.base.limits import AUTOMATIC_LEVEL
 
 pytestmark = pytest.mark.cluster
 
@@ -69,7 +69,7 @@ def test_released_subscriptions_are_completed_and_expire_in_all_partitions(tree_
                 check_conditions_are_never_ignored(client)
                 restart(nodes, name, CURRENT)
                 client.subscribe("q", name)
-            wait_for_level(nodes, FEATURE_LEVEL)
+            wait_for_level(nodes, AUTOMATIC_LEVEL)
             end = check_conditions_are_never_ignored(client)
             assert client.append("log", [b"last"], expected_offset=end)[0].offset == end
             client.create_queue("keyed", **indexed)

@@ -5,7 +5,7 @@ from compat_processes import CURRENT, WAIT_SECONDS, Nodes, wait_for
 from compat_site import PASSWORD
 
 import raftq
-from raftq.base.limits import FEATURE_LEVEL
+from raftq.base.limits import AUTOMATIC_LEVEL
 
 pytestmark = pytest.mark.cluster
 
@@ -32,7 +32,7 @@ def test_what_a_user_held_before_the_upgrade_counts_against_new_limits(second_re
         with raftq.Client(nodes.url, **login) as client:
             wait_for(
                 "the current level",
-                lambda: {each["feature_level"] for each in client.status()["groups"]} == {FEATURE_LEVEL},
+                lambda: {each["feature_level"] for each in client.status()["groups"]} == {AUTOMATIC_LEVEL},
             )
             client.set_quota("admin", queues=1, producers=1)
             client.create_queue("new")

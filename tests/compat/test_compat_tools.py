@@ -11,7 +11,7 @@ from compat_load import levels, released_clusters
 from compat_processes import LAST_TWO, LEVELS, run_script, wait_for
 
 from raftq.base.levels import KEPT_FILES
-from raftq.base.limits import FEATURE_LEVEL
+from raftq.base.limits import AUTOMATIC_LEVEL, FEATURE_LEVEL
 
 pytestmark = pytest.mark.cluster
 
@@ -32,18 +32,22 @@ def check_is_used(node):
         assert partition.arrival, name
 
 
+@pytest.mark.parametrize("cluster_level", [AUTOMATIC_LEVEL, FEATURE_LEVEL])
 @pytest.mark.parametrize("commit", COMMITS)
-def test_released_tools_work_against_used_current_nodes(tree_of, commit, tmp_path):
+def test_released_tools_work_against_used_current_nodes(tree_of, commit, cluster_level, tmp_path):
     tree, level = tree_of(commit), LEVELS[commit]
-    with compat_aged.small_files(), clusters(tmp_path) as (east, west), east.client() as client:
-        wait_for("the current level", lambda: client.status()["feature_level"] == FEATURE_LEVEL)
+    with compat_aged.small_files(), clusters(tmp_path, max_feature_level=cluster_level) as (east, west), east.client() as client:
+        wait_for("the current level", lambda: client.status()["feature_level"] == cluster_level)
         compat_tools.fill(east.url, tmp_path, level, folds=True)
         check_is_used(east)
-        arguments = (east.url, west.url, tmp_path, level)
+        arguments = (east.url, west.url, tmp_path, level, cluster_level)
         assert str(tree) in run_script(tree, "compat_tools.py", *arguments, seconds=300)
         groups = [*east.server.host.groups.values(), *west.server.host.groups.values()]
-        highest = max(group.machine.level for group in groups)
-        assert highest <= level, "no log activates a new level without an opt-in"
+        log_levels = {group.machine.level for group in groups}
+        if cluster_level == AUTOMATIC_LEVEL:
+            assert max(log_levels) <= level, "no log activates a new level without an opt-in"
+        else:
+            assert log_levels == {cluster_level}
 
 
 @pytest.mark.parametrize("commit", COMMITS)

@@ -127,6 +127,7 @@ def test_each_message_is_copied_once(world, fault):
     assert not faults_at
 
 
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_no_batch_passes_one_that_was_refused(world):
     async def scenario(client):
         await client.create_queue("copy", retain="log", max_message_bytes=100)

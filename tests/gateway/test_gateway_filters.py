@@ -224,7 +224,17 @@ def test_a_wildcard_inside_a_word_gets_a_warning(site, name, caplog, value, coun
         assert output.count('{"warning": "the filter') == count
 
 
-def test_the_command_changes_a_filter_and_pages_keep_what_was_handled(site, name):
+@pytest.fixture
+def upgraded_site(request, tmp_path):
+    request.getfixturevalue("upgraded_clusters")
+    with closing(Site(tmp_path)) as site:
+        site.endpoint = site.gateway()
+        with raftq.Client(site.url) as site.client:
+            yield site
+
+
+def test_the_command_changes_a_filter_and_pages_keep_what_was_handled(upgraded_site, name):
+    site = upgraded_site
     site.client.create_queue(name, dedicated=True)
     site.client.subscribe(name, "billing", filter=PAID)
     send_one_of_each(site, name)

@@ -28,6 +28,7 @@ def shop(tmp_path):
         yield SimpleNamespace(site=site, client=client, retrying=retrying, behind=behind, scheduled=scheduled)
 
 
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_the_command(shop):
     def job(*words, status=0):
         result = CliRunner().invoke(app, ["job", *words, "--url", shop.site.url])
@@ -58,6 +59,7 @@ def test_the_command(shop):
     assert "SQS semantics" in job("run", "--queue", "sqs", "--dry-run", status=1)
 
 
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_the_buttons(shop):
     visitor = Visitor(shop.site.gateway())
     for path in ("/ui/jobs", f"/ui/jobs/job?id={shop.retrying[0].id}"):

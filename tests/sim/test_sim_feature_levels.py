@@ -6,7 +6,7 @@ import cbor2
 import pytest
 
 from raftq.base.levels import MANY_QUEUES
-from raftq.base.limits import FEATURE_LEVEL, LOG_LEVEL, SECOND
+from raftq.base.limits import AUTOMATIC_LEVEL, FEATURE_LEVEL, LOG_LEVEL, SECOND
 from raftq.broker.metadata import queues
 from raftq.broker.queue.commands.layout import ACTIVATE_LEVEL
 from raftq.broker.queue.machine import QueueMachine
@@ -17,6 +17,7 @@ from raftq.errors import Busy, InvalidArgument, SessionExpired
 from raftq.log.host import identity as identities
 from raftq.log.storage import small_file
 from raftq.sim.deployment.cluster import SimCluster
+from raftq.sim.deployment.setup import ClusterSetup
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.run import simulate
 from raftq.sim.workloads import workload
@@ -26,6 +27,14 @@ from raftq.sim.workloads import workload
 def cluster():
     with SimLoop(seed=1) as loop:
         yield SimCluster(loop, 1, nodes=3, clients=2, groups=1)
+
+
+@pytest.fixture
+def upgraded(request):
+    """A cluster that nobody tells to rise beyond level 8."""
+    request.getfixturevalue("upgraded_clusters")
+    with SimLoop(seed=1) as loop:
+        yield SimCluster(loop, 1, nodes=3, clients=2, groups=1, setup=ClusterSetup(final_level=AUTOMATIC_LEVEL))
 
 
 def run(cluster, work, host="c1"):
@@ -122,7 +131,8 @@ def refusal(cluster, name):
     return str(error)
 
 
-def test_the_metadata_log_is_raised_by_the_first_command_that_needs_it(cluster, limited):
+def test_the_metadata_log_is_raised_by_the_first_command_that_needs_it(upgraded, limited):
+    cluster = upgraded
     cluster.start()
     create(cluster)
     refused = outcome(cluster, lambda client: client.create_queue("r", dead_letter_queue="none"))
@@ -135,7 +145,8 @@ def test_the_metadata_log_is_raised_by_the_first_command_that_needs_it(cluster, 
     assert refusal(cluster, "t") == f"a cluster has at most 3 {limited}; delete queues"
 
 
-def test_the_metadata_log_is_not_raised_before_the_last_node_is_upgraded(cluster, limited):
+def test_the_metadata_log_is_not_raised_before_the_last_node_is_upgraded(upgraded, limited):
+    cluster = upgraded
     cluster.held_back.add("n3")
     cluster.held_level = LOG_LEVEL
     cluster.start()

@@ -61,7 +61,7 @@ async def move_the_log(client):
 def aged(tmp_path_factory):
     """`early` has the files from before the move and the replacement of a replica."""
     root, early = tmp_path_factory.mktemp("aged"), tmp_path_factory.mktemp("early")
-    with ServerCluster(groups=2, tuning=TUNING) as world:
+    with ServerCluster(groups=2, tuning=TUNING, max_feature_level=8) as world:
         world.carry_out(begin, ledger=root / "ledger")
         save(world, early)
         world.carry_out(move_the_log, ledger=root / "ledger")

@@ -266,16 +266,16 @@ class ServerCluster:
         self.loop.run_until_true(predicate, limit=int(seconds * SECOND))
 
     def carry_out(self, scenario, *, seconds=600, **options):
-        """Runs `scenario(client)`, with a client library of its own, to its end."""
+        """Runs `scenario(client)`, with a client library of its own, and returns its result."""
 
         async def whole():
             url = f"raftq://{','.join(f'{name}:{CLIENT_PORT}' for name in self.names)}"
             async with AsyncClient(url, outside=self.client_environment, **options) as client:
-                await scenario(client)
+                return await scenario(client)
 
         task = self.client_process.spawn(whole())
         self.until(task.done, seconds)
-        task.result()
+        return task.result()
 
     def isolate(self, name):
         self.fabric.partition([name], [other for other in self.names if other != name])

@@ -201,6 +201,7 @@ def test_narrowing_keeps_the_subscription_and_revoking_ends_its_waiting_receive(
 
 
 @pytest.mark.parametrize("way", ["grant", "restore"])
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_only_a_stored_grant_raises_the_metadata_log(way):
     with SecuredWorld("n1", groups=1) as world:
         world.add_user("billing", receive="orders")

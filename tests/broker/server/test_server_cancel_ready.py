@@ -12,6 +12,7 @@ def log_levels(world):
     return [world.group(world.leader(group), group).machine.level for group in range(3)]
 
 
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_only_a_permitted_request_raises_the_log_and_only_in_its_group():
     async def fill(client):
         await client.create_queue("jobs")

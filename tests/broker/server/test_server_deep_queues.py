@@ -6,7 +6,7 @@ import pytest
 from support.server_world import ServerCluster
 
 from raftq.base import levels
-from raftq.base.limits import FEATURE_LEVEL, LOG_LEVEL
+from raftq.base.limits import AUTOMATIC_LEVEL, LOG_LEVEL
 from raftq.broker.queue.administration import operations, tick
 from raftq.broker.queue.consuming import bulk_expiry
 from raftq.broker.server.subscriptions import copies
@@ -16,7 +16,7 @@ from raftq.broker.server.subscriptions import copies
 def world():
     with ServerCluster() as world:
         nodes = world.nodes.values()
-        world.until(lambda: all(node.host.identity.level == FEATURE_LEVEL for node in nodes))
+        world.until(lambda: all(node.host.identity.level >= AUTOMATIC_LEVEL for node in nodes))
         yield world
 
 
@@ -30,6 +30,7 @@ def highest_level(world):
     [({"ordering": "key"}, "subscribe"), ({"fair": True}, "receive"), ({"max_messages": 200}, "without markers")],
     ids=str,
 )
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_a_subscription_joins_beside_scattered_reminders(world, monkeypatch, options, way):
     monkeypatch.setattr(operations, "MAX_SUBSCRIBE_RANGES", 4)
     if way == "without markers":
@@ -54,6 +55,7 @@ def test_a_subscription_joins_beside_scattered_reminders(world, monkeypatch, opt
     world.carry_out(scenario)
 
 
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_a_bounded_queue_with_a_filter_asks_no_room_for_settled_messages(world, monkeypatch):
     monkeypatch.setattr(operations, "MAX_SUBSCRIBE_RANGES", 4)
 
@@ -70,6 +72,7 @@ def test_a_bounded_queue_with_a_filter_asks_no_room_for_settled_messages(world, 
     world.carry_out(scenario)
 
 
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_many_overdue_expiries_raise_the_level(world, monkeypatch):
     monkeypatch.setattr(bulk_expiry, "ACTIVATING_ENTRIES", 50)
     monkeypatch.setattr(tick, "STEP_WORK", 2)

@@ -148,6 +148,7 @@ def test_a_consumer_still_ends_if_its_subscription_was_created_again(world):
     world.carry_out(scenario)
 
 
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_a_refusal_a_dry_run_or_the_same_filter_raises_no_level(world, monkeypatch):
     async def scenario(client):
         await create_topic(client, partitions=3)

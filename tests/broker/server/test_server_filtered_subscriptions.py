@@ -91,6 +91,7 @@ async def after(seconds, work):
     return await work
 
 
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_a_refused_request_changes_nothing(world):
     async def scenario(client):
         await client.create_queue("q")
@@ -475,6 +476,7 @@ def test_a_mirror_does_not_keep_updating_a_target_with_filters_of_its_own(world)
 @pytest.mark.parametrize(
     "limit", ["operations.MAX_SUBSCRIPTIONS", "filter_rules.MAX_QUEUE_FILTER_BYTES", "filter_rules.MAX_PATTERN_STATES"]
 )
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_a_filter_past_a_limit_of_the_queue_leaves_no_label_or_level(world, limit, monkeypatch):
     async def scenario(client):
         await client.create_queue("q", partitions=3)

@@ -50,6 +50,7 @@ async def remaining(client):
 
 
 @pytest.mark.parametrize("travel", [moved, restored, promoted])
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_the_target_activates_the_level(travel):
     with Sites() as sites:
         sites.run(fill)
@@ -106,6 +107,7 @@ def test_an_older_tool_copies_a_folded_queue_to_an_older_cluster(older_west, tra
 
 
 @pytest.mark.usefixtures("captures_without_level")
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_a_mirror_that_names_its_level_only_for_revisions_gets_folded_state():
     with Sites() as sites:
         sites.run(fill)

@@ -104,6 +104,7 @@ def placed_blindly(names, *, auto_rebalance=True, **options):
 
 
 @pytest.mark.parametrize(("names", "factor"), [(EVEN, 3), (EVEN, 5), (UNEVEN, 3)])
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_a_new_cluster_is_safe_without_a_move(names, factor):
     with SharedHosts(*names, replication_factor=factor) as world:
         world.run(2)

@@ -38,6 +38,7 @@ def check_only_old_readers_are_refused(world, name="n1"):
     assert connect(world, LEVELS, name=name).control(do="log_files", group=1)["names"]
 
 
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_an_old_reader_cannot_list_a_log_after_the_activation():
     with ServerCluster("n1", groups=1) as world:
         world.carry_out(create_queue)
@@ -50,6 +51,7 @@ def test_an_old_reader_cannot_list_a_log_after_the_activation():
 
 
 @pytest.mark.parametrize("level", [7, 8])
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_an_activation_counts_before_it_is_applied_and_after_a_restart(level):
     with ServerCluster(groups=1) as world:
         world.carry_out(create_queue)
@@ -69,6 +71,7 @@ def test_an_activation_counts_before_it_is_applied_and_after_a_restart(level):
             world.start(name)
 
 
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_an_old_reader_cannot_list_a_replica_whose_level_is_unknown():
     with ServerCluster("n1", groups=1) as world:
         world.carry_out(create_queue)
@@ -77,6 +80,7 @@ def test_an_old_reader_cannot_list_a_replica_whose_level_is_unknown():
 
 
 @pytest.mark.parametrize("number", [0, 1])
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_a_replay_stops_at_an_unknown_level(monkeypatch, number):
     def replay_all():
         empty = QueueMachine() if number else MetadataMachine(identity.cluster, founders)

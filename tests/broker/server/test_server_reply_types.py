@@ -200,7 +200,7 @@ def use_groups(world, wire, queue):
     world.nodes[leader].host.groups[group].snapshotter.take_soon()
     wire.publish(route, [b"x"])
     world.run(1)
-    index = control(do="log_extent", group=group)["starts"][-1][0]
+    index = control(do="log_extent", group=group, level=FEATURE_LEVEL)["starts"][-1][0]
     control(do="log_snapshot", group=group, index=index, position=0)
     control(do="log_entries", group=group, first=1)
     control(do="log_replica_entries", group=group, first=1)
@@ -342,6 +342,7 @@ def use_cluster(world, wire):
     control(do="cluster_facts")
     control(do="cluster_trial")
     control(do="announce_stop", name="n2", is_leaving=False)
+    control(do="raise_level", level=FEATURE_LEVEL)
     control(do="rebalance", dry_run=True)
     control(do="configure_cluster", groups=5, dry_run=True)
     control(do="cluster_progress")

@@ -35,6 +35,7 @@ async def fill(client):
     return [*retries, *await client.send_many("q", [b"2", b"3"], delay=HOUR)]
 
 
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_only_a_change_raises_the_level_and_only_in_its_group(world):
     def log_levels():
         return sorted(world.group("n1", group).machine.level for group in (1, 2))

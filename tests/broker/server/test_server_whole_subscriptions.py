@@ -59,6 +59,7 @@ def down(monkeypatch):
     return groups
 
 
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_a_first_receive_subscribes_every_partition_without_raising_a_log(world):
     async def scenario(client):
         await client.create_queue("q", partitions=6)

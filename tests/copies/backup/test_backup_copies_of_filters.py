@@ -112,6 +112,7 @@ def test_a_copy_has_the_filters_and_only_the_wanted_backlog(sites, copied, optio
 
 
 @pytest.mark.parametrize("copied", [restored, promoted])
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_a_copy_raises_only_the_log_that_gets_it_and_can_grow(sites, copied):
     async def scenario(east, west):
         await fill(east)

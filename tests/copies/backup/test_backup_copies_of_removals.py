@@ -62,6 +62,7 @@ def sites():
         yield sites
 
 
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_a_move_raises_the_level_of_its_target_and_keeps_the_removals():
     async def scenario(client):
         await fill(client)

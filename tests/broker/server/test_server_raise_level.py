@@ -1,0 +1,105 @@
+"""A new cluster starts at level 9. An upgraded one goes there only when told to, and then all its logs do."""
+
+import pytest
+from support.server_world import ServerCluster
+
+from raftq.base.limits import AUTOMATIC_LEVEL, FEATURE_LEVEL, LOG_LEVEL
+from raftq.errors import UnsupportedVersion
+
+
+def log_levels(world):
+    return {group.machine.level for node in world.nodes.values() for group in node.host.groups.values()}
+
+
+def node_levels(world):
+    return {node.host.identity.level for node in world.nodes.values()}
+
+
+def restart(world, *names, **config):
+    world.config = config
+    for name in names:
+        world.kill(name)
+        world.start(name)
+        world.run(2)
+
+
+async def fill(client):
+    await client.create_queue("q", partitions=3)
+    await client.send_many("q", [b"waits"] * 10)
+
+
+async def waiting(client):
+    return (await client.describe_queue("q")).ready
+
+
+async def raise_level(client):
+    return await client.cluster.raise_level(FEATURE_LEVEL)
+
+
+@pytest.fixture
+def upgraded():
+    with ServerCluster(groups=3, max_feature_level=AUTOMATIC_LEVEL) as world:
+        world.carry_out(fill)
+        restart(world, *world.names)
+        yield world
+
+
+@pytest.mark.parametrize("names", [("n1",), ("n1", "n2", "n3")])
+def test_a_new_cluster_starts_at_the_highest_level_in_every_log(names):
+    with ServerCluster(*names, groups=3) as world:
+        world.carry_out(fill)
+        world.run(1)
+        assert (node_levels(world), log_levels(world)) == ({FEATURE_LEVEL}, {FEATURE_LEVEL})
+
+
+def test_an_upgraded_cluster_does_not_rise_by_itself(upgraded):
+    upgraded.run(60)
+    assert (node_levels(upgraded), log_levels(upgraded)) == ({AUTOMATIC_LEVEL}, {LOG_LEVEL})
+    restart(upgraded, *upgraded.names, max_feature_level=AUTOMATIC_LEVEL)
+    assert upgraded.carry_out(waiting) == 10
+
+
+def test_a_request_raises_every_log_and_later_ones(upgraded):
+    assert upgraded.carry_out(raise_level) == FEATURE_LEVEL
+    upgraded.carry_out(lambda client: client.create_queue("later", dedicated=True))
+    upgraded.until(lambda: log_levels(upgraded) == {FEATURE_LEVEL})
+    assert upgraded.carry_out(waiting) == 10
+    assert upgraded.carry_out(raise_level) == FEATURE_LEVEL
+    assert upgraded.carry_out(lambda client: client.cluster.raise_level(2)) == FEATURE_LEVEL
+
+
+def test_a_confirmed_request_outlasts_the_node_that_took_it(upgraded):
+    upgraded.carry_out(raise_level)
+    upgraded.kill(upgraded.leader(0))
+    upgraded.until(lambda: log_levels(upgraded) == {FEATURE_LEVEL})
+
+
+@pytest.mark.parametrize("state", ["down", "pinned"])
+def test_a_request_is_refused_and_forgotten_while_a_node_cannot_follow(upgraded, state):
+    if state == "down":
+        upgraded.kill("n2")
+        upgraded.run(2)
+    else:
+        restart(upgraded, "n2", max_feature_level=AUTOMATIC_LEVEL)
+    with pytest.raises(UnsupportedVersion, match="feature level 9 waits for n2;"):
+        upgraded.carry_out(raise_level)
+    if state == "pinned":
+        upgraded.kill("n2")
+    upgraded.config = {}
+    upgraded.start("n2")
+    upgraded.run(30)
+    assert node_levels(upgraded) == {AUTOMATIC_LEVEL}
+
+
+def test_a_level_that_no_node_knows_is_refused(upgraded):
+    with pytest.raises(UnsupportedVersion, match="waits for n1, n2, n3;"):
+        upgraded.carry_out(lambda client: client.cluster.raise_level(FEATURE_LEVEL + 1))
+
+
+def test_a_node_that_is_told_at_its_start_waits_for_the_last_one(upgraded):
+    restart(upgraded, "n3", max_feature_level=AUTOMATIC_LEVEL)
+    restart(upgraded, "n1", raise_level_to=FEATURE_LEVEL)
+    upgraded.run(30)
+    assert node_levels(upgraded) == {AUTOMATIC_LEVEL}
+    restart(upgraded, "n3")
+    upgraded.until(lambda: log_levels(upgraded) == {FEATURE_LEVEL})

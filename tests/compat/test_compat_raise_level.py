@@ -1,0 +1,67 @@
+"""A secured cluster with a backlog leaves 0.8.0, returns, leaves again, and is then told to rise to level 9."""
+
+import json
+from subprocess import PIPE
+
+import pytest
+from compat_load import check_healthy, restart, under_load, wait_for_level, with_backlog
+from compat_processes import CURRENT, EIGHTH, WAIT_SECONDS, Nodes, spawn
+from compat_site import PASSWORD, drain
+
+import raftq
+
+pytestmark = pytest.mark.cluster
+
+
+def command(tree, url, *words):
+    """Returns the exit status, and the output with single spaces."""
+    with spawn(tree, "-m", "raftq", *words, "--url", url, stdout=PIPE, stderr=PIPE) as process:
+        output, errors = process.communicate(timeout=WAIT_SECONDS)
+    return process.returncode, " ".join((output + errors).split())
+
+
+def test_the_way_back_stays_open_until_the_level_is_raised(tree_of, tmp_path):
+    released = tree_of(EIGHTH)
+    with Nodes(tmp_path, 3) as nodes:
+        for name in nodes.names:
+            nodes.start(name, released)
+        wait_for_level(nodes, 8)
+        with raftq.Client(nodes.url, timeout=WAIT_SECONDS) as client:
+            client.create_user("admin", PASSWORD)
+        nodes.login = f"admin:{PASSWORD}@"
+        url = nodes.url.replace("//", f"//{nodes.login}")
+        sender_url = url.replace("admin", "sender")
+        with raftq.Client(url, timeout=WAIT_SECONDS) as client, with_backlog(url), under_load(url) as progress:
+            client.create_queue("orders")
+            client.create_user("sender", PASSWORD)
+            client.grant("sender", send="orders")
+            client.send("orders", b"first")
+            for tree in (CURRENT, released, CURRENT):
+                for name in nodes.names:
+                    if name == "n3":  # The releases are mixed.
+                        status, refusal = command(CURRENT, url, "cluster", "raise-level", 9)
+                        assert (status, "upgrade" in refusal) == (1, True), refusal
+                    restart(nodes, name, tree)
+                    progress()
+                wait_for_level(nodes, 8)
+            history = ("queue", "history", "orders", "--offset", 0)
+            assert command(released, url, *history)[0] == 0
+            assert "raftq cluster raise-level 9" in command(CURRENT, url, "cluster", "status")[1]
+            assert "admin" in command(CURRENT, sender_url, "cluster", "raise-level", 9)[1]
+            wait_for_level(nodes, 8)
+
+            _, output = command(CURRENT, url, "cluster", "raise-level", 9, "--json")
+            assert json.loads(output) == {"feature_level": 9}
+            wait_for_level(nodes, 9)
+            progress()
+            status, refusal = command(released, url, *history)
+            assert (status, "upgrade raftq" in refusal) == (1, True), refusal
+            assert command(released, sender_url, "send", "orders", "second")[0] == 0
+            assert drain(client, "orders", 2) == [b"first", b"second"]
+        check_healthy(nodes)
+
+        nodes.stop("n3")
+        files = nodes.files("n3")
+        assert nodes.start("n3", released).wait(WAIT_SECONDS) == 1
+        assert "needs feature level 9" in nodes.log("n3")
+        assert nodes.files("n3") == files
