@@ -36,7 +36,11 @@ def check_is_used(node):
 @pytest.mark.parametrize("commit", COMMITS)
 def test_released_tools_work_against_used_current_nodes(tree_of, commit, cluster_level, tmp_path):
     tree, level = tree_of(commit), LEVELS[commit]
-    with compat_aged.small_files(), clusters(tmp_path, max_feature_level=cluster_level) as (east, west), east.client() as client:
+    with (
+        compat_aged.small_files(),
+        clusters(tmp_path, max_feature_level=cluster_level) as (east, west),
+        east.client() as client,
+    ):
         wait_for("the current level", lambda: client.status()["feature_level"] == cluster_level)
         compat_tools.fill(east.url, tmp_path, level, folds=True)
         check_is_used(east)

@@ -62,7 +62,7 @@ class SecuredWorld(ServerCluster):
         exchange = scram.ClientExchange(user, PASSWORD, "nonce")
 
         def hello(message):
-            fields = handshake.Hello(handshake.VERSIONS, (handshake.LOGIN,), "test", scram=message)
+            fields = handshake.Hello(handshake.VERSIONS, (handshake.LOGIN, handshake.LEVELS), "test", scram=message)
             return wire.answer(FrameKind.HELLO, handshake.encode_hello(fields))[1]
 
         hello(None)
