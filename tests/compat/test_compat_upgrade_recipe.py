@@ -42,7 +42,7 @@ def orders(site):
     return [json.loads(line)["body"] for line in output.strip().splitlines()]
 
 
-def test_a_finished_upgrade_from_level_8_can_be_rolled_back(tmp_path, tree_of):
+def test_an_upgrade_from_level_8_can_be_rolled_back_before_and_after_the_level_is_raised(tmp_path, tree_of):
     with ExitStack() as stack:
         site = Site(tmp_path, stack)
         deploy(site, tree_of(EIGHTH))
@@ -53,6 +53,13 @@ def test_a_finished_upgrade_from_level_8_can_be_rolled_back(tmp_path, tree_of):
         assert release_and_level(site) == ("0.8.0", 8)
         assert orders(site) == ["old", "finished"]
         place_order(site["n1"])
+
+        follow(site, "upgrade.md#upgrade-the-nodes", "upgrade.md#finish", "upgrade.md#raise-the-level")
+        until(lambda: release_and_level(site) == (raftq.__version__, 9))
+        site["workstation"].run("raftq send orders raised")
+        follow(site, "upgrade.md#go-back-through-a-backup")
+        assert release_and_level(site) == ("0.8.0", 8)
+        assert orders(site) == ["old", "finished", "raised"]
 
 
 def test_both_ways_back_keep_what_was_sent_after_the_upgrade(tmp_path, tree_of):
