@@ -218,3 +218,6 @@ FILTER_CHANGES: Final = Rule(8, "changing a filter")
 """One filter of a subscription can replace another. Only such a change raises a group's log."""
 
 # --- Level 9, release 0.9.0 --------------------------------------------------------------------
+
+EVERY_LOG: Final = Rule(9, "activating a level in every log")
+"""A level needs a request or a new cluster, and then no log waits for a command that needs it."""

@@ -191,7 +191,8 @@ def _queue_operations(call):
     call("update_labels", name="spare", changes={"team": "a"}, expected={})
     call("purge_queue", name="spare")
     call("purge_dead", name="spare", subscription="default")
-    return call("log_extent", group=group)["last"]
+    replays = {"level": FEATURE_LEVEL} if FEATURE_LEVEL >= 9 else {}
+    return call("log_extent", group=group, **replays)["last"]
 
 
 def _cluster_operations(call):

@@ -36,7 +36,7 @@ def analyzed(tree_of, tmp_path_factory):
             await client.ack(await client.receive("jobs"))
 
     store = MemoryStore()
-    with ServerCluster("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1, max_feature_level=8) as world:
         world.carry_out(handle_late, seconds=600)
         archive(world, store, sizes=IntervalSizes(interval_entries=9))
     root = tmp_path_factory.mktemp("analyzed")

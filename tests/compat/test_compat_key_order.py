@@ -144,7 +144,7 @@ def archivers_leases(client):
 
 @contextmanager
 def current_node(data):
-    with Node(data=data, groups=1) as node:
+    with Node(data=data, groups=1, max_feature_level=AUTOMATIC_LEVEL) as node:
         with node.client(timeout=WAIT_SECONDS) as client:
             wait_for("the level", lambda: client.status()["feature_level"] == AUTOMATIC_LEVEL)
         yield node

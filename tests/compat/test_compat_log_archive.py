@@ -29,7 +29,7 @@ def test_a_released_archive_is_continued_and_the_release_then_deletes_nothing(tr
     def evidence():
         return {path: path.read_bytes() for path in destination.glob("log-*/*")}
 
-    with clusters(tmp_path) as (node, _), node.client() as client:
+    with clusters(tmp_path, max_feature_level=8) as (node, _), node.client() as client:
         command = ("archive", str(destination), "--url", node.url)
         client.create_queue("orders")
         heads = []

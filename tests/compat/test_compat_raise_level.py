@@ -34,7 +34,7 @@ def test_the_way_back_stays_open_until_the_level_is_raised(tree_of, tmp_path):
         with raftq.Client(url, timeout=WAIT_SECONDS) as client, with_backlog(url), under_load(url) as progress:
             client.create_queue("orders")
             client.create_user("sender", PASSWORD)
-            client.grant("sender", send="orders")
+            client.grant("sender", ["send"], "orders")
             client.send("orders", b"first")
             for tree in (CURRENT, released, CURRENT):
                 for name in nodes.names:

@@ -35,6 +35,7 @@ async def check_copy(_, client):
     await split.consume_letters(client, "jobs")
 
 
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_released_clients_backups_and_standbys_work_under_either_kind_of_leader(released):
     """The last batch of the standby `early` is an original, and that of `late` is a single."""
     old = tools(released)

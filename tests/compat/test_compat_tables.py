@@ -9,7 +9,7 @@ from raftq.base.wire.handshake import REMOVED
 from raftq.errors import Busy
 from raftq.log.storage.kept import merging
 
-pytestmark = pytest.mark.simulation
+pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("upgraded_clusters")]
 
 
 @pytest.fixture

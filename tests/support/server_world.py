@@ -313,6 +313,12 @@ class ServerCluster:
             client.greet()
         return client
 
+    def connect_tool(self, name="n1"):
+        """A connection of a tool that reads logs, and refuses the feature levels that it does not know."""
+        connection = self.connect(name, greet=False)
+        connection.greet(handshake.LEVELS)
+        return connection
+
     def raw(self, name="n1", port=CLIENT_PORT):
         """A connection without any protocol: bytes out, bytes in."""
         return self.connect(name, greet=False, port=port, protocol=Raw())

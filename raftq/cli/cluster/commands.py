@@ -7,7 +7,6 @@ import typer
 
 from raftq.base import levels
 from raftq.base.ids import METADATA_GROUP
-from raftq.base.limits import AUTOMATIC_LEVEL
 from raftq.base.text.commands import raftq_command
 from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
@@ -229,7 +228,7 @@ def _feature_level_line(found: ops.Status) -> str:
     waiting = [name for name, own in supported.items() if own < highest]
     if highest > level and waiting:
         return f"feature level {level}; level {highest} waits for {', '.join(waiting)}"
-    if highest > level >= AUTOMATIC_LEVEL:
+    if highest > level and levels.EVERY_LOG.at(level + 1):
         command = raftq_command("cluster raise-level", str(highest))
         return f"feature level {level}; once you need no way back to the earlier release, run `{command}`"
     return f"feature level {level}"

@@ -120,7 +120,7 @@ def test_a_full_node_has_room_for_an_administrator_and_for_archivers(world):
 @pytest.mark.usefixtures("small_limits")
 def test_an_open_cluster_has_no_limit_by_user_and_its_leases_outlast_securing():
     with SecuredWorld("n1", secured=False, groups=1) as world:
-        wire = world.connect()
+        wire = world.connect_tool()
         assert take_all(wire) == 12
         assert take(wire, **ARCHIVER) is None
         assert len(end(world, "0-1000")["ended"]) == 1
@@ -210,7 +210,7 @@ def test_an_ended_lease_stays_ended_until_its_holder_lets_go(world):
 def test_a_refusal_lasts_while_the_holder_asks(monkeypatch):
     monkeypatch.setattr(log_leases, "TOMBSTONE_MICROS_MIN", 4 * SECOND)
     with ServerCluster("n1", groups=1) as world:
-        wire = world.connect()
+        wire = world.connect_tool()
         take(wire, ttl_us=SECOND)
         wire.control(do="end_log_leases", id="0-7")
         for _ in range(3):
@@ -266,12 +266,12 @@ def test_bad_requests_are_refused(world):
 def test_the_list_says_what_is_kept_and_ending_frees_it():
     with ServerCluster("n1", groups=1, tuning=TUNING) as world:
         world.carry_out(churn)
-        wire = world.connect()
+        wire = world.connect_tool()
         position = world.group("n1", 1).applied_index
         take(wire, after=[[1, position]])
         wire.control(do="log_files", group=1, lease=7)
         world.carry_out(churn)
-        wire = world.connect()
+        wire = world.connect_tool()
         group = world.group("n1", 1)
         [share] = wire.control(do="list_log_leases")["leases"][0]["nodes"]
         assert (share["entry_groups"], share["file_groups"]) == (1, 1)
@@ -294,7 +294,7 @@ def test_an_archiver_warns_and_only_a_new_run_takes_its_lease_again(is_store_dow
                 store.read = store.write = refuse
                 world.connect().create("more")
                 world.until(lambda: job.warnings, 120)
-            wire = world.connect()
+            wire = world.connect_tool()
             [lease] = wire.control(do="list_log_leases")["leases"]
             wire.control(do="end_log_leases", id=lease["id"])
             world.until(lambda: any("an administrator ended" in each for each in job.warnings), 30)

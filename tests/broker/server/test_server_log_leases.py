@@ -24,7 +24,7 @@ def world():
 
 def test_listed_files_stay_as_they_were_while_compaction_goes_on(world):
     def files(group, **lease):
-        control = world.connect().control
+        control = world.connect_tool().control
         listing = control(do="log_files", group=group, **lease)
         lengths = dict.fromkeys(listing["names"], 100_000) | dict([listing["tail"]])
         return {
@@ -46,7 +46,7 @@ def test_listed_files_stay_as_they_were_while_compaction_goes_on(world):
 
 @pytest.mark.parametrize("end", ["release", "expiry", "full disk", "restart"])
 def test_the_end_of_a_lease_frees_its_files_and_entries(world, end):
-    wire, held = world.connect(), world.group("n1", 1).applied_index
+    wire, held = world.connect_tool(), world.group("n1", 1).applied_index
     wire.control(**LEASE, after=[[1, held]])
     wire.control(do="log_files", group=1, lease=7)
     world.carry_out(churn)

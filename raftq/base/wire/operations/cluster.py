@@ -435,7 +435,7 @@ for 60 s or until it restarts. Returns the nodes with either notice, and those t
 RaiseLevel = TypedDict("RaiseLevel", {"level": Positive})
 RaisedLevel = TypedDict("RaisedLevel", {"feature_level": int})
 RAISE_LEVEL = Operation("raise_level", RaiseLevel, RaisedLevel, "admin", "metadata leader")
-"""Raises the cluster to a feature level, and returns its level. Refused unless every node is up and supports it."""
+"""Takes the cluster to a feature level, and returns its level. Refused unless every node is up and supports it."""
 
 
 class Abandon(DryRun):

@@ -1,6 +1,6 @@
 """Serves `raise_level`: an operator tells the cluster to use a feature level that it does not take by itself."""
 
-from raftq.base.limits import AUTOMATIC_LEVEL
+from raftq.base import levels
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import ActivateLevel
 from raftq.broker.server.routing.dispatcher import serves
@@ -21,7 +21,7 @@ async def _raise_level(call: ServerCall, fields: ops.RaiseLevel) -> ops.RaisedLe
         host.levels.advance(at_least=level)
     if host.identity.level < level:
         raise StorageFull(f"node {host.identity.name} could not store the feature level; see its log")
-    if level > AUTOMATIC_LEVEL:
+    if levels.EVERY_LOG.at(level):
         # The reconciler would do this too. Once it is committed, the level survives the loss of this node.
         await call.change(ActivateLevel(level=level))
     return {"feature_level": host.identity.level}

@@ -20,7 +20,7 @@ from typing import Final
 
 from raftq.base import levels
 from raftq.base.ids import METADATA_GROUP, GroupId, Index
-from raftq.base.limits import AUTOMATIC_LEVEL, REPAIR_RESPONSE_BYTES, SECOND
+from raftq.base.limits import REPAIR_RESPONSE_BYTES, SECOND
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.activate import read_activate_level
@@ -42,7 +42,7 @@ _UNKNOWN_RULE: Final = levels.FULL_KEY_SCANS
 
 def refusal(group: GroupId, level: int) -> UnsupportedVersion:
     """The error for a tool that is too old for a log at this level."""
-    if level > AUTOMATIC_LEVEL:
+    if levels.EVERY_LOG.at(level):
         cause = "has its cluster's feature level"
     elif _UNKNOWN_RULE.at(level):
         cause = "has raised its feature level, as a group does by itself when a queue needs that"

@@ -4,6 +4,7 @@ The reconciler proposes that in each group that this node leads. A level between
 enters a log only when a request needs it (`routing/activation.py`), so that older tools can replay most logs.
 """
 
+from raftq.base import levels
 from raftq.base.limits import AUTOMATIC_LEVEL, LOG_LEVEL
 from raftq.broker.metadata import ActivateLevel, MetadataMachine, encode
 from raftq.broker.queue.commands.activate import encode_activate_level
@@ -25,7 +26,7 @@ def active_level(applied: int, agreed: int) -> int:
 
 def activation(group: Group, agreed: int) -> bytes | None:
     """The command that raises the group to the agreed level; None if it needs none."""
-    level = agreed if agreed > AUTOMATIC_LEVEL else min(agreed, LOG_LEVEL)
+    level = agreed if levels.EVERY_LOG.at(agreed) else min(agreed, LOG_LEVEL)
     if applied_level(group) >= level:
         return None
     if isinstance(group.machine, MetadataMachine):
