@@ -35,7 +35,7 @@ NODE_CODE = (
 ANSWERS_TO_COMMANDS = {
     *("embedded/recovery.py", "broker/server/replicas/recover.py", "broker/server/replicas/survivors.py"),
     *("broker/server/admin/abandon.py", "broker/server/admin/move_checks.py", "broker/server/admin/queues.py"),
-    "broker/server/metadata_view.py",
+    *("broker/server/controller/lost_groups.py", "broker/server/metadata_view.py"),
     "base/wire/operations/backups.py",
 }
 """These name the flags of other commands, to the client or the offline tool that has asked."""

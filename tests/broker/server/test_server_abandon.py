@@ -1,17 +1,21 @@
 """`cluster abandon` gives up only what is gone, and leaves the queues usable."""
 
+from unittest.mock import patch
+
 import pytest
 from support.recovery_world import Disaster
-from support.server_moves import held_at_fence, start_move
+from support.server_moves import held_at_fence, move, start_move
 from support.server_world import ServerCluster
 from support.small_segments import SMALL
 
 from raftq.base.ids import GENERATION_OFFSETS
 from raftq.broker.metadata import work
 from raftq.broker.server.controller import reconcile
+from raftq.broker.server.controller.partition_moves import PartitionMover
+from raftq.broker.server.controller.restart import GroupRestarts
 from raftq.broker.server.replicas import manifest
 from raftq.broker.server.replicas.store import ReplicaStore
-from raftq.errors import InvalidArgument, OffsetOutOfRange, StaleReceipt, UnsupportedVersion
+from raftq.errors import Busy, InvalidArgument, OffsetOutOfRange, StaleReceipt, UnsupportedVersion
 
 
 @pytest.fixture
@@ -272,11 +276,57 @@ def test_abandon_waits_for_the_only_group_that_knows_the_subscriptions(topic):
     check_billing_gets_everything(topic)
 
 
-def test_abandon_does_not_wait_for_a_group_that_is_declared_lost(topic):
+def test_groups_that_are_declared_lost_are_abandoned_together(topic):
     topic.kill(topic.other_node)
     topic.run(2)
-    plan = abandon(topic, topic.lost_group, lost=[topic.other_node])
-    assert [each["group"] for each in plan["groups"]] == [topic.lost_group]
+    with pytest.raises(InvalidArgument, match="abandon both together"):
+        abandon(topic, topic.lost_group, lost=[topic.other_node])
+    abandon(topic, topic.lost_group, topic.other_group, lost=[topic.other_node])
+    topic.leader(topic.lost_group)
+
+
+def test_a_restart_does_not_wait_for_a_group_without_a_copy(topic):
+    topic.lose(topic.other_node)
+    topic.replace(topic.other_node)
+    topic.run(5)
+    abandon(topic, topic.lost_group)
+    topic.leader(topic.lost_group)
+
+
+def fail_other_group_before_the_restart(world):
+    with patch.object(GroupRestarts, "first_commands", return_value=None):
+        abandon(world)
+        founder = world.metadata.group(world.lost_group).founder
+        assert founder.node != world.other_node
+        world.kill(world.other_node)
+    world.run(10)
+
+
+def test_a_restart_waits_for_the_subscriptions_in_a_group_that_fails_after_the_command(topic):
+    fail_other_group_before_the_restart(topic)
+    topic.start(topic.other_node)
+    topic.run(5)
+    check_billing_gets_everything(topic)
+
+
+def test_the_group_that_a_restart_waits_for_can_be_abandoned(topic):
+    fail_other_group_before_the_restart(topic)
+    plan = abandon(topic, lost=[topic.other_node])
+    assert ([each["group"] for each in plan["groups"]], plan["kept"]) == ([topic.other_group], [])
+    topic.leader(topic.lost_group)
+    topic.leader(topic.other_group)
+
+
+def test_a_restarted_partition_has_the_subscriptions_of_one_that_its_target_has_yet_to_open(topic):
+    (third,) = {1, 2, 3} - {topic.lost_group, topic.other_group}
+    # No queue of the lost group may lead the search to the source.
+    topic.call(move(topic.client, "q", topic.groups_of_q.index(topic.other_group), third))
+    with patch.object(PartitionMover, "_apply", side_effect=Busy("held")):
+        topic.call(start_move(topic.client, "topic", 1, third))
+        topic.until(lambda: third in topic.metadata.queue_by_name("topic").groups)
+        abandon(topic)
+        topic.leader(topic.lost_group)
+    check_billing_gets_everything(topic)
 
 
 def test_a_restarted_partition_has_the_subscriptions_of_a_fenced_one(topic):

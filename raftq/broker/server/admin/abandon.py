@@ -1,14 +1,8 @@
 """Serves `abandon_groups`: an operator gives up queue groups of which no replica survives.
 
-The metadata leader first asks all nodes for their replicas, and refuses a group that could still be saved.
-An abandoned group restarts empty, in its next `generation`, whose offsets begin above all earlier ones.
-
-Rules:
-
-1. A replica that has yet to open is not lost, even if it is empty. Its group may acknowledge messages before
-   the abandonment is committed.
-2. A group waits for another that can be saved, if only that knows a queue's subscriptions. Its partitions would
-   otherwise restart without them, and they would miss messages.
+The metadata leader first asks all nodes for their replicas, and refuses a group that could still be saved
+(`controller/lost_groups.py`). An abandoned group restarts empty, in its next `generation`, whose offsets begin above
+all earlier ones.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -16,23 +10,24 @@ from dataclasses import dataclass
 
 from raftq.base.ids import GENERATION_OFFSETS, METADATA_GROUP, GroupId, Partition
 from raftq.base.placement.plan import plan_replicas
-from raftq.base.text.commands import quoted
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Group, MetadataMachine, Queue
 from raftq.broker.metadata.commands import AbandonGroup
 from raftq.broker.metadata.lost_moves import returns_to_source
-from raftq.broker.metadata.recoveries import unpromoted
 from raftq.broker.server.controller.cluster import ClusterController
+from raftq.broker.server.controller.lost_groups import (
+    RESTARTING,
+    WORKS,
+    is_passing,
+    reason_to_keep,
+    restarted_queues,
+    subscription_sources,
+)
 from raftq.broker.server.controller.planning import ClusterView
-from raftq.broker.server.controller.replica_search import FoundReplica, ReplicaFindings, ReplicaSearch
+from raftq.broker.server.controller.replica_search import ReplicaFindings, ReplicaSearch
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.errors import Busy, InvalidArgument
-from raftq.log.host.identity import group_directory
-
-_WORKS = "it has a quorum"
-_UNOPENED = "its replica has yet to open"
-_OFFERED = "a replica was recovered"
 
 
 @dataclass
@@ -53,7 +48,7 @@ class AbandonOperation:
         searched = sorted({record.group for record in (*records, *leaderless)})
         # With `closed`, nodes also report directories from which no replica runs.
         findings = await self.search.run(searched, closed=True)
-        reasons = {record.group: _reason_to_keep(machine, record, findings, lost) for record in records}
+        reasons = {record.group: reason_to_keep(machine, record, findings, lost) for record in records}
         reasons |= _awaiting_subscriptions(machine, reasons, leaderless, findings, lost)
         chosen, kept = _choose(records, reasons, is_named=bool(named))
         commands = _commands(self.controller.view(machine), chosen)
@@ -94,62 +89,13 @@ def _choose(
     Raises: InvalidArgument, Busy.
     """
     chosen = [record for record in records if not reasons[record.group]]
-    kept = {group: why for group, why in reasons.items() if why and (is_named or why != _WORKS)}
+    kept = {group: why for group, why in reasons.items() if why and (is_named or why != WORKS)}
     if kept and (is_named or not chosen):
         details = "; ".join(f"group {group}: {why}" for group, why in list(kept.items())[:10])
-        if all(_UNOPENED in why or _OFFERED in why for why in kept.values()):
+        if RESTARTING in kept.values() or all(map(is_passing, kept.values())):
             raise Busy(details, retry_after=0.2)
         raise InvalidArgument(f"nothing was abandoned. {details}")
-    return chosen, kept
-
-
-def _reason_to_keep(machine: MetadataMachine, record: Group, findings: ReplicaFindings, lost: Collection[str]) -> str:
-    """Say why the group must not be abandoned, or return "". Raises: Busy while that is still undecided."""
-    # A `founder` is the replica that has yet to start the log of a group that was abandoned before.
-    group, founder = record.group, record.founder
-    if findings.is_led(group) or findings.has_quorum(group):
-        return _WORKS
-    if founder is not None and founder.node in findings.nodes:
-        raise Busy(f"group {group} is being restarted", retry_after=0.2)
-    if record.state == "creating":
-        usable = [r for r in record.replicas if r.state != "lost" and r.node not in lost]
-        return _WORKS if 2 * len(usable) > len(record.replicas) else ""
-    copies = [copy for copy in findings.of(group) if copy.node not in lost]
-    if opening := [copy.node for copy in copies if _is_opening(record, copy)]:
-        name = opening[0]
-        return f"{_UNOPENED} on {name}. If that lasts, see that node's log, or add --lost {quoted(name)} to give it up"
-    if survivors := [copy for copy in copies if copy.last_index]:
-        return _survives(max(survivors, key=lambda copy: copy.position))
-    hosts = {r.node for r in (*record.replicas, *record.leaving) if r.state != "lost"}
-    silent = [
-        node
-        for node in machine.nodes()
-        if node.name in hosts and node.name not in findings.nodes
-        if node.name not in lost and node.departure != "remove"
-    ]
-    if replaced := [node.name for node in silent if not node.host]:
-        raise Busy(
-            f"the replacement of {', '.join(replaced)} has not connected yet; start it, or declare it lost with --lost",
-            retry_after=0.2,
-        )
-    if silent:
-        names = [node.name for node in silent]
-        return (
-            f"{', '.join(names)} may only be down. Start them, or if their disks are gone for good, "
-            f"replace them or add {' '.join(f'--lost {quoted(name)}' for name in names)}"
-        )
-    return ""
-
-
-def _is_opening(record: Group, copy: FoundReplica) -> bool:
-    """Whether the group begins with this log, which its node has yet to open (rule 1)."""
-    replica = record.replica_on(copy.node)
-    if replica is None or replica.state != "created" or copy.state != group_directory(record.group):
-        return False
-    if replica.replica == record.since:  # The group was abandoned or recovered, and continues from this one.
-        return True
-    is_joining = replica.node in record.joining or replica.replica in unpromoted(record)
-    return not copy.last_index and not is_joining
+    return chosen, {group: why for group, why in kept.items() if why != RESTARTING}
 
 
 def _awaiting_subscriptions(
@@ -159,35 +105,27 @@ def _awaiting_subscriptions(
     findings: ReplicaFindings,
     lost: Collection[str],
 ) -> dict[GroupId, str]:
-    """The groups without a reason to keep them that must wait for another (rule 2), and why. Raises: Busy."""
+    """The groups without a reason to keep them whose restart would wait for another, and why. Raises: Busy."""
     candidates = {group for group, why in reasons.items() if not why}
-    silent = {g.group: g for g in leaderless if not (findings.is_led(g.group) or findings.has_quorum(g.group))}
+    silent = {g.group for g in leaderless if not (findings.is_led(g.group) or findings.has_quorum(g.group))}
     waiting: dict[GroupId, str] = {}
-    for queue in machine.queues():
-        groups = set(queue.groups)
-        affected = (groups & candidates) - waiting.keys()
-        others = groups - candidates
-        if not affected or queue.state in {"creating", "deleting"} or not others.issubset(silent):
+    for queue, sources in subscription_sources(machine, restarted_queues(machine, candidates)):
+        others = [source for source in sources if source.group not in candidates]
+        if not all(other.group in silent for other in others):
             continue
-        for other in sorted(others):
-            if why := _reason_to_keep(machine, silent[other], findings, lost):
-                waiting |= dict.fromkeys(affected, _needs_subscriptions(queue, other, why))
+        for other in others:
+            why = reason_to_keep(machine, other, findings, lost)
+            # The restart does not know which nodes were declared lost here.
+            if not why and reason_to_keep(machine, other, findings, ()):
+                why = "abandon both together"
+            if why:
+                affected = candidates.intersection(queue.groups)
+                waiting = dict.fromkeys(affected, _needs_subscriptions(queue, other.group, why)) | waiting
     return waiting
 
 
 def _needs_subscriptions(queue: Queue, group: GroupId, why: str) -> str:
     return f"it needs the subscriptions of queue {queue.name!r} from group {group}, which has no leader: {why}"
-
-
-def _survives(copy: FoundReplica) -> str:
-    if copy.state == "offered":  # Recovered by force, and not accepted yet.
-        return f"{_OFFERED} on {copy.node}; see `raftq cluster status` there"
-    # Any other state but "running" is the name of a closed directory.
-    source = f" --from {copy.state}" if "." in copy.state else ""
-    return (
-        f"a replica survives on {copy.node}. Stop that node and run: raftq cluster recover "
-        f"--data DIR --group {copy.group}{source}. To give that copy up instead, add --lost {quoted(copy.node)}"
-    )
 
 
 def _commands(view: ClusterView, records: list[Group]) -> list[AbandonGroup]:

@@ -4,23 +4,34 @@ One node writes them before its replica runs, so no client ever finds the group 
 They open each partition empty, with the subscriptions that the queue has in other groups.
 """
 
+import asyncio
 from typing import Final
 
 from raftq.base.filters.revisions import newest_of_each, rule_of_filters
-from raftq.base.ids import GroupId, Partition
+from raftq.base.ids import Partition
 from raftq.base.limits import SECOND
+from raftq.base.observability.logs import logger
 from raftq.base.queue_options import SubscriptionSpec
-from raftq.broker.metadata import MetadataMachine, Queue, ReplicaWork
+from raftq.broker.metadata import Group, MetadataMachine, Queue, ReplicaWork
 from raftq.broker.queue.commands.activate import encode_activate_level
 from raftq.broker.queue.commands.core import encode_add_partition
 from raftq.broker.queue.commands.restart import encode_restart_partition
 from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.broker.server.context import NodeContext
+from raftq.broker.server.controller.lost_groups import reason_to_keep, restarted_queues, subscription_sources
 from raftq.broker.server.controller.replica_search import ReplicaFindings, ReplicaSearch
 from raftq.broker.server.routing.calls import NodeCalls
+from raftq.errors import Busy
+
+_log = logger("raftq.server")
 
 ELECTION_MICROS: Final = 3 * SECOND
-"""How long to wait for a leader of the other groups that know the subscriptions."""
+"""How long to wait for a leader of the other groups that know the subscriptions.
+
+After that, the restart waits only for a group that alone knows them and can be saved.
+"""
+_PAUSE_SECONDS: Final = 1.0
+"""Between the searches of such a wait, which read closed directories."""
 
 
 class GroupRestarts:
@@ -31,28 +42,19 @@ class GroupRestarts:
         self._calls = calls
         self._search = search
         self._since: dict[int, int] = {}
+        self._warned: set[int] = set()
         self._findings: dict[int, ReplicaFindings | None] = {}
         """By replica; None while the other nodes are being queried."""
 
     def first_commands(self, machine: MetadataMachine, work: ReplicaWork) -> list[bytes] | None:
         """Return the commands, or None until the subscriptions are known; the caller then calls again."""
-        queues = [
-            queue
-            for queue in machine.queues()
-            if work.group in queue.groups and queue.state not in ("creating", "deleting")
-        ]
-        others = _other_groups(machine, queues)
+        queues = restarted_queues(machine, [work.group])
         if work.replica not in self._findings:
             self._findings[work.replica] = None
-            self._calls.spawn(self._ask(work.replica, others, queues))
+            self._calls.spawn(self._ask(work, machine, queues))
         if (found := self._findings[work.replica]) is None:
             return None
         del self._findings[work.replica]
-        now = self._context.now()
-        waited = now - self._since.setdefault(work.replica, now)
-        is_early = waited < self._context.host.delays.stretch(ELECTION_MICROS)
-        if is_early and not all(map(found.is_led, others)):
-            return None
         level = machine.level
         if rule := rule_of_filters([spec for specs in found.subscriptions.values() for spec in specs]):
             # A filter does not raise the metadata's feature level, but its partition needs the higher one.
@@ -68,16 +70,46 @@ class GroupRestarts:
             ]
         return headers
 
-    async def _ask(self, replica: int, groups: list[GroupId], queues: list[Queue]) -> None:
-        ids = [queue.queue for queue in queues]
-        self._findings[replica] = await self._search.run(groups, queues=ids)
+    async def _ask(self, work: ReplicaWork, machine: MetadataMachine, queues: list[Queue]) -> None:
+        """Store what the other groups know. If that is too little, let the next call of `first_commands` ask again."""
+        now = self._context.now()
+        waited = now - self._since.setdefault(work.replica, now)
+        is_early = waited < self._context.host.delays.stretch(ELECTION_MICROS)
+        sources = list(subscription_sources(machine, queues))
+        others = sorted({group.group for _, groups in sources for group in groups})
+        found = await self._search.run(others, queues=[queue.queue for queue in queues], closed=not is_early)
+        if is_early:
+            is_enough = all(map(found.is_led, others))
+        else:
+            awaited = [(queue, groups) for queue, groups in sources if _must_wait(machine, groups, found)]
+            is_enough = not awaited
+            for queue, groups in awaited[:1]:
+                self._warn(work, queue, groups)
+                await asyncio.sleep(_PAUSE_SECONDS)
+        if is_enough:
+            self._findings[work.replica] = found
+        else:
+            del self._findings[work.replica]
+
+    def _warn(self, work: ReplicaWork, queue: Queue, groups: list[Group]) -> None:
+        if work.replica not in self._warned:
+            self._warned.add(work.replica)
+            _log.warning(
+                "abandoned group waits for the subscriptions in other groups",
+                group=work.group,
+                queue=queue.name,
+                groups=[each.group for each in groups],
+            )
 
 
-def _other_groups(machine: MetadataMachine, queues: list[Queue]) -> list[GroupId]:
-    """The groups of these queues that are not waiting to restart themselves."""
-    hosts = {group for queue in queues for group in queue.groups}
-    # A `founder` is the replica that has yet to write those first commands.
-    return [g.group for g in machine.groups() if g.group in hosts and g.founder is None]
+def _must_wait(machine: MetadataMachine, sources: list[Group], found: ReplicaFindings) -> bool:
+    """Whether none of the groups that know a queue's subscriptions has a leader, and one can be saved."""
+    if any(found.is_led(source.group) for source in sources):
+        return False
+    try:
+        return any(reason_to_keep(machine, source, found, ()) for source in sources)
+    except Busy:
+        return True
 
 
 def restart_command(
