@@ -6,6 +6,8 @@ from collections import Counter
 import pytest
 from scraping import Scraper
 from support.damaged_world import FIVE, Damaged
+from support.growing_world import Growing
+from support.recovery_world import Disaster
 from support.server_world import PEER_PORT
 
 from raftq.broker.metadata import CreateQueue, encode
@@ -65,20 +67,63 @@ def test_new_partitions_avoid_the_dead_group_from_the_moment_it_dies(five):
     five.until(lambda: five.digests_agree(0))
 
 
-def test_no_dedicated_group_is_begun_that_would_wait_for_a_node(three):
-    client = three.client
-    for name in "own", "former":
-        three.call(client.create_queue(name, dedicated=True))
-    three.call(client.delete_queue("former"))
-    three.kill("n3")
-    three.run(2)
-    for change in client.create_queue("new", partitions=2, dedicated=True), client.update_queue("own", partitions=3):
-        with pytest.raises(Busy, match="n3 is down"):
-            three.call(change)
-    three.call(client.subscribe("own", "billing"))
-    three.call(client.update_queue("own", paused=True))
-    three.call(client.create_queue("new", dedicated=True))  # It gets the group of "former".
-    three.call(client.create_queue("new", dedicated=True))
+def _stop_before(world, name):
+    world.kill(name)
+    world.run(2)
+    yield
+    yield
+    world.start(name)
+
+
+def _stop_after(world, name):
+    yield
+    world.kill(name)
+    yield
+    world.start(name)
+
+
+def _exhaust_disk(world, name):
+    disk = world.machines[name].disk
+    capacity = disk.capacity_bytes
+    for _ in range(2):  # The second time takes the space of the ballast.
+        disk.capacity_bytes = disk.used_bytes
+        world.send()
+        world.run(3)
+    yield
+    yield
+    disk.capacity_bytes = capacity
+
+
+@pytest.mark.parametrize("fault", [_stop_before, _stop_after, _exhaust_disk])
+def test_a_dedicated_group_starts_without_a_node_that_cannot_create_its_replica(fault):
+    with Disaster(3) as world:
+        client = world.client
+        world.call(client.create_queue("own", dedicated=True))
+        count = len(world.metadata.groups())
+        steps = fault(world, next(name for name in world.names if name != world.leader(0)))
+        next(steps)
+        growth = world.client_process.spawn(client.update_queue("own", partitions=2))
+        world.until(lambda: len(world.metadata.groups()) > count)
+        next(steps)
+        world.until(growth.done, 40)
+        assert growth.result().partitions == 2
+        for key in range(8):
+            world.call(client.send("own", b"x", key=b"%d" % key))
+        next(steps, None)
+        world.until(lambda: all(len(g.replicas) == 3 and not g.is_changing for g in world.metadata.groups()), 60)
+        directories = {path.split("/")[0] for each in world.machines.values() for path in each.disk.paths()}
+        assert [name for name in directories if name.startswith("group-") and "." in name] == []
+
+
+def test_no_dedicated_group_is_begun_without_a_majority_of_its_nodes():
+    with Growing("n1") as world:
+        world.fill().boot("n2")
+        world.run(2)
+        world.kill("n2")
+        world.run(2)
+        with pytest.raises(Busy, match="n2 is down"):
+            world.call(world.client.create_queue("own", dedicated=True))
+        assert [queue.name for queue in world.call(world.client.list_queues())] == ["q"]
 
 
 def test_below_feature_level_3_no_command_names_groups_to_avoid():

@@ -256,23 +256,24 @@ async def _check_withholding(call: ServerCall, log: Queue) -> None:
 
 
 def _check_new_groups(call: ServerCall, command: CreateQueue | GrowQueue) -> None:
-    """Refuse with Busy if a dedicated group would be placed on a node that is down.
+    """Refuse with Busy if a dedicated group would have no majority of its nodes running.
 
-    The group starts only once all its nodes have created their replicas. Until then its queue could be neither
-    changed nor deleted.
+    It could not start, and until it did its queue could be neither changed nor deleted.
     """
     if not command.config.get("dedicated"):
         return
     host, draft = call.context.host, call.metadata.draft()
     draft.attempt(encode(command))
     new = [group for group in draft.groups() if call.metadata.group(group.group) is None]
-    needed = {name for group in new for name in group.planned_nodes}
-    if down := sorted(needed - {host.identity.name, *host.links.up()}):
-        raise Busy(
-            f"queue {command.name!r} needs a new dedicated group, but {down[0]} is down and no other node can take "
-            "its replica; start that node or add another",
-            retry_after=1,
-        )
+    up = {host.identity.name, *host.links.up()}
+    for group in new:
+        down = [name for name in group.planned_nodes if name not in up]
+        if 2 * len(down) >= len(group.planned_nodes):
+            raise Busy(
+                f"queue {command.name!r} needs a new dedicated group, but {down[0]} is down and no other node can "
+                "take its replica; start that node or add another",
+                retry_after=1,
+            )
 
 
 async def _declare(call: ServerCall, command: CreateQueue) -> QueueReply:

@@ -58,7 +58,8 @@ class ScalingOperations:
             report = ReportRebalance(machine.rebalance.number, problems, is_finished=True)
             await _commit(call, report, fields)
             return {"steps": []}
-        steps = _steps(view, balance=True)
+        # A requested rebalance tries every node again.
+        steps = _steps(view._replace(filled=frozenset()), balance=True)
         if not levels.PARTITION_MOVES.at(machine.level):
             await _commit(call, ConfigureCluster(rebalancing=True), fields)
             return {"steps": steps}

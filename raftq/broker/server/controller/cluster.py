@@ -3,23 +3,24 @@
 Each tick plans (`planning.py`) and starts a few replica moves, to replace failed nodes, drain others, or
 rebalance. The reconcilers of all nodes carry the moves out.
 
-All decisions are stored in the metadata, so a new leader resumes them. Only how long a node has been
-down is kept in memory, by every node; a restart can delay re-replication but never hasten it.
+All decisions are stored in the metadata, so a new leader resumes them. Only observations are kept in
+memory, by every node, such as how long a node has been down; a restart can delay re-replication but never hasten it.
 """
 
 from typing import Final
 
 from raftq.base import levels
-from raftq.base.ids import METADATA_GROUP, Micros
+from raftq.base.ids import METADATA_GROUP, GroupId, Micros
 from raftq.base.limits import SECOND
 from raftq.base.observability.logs import logger
 from raftq.base.placement.plan import NodeState, hosts_matter, with_racks_of_hosts
 from raftq.base.placement.quorum import reached_from
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Command, ConfigureCluster, CreateGroup, MetadataMachine, MoveGroup, RemoveNode, encode
+from raftq.broker.metadata.commands import ReportRebalance
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.controller.planner_versions import PlannerVersions
-from raftq.broker.server.controller.planning import ClusterView, PlanStep, obstacle, plan
+from raftq.broker.server.controller.planning import ClusterView, PlanStep, full_targets, obstacle, plan
 from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.leaders import voter_nodes
 from raftq.broker.server.routing.router import Router
@@ -34,6 +35,9 @@ DISCOVERY_MICROS: Final = 6 * SECOND
 
 RACK_ROLLOUT_MICROS: Final = 600 * SECOND
 """While only some nodes have a rack, automatic rebalancing waits this long after a rack has changed."""
+
+START_MICROS: Final = SECOND
+"""How long a new dedicated group waits for a node that is down or full. A full one may still create its replica."""
 
 TRANSFER_PAUSE_MICROS: Final = SECOND
 TRANSFER_ROUNDS_MAX: Final = 10
@@ -56,6 +60,10 @@ class ClusterController:
         self._racks: dict[str, str] = {}
         self._rack_changed_at = context.now()
         """This node's own start counts, because it may be a step of a rolling restart."""
+        self._creating_since: dict[GroupId, Micros] = {}
+        self._filled: frozenset[str] = frozenset()
+        """The nodes whose disk a move has filled since the last requested rebalance, which is `_rebalance`."""
+        self._rebalance = 0
         self._transferred_at = Micros(0)
         self._transfer_rounds = 0
         self._in_flight = 0
@@ -86,7 +94,10 @@ class ClusterController:
         groups = {group.group: group for group in machine.groups()}
         leaders = {group: found for group in groups if (found := self._router.leaders.of(group))}
         nodes = self.node_states(machine)
-        return ClusterView(nodes, groups, leaders, machine.settings, self._awaits_upgrade(nodes))
+        late = (number for number, since in self._creating_since.items() if self._ticked_at - since >= START_MICROS)
+        overdue = frozenset(number for number in late if number in groups and groups[number].state == "creating")
+        awaits_upgrade = self._awaits_upgrade(nodes)
+        return ClusterView(nodes, groups, leaders, machine.settings, awaits_upgrade, overdue, self._filled)
 
     def _awaits_upgrade(self, nodes: tuple[NodeState, ...]) -> bool:
         identity = self._context.host.identity
@@ -100,9 +111,13 @@ class ClusterController:
         machine, leader = self._context.metadata.machine, self._router.leading(METADATA_GROUP)
         if machine is not None:
             self._watch_racks(machine, now)
+            self._watch_groups(machine, now)
         if leader is None or machine is None or not levels.SCALING.at(machine.level) or self._in_flight:
             return
         view, settings = self.view(machine), machine.settings
+        if view.filled and machine.rebalance.is_running:
+            problems = tuple(f"a replica filled the disk of {name}" for name in sorted(view.filled))
+            self._propose(leader, ReportRebalance(machine.rebalance.number, problems, is_finished=False))
         if view.awaits_upgrade:
             self._planners.request(self._context.host.links.up())
         is_rolling = view.awaits_upgrade or self._is_gaining_racks(now)
@@ -159,6 +174,18 @@ class ClusterController:
         if any(self._racks.get(name, rack) != rack for name, rack in racks.items()):
             self._rack_changed_at = now
         self._racks = racks
+
+    def _watch_groups(self, machine: MetadataMachine, now: Micros) -> None:
+        groups = machine.groups()
+        creating = (group.group for group in groups if group.state == "creating")
+        self._creating_since = {number: self._creating_since.get(number, now) for number in creating}
+        if self._rebalance != machine.rebalance.number:
+            self._rebalance, self._filled = machine.rebalance.number, frozenset()
+        self._filled = self._filled.intersection(self._last_up)  # A removed node's name may be used again.
+        if any(group.joining for group in groups):
+            for name in sorted(full_targets(self.view(machine)) - self._filled):
+                _log.warning("a replica move has filled a disk", node=name)
+                self._filled |= {name}
 
     def _is_gaining_racks(self, now: Micros) -> bool:
         """Whether a rolling restart seems to be giving the nodes their racks.
@@ -227,6 +254,7 @@ def _startable(view: ClusterView, steps: list[PlanStep]) -> list[Command]:
     able = {node.name for node in view.nodes if node.is_up and not node.is_full}
     moves: list[Command] = []
     creations: list[Command] = []
+    restarts: list[Command] = []  # A new group has nothing to copy, and its queue may be waiting.
     for step in free:
         if step.running:
             continue
@@ -234,11 +262,13 @@ def _startable(view: ClusterView, steps: list[PlanStep]) -> list[Command]:
             creations.append(CreateGroup(nodes=step.after, group=step.group))
             continue
         group = view.groups[step.group]
-        if group.state == "creating" and able.issuperset(step.before):
-            continue  # It is about to become active; starting over leaves directories behind.
+        if group.state == "creating":
+            if not able.issuperset(step.before):  # Otherwise it is about to become active.
+                restarts.append(MoveGroup(group=step.group, nodes=step.after))
+            continue
         departing = {each.node for each in group.leaving if group.replica_on(each.node) is None}
         if departing.isdisjoint(step.after):
             # Redirecting a running move comes first: it has a slot already.
             position = 0 if group.is_changing else len(moves)
             moves.insert(position, MoveGroup(group=step.group, nodes=step.after))
-    return (moves or creations)[: max(room, 0)]
+    return restarts + (moves or creations)[: max(room, 0)]

@@ -10,6 +10,7 @@ from typing import Any, Literal, NamedTuple
 from raftq.base.ids import METADATA_GROUP, GroupId
 from raftq.base.placement.plan import (
     NodeState,
+    Placement,
     awaited_nodes,
     hosts_matter,
     plan_leaders,
@@ -30,6 +31,10 @@ class ClusterView(NamedTuple):
     settings: Settings
     awaits_upgrade: bool = False
     """Whether nodes share hosts, and a member may have a planner that disregards that."""
+    overdue: frozenset[GroupId] = frozenset()
+    """The new groups that should have started by now."""
+    filled: frozenset[str] = frozenset()
+    """The nodes whose disk a move has filled. Balancing leaves them out, or it would fill them again."""
 
     @property
     def up(self) -> set[str]:
@@ -70,21 +75,51 @@ class PlanStep(NamedTuple):
 def plan(view: ClusterView, *, balance: bool) -> list[PlanStep]:
     """Running steps, then the others in the order in which they should start."""
     groups = {number: group for number, group in view.groups.items() if number != METADATA_GROUP}
-    stalled = _stalled_moves(view) | _repairs_on_full_disks(view)
-    placement = {number: group.planned_nodes for number, group in groups.items()} | stalled
-    factor = view.settings.replication_factor
-    new = [number for number, group in groups.items() if group.state == "creating"]
-    moves = plan_replicas(view.nodes, placement, factor, balance=balance, new=new)
+    stalled = _stalled_moves(view) | _moves_to_full_disks(view)
+    before = {number: group.planned_nodes for number, group in groups.items()} | stalled
+    stalled |= _stalled_starts(view)
+    placement = before | stalled
+    moves = _replica_moves(view, placement, balance=balance)
     moves |= {number: nodes for number, nodes in stalled.items() if number not in moves}
     steps = [_running(g) for g in groups.values() if g.is_changing and g.group not in moves]
     voters = view.voters(METADATA_GROUP)
     if (wanted := view.wanted_voters(voters, balance=balance)) != voters:
         steps.append(PlanStep("voters", METADATA_GROUP, voters, wanted, running=True))
-    steps += [PlanStep("move", group, placement[group], nodes) for group, nodes in moves.items()]
+    steps += [PlanStep("move", group, before[group], nodes) for group, nodes in moves.items()]
     if balance and groups:
         steps += _new_groups(view, placement | moves)
         steps = steps or _transfers(view)
     return steps
+
+
+def _replica_moves(view: ClusterView, placement: Placement, *, balance: bool) -> dict[GroupId, tuple[str, ...]]:
+    factor = view.settings.replication_factor
+    new = [number for number, group in view.groups.items() if group.state == "creating"]
+    if not (balance and view.filled):
+        return plan_replicas(view.nodes, placement, factor, balance=balance, new=new)
+    repairs = plan_replicas(view.nodes, placement, factor, balance=False, new=new)
+    nodes = [node._replace(is_full=True) if node.name in view.filled else node for node in view.nodes]
+    return repairs | plan_replicas(nodes, {**placement, **repairs}, factor, balance=True, new=new)
+
+
+def _stalled_starts(view: ClusterView) -> dict[GroupId, tuple[str, ...]]:
+    """The remaining nodes of each new dedicated group that waits for one that is down or full.
+
+    A group starts only once all its nodes have created their replicas, and until then its queue can be neither
+    changed nor deleted. So it starts over without that node if it gets a majority of its replicas, and grows later.
+    """
+    full = {node.name for node in view.nodes if node.is_full}
+    up = view.up
+    remaining = {}
+    for number in view.overdue:
+        group = view.groups[number]
+        unable = {each.node for each in group.replicas if each.state == "pending"} - (up - full)
+        if group.is_dedicated and unable:
+            remaining[number] = tuple(name for name in group.planned_nodes if name in up - unable)
+    factor = view.settings.replication_factor
+    wanted = min(factor, sum(not node.is_draining for node in view.nodes))
+    possible = remaining | plan_replicas(view.nodes, remaining, factor, balance=False, new=remaining)
+    return {number: nodes for number, nodes in remaining.items() if 2 * len(possible[number]) > wanted}
 
 
 def _stalled_moves(view: ClusterView) -> dict[GroupId, tuple[str, ...]]:
@@ -103,12 +138,18 @@ def _stalled_moves(view: ClusterView) -> dict[GroupId, tuple[str, ...]]:
     }
 
 
-def _repairs_on_full_disks(view: ClusterView) -> dict[GroupId, tuple[str, ...]]:
-    """The earlier nodes of each group whose required move has met a full disk, if other nodes can complete it.
-
-    Any other move waits. Giving it up would free the disk, and the next plan would fill it again.
-    """
+def full_targets(view: ClusterView) -> set[str]:
+    """The nodes with a full disk to which a replica is being copied."""
     full = {node.name for node in view.nodes if node.is_full}
+    return {name for group in view.groups.values() for name in full.intersection(group.target, group.joining)}
+
+
+def _moves_to_full_disks(view: ClusterView) -> dict[GroupId, tuple[str, ...]]:
+    """The earlier nodes of each group whose move has met a full disk, if the group can do without that node.
+
+    Waiting would keep the disk full, and so stop the node's other replicas too.
+    """
+    full = full_targets(view)
     earlier = {
         number: _earlier_nodes(group)
         for number, group in view.groups.items()
@@ -117,10 +158,10 @@ def _repairs_on_full_disks(view: ClusterView) -> dict[GroupId, tuple[str, ...]]:
     if not earlier:
         return {}
     staying = {node.name for node in view.nodes if not (node.is_draining or node.has_failed)}
-    repairs = plan_replicas(view.nodes, earlier, view.settings.replication_factor, balance=False)
+    repaired = earlier | plan_replicas(view.nodes, earlier, view.settings.replication_factor, balance=False)
     return {
         number: earlier[number]
-        for number, nodes in repairs.items()
+        for number, nodes in repaired.items()
         if staying.issuperset(nodes) and len(nodes) >= len(view.groups[number].target)
     }
 

@@ -22,6 +22,7 @@ Creating and first opening a replica takes over a dozen syncs in a row. On a slo
 the node for many seconds, so it runs in the background. Nothing else may change the store meanwhile.
 """
 
+import errno
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
@@ -350,12 +351,28 @@ class ReplicaStore:
                 if entry.replica < record.since:
                     # It was abandoned, not moved, so it may hold the only copy of some entries.
                     self._vacate_directory(group, entry)
-                self._save_entry(group, entry._replace(is_finished=False, is_dropped=True))
+                self._record_drop(group, entry)
                 self._forget_problems(group)
                 _log.info("replica moved away", group=group, replica=entry.replica)
             elif entry.replica < record.since or not host.groups[group].leading:
                 host.remove_group(group)
         return self._delete_dropped() or is_busy
+
+    def _record_drop(self, group: GroupId, entry: ManifestEntry) -> None:
+        """Mark a replica as dropped. If the disk has no space even for that, delete the replica first."""
+        disk, dropped = self._context.environment.disk, entry._replace(is_finished=False, is_dropped=True)
+        try:
+            self._save_entry(group, dropped)
+        except OSError as error:
+            if error.errno not in {errno.ENOSPC, errno.EDQUOT} or not self.exists(group):
+                raise
+            # It is renamed, so that a crash cannot leave a part of its log to be run by stale metadata.
+            incarnation = entry.incarnation or self._context.host.identity.incarnation
+            manifest.move_aside(disk, group, incarnation)
+            directory = manifest.aside(group, incarnation)
+            manifest.clear(disk, directory)
+            disk.remove(directory)
+            self._save_entry(group, dropped)
 
     def _delete_dropped(self) -> bool:
         """Delete a few files of one dropped replica; whether there was one."""
@@ -380,7 +397,8 @@ class ReplicaStore:
     def _vacate_directory(self, group: GroupId, before: ManifestEntry) -> None:
         """Move a previous replica aside, or delete an empty or partly created one."""
         disk = self._context.environment.disk
-        if before.is_finished and self.exists(group) and before.replica not in self._empty:
+        is_empty = before.replica in self._empty or before.replica in self._fresh
+        if before.is_finished and self.exists(group) and not is_empty:
             incarnation = before.incarnation or self._context.host.identity.incarnation
             manifest.move_aside(disk, group, incarnation)
             _log.warning("directory moved aside", group=group, replica=before.replica)
