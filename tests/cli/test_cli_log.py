@@ -60,6 +60,25 @@ def test_inspect_shows_entries(data, objects, run):
     assert len(lines.splitlines()) == 2
 
 
+def test_inspect_shows_the_entry_of_each_receipt_on_every_replica(tmp_path, objects):
+    async def send():
+        async with Cluster(3, data=tmp_path, groups=1) as cluster, cluster.client() as client:
+            await client.create_queue("orders")
+            small = await client.send("orders", b"shares an entry")
+            large = await client.send("orders", bytes(10_000))
+            async with client.transaction() as transaction:
+                await transaction.send("orders", b"in a transaction")
+            await replicated(tmp_path)
+            return [small, large, *transaction.receipts]
+
+    receipts = asyncio.run(send())
+    for node in "n1", "n2", "n3":
+        for receipt in receipts:
+            entries = objects("log", "inspect", tmp_path / node / f"group-{receipt.group}", "--entries")
+            shown = {entry["index"]: (entry["term"], entry["chain"]) for entry in entries}
+            assert shown[receipt.index] == (receipt.term, receipt.chain.hex()), "the log has another entry"
+
+
 def test_sound_logs_verify(data, objects, run):
     (verdict,) = objects("log", "verify", data)
     assert (verdict["sound"], verdict["differences"]) == (True, [])

@@ -29,8 +29,7 @@ def test_one_unknown_part_makes_the_call_unknown(method):
         async with filled(cluster) as client:
             messages = await client.receive("q", max_messages=20)
             expected = receipts(messages)
-            cluster.n1.refuse[K.SETTLE] = [AccessDenied()]
-            cluster.n1.delay[K.SETTLE] = 100
+            cluster.n1.refuse[K.SETTLE] = [AccessDenied(), *[Timeout()] * 1_000]
             cluster.loop.call_soon(messages.clear)
             with pytest.raises(RaftqError) as raised:
                 await getattr(client, method)(messages, *([5] if method == "extend" else []))

@@ -6,6 +6,7 @@ import pytest
 from fake_server import K, run
 
 from raftq.errors import (
+    AccessDenied,
     Busy,
     ConnectionFailed,
     InvalidArgument,
@@ -202,5 +203,21 @@ def test_batches_whose_attempts_were_all_refused_are_not_applied_and_leave_no_ga
             refusals.clear()
             assert (await producer.send(b"1")).offset == 1
             assert producer._send_queues[0]._identity.epoch == 0
+
+    run(scenario)
+
+
+def test_a_stored_batch_whose_retry_is_refused_has_an_unknown_outcome():
+    async def scenario(cluster):
+        cluster.create_queue("orders")
+        async with cluster.client() as client, client.producer("orders") as producer:
+            cluster.n1.swallow[K.PUBLISH] = 1
+            sending = asyncio.create_task(producer.send(b"stored"))
+            await cluster.n1.broke.wait()
+            cluster.n1.refuse[K.PUBLISH] = [AccessDenied("the grant was revoked")]
+            with pytest.raises(AccessDenied) as caught:
+                await sending
+            assert cluster.bodies("orders") == [b"stored"]
+            assert caught.value.outcome == "unknown"
 
     run(scenario)

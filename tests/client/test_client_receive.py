@@ -339,7 +339,8 @@ def test_answers_that_never_come_use_up_no_numbers():
     run(scenario)
 
 
-def test_stale_receipts_name_what_failed():
+@pytest.mark.parametrize("is_stale_first", [False, True])
+def test_stale_receipts_name_what_failed(is_stale_first):
     async def scenario(cluster):
         cluster.create_queue("orders")
         async with cluster.client() as client:
@@ -348,7 +349,7 @@ def test_stale_receipts_name_what_failed():
             await asyncio.sleep(2)
             fresh = await client.receive("orders", max_messages=10)
             with pytest.raises(StaleReceipt, match="2 messages of 'orders'") as caught:
-                await client.ack([*fresh, *late])
+                await client.ack([*late, *fresh] if is_stale_first else [*fresh, *late])
             assert caught.value.failed == tuple(message.receipt for message in late)
             assert cluster.describe("orders")["settled"] == 3
 

@@ -435,3 +435,35 @@ def test_an_on_failure_waits_for_a_worker_that_has_its_queue():
             site.result(job)
         site.world.run(5)
         assert site.runs[2] == 1
+
+
+def test_an_abort_is_confirmed_only_once_a_slow_job_has_stopped():
+    events = []
+
+    def service():
+        jobs = site.shop()
+
+        @jobs.task(name="slow to stop", queue="shop")
+        async def slow_to_stop():
+            events.append("started")
+            try:
+                await asyncio.sleep(600)
+            finally:
+                await asyncio.sleep(60)
+                events.append("stopped")
+
+        jobs.by_name["slow to stop"] = slow_to_stop
+        return jobs
+
+    with simulated() as site:
+        # The worker is still sending the step, because the queue has space for one job.
+        site.run(site.client.create_queue("shop", max_messages=1, dedup_window=WINDOW))
+        sender = site.world.client_process.call(service)
+        job = site.flow([("slow to stop",), ("step", 1)], [("step", 2)], sender=sender)
+        site.start("w1", service)
+        site.world.until(lambda: events, 60)
+        site.world.run(1)
+        assert site.run(job.aabort(timeout=100))
+        assert events == ["started", "stopped"], "the abort was confirmed while a job ran"
+        site.world.run(5)
+        assert not site.runs

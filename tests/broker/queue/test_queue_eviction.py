@@ -72,6 +72,7 @@ def test_the_retry_of_an_evicted_producer_is_refused_whatever_its_clock(time):
         send(world, producer, times=time)
     world.now += UNNAMED_PRODUCER_EXPIRES_MICROS
     refusal = send(world, 1, times=time)
+    assert not isinstance(refusal, Published), "the retry was stored again"
     assert (type(refusal), refusal.outcome) == (SessionExpired, "unknown")
     world.now += UNNAMED_PRODUCER_EXPIRES_MICROS
     assert isinstance(send(world, 9, times=time), Published)
