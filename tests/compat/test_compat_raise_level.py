@@ -20,6 +20,15 @@ def command(tree, url, *words):
     return process.returncode, " ".join((output + errors).split())
 
 
+def check_tokens(nodes):
+    """Current nodes pass the request to the metadata leader, and released ones serve it themselves."""
+    for address in nodes.listen.values():
+        with raftq.Client(f"raftq://sender:{PASSWORD}@{address}", timeout=WAIT_SECONDS) as sender:
+            token = sender.create_token(expires_in="1h")
+        with raftq.Client(nodes.url, token=token.secret, timeout=WAIT_SECONDS) as holder:
+            assert holder.whoami().name == "sender"
+
+
 def test_the_way_back_stays_open_until_the_level_is_raised(tree_of, tmp_path):
     released = tree_of(EIGHTH)
     with Nodes(tmp_path, 3) as nodes:
@@ -41,6 +50,7 @@ def test_the_way_back_stays_open_until_the_level_is_raised(tree_of, tmp_path):
                     if name == "n3":  # The releases are mixed.
                         status, refusal = command(CURRENT, url, "cluster", "raise-level", 9)
                         assert (status, "upgrade" in refusal) == (1, True), refusal
+                        check_tokens(nodes)
                     restart(nodes, name, tree)
                     progress()
                 wait_for_level(nodes, 8)

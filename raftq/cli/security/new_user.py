@@ -57,7 +57,7 @@ async def _require_login(client: AsyncClient) -> None:
 async def _require_new(client: AsyncClient, name: str) -> None:
     """Refuse a user that exists.
 
-    `create_user` would accept one that has no password, grant or credential, taking the call for a retry.
+    `create_user` would accept one without a password, taking the call for a retry.
     """
     if any(user.name == name for user in await client.list_users()):
         raise InvalidArgument(

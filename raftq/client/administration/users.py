@@ -95,7 +95,7 @@ class UserAdministration:
             staged: Leave an open cluster open, to prepare users before securing it.
 
         Raises:
-            InvalidArgument: The user exists.
+            InvalidArgument: The user exists. If neither it nor this call has a password, it is returned instead.
             Busy: The cluster is open and one of its nodes is down.
         """
         verifier = None if password is None else await hash_password(password)

@@ -10,7 +10,7 @@ from support.secured_world import PASSWORD, SecuredWorld, verifier
 from support.server_world import NAMES, SECOND, bodies_of
 from support.stopped_cluster import stored_entries
 
-from raftq import AccessDenied, AuthenticationFailed, Busy, InvalidArgument, Quota, RaftqError, Throttled
+from raftq import AccessDenied, AuthenticationFailed, Busy, Quota, RaftqError, Throttled
 from raftq.base.wire import handshake, reading
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.metadata import MetadataMachine
@@ -227,21 +227,15 @@ def test_a_flood_through_one_node_leaves_the_others_a_part_of_the_rate(world, pa
     assert sum(sent) <= 8 * 95
 
 
-@pytest.mark.parametrize("has", ["a grant", "a token", "an access key"])
-def test_a_user_without_a_password_is_not_created_again_once_it_is_in_use(world, has):
-    async def create_twice(admin):
-        await admin.create_user("service")
-        await admin.create_user("service")  # This could be the retry of a call whose response was lost.
-        if has == "a grant":
-            await admin.grant("service", ["send"])
-        elif has == "a token":
-            await admin.create_token("service")
-        else:
-            await admin.create_access_key("service")
-        with pytest.raises(InvalidArgument, match="'service' exists"):
-            await admin.create_user("service")
+def test_creating_a_user_without_a_password_again_reports_its_grants(world):
+    """Scripts repeat the call at every deploy."""
 
-    world.call(create_twice)
+    async def create_twice(admin):
+        assert not (await admin.create_user("service")).grants
+        await admin.grant("service", ["send"])
+        return await admin.create_user("service")
+
+    assert world.call(create_twice).grants == (("send", "*"),)
 
 
 @pytest.mark.parametrize("subject", [{"user": "shop"}, {"queue": "orders"}])

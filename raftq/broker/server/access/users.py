@@ -83,26 +83,16 @@ class UserOperations:
     async def _create_user(self, call: ServerCall, fields: ops.CreateUser) -> ops.UserRow:
         await self._confirm(call, fields)
         name, verifier = check_user_name(fields["user"]), fields.get("verifier") or ""
-        # The state machine takes an equal verifier for a retry, which an empty one does not prove.
-        if not verifier and self._is_in_use(name):
-            raise InvalidArgument(f"user {name!r} exists; choose another name, or delete that user first")
         # A staged user is created in advance, and leaves an open cluster open.
         if self._policy.is_secured or fields.get("staged"):
             await self._calls.propose(commands.CreateUser(name, verifier))
-            return _user_map(User(name))
+            # An equal verifier counts as a repetition, so the user may be an earlier one that has grants.
+            account = self._policy.directory.accounts.get(name)
+            return _user_map(account.user if account else User(name))
         if not verifier:
             raise InvalidArgument("the first user is the administrator and needs a password")
         await self._securing.create_admin(name, verifier, "first")
         return {"name": name, "grants": [["admin", "*"]]}
-
-    def _is_in_use(self, name: str) -> bool:
-        """Whether the user exists, and has grants, tokens or access keys."""
-        directory = self._policy.directory
-        account = directory.accounts.get(name)
-        if account is None:
-            return False
-        owners = {row.user for row in directory.tokens.values()} | {row.user for row in directory.access_keys.values()}
-        return bool(account.grants) or name in owners
 
     @serves(ops.DELETE_USER)
     async def _delete_user(self, call: ServerCall, fields: ops.DeleteUser) -> ops.Empty:
