@@ -67,6 +67,7 @@ class PartitionCopy:
         self.last_pass_pieces = 0
         self._shift = 0
         self._target_level = 0
+        self._source_level = 0
         self._copied = 0
         """The end of the last imported batch. It is below `offset` if compacted batches follow."""
         self._is_interrupted = False
@@ -93,6 +94,7 @@ class PartitionCopy:
         piece = await self._source(ops.EXPORT_BATCHES(start=start, **self._from))
         if (level := piece.get("level", 0)) > self._target_level:
             raise UnsupportedVersion(f"the queue needs feature level {level}; upgrade the target cluster")
+        self._source_level = piece.get("source_level", 0)
         return piece
 
     async def _status(self) -> ops.ImportProgress:
@@ -169,6 +171,8 @@ class PartitionCopy:
         while True:
             before = await self._status()
             request = ops.EXPORT_STATE(stream=stream, position=position, **self._from)
+            if self._source_level:  # Any other source may not know the field.
+                request = ops.Call[ops.ExportedState](request, level=self._target_level)
             part = await self._source(request)
             stream, position, data = part["stream"], part["position"], part["data"]
             after = await self._target(ops.IMPORT_STATE(stream=stream, position=position, data=data, **self._to))

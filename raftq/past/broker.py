@@ -181,6 +181,7 @@ def _account(subscription: Subscription, end: int) -> Account:
         waiting=union(subscription.finished.missing(subscription.start, end)),
         forwarding=union(subscription.dead.forwarding),
         shipment=subscription.dead.shipment,
+        redriven=union(subscription.spared),
         orders=_orders(subscription),
     )
     account.set_filter(subscription.filter)

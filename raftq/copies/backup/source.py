@@ -89,6 +89,8 @@ class SavedSource:
         self._number = number
         self._damage = damage
         self._level = level
+        self._importing_level = 0
+        """The feature level that the target has reported during the import."""
         self._saved = queue.partitions[number]
         # A piece is an object with a range of the partition's batches.
         self._pieces = damage.pieces() if damage else self._saved.pieces
@@ -107,8 +109,9 @@ class SavedSource:
     async def __call__(self, request: ops.Call[Any], /) -> Any:
         """Handle one export request. Raises: Corrupted, and what the store raises."""
         if request["do"] == ops.EXPORT_BATCHES.name:
-            return await self._batches(request["start"])
+            return {**await self._batches(request["start"]), "source_level": FEATURE_LEVEL}
         if request["do"] == ops.EXPORT_STATE.name:
+            self._importing_level = request.get("level", 0)
             return await self._state(request["stream"], request["position"])
         assert request["do"] == ops.FENCE_PARTITION.name, "a copy sends nothing else to its source"
         return {}
@@ -126,6 +129,7 @@ class SavedSource:
             # A negative age means that a clock is wrong. The remaining delays are then the better guide.
             self._subtracted = max(await self._target_time() - self._saved.log_time, 0)
             await offload(run, DueTimeShift(-self._subtracted).partition(state.partition))
+        state = compat.for_level(state, self._importing_level)
         is_target_old = not levels.KEPT_FILES.at(self._level)
         if self._damage and is_target_old and compat.can_unfold(state.partition):
             # Such a cluster has no record of lost messages, and needs none for those that are discarded.

@@ -72,7 +72,7 @@ class Bookkeeper:
         """Check the next command, which the state machine has just applied. A no-op has no header."""
         kind = header[0] if header else 0
         command = None if kind in _WITHOUT_FIELDS else _decoded(header)
-        step = Step(meta.index, meta.log_time, kind, command, reply, self.violations, self._caught_up)
+        step = Step(meta.index, meta.log_time, kind, command, reply, self.violations, self._caught_up, broker.level)
         addressed = None
         if kind == PUBLISH:
             self._publish(step, body, broker)

@@ -78,6 +78,8 @@ class Account:
     """The dead letters that the last FORWARD has sent to the dead-letter queue."""
     shipment: DeadLetterShipment | None = None
     """Where it has sent them, and with which sequence number."""
+    redriven: RangeSet = field(default_factory=RangeSet)
+    """The messages that were redriven with `levels.SPARED_REDRIVES`, which counts in this subscription only."""
     orders: dict[int, Order] = field(default_factory=dict)
     """The purges and redrives that are running in steps, by request."""
     unjoined: RangeSet | None = None
@@ -106,7 +108,7 @@ class MessageFacts:
     removed: RangeSet = field(default_factory=RangeSet)
     """The messages that `keep_last` or `delete_key` has removed."""
     spared: RangeSet = field(default_factory=RangeSet)
-    """The messages that may be delivered after their expiry time, such as redriven dead letters."""
+    """The messages that may be delivered after their expiry time, such as those redriven at an old level."""
 
     def __bool__(self) -> bool:
         has_times = self.dues.count or self.expiries.count
@@ -175,6 +177,18 @@ class PartitionBooks:
         config = self.config
         lacks_target = self.missing_target and self.missing_target == config.dead_letter_queue
         return 0 if config.is_sqs and lacks_target else config.delivery_limit
+
+    def kept_by_redrive(self, account: Account, offsets: Iterable[tuple[int, int]], now: int) -> RangeSet:
+        """Those of the messages that retention must leave: they are redriven, and neither expired nor removed."""
+        redriven = [part for each in offsets for part in account.redriven.covered(*each)]
+        kept = union(redriven)
+        for start, stop in redriven:
+            for low, high, expiry in self.facts.expiries.within(start, stop):
+                if expiry <= now:
+                    kept.take(low, high)
+            for part in self.facts.removed.covered(start, stop):
+                kept.take(*part)
+        return kept
 
     def keyed(self, start: int, stop: int) -> list[tuple[int, int]]:
         """The key and the offset of each message in the range whose key matters."""

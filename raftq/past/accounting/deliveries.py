@@ -71,8 +71,9 @@ def _check_times(step: Step, books: PartitionBooks, account: Account, start: int
                 text = f"were delivered {due - step.now} microseconds before they were due"
                 step.report(RULES, books, account, low, high, text)
     for low, high, expiry in facts.expiries.within(start, stop) if facts.expiries.count else ():
-        for part in facts.spared.missing(low, high) if expiry <= ticked else ():
-            step.report(RULES, books, account, *part, "were delivered after they had expired")
+        for expired in facts.spared.missing(low, high) if expiry <= ticked else ():
+            for part in account.redriven.missing(*expired):
+                step.report(RULES, books, account, *part, "were delivered after they had expired")
 
 
 def _check_options(step: Step, books: PartitionBooks, account: Account, start: int, stop: int) -> None:

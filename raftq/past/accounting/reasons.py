@@ -7,7 +7,7 @@ valid, so a new ending needs a rule here.
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
-from raftq.base import endings
+from raftq.base import endings, levels
 from raftq.broker.queue.commands import layout, leases, sweep
 from raftq.broker.queue.commands.core import Purge, PurgeDead, Redrive
 from raftq.broker.queue.commands.forward import Forward
@@ -131,7 +131,8 @@ class _Claim(NamedTuple):
         return self.account.forwarding.covered(*self.bounds) if has_arrived else []
 
     def trimmed(self) -> _Ranges:
-        return [(0, self.books.floor)]
+        kept = self.books.kept_by_redrive(self.account, [self.bounds], self.step.now)
+        return kept.missing(self.change.start, min(self.change.stop, self.books.floor))
 
     def removed(self) -> _Ranges:
         return self.books.facts.removed.covered(*self.bounds)
@@ -188,7 +189,7 @@ _RULES: Final = {
     (_DISCARDED, endings.PURGED): _Rule(_Claim.purged, _NO_COMMAND),
     (_DISCARDED, endings.PURGED_DEAD): _Rule(_Claim.purged_dead, _NO_COMMAND),
     (_DISCARDED, endings.FORWARDED): _Rule(_Claim.forwarded, "no command confirms their arrival"),
-    (_DISCARDED, endings.RETENTION): _Rule(_Claim.trimmed, _NO_COMMAND),
+    (_DISCARDED, endings.RETENTION): _Rule(_Claim.trimmed, "no trim applies to them"),
     (_DISCARDED, endings.SUPERSEDED): _Rule(_Claim.removed, _NO_COMMAND),
     (_DISCARDED, endings.KEY_DELETED): _Rule(_Claim.removed, _NO_COMMAND),
     (_DISCARDED, endings.LOST): _Rule(_Claim.permitted, _NO_COMMAND),
@@ -209,6 +210,7 @@ def acknowledge(step: Step, books: PartitionBooks, account: Account, change: Mes
         step.report(BALANCE, books, account, *part, "were acknowledged, but no ack names them")
     for start, stop in list(account.waiting.covered(change.start, change.stop)):
         books.dequeue(account, start, stop)
+        account.redriven.take(start, stop)
         books.forget(start, stop)
         _count(account, ACKNOWLEDGED, start, stop, unnamed)
 
@@ -237,6 +239,7 @@ def end(step: Step, books: PartitionBooks, account: Account, change: MessageChan
             account.dead.put(start, stop, Death(reason, change.delivery_count))
             continue
         _count(account, reason, start, stop, invalid)
+        account.redriven.take(start, stop)
         if reason == endings.CANCELLED:
             _cancel_everywhere(step, books, start, stop)
         books.forget(start, stop)
@@ -259,7 +262,9 @@ def redrive(step: Step, books: PartitionBooks, account: Account, change: Message
         step.report(BALANCE, books, account, *part, f"were redriven, but {_NO_COMMAND}")
     for start, stop, death in account.dead.take(*claim.bounds):
         books.enqueue(account, start, stop)
-        if is_ordered:
+        if is_ordered and levels.SPARED_REDRIVES.at(step.level):
+            account.redriven.include(start, stop)
+        elif is_ordered:
             books.facts.spared.include(start, stop)
         elif death.delivery_count:
             account.failures.put(start, stop, death.delivery_count)

@@ -33,6 +33,7 @@ def disagreements(
         if found is None:
             continue
         differences += [(name, each) for each in _of_account(account, found, now)]
+        differences += [(name, each) for each in _of_redrives(books, account, found, now)]
         if (count := queued(name)) != found.waiting.count():
             text = f"{found.waiting.count()} messages have not ended, but it has {count} to deliver"
             yield Violation(BALANCE, *books.key, name, None, text)
@@ -107,6 +108,13 @@ def _of_account(ours: Account, theirs: Account, now: int) -> Iterator[_Differenc
     yield RULES, if_waiting(failures), "have a wrong number of failures"
     retries = _unequal(ours.retries, theirs.retries, 0, lambda a, b: max(a, now) == max(b, now))
     yield RULES, if_waiting(retries), "have a wrong time for their retry"
+
+
+def _of_redrives(books: PartitionBooks, ours: Account, theirs: Account, now: int) -> Iterator[_Difference]:
+    spared = [part for each in _lacking(theirs.redriven, ours.redriven) for part in ours.waiting.covered(*each)]
+    yield RULES, spared, "are spared without a redrive"
+    unspared = [part for each in _lacking(ours.redriven, theirs.redriven) for part in theirs.waiting.covered(*each)]
+    yield RULES, books.kept_by_redrive(ours, unspared, now), "were redriven, but are not spared"
 
 
 def _lacking(offsets: RangeSet, other: RangeSet) -> _Ranges:

@@ -56,6 +56,7 @@ class Step:
     reply: Any
     violations: list[Violation]
     caught_up: CaughtUp
+    level: int
     duties: list[Duty] = field(default_factory=list)
     permitted: dict[tuple[Account, str], RangeSet] = field(default_factory=dict)
     """The messages that a new batch, a rejection or a loss ends, by subscription and reason."""

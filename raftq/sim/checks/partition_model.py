@@ -102,6 +102,8 @@ class SubscriptionModel:
         """The offsets that its filter does not match. Deduplication comes first, so none is a duplicate."""
         self.foreign: set[int] = set()
         """The dead letters that were redriven for another subscription. Clients skip them."""
+        self.redriven: set[int] = set()
+        """Its own redriven dead letters, which no earlier expiry or removal ends."""
         self.most_unsettled = 0
         """The peak of `unsettled` while the partition has had filters."""
         self.inherited_end = 0
@@ -162,6 +164,8 @@ class PartitionModel:
         """The virtual time at which a cancel with `ready` has certainly ended each message."""
         self.redriven: dict[int, bool] = {}
         """Redriven dead letters. They no longer expire, and may follow later messages of their key."""
+        self.reinstated: set[int] = set()
+        """Those redriven below `levels.SPARED_REDRIVES`, which lifts their expiry in every subscription."""
         self.delay_changed_at = 0
         """The next offset when a new delay was last applied to the backlog, which spares dead letters."""
         self.cursors: dict[str, int] = {}
@@ -421,7 +425,7 @@ class PartitionModel:
         due = self.dues.get(offset, 0) if message is None else message.due
         if now < due:
             return f"{due - now} us too early"
-        if offset in self.redriven:
+        if offset in subscription.redriven or offset in self.reinstated:
             return ""
         if offset in self.undeliverable:
             return f"although it is {self.undeliverable[offset]}"

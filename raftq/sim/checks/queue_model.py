@@ -29,6 +29,7 @@ Rules
 from collections.abc import Callable, Container, Iterator, Sequence
 from typing import Any, NamedTuple
 
+from raftq.base import levels
 from raftq.base.batch import IMPORTED, PUBLISH, Buffer, read_header, read_stamp
 from raftq.base.endings import ACKED_LATE
 from raftq.base.ids import Partition, QueueId
@@ -524,6 +525,9 @@ class QueueModel:
                 if offset < partition.delay_changed_at:
                     message.due = 0
                 partition.redriven[offset] = True
+                subscription.redriven.add(offset)
+                if not levels.SPARED_REDRIVES.at(self._level):
+                    partition.reinstated.add(offset)
 
     def _purge(self, _: Meta, command: commands.Purge | sweep.Sweep, _reply: object) -> None:
         partition = self.partitions[command.queue, command.partition]

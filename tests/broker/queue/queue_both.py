@@ -9,8 +9,10 @@ from itertools import pairwise
 from queue_model import LIMIT, MAX_BYTES, MAX_MESSAGES, NAMES, VISIBILITY, Held, Message, Model, states_in, states_of
 from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, offsets
 
+from raftq.base import levels
 from raftq.base.batch import encode
 from raftq.broker.queue import commands
+from raftq.broker.queue.commands.activate import encode_activate_level
 from raftq.broker.queue.commands.forward import DeadLetterShipment, encode_forward
 from raftq.broker.queue.commands.reader import decode
 from raftq.broker.queue.replies import HistoryReleased, LogsExpired, Published
@@ -31,6 +33,10 @@ class Both:
         self.gone = set()
         self.sequences = dict.fromkeys(NAMES, 0)
         self.released_through = 0
+
+    def activate(self, level):
+        self.world.apply(encode_activate_level(level))
+        self.model.level = level
 
     def publish(self, sizes):
         reply = self.world.publish(bodies=[b"x" * size for size in sizes])
@@ -202,6 +208,7 @@ class Both:
             assert offsets(*reply.ranges) == [message.offset for message in found]
             for message in found:
                 message.failures = 0
+                message.is_spared |= levels.SPARED_REDRIVES.at(self.model.level)
         else:
             full = isinstance(reply, QueueFull)
             assert full == (name in self.model.messages)
@@ -248,12 +255,13 @@ class Both:
         bound = min(bound, model.next_offset)
         forgotten = []
         if model.whole_from is not None and bound > model.floor:
+            first = model.floor if levels.SPARED_REDRIVES.at(model.level) else 0
             model.floor = bound
             forgotten = [
                 message
                 for messages in model.messages.values()
                 for message in messages.values()
-                if message.offset < bound and message.state in {"ready", "delayed"}
+                if first <= message.offset < bound and message.state in {"ready", "delayed"} and not message.is_spared
             ]
         for message in forgotten:
             message.discard("retention")

@@ -29,6 +29,8 @@ class Message:
 
     away: bool = False
     """A dead letter on its way to another queue."""
+    is_spared: bool = False
+    """It was redriven at feature level 9, so retention does not end it."""
 
     def discard(self, reason):
         self.state, self.reason = "discarded", reason
@@ -58,6 +60,7 @@ class Model:
     next_offset: int = 0
     whole_from: int | None = None
     floor: int = 0
+    level: int = 1
     released: int = 0
 
     def publish(self, sizes):
@@ -126,7 +129,7 @@ class Model:
         message.failures += fails
         if fails and message.failures >= LIMIT:
             message.state, message.reason = "dead", "delivery_limit"
-        elif message.offset < self.floor:
+        elif message.offset < self.floor and not message.is_spared:
             message.discard("retention")
         elif due:
             message.state, message.due = "delayed", due

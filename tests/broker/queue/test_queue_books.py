@@ -10,6 +10,7 @@ from support.books import apply_commands, audited
 from raftq.base.filters import Matcher
 from raftq.base.limits import FEATURE_LEVEL
 from raftq.broker.queue import commands
+from raftq.broker.queue.administration import operations
 from raftq.broker.queue.commands import SESSIONLESS
 from raftq.broker.queue.commands.activate import encode_activate_level
 from raftq.broker.queue.commands.forward import DeadLetterShipment, encode_forward
@@ -20,6 +21,7 @@ from raftq.broker.queue.ordering.outstanding_keys import OutstandingKeys
 from raftq.broker.queue.ordering.per_key import PerKeyQueue
 from raftq.broker.queue.producing import delivery_options
 from raftq.broker.queue.state.dedup import DedupIndex
+from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.throttle import Throttle
 from raftq.past.accounting.balance import Balance
@@ -174,6 +176,60 @@ def test_what_ended_in_compacted_history_is_unchecked():
     assert findings == []
     assert (billing.stored, billing.unchecked, billing.unexplained) == (9, 2, 0)
     assert (default.stored, default.acknowledged, default.unchecked, default.dead) == (9, 0, 2, 2)
+
+
+def redriven_and_trimmed():
+    world = world_with(retain="log")
+    client = Client(world)
+    world.publish(2)
+    client.nack(client.take(1), reject=True)
+    world.operate(commands.encode_redrive)
+    world.expire((0, 2))
+    return world
+
+
+def redriven_in_one_subscription():
+    world = world_with()
+    world.subscribe("billing")
+    client = Client(world)
+    world.publish(1, ttl_us=SECOND)
+    delivery = client.take(subscription="billing")
+    world.tick(2)
+    world.operate(commands.encode_redrive)
+    client.nack(delivery)
+    client.receive(subscription="billing")
+    return world
+
+
+@pytest.mark.parametrize(
+    ("story", "text"),
+    [(redriven_and_trimmed, "no trim applies to them"), (redriven_in_one_subscription, "after they had expired")],
+)
+def test_a_redrive_by_the_rules_of_level_8_is_caught_at_level_9(story, text, monkeypatch):
+    world = story()
+    for every in 1, 4, WHOLE:
+        assert audit(world, every)[0] == []
+    revive = operations.revive_dead
+    monkeypatch.setattr(operations, "revive_dead", lambda _, *arguments: revive(QueueGroupState(), *arguments))
+    findings, _ = audit(world)
+    assert any(text in each for each in findings), findings
+
+
+@pytest.mark.parametrize("rises_at", [0, 100])
+@pytest.mark.parametrize("seed", [2, 7, 9])
+def test_random_commands_add_up_at_level_9(seed, rises_at):
+    run = RandomRun(seed)
+    run.world.update(retain="log")
+    for step in range(200):
+        if step == rises_at:
+            run.world.apply(encode_activate_level(9))
+        run.step()
+        if step % 10 == 0:
+            run.world.operate(commands.encode_redrive, **run.where())
+            run.retain()
+    findings, balances = audit(run.world)
+    assert findings == []
+    assert audit(run.world, every=23) == ([], balances)
 
 
 def drop_in_silence(partition, subscription, start, stop, **_):

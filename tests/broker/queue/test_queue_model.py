@@ -78,3 +78,22 @@ def test_a_long_random_walk_agrees(seed):
             _, arguments = ACTIONS[action]
             getattr(both, action)(**arguments(random.choice))
             both.check()
+
+
+@pytest.mark.parametrize("rises_at", [0, 100, None], ids=["level 9", "across the rise", "level 8"])
+@pytest.mark.parametrize("seed", range(3))
+def test_a_log_whose_dead_letters_are_trimmed_and_redriven_agrees(seed, rises_at):
+    random = Random(seed)
+    both = Both()
+    both.activate(8)
+    both.retain(log=True)
+    weights = {name: weight for name, (weight, _) in ACTIONS.items()}
+    weights |= dict.fromkeys(("nack", "redrive", "expire"), max(weights.values()))
+    for step in range(250):
+        if step == rises_at:
+            both.activate(9)
+        (action,) = random.choices(list(weights), list(weights.values()))
+        if both.seen or action not in NEEDS_A_DELIVERY:
+            _, arguments = ACTIONS[action]
+            getattr(both, action)(**arguments(random.choice))
+            both.check()

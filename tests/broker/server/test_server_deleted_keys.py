@@ -116,6 +116,21 @@ def test_a_repeated_deletion_takes_what_was_redriven(world):
     world.play(scenario)
 
 
+def test_a_deletion_ends_a_trimmed_message_that_was_redriven_and_is_in_flight(world):
+    async def scenario(client):
+        await client.create_queue("log", retain="log", index_keys=True)
+        await send(client, "ab")
+        await reject_all(client)
+        await client.trim("log", before=2)
+        await client.redrive("log")
+        messages = await client.receive("log", max_messages=2)
+        await client.delete_key("log", b"a")
+        await client.nack(messages)
+        assert await drain(client, "log") == [b"b"]
+
+    world.play(scenario)
+
+
 def test_a_message_in_flight_is_reported_and_can_be_purged_later(world, caplog):
     async def scenario(client):
         await client.create_queue("log", retain="log", index_keys=True)

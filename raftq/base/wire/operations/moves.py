@@ -165,6 +165,7 @@ class ExportedBatches(TypedDict):
     end: int
     log_time: int
     level: NotRequired[int]
+    source_level: NotRequired[int]
 
 
 EXPORT_BATCHES = Operation(
@@ -172,6 +173,7 @@ EXPORT_BATCHES = Operation(
 )
 """Returns the retained batches in [`start`, `stop`), encoded as one piece, or no `data` if there are none.
 `end` is the partition's next offset. `level` is the feature level that another cluster needs to load its state.
+From feature level 9, `source_level` is the group's own, and `export_state` then takes a `level`.
 Request the next piece from `stop`, which may be inside the last batch."""
 
 FENCE_PARTITION = Operation("fence_partition", InMove, Empty, "admin", "group leader", audit="first read")
@@ -179,8 +181,11 @@ FENCE_PARTITION = Operation("fence_partition", InMove, Empty, "admin", "group le
 
 
 class ExportState(InMove):
+    """`level` is the target cluster's feature level. Without it, another cluster gets the state below level 9."""
+
     stream: int
     position: int
+    level: NotRequired[int]
 
 
 class ExportedState(TypedDict):

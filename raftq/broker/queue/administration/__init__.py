@@ -5,7 +5,7 @@
     filter_rules, filter_changes      subscriptions' filters
     reconfigure, sweeps               changes that affect a whole backlog
     tick, expiry                      timers; `compat` is the tick of feature levels 1 and 2
-    retention, removal                log truncation; retention by key and `delete_key`
+    retention, trimming, removal      log truncation; a log's retention; retention by key and `delete_key`
     folding, idle_state, cleanup      drop records that are no longer needed
 
 The other modules only read: `queries`, `backlog`, `details`, `statuses`, `key_waits`, `leftovers`, `retained`,

@@ -57,7 +57,7 @@ def _discard(state: QueueGroupState, partition: Partition, start: int, stop: int
     for subscription in partition.subscriptions.values():
         for span in state.withdraw(partition, subscription, start, stop):
             partition.discard(subscription, span.start, span.stop, CANCELLED)
-            partition.bounds.annul(span.start, span.stop)  # No later subscription gets them.
+            partition.annul(span.start, span.stop)  # No later subscription gets them.
             has_discarded = True
     return has_discarded
 

@@ -72,7 +72,7 @@ def _end_block(
         work += spans * _EXPIRY_WORK + ended.count() // OFFSETS_PER_WORK
         effects += more
     for part in ended:
-        partition.bounds.annul(*part)
+        partition.annul(*part)
         if partition.config.is_sqs:
             work += _end_leases(state, meta, partition, part, effects) * DELIVERY_WORK
     partition.trim()
@@ -88,7 +88,7 @@ def end_messages(state: QueueGroupState, meta: Meta, partition: Partition, ended
             for span in state.withdraw(partition, subscription, start, stop):
                 effects += expire(partition, subscription, span, meta.log_time)
                 pieces += 1
-        partition.bounds.annul(start, stop)
+        partition.annul(start, stop)
     for part in ended if partition.config.is_sqs else ():
         pieces += _end_leases(state, meta, partition, part, effects) * DELIVERY_WORK
     partition.trim()

@@ -112,7 +112,7 @@ def _reach(partition: Partition, start: int, stop: int, most: int) -> int:
     records += partition.origins.annulled.values()
     for each in partition.subscriptions.values():
         stop = each.dead.reach(start, stop, most)
-        records += (each.finished, each.folded, *each.discarded_ranges.values())
+        records += (each.finished, each.folded, each.spared, *each.discarded_ranges.values())
     for ranges in records:
         stop, _ = next(islice(ranges.covered(start, stop), most, None), (stop, stop))
     return stop

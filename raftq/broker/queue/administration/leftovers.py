@@ -26,7 +26,7 @@ def next_leftovers(partition: Partition, start: int, stop: int) -> LeftoverOffse
     subscriptions = [
         subscription
         for subscription in partition.subscriptions.values()
-        if subscription.used or subscription.dead.messages or partition.bounds.deleted_in_use
+        if subscription.used or subscription.dead.messages or subscription.spared or partition.bounds.deleted_in_use
     ]
     offsets: list[int] = []
     for _ in range(1 + _STEP_LOOKUPS // len(partition.subscriptions)):
@@ -52,6 +52,11 @@ def _next_candidate(partition: Partition, subscription: Subscription, start: int
     if subscription.dead.messages and start < first:
         first, _ = next(subscription.dead.ranges(start, first), (first, first))
     return max(first, start)
+
+
+def is_spared(partition: Partition, offset: int) -> bool:
+    """Whether a redrive has exempted the message from retention and removals in any subscription."""
+    return any(each.spared.overlaps(offset, offset + 1) for each in partition.subscriptions.values())
 
 
 def has_dead_letter(partition: Partition, start: int, stop: int) -> bool:

@@ -620,7 +620,7 @@ def redrive(state: QueueGroupState, _: Meta, command: Redrive) -> Result[Redrive
     if full is not None:
         return Applied(full)
     state.touch(partition)
-    revive_dead(partition, subscription, chosen)
+    revive_dead(state, partition, subscription, chosen)
     return Applied(reply, subscription.available)
 
 
@@ -630,12 +630,14 @@ def room_needed(partition: Partition, subscription: Subscription, dead: list[Dea
     return sum(count for count, _ in counts), sum(size for _, size in counts)
 
 
-def revive_dead(partition: Partition, subscription: Subscription, dead: list[DeadSpan]) -> None:
+def revive_dead(state: QueueGroupState, partition: Partition, subscription: Subscription, dead: list[DeadSpan]) -> None:
     subscription.dead.remove(dead)
     for span in dead:
         partition.unfinish(subscription, span.start, span.stop)
-        # A redriven message no longer expires.
-        partition.bounds.reinstate(span.start, span.stop)
+        if state.has(levels.SPARED_REDRIVES):
+            subscription.spare(span.start, span.stop)
+        else:
+            partition.bounds.reinstate(span.start, span.stop)  # This lifts its expiry in every subscription.
         # Reset the failure count, but keep the delivery count and history.
         revived = MessageSpan(span.start, span.stop, span.delivery_count, 0, span.history)
         partition.revive(subscription, revived)

@@ -11,7 +11,8 @@ Rules:
 2. Subscriptions lose a removed message as they do by retention: at once if it waits, and at its requeue if it is
    in flight. A dead letter stays, and a redrive delivers it. No later subscription gets the message.
 3. Offsets that are removed already, expired or truncated are ignored. A repeated command would otherwise discard
-   a dead letter that was redriven in between.
+   a dead letter that was redriven in between. But `delete_key` ends a redriven message that is spared
+   (`Subscription.spared`), because nothing else would.
 4. A key is forgotten only if it still has the version that the leader saw. A concurrent write would otherwise
    become unreadable.
 """
@@ -19,7 +20,7 @@ Rules:
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from raftq.base.endings import SUPERSEDED
+from raftq.base.endings import KEY_DELETED, SUPERSEDED
 from raftq.broker.queue.administration import folding
 from raftq.broker.queue.commands.removal import ForgetKeys, RemoveMessages, SetErasure
 from raftq.broker.queue.effects import Result
@@ -86,6 +87,9 @@ def remove_messages(state: QueueGroupState, meta: Meta, command: RemoveMessages)
     ranges = _not_yet_removed(partition, command.ranges)
     for subscription in partition.subscriptions.values():
         _discard_waiting(state, partition, subscription, ranges, command.reason)
+        if subscription.spared and command.reason == KEY_DELETED:
+            redriven = [part for each in sorted(command.ranges) for part in subscription.spared.take(*each)]
+            _discard_waiting(state, partition, subscription, redriven, KEY_DELETED)
     messages = 0
     for start, stop in ranges:
         partition.note_removed(start, stop, command.reason)

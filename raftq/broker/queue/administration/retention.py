@@ -12,7 +12,7 @@ Rules:
    any mismatch. The cost is linear in the ranges of discarded messages; the remainder was settled.
 3. Raising the floor discards the ready and delayed messages below it, and those in flight when they are
    requeued. From feature level 3, ticks continue the work if they are too many for one command.
-   Dead letters stay. One redriven below the floor is deliverable until the floor rises again.
+   Dead letters stay, and so do redriven ones. Below feature level 9, those go when the floor rises again.
 4. A partition that is moving in or out keeps all its batches. One that has left needs none, and keeps them
    for audits as if they were settled, so that its move does not end the history of the group.
    A standby keeps what its oldest saved checkpoint needs.
@@ -27,10 +27,9 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftq.base import levels
-from raftq.base.endings import RETENTION
 from raftq.base.ids import Index, Micros, Offset, QueueId
 from raftq.base.ids import Partition as PartitionNumber
-from raftq.broker.queue.administration import folding
+from raftq.broker.queue.administration import folding, trimming
 from raftq.broker.queue.administration.skipped import skipped, unexplained
 from raftq.broker.queue.commands.holds import SetHold
 from raftq.broker.queue.commands.packing import OFFSET_MAX
@@ -392,17 +391,18 @@ def _expire(state: QueueGroupState, partition: Partition, bound: int, now: int) 
     if floor <= partition.bounds.floor:
         return 0
     state.touch(partition)
+    # What still waits below the old floor was redriven, or is left to a sweep that is running.
+    start = partition.bounds.floor if state.has(levels.SPARED_REDRIVES) else 0
     partition.bounds.raise_floor(floor)
     messages = 0
     for subscription in partition.subscriptions.values():
         stop = floor
         if state.has(levels.BACKLOGS_IN_STEPS):
             # This is as far as one step gets. A sweep, which ticks continue, does the rest.
-            stop = subscription.reach(0, floor, partition.timers.scheduled.waiting, sweeps.STEP_SPANS)
+            stop = trimming.step_end(partition, subscription, start, sweeps.STEP_SPANS)
         if stop < floor:
             subscription.start_sweep(sweeps.SweepProgress(sweeps.RAISE_FLOOR, now, floor, cursor=stop))
             state.watch_sweeps(partition)
-        gone = state.withdraw(partition, subscription, 0, stop)
-        messages += partition.discard_all(subscription, gone, RETENTION)
+        messages += trimming.discard_waiting(state, partition, subscription, start, stop)
     partition.trim()
     return messages

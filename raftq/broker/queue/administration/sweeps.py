@@ -26,9 +26,9 @@ from itertools import chain, islice
 from typing import Final
 
 from raftq.base import levels
-from raftq.base.endings import PURGED, PURGED_DEAD, QUEUE_DELETED, RETENTION, SETTLED_BEFORE
+from raftq.base.endings import PURGED, PURGED_DEAD, QUEUE_DELETED, SETTLED_BEFORE
 from raftq.base.limits import MAX_SWEEPS, SECOND
-from raftq.broker.queue.administration import operations
+from raftq.broker.queue.administration import operations, trimming
 from raftq.broker.queue.commands.sweep import (
     CLOSE,
     COUNT_DEAD,
@@ -188,7 +188,7 @@ class _SweepRunner:
         is_limited = partition.config.is_bounded
         if is_limited and not self._fits(*operations.room_needed(partition, subscription, dead)):
             return
-        operations.revive_dead(partition, subscription, dead)
+        operations.revive_dead(self._state, partition, subscription, dead)
         self._count(dead)
         if dead:
             where = partition.queue, partition.number, subscription.name
@@ -216,8 +216,12 @@ class _SweepRunner:
         self._effects += effects[:1]
 
     def _discard_below_floor(self) -> None:
-        self._progress.stop = self._partition.bounds.floor
-        self._partition.discard_all(self._subscription, self._next_waiting(), RETENTION)
+        partition, subscription, progress = self._partition, self._subscription, self._progress
+        start = progress.cursor
+        progress.stop = partition.bounds.floor
+        progress.cursor = trimming.step_end(partition, subscription, start, self._most)
+        self._effects += partition.freed
+        trimming.discard_waiting(self._state, partition, subscription, start, progress.cursor)
 
     def _join(self) -> None:
         """Enqueue the next part of a new subscription's backlog.

@@ -52,7 +52,7 @@ def _annulled_in_log(partition: Partition, start: int, stop: int) -> Iterator[tu
     subscriptions = partition.subscriptions.values()
     if not partition.config.is_log:
         return
-    for annulled in partition.bounds.annulled.covered(start, stop):
+    for annulled in partition.annulled_everywhere(start, stop):
         parts = [annulled]
         for each in subscriptions:
             parts = [left for part in parts for left in each.dead.missing(*part)]
@@ -102,7 +102,7 @@ def unsettled(partition: Partition, start: int, shared: SharedState) -> dict[str
         "more": next(needed, None) is not None,
         "end": end,
         "earliest": partition.bounds.earliest,
-        "discarded": list(islice(partition.bounds.annulled.covered(start, end), _PAGE_RANGES)),
+        "discarded": list(islice(partition.annulled_everywhere(start, end), _PAGE_RANGES)),
         "cancelled": list(islice(cancelled, _PAGE_RANGES)),
         "repeated": list(islice(_recorded(partition, REPEATED, start), _PAGE_RANGES)),
         "recorded_from": _recorded_from(partition, level),

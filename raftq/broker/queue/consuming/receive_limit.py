@@ -111,7 +111,11 @@ def make_ready(partition: Partition, subscription: Subscription, dead: list[Dead
     subscription.dead.remove(dead)
     for start, stop, _, _, count, _, history in dead:
         partition.unfinish(subscription, start, stop)
-        _revive(partition, subscription, MessageSpan(start, stop, count, count, history), now)
+        for part, is_spared in subscription.by_sparing(MessageSpan(start, stop, count, count, history)):
+            if is_spared:
+                partition.revive(subscription, part)
+            else:
+                _revive(partition, subscription, part, now)
 
 
 def _revive(partition: Partition, subscription: Subscription, span: MessageSpan, now: int) -> None:

@@ -13,6 +13,7 @@ Rules:
 3. Retention, removal by key and times to live leave a message in flight, where it can still be
    acknowledged. They take effect if it comes back, or it would be delivered again after its end.
    Only in an SQS queue does an expiry end a lease at once (`administration.expiry`).
+   A redriven message is spared those that came before its redrive, and retention (`Subscription.spared`).
 4. A failed message waits for the nack's delay, or else for the queue's backoff, which doubles with
    each failure.
 """
@@ -176,6 +177,15 @@ def _still_deliverable(
     partition: Partition, subscription: Subscription, span: MessageSpan, now: int, dead_lettered: list[DeadLettered]
 ) -> list[MessageSpan]:
     """Return the parts of a span that can be requeued; discard or dead-letter the rest (rule 3)."""
+    deliverable = []
+    for part, is_spared in subscription.by_sparing(span):
+        deliverable += [part] if is_spared else _unless_ended(partition, subscription, part, now, dead_lettered)
+    return deliverable
+
+
+def _unless_ended(
+    partition: Partition, subscription: Subscription, span: MessageSpan, now: int, dead_lettered: list[DeadLettered]
+) -> list[MessageSpan]:
     start = span.start
     stop = span.stop
     if start < partition.bounds.floor:  # A log's retention has expired what is below.

@@ -33,8 +33,8 @@ class BackupCaptures:
 
     def __init__(self, state: QueueGroupState) -> None:
         self._state = state
-        self._unchanged: dict[object, DetachedPartition] = {}
-        """The partitions that are still as they were at the cut."""
+        self._unchanged: dict[object, tuple[DetachedPartition, int]] = {}
+        """The partitions that are still as they were at the cut, each with the feature level to encode it for."""
         self._streams: dict[object, Iterator[bytes]] = {}
         """The others, whose encoding began before they changed."""
         self._to_unfold: set[object] = set()
@@ -52,7 +52,7 @@ class BackupCaptures:
                 self._spare_bytes -= added_bytes
                 self._to_unfold.add(partition)
         shared = self._state.shared
-        self._unchanged[partition] = DetachedPartition(
+        export = DetachedPartition(
             partition,
             guests=[],
             holders={},
@@ -62,15 +62,16 @@ class BackupCaptures:
             fenced_at=now,
             unfinished_tick=shared.unfinished_tick,
         )
+        self._unchanged[partition] = (export, level)
 
     def keep(self, item: object) -> None:
         """Capture an item that is about to change, if it belongs to the cut. `QueueGroupState.touch` calls this."""
         if not isinstance(item, Partition) or item not in self._unchanged:
             return
-        export = self._unchanged.pop(item)
+        export = compat.for_level(*self._unchanged.pop(item))
         if item in self._to_unfold:
             self._to_unfold.remove(item)
-            export = export._replace(partition=compat.unfolded(item))
+            export = export._replace(partition=compat.unfolded(export.partition))
         stream = state_stream.encode(export)
         first = next(stream)  # This step captures the state. The others only encode it.
         self._streams[item] = chain((first,), stream)

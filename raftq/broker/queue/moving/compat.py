@@ -1,6 +1,8 @@
-"""Compatibility: encodes a partition for backup tools and standbys below feature level 5.
+"""Compatibility: encodes a partition for backup tools and clusters below feature level 5 or 9.
 
-From that feature level, a group replaces the records of old finished messages by totals, which is called folding
+`for_level` gives the state that a group below feature level 9 would have, with the rules of such a group.
+
+From feature level 5, a group replaces the records of old finished messages by totals, which is called folding
 (`administration.folding`). Older releases cannot load such a state, so this module "unfolds" it. A group folds by
 itself, so without this their copies would begin to fail some time after an upgrade.
 
@@ -11,9 +13,11 @@ their outcome was, and their status is unknown.
 from copy import copy
 from typing import Any, Final
 
+from raftq.base import levels
 from raftq.base.limits import MAX_PRIORITIES
 from raftq.broker.queue.ordering.traits import MessageTraits
 from raftq.broker.queue.state import empties
+from raftq.broker.queue.state.export import DetachedPartition
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import SETTLED, Subscription
 
@@ -35,6 +39,20 @@ class _UnfoldedTraits(MessageTraits):
             None if column is None else column.encoded_unfolded(filler)
             for column, filler in ((self.keys, 0), (self.levels, _NO_PRIORITY), (self.times, 0))
         ]
+
+
+def for_level(export: DetachedPartition, level: int) -> DetachedPartition:
+    """A view without the state of feature level 9, if `level` is lower. As with `unfolded`, encode it at once."""
+    partition = export.partition
+    if levels.SPARED_REDRIVES.at(level) or not partition.needs_level_9:
+        return export
+    view = copy(partition)
+    # Otherwise a redriven message would expire again at its first requeue.
+    view.bounds = partition.bounds.below_level_9(partition.annulled_everywhere(0, partition.next_offset))
+    view.subscriptions = {name: copy(each) for name, each in partition.subscriptions.items()}
+    for subscription in view.subscriptions.values():
+        subscription.spared = empties.RANGES
+    return export._replace(partition=view)
 
 
 def can_unfold(partition: Partition) -> bool:

@@ -62,7 +62,7 @@ def discard(state: QueueGroupState, meta: Meta, partition: Partition, lost: Rang
     state.touch(partition)
     partition.bounds.note_lost(ranges)
     for each in ranges:
-        partition.bounds.annul(*each)  # No later subscription gets them.
+        partition.annul(*each)  # No later subscription gets them.
     for subscription in partition.subscriptions.values():
         requeue_all(state, meta, partition, subscription)
         for each in ranges:

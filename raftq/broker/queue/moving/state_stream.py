@@ -6,7 +6,8 @@ The item has the partition and its guests (proxy sessions) as snapshots store th
 which feature level a group needs to load it, so that an older release refuses the state instead of dropping
 part of it:
 
-    5   level 8   the partition has a subscription whose filter has changed
+    6   level 9   the partition `needs_level_9`, unless `compat` has rewritten it for a lower level
+    5   level 8   it has a subscription whose filter has changed
     4   level 7   it has had a subscription with a filter
     3   level 6   it has removed or forgotten keys, or used erasure
     2   level 5   it has replaced old messages' records by totals (`is_folded`), or has `index_keys`
@@ -28,13 +29,24 @@ from raftq.broker.queue.state.partition import Partition
 from raftq.errors import Corrupted, RaftqError, UnsupportedVersion
 
 _MAGIC: Final = b"rqps"
-_RULES: Final = {1: levels.BASE, 2: levels.KEPT_FILES, 3: levels.REMOVAL, 4: levels.FILTERS, 5: levels.FILTER_CHANGES}
+_RULES: Final = {
+    1: levels.BASE,
+    2: levels.KEPT_FILES,
+    3: levels.REMOVAL,
+    4: levels.FILTERS,
+    5: levels.FILTER_CHANGES,
+    6: levels.SPARED_REDRIVES,
+}
 """The feature that each version needs."""
 _KIND: Final = 1
 _CHECKSUM_BYTES: Final = 8
 
 
 def _version_for(partition: Partition) -> int:
+    return 6 if partition.needs_level_9 else _lowest_version(partition)
+
+
+def _lowest_version(partition: Partition) -> int:
     if partition.has_changed_filter:
         return 5
     if partition.has_filtered:
@@ -45,8 +57,8 @@ def _version_for(partition: Partition) -> int:
 
 
 def level_for(partition: Partition) -> int:
-    """The feature level that the partition's state needs once it is encoded."""
-    return _RULES[_version_for(partition)].level
+    """The feature level that the partition's state needs once it is encoded, after `compat.for_level`."""
+    return _RULES[_lowest_version(partition)].level
 
 
 def needed_level(parts: Iterable[bytes]) -> int:

@@ -44,7 +44,7 @@ def _lasting_bytes(partition: Partition) -> int:
     ranges = len(partition.sizes) + partition.bounds.budgeted_ranges
     ranges += sum(map(len, partition.origins.annulled.values()))
     for each in partition.subscriptions.values():
-        ranges += sum(map(len, (each.finished, each.folded, *each.discarded_ranges.values())))
+        ranges += sum(map(len, (each.finished, each.folded, each.spared, *each.discarded_ranges.values())))
         size += each.ready_queue.stored_bytes + each.delayed.stored_bytes + each.dead.stored_bytes
         size += _DELIVERY_BYTES * len(each.in_flight)
     return size + _RANGE_BYTES * ranges

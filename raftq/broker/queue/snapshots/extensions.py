@@ -153,6 +153,7 @@ SUBSCRIPTION: Final[dict[str, SnapshotField]] = {
     ),
     "filtered_from": attribute("filtered_from"),
     "folded": _ranges("folded"),
+    "spared": _ranges("spared"),
     "sweep_at": attribute("sweep_at"),
     "throttle": SnapshotField(
         lambda owner: owner.throttle and owner.throttle.encoded(),

@@ -77,7 +77,7 @@ class OffsetBounds:
         """The messages that must not be delivered: expired, cancelled, duplicate, lost, or skipped in a failover.
 
         A message that expires in flight is ended when it is requeued. Members below `needed_from` are dropped
-        whenever that rises.
+        whenever that rises. A subscription that has redriven a member still delivers it (`Subscription.spared`).
         """
         self.lost = empties.RANGES
         """The messages that a forced recovery has given up. Their bodies are absent, even where a log retains them."""
@@ -333,6 +333,12 @@ class OffsetBounds:
         view = copy(self)
         view.is_folded = False
         view.folded = view.lost = empties.RANGES
+        return view
+
+    def below_level_9(self, annulled: Iterable[tuple[int, int]]) -> "OffsetBounds":
+        """A view for encoding, in which only these messages are annulled."""
+        view = copy(self)
+        view.annulled = union(annulled)
         return view
 
     # Coarsening `MessageBytes` changes the estimated size of a range, which `removed_bytes` must follow.

@@ -11,6 +11,7 @@ while a queue with retain="log" retains it, or a subscription has it unfinished 
 retention hold (`held_from`) or the audit retention may keep it on disk for longer.
 """
 
+from collections.abc import Iterator
 from itertools import count
 from typing import Final, NamedTuple
 
@@ -273,6 +274,11 @@ class Partition:
         return self.bounds.is_folded or self.config.index_keys
 
     @property
+    def needs_level_9(self) -> bool:
+        """Whether a group without `levels.SPARED_REDRIVES` can import it only as `moving.compat` rewrites it."""
+        return any(each.spared for each in self.subscriptions.values())
+
+    @property
     def next_offset(self) -> int:
         return self.sizes.end_offset
 
@@ -334,10 +340,30 @@ class Partition:
             self.bounds.end_log()
             self.trim()
 
+    def annul(self, start: int, stop: int) -> None:
+        """Prevent these messages from being delivered again, even to a later subscription or after a past redrive."""
+        self.bounds.annul(start, stop)
+        self._end_sparing(start, stop)
+
+    def _end_sparing(self, start: int, stop: int) -> None:
+        for subscription in self.subscriptions.values():
+            if subscription.spared:
+                subscription.spared.take(start, stop)
+
+    def annulled_everywhere(self, start: int, stop: int) -> Iterator[tuple[int, int]]:
+        """The annulled parts of [start, stop) that no subscription has redriven since."""
+        sparing = [each.spared for each in self.subscriptions.values() if each.spared]
+        for annulled in self.bounds.annulled.covered(start, stop):
+            parts = [annulled]
+            for spared in sparing:
+                parts = [left for part in parts for left in spared.missing(*part)]
+            yield from parts
+
     def note_removed(self, start: int, stop: int, reason: str) -> None:
         """Record a range that was not removed before. No subscription has any of it waiting."""
         self.is_opted_in = True
         self.bounds.note_removed(start, stop)
+        self._end_sparing(start, stop)
         if reason == KEY_DELETED and not self.is_gone(start, stop):
             for part in self.gone(start, stop).missing(start, stop):
                 self.bounds.note_deleted_in_use(*part)

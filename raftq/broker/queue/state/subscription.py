@@ -69,6 +69,7 @@ class Subscription:
         "released",
         "settled",
         "slot",
+        "spared",
         "start",
         "sweep_at",
         "sweeps",
@@ -119,6 +120,12 @@ class Subscription:
         self.folded = empties.RANGES
         """The messages that were reduced to totals in `released` before their truncation (`administration.folding`)."""
         self.dead = empties.DEAD_LETTERS if shares else DeadLetters()
+        self.spared = empties.RANGES
+        """The messages that were redriven here with `levels.SPARED_REDRIVES`, until they are truncated or folded.
+
+        Retention does not end them, nor does an expiry or a removal from before the redrive. A later one takes
+        them out of this set.
+        """
         self.sweeps: list[SweepProgress] = []
         """Purges, redrives and the like that are running or have ended recently, oldest first."""
         self.sweep_at = 0
@@ -264,6 +271,18 @@ class Subscription:
             parts += self.finished.covered(own_start, stop)
         return parts
 
+    def spare(self, start: int, stop: int) -> None:
+        self.spared = self.spared or RangeSet()
+        self.spared.include(start, stop)
+
+    def by_sparing(self, span: MessageSpan) -> list[tuple[MessageSpan, bool]]:
+        """Divide a span into ascending parts, each with whether it is `spared`."""
+        if not self.spared:
+            return [(span, False)]
+        parts = [(*part, True) for part in self.spared.covered(span.start, span.stop)]
+        parts += [(*part, False) for part in self.spared.missing(span.start, span.stop)]
+        return [(span._replace(start=start, stop=stop), is_spared) for start, stop, is_spared in sorted(parts)]
+
     def note_discarded(self, start: int, stop: int, reason: str) -> None:
         """Record discarded messages."""
         self.discarded[reason] = self.discarded.get(reason, 0) + stop - start
@@ -316,7 +335,7 @@ class Subscription:
         """Keep only the totals of the outcomes in [start, stop), which is being truncated."""
         for name, count in self.outcomes(start, stop):
             self._count_truncated(name, count)
-        for gone in (self.folded, *self.discarded_ranges.values()):
+        for gone in (self.folded, self.spared, *self.discarded_ranges.values()):
             gone.forget_below(stop)
         self.filter_periods = tuple(each for each in self.filter_periods if each.stop > stop)
         self._drop_empty_ranges()
@@ -326,6 +345,7 @@ class Subscription:
         records = 0
         for low, high in list(self.folded.missing(max(start, self.start), stop)):
             settled = high - low
+            records += len(self.spared.take(low, high))
             for reason, gone in self.discarded_ranges.items():
                 for first, end in gone.take(low, high):
                     if reason != FILTERED:

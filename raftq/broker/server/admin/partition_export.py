@@ -19,7 +19,7 @@ from raftq.base.wire import operations as ops
 from raftq.broker.partition_copy import FRAGMENT_BYTES
 from raftq.broker.queue.administration.skipped import skipped
 from raftq.broker.queue.commands import move
-from raftq.broker.queue.moving import pieces, state_stream
+from raftq.broker.queue.moving import compat, pieces, state_stream
 from raftq.broker.queue.moving.guests import origin_of
 from raftq.broker.queue.replies import no_partition
 from raftq.broker.queue.state.export import DetachedPartition
@@ -76,8 +76,9 @@ class StateReader:
 class _StateStream(StateReader):
     """The encoded state of a fenced partition, and how far the mover has read it."""
 
-    def __init__(self, group: Group, number: int, export: DetachedPartition) -> None:
-        super().__init__(excusing_gaps(group, export.partition, state_stream.encode(export)))
+    def __init__(self, group: Group, number: int, export: DetachedPartition, level: int) -> None:
+        encoded = state_stream.encode(compat.for_level(export, level))
+        super().__init__(excusing_gaps(group, export.partition, encoded))
         self.number, self.export = number, export
 
 
@@ -120,6 +121,8 @@ class PartitionExport:
         data = pieces.encode(found, fields["start"]) if found else b""
         self._budget.spent(len(data) // _BUDGET_DIVISOR)
         reply = ops.ExportedBatches(data=data, stop=stop, end=end, log_time=group.raft.log_time())
+        if command.is_external and levels.SPARED_REDRIVES.at(call.machine.level):
+            reply["source_level"] = call.machine.level
         needed = state_stream.level_for(partition)
         if command.is_external and levels.KEPT_FILES.at(needed):
             reply["level"] = needed
@@ -138,7 +141,7 @@ class PartitionExport:
 
     @serves(ops.EXPORT_STATE)
     async def _state(self, call: ServerCall, fields: ops.ExportState) -> ops.ExportedState:
-        move_command(call, fields, is_source=True)
+        command = move_command(call, fields, is_source=True)
         if (export := _fenced(call.group, fields)) is None:
             raise InvalidArgument(f"move {fields['move']} has not fenced this partition")
         key = (call.group.group, fields["queue"], fields["partition"])
@@ -146,7 +149,9 @@ class PartitionExport:
         wanted = (fields["stream"], fields["position"])
         if stream is None or stream.export is not export or (stream.number, stream.position) != wanted:
             number = call.context.environment.entropy.bits(63) + 1
-            stream = self._streams[key] = _StateStream(call.group, number, export)
+            # Within the cluster, the import raises the target's group to the level that the state needs.
+            level = (fields.get("level") or 0) if command.is_external else call.machine.level
+            stream = self._streams[key] = _StateStream(call.group, number, export, level)
         position, (data, done) = stream.position, stream.read()
         return {
             "stream": stream.number,

@@ -12,7 +12,8 @@ Rules:
    their batches are scanned. They do not count in the result.
 6. The key's leftovers, the removed messages that a subscription still has, are found from the
    subscriptions. The index has dropped those that expired or were removed earlier.
-7. A leftover that was redriven is cancelled, because a removal ignores what is removed already.
+7. A leftover that was redriven is cancelled, because a removal ignores what is removed already. From feature
+   level 9 it is removed first, or it would be delivered again after a nack.
 """
 
 from collections.abc import Callable
@@ -21,7 +22,7 @@ from typing import Final
 
 from raftq.base.limits import SECOND
 from raftq.base.wire import operations as ops
-from raftq.broker.queue.administration.leftovers import LeftoverOffsets, has_dead_letter, next_leftovers
+from raftq.broker.queue.administration.leftovers import LeftoverOffsets, has_dead_letter, is_spared, next_leftovers
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.server.handlers.standbys import check_in_service
 from raftq.broker.server.keys.lookup import KeyLookup, KeyScanResult
@@ -75,8 +76,9 @@ class DeleteKeyOperation:
         leftovers = await removal.run(search.leftovers(searched.start, page.stop))
         if fields.get("dead_letters"):
             await removal.purge_dead(leftovers.offsets)
+        await removal.delete([offset for offset in leftovers.offsets if is_spared(partition, offset)])  # Rule 7.
         if leftovers.offsets:
-            await removal.cancel(leftovers.offsets)  # Rule 7.
+            await removal.cancel(leftovers.offsets)
         if page.offsets or leftovers.offsets:
             self.note_deletion(call.group, partition)
         left = [offset for offset in leftovers.offsets if not partition.is_gone(offset, offset + 1)]
