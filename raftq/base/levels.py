@@ -223,3 +223,5 @@ EVERY_LOG: Final = Rule(9, "activating a level in every log")
 """A level needs a request or a new cluster, and then no log waits for a command that needs it."""
 SPARED_REDRIVES: Final = Rule(9, "keeping redriven messages")
 """A redrive spares its messages from retention and from an earlier expiry or removal, in its subscription only."""
+LASTING_FLOORS: Final = Rule(9, "keeping trimmed messages unreadable")
+"""What a log's retention has expired stays expired when the queue drops retain="log"."""

@@ -6,6 +6,7 @@ Most of them only permit later changes, which `reasons` checks. A refused comman
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
+from raftq.base import levels
 from raftq.base.endings import LOST, SETTLED_BEFORE
 from raftq.broker.queue.commands import layout, sweep
 from raftq.broker.queue.commands.core import EARLIEST, LATEST
@@ -31,7 +32,7 @@ def _configure(step: Step, books: PartitionBooks, broker: Broker) -> None:
     old = books.config
     books.configure(command.version, command.config)
     books.is_sealed = command.sealed
-    if not books.config.is_log:
+    if not (books.config.is_log or levels.LASTING_FLOORS.at(step.level)):
         books.floor = 0
     if not uses_sizes(old):  # A snapshot may have only estimates of the backlog's sizes, and the limit counts those.
         books.sizes.add(broker.sizes(books.key, 0, books.next_offset))

@@ -244,7 +244,8 @@ class Both:
         if log and model.whole_from is None:
             model.whole_from = model.next_offset
         if not log:
-            model.whole_from, model.floor = None, 0
+            model.whole_from = None
+            model.floor = model.floor if levels.LASTING_FLOORS.at(model.level) else 0
 
     def expire(self, ahead):
         """Up to an offset counted from the floor; two partitions that are not here change nothing."""

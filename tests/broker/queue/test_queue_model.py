@@ -89,6 +89,7 @@ def test_a_log_whose_dead_letters_are_trimmed_and_redriven_agrees(seed, rises_at
     both.retain(log=True)
     weights = {name: weight for name, (weight, _) in ACTIONS.items()}
     weights |= dict.fromkeys(("nack", "redrive", "expire"), max(weights.values()))
+    weights["retain"] = 3 * weights["retain"]
     for step in range(250):
         if step == rises_at:
             both.activate(9)

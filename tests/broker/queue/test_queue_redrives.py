@@ -181,6 +181,20 @@ def test_a_copy_for_level_8_has_the_bytes_of_a_group_at_level_8():
     assert all_bytes(worlds[9].machine) == snapshot
 
 
+@pytest.mark.parametrize(("before", "level", "first"), [(8, 8, 0), (8, 9, 2), (9, 9, 2)])
+def test_a_trimmed_dead_letter_stays_trimmed_when_its_log_becomes_a_queue(before, level, first):
+    world, client = log_with_dead_letter(before)
+    world.expire((0, 2))
+    world.apply(encode_activate_level(level))
+    world.update(retain="until_settled")
+    world.machine = copy_of(world.machine)
+    assert world.partition().first_offset == first
+    world.subscribe("later")
+    assert (0 in received(client, subscription="later")) == (first == 0)
+    assert backups.decoded([captured(world, 9)]).partition.bounds.floor == first
+    assert backups.decoded([captured(world, 8)]).partition.bounds.floor == 0
+
+
 def move_with_redriven_message(target_level):
     clock = Clock()
     source, target = Group(1, clock, level=9), Group(2, clock, level=target_level)

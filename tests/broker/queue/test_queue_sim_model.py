@@ -158,7 +158,6 @@ def test_an_unlawful_answer_is_seen(said):
         (True, {"needed_from": 1}, "keep_from and end are out of order"),
         (False, {"needed_from": 3}, "needs a message below"),
         (False, {"passed": 5}, "passed and end are out of order"),
-        (False, {"floor": 1}, "is not a log"),
         (False, {"log_start": 4}, "disagrees with the option"),
         (False, {"annulled": union([(4, 5)])}, "a later message"),
         (False, {"released": 2, "deleted_in_use": union([(1, 2)])}, "still has a record"),

@@ -281,6 +281,28 @@ def test_a_trimmed_value_does_not_return_when_its_log_becomes_a_queue(world):
     world.play(scenario)
 
 
+@pytest.mark.parametrize("deletes_first", [False, True])
+def test_a_trimmed_dead_letter_is_not_read_when_its_log_becomes_a_queue(world, deletes_first):
+    async def scenario(client):
+        await client.create_queue("log", retain="log", index_keys=True)
+        await send(client, "a")
+        await reject_all(client)
+        await send(client, "b")
+        if deletes_first:
+            await client.delete_key("log", b"a")
+        await client.trim("log", before=1)
+        await client.delete_key("log", b"a")
+        await client.update_queue("log", retain="until_settled")
+        assert list((await client.read_key("log", b"a")).messages) == []
+        assert await read_keys(client) == "b"
+        assert await dead_keys(client) == "a"
+        await client.redrive("log")
+        await client.nack(await client.receive("log"))
+        assert await drain(client, "log") == [b"a", b"b"]
+
+    world.play(scenario)
+
+
 def test_a_value_that_only_the_leader_has_compacted_does_not_return(monkeypatch):
     with SparseWorld("n1", "n2", "n3") as world:
 

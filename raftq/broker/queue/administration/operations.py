@@ -132,7 +132,7 @@ def configure(state: QueueGroupState, meta: Meta, command: Configure) -> Result[
             # This records the options under which the earlier messages were published.
             partition.origins.reconfigure(partition.next_offset, partition.config, config)
         old, limits = partition.config, partition.limits
-        partition.configure(version, config, sealed=sealed)
+        partition.configure(version, config, sealed=sealed, keeps_floor=state.has(levels.LASTING_FLOORS))
         if partition.is_fair or partition.limits != limits:
             effects = apply_limits(state, partition, meta.log_time, was_paused=old.paused)
         if old.is_sqs or config.is_sqs:

@@ -4,7 +4,8 @@ Readers get settled messages for as long as those are stored, so `delete_key` re
 do that in two cases, and a deleted key would then return with an older value:
 
 1. The leader's compaction has deleted a message, and so the leader cannot tell its key. Another may still store it.
-2. A message has expired, so a removal ignores it. It is readable again if its queue drops retain="log".
+2. A message has expired, so a removal ignores it. Below feature level 9, it is readable again if its queue drops
+   retain="log". So it is in a copy at such a level.
 
 In both cases a marker records an offset, below which readers get only the messages that are still needed.
 A reader sees the others as a gap, as if every replica had deleted them. The marker is a cursor, because

@@ -8,6 +8,7 @@ The command that needs the result finishes it, so no decision depends on how far
 from collections.abc import Callable, Generator, Iterable
 from typing import Any, Final
 
+from raftq.base import levels
 from raftq.base.ids import SessionId
 from raftq.base.limits import DEADLINE_FLOOR_MICROS, SESSION_EXPIRES_MICROS
 from raftq.broker.queue.consuming.fairness import adapt
@@ -175,7 +176,7 @@ def install(state: QueueGroupState, transit: TransitRecord, now: int) -> tuple[E
     partition.last_move = transit.move
     partition.bounds.change_group(transit.passed)
     if transit.replaced:
-        partition.configure(*transit.replaced, sealed=False)
+        partition.configure(*transit.replaced, sealed=False, keeps_floor=state.has(levels.LASTING_FLOORS))
         adapt(partition)  # Gives it the ready queues and limits of that configuration.
     # Consumers could not settle during the pause, as after a leader change.
     grace = min(DEADLINE_FLOOR_MICROS, now - export.fenced_at)

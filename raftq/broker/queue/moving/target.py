@@ -186,7 +186,9 @@ def verify(state: QueueGroupState, meta: Meta, command: Move) -> Result[MoveStep
 def lacks_level(state: QueueGroupState, partition: Partition) -> UnsupportedVersion | None:
     """The refusal of a state that needs a higher feature level. An older replica could not restore it."""
     if partition.needs_level_9 and not state.has(levels.SPARED_REDRIVES):
-        return UnsupportedVersion(f"{levels.SPARED_REDRIVES.requirement}; upgrade the target cluster")
+        return UnsupportedVersion(
+            f"the queue needs feature level {levels.SPARED_REDRIVES.level}; upgrade the target cluster"
+        )
     if partition.has_changed_filter and not state.has(levels.FILTER_CHANGES):
         return UnsupportedVersion(f"{levels.FILTER_CHANGES.requirement}; upgrade the target cluster")
     if partition.has_filtered and not state.has(levels.FILTERS):

@@ -68,7 +68,7 @@ class OffsetBounds:
         self.log_start = sizes.end_offset if is_log else None
         """The offset at which retain="log" took effect; None if the partition is not a log."""
         self.floor = 0
-        """Retention has expired the messages below this offset. It never falls while the partition is a log."""
+        """Retention has expired the messages below this offset. Below feature level 9, `end_log` resets it."""
         self.passed = 0
         """A RELEASE_PAST has taken the messages below this offset out of this group's Raft log."""
         self.audit_from = 0
@@ -98,8 +98,6 @@ class OffsetBounds:
             yield "released, needed_from, keep_from and end are out of order"
         if self.passed > self.end:
             yield "passed and end are out of order"
-        if self.floor and not self.is_log:
-            yield "it has a floor, but is not a log"
         for ranges in self.annulled, self.lost, self.folded, self.removed, self.deleted_in_use:
             if ranges.end > self.end:
                 yield "a set has an offset that a later message will get"
@@ -116,6 +114,11 @@ class OffsetBounds:
     @property
     def is_log(self) -> bool:
         return self.log_start is not None
+
+    @property
+    def has_lasting_floor(self) -> bool:
+        """Whether the floor has outlasted its log, which needs `levels.LASTING_FLOORS`."""
+        return self.floor > 0 and not self.is_log
 
     @property
     def end(self) -> int:
@@ -250,9 +253,11 @@ class OffsetBounds:
         """Retain messages from the end on. Earlier ones that are settled may have left the disk."""
         self.log_start = self.end
 
-    def end_log(self) -> None:
+    def end_log(self, *, keeps_floor: bool) -> None:
+        """Stop retaining settled messages. Without `keeps_floor`, an expired dead letter is readable again."""
         self.log_start = None
-        self.floor = 0
+        if not keeps_floor:
+            self.floor = 0
         self.removed_bytes = 0
 
     def raise_floor(self, floor: int) -> None:
@@ -336,8 +341,9 @@ class OffsetBounds:
         return view
 
     def below_level_9(self, annulled: Iterable[tuple[int, int]]) -> "OffsetBounds":
-        """A view for encoding, in which only these messages are annulled."""
+        """A view for encoding, in which only these messages are annulled, and only a log has a floor."""
         view = copy(self)
+        view.floor = self.floor if self.is_log else 0
         view.annulled = union(annulled)
         return view
 

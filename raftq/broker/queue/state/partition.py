@@ -275,8 +275,8 @@ class Partition:
 
     @property
     def needs_level_9(self) -> bool:
-        """Whether a group without `levels.SPARED_REDRIVES` can import it only as `moving.compat` rewrites it."""
-        return any(each.spared for each in self.subscriptions.values())
+        """Whether a group below feature level 9 can import it only as `moving.compat` rewrites it."""
+        return self.bounds.has_lasting_floor or any(each.spared for each in self.subscriptions.values())
 
     @property
     def next_offset(self) -> int:
@@ -319,7 +319,7 @@ class Partition:
         self.is_fair = is_fair
         self.is_plain = self.config.is_plain and not is_fair
 
-    def configure(self, version: int, config: QueueConfig, *, sealed: bool) -> None:
+    def configure(self, version: int, config: QueueConfig, *, sealed: bool, keeps_floor: bool) -> None:
         kept_before = self.config.keep_last
         if not 0 < kept_before <= config.keep_last:
             # Keys that were examined under a higher limit, or under none, may have too many messages.
@@ -337,7 +337,7 @@ class Partition:
         if config.is_log and not self.bounds.is_log:
             self.bounds.begin_log()
         elif not config.is_log and self.bounds.is_log:
-            self.bounds.end_log()
+            self.bounds.end_log(keeps_floor=keeps_floor)
             self.trim()
 
     def annul(self, start: int, stop: int) -> None:
