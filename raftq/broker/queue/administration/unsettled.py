@@ -22,20 +22,13 @@ from raftq.broker.queue.structures.ranges import RangeSet
 _PAGE_RANGES: Final = 2_000
 
 
-def _recorded(partition: Partition, reason: str, start: int) -> Iterator[tuple[int, int]]:
-    """The messages discarded for this reason, as ascending ranges that may overlap."""
-    records = [each.discarded_ranges.get(reason) for each in partition.subscriptions.values()]
-    records.append(partition.origins.annulled[reason])
-    return merge(*(each.covered(start, partition.next_offset) for each in records if each))
-
-
 def is_duplicate(partition: Partition, offset: int) -> bool:
     """Whether deduplication has dropped this retained message."""
-    return next(_recorded(partition, REPEATED, offset), (offset + 1,))[0] <= offset
+    return any(partition.annulled_for(REPEATED, offset, offset + 1))
 
 
 def _recorded_from(partition: Partition, level: int) -> int:
-    """The offset from which `_recorded` is complete."""
+    """The offset from which `Partition.annulled_for` is complete."""
     starts = [
         max([each.start, *(stop for _, stop in each.discarded_ranges.get(SETTLED_BEFORE, ()))])
         for each in partition.subscriptions.values()
@@ -91,7 +84,7 @@ def unsettled(partition: Partition, start: int, shared: SharedState) -> dict[str
             ranges.append([low, high])
     rows = _subscription_rows(partition, start)
     start, level = min(start, end), shared.level
-    cancelled = merge(_recorded(partition, CANCELLED, start), _annulled_in_log(partition, start, end))
+    cancelled = merge(partition.annulled_for(CANCELLED, start, end), _annulled_in_log(partition, start, end))
     periods = _periods(partition)
     if not levels.ORIGINS.at(level) and partition.version > 1:
         periods = [(end, None)]
@@ -104,7 +97,7 @@ def unsettled(partition: Partition, start: int, shared: SharedState) -> dict[str
         "earliest": partition.bounds.earliest,
         "discarded": list(islice(partition.annulled_everywhere(start, end), _PAGE_RANGES)),
         "cancelled": list(islice(cancelled, _PAGE_RANGES)),
-        "repeated": list(islice(_recorded(partition, REPEATED, start), _PAGE_RANGES)),
+        "repeated": list(islice(partition.annulled_for(REPEATED, start, end), _PAGE_RANGES)),
         "recorded_from": _recorded_from(partition, level),
         "options": publish_options(partition.config),
         "earlier_options": periods,
@@ -134,9 +127,10 @@ def _subscription_rows(partition: Partition, start: int) -> list[list[Any]]:
 
 def _withdrawn(partition: Partition, start: int) -> dict[str, Any]:
     """The cancellations on record, without the expired messages that "cancelled" lists for a log."""
-    if READY_CANCELS_CURSOR not in partition.cursors or not any(_recorded(partition, CANCELLED, 0)):
+    end = partition.next_offset
+    if READY_CANCELS_CURSOR not in partition.cursors or not any(partition.annulled_for(CANCELLED, 0, end)):
         return {}
-    return {"withdrawn": list(islice(_recorded(partition, CANCELLED, start), _PAGE_RANGES))}
+    return {"withdrawn": list(islice(partition.annulled_for(CANCELLED, start, end), _PAGE_RANGES))}
 
 
 def _folded(partition: Partition, start: int) -> dict[str, Any]:

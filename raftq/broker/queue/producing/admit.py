@@ -76,6 +76,7 @@ from raftq.broker.queue.producing.gaps import declared_gap
 from raftq.broker.queue.producing.key_placement import misplaced_key
 from raftq.broker.queue.producing.largest_backlog import cause_of_refusal
 from raftq.broker.queue.producing.publish import check_batch, message_sizes
+from raftq.broker.queue.producing.retries import repeated_in
 from raftq.broker.queue.producing.state_budget import StateBudget
 from raftq.broker.queue.replies import Published, no_partition
 from raftq.broker.queue.state.group import QueueGroupState
@@ -364,7 +365,7 @@ class QueueAdmission:
             if refused is not None:
                 # A retry gets its receipt, even if an option has changed since it was stored.
                 earlier = batch.producer and self._check_producer(batch, body, partition, tail, gap)
-                return earlier if isinstance(earlier, DuplicateOf) else refused
+                return earlier if isinstance(earlier, DuplicateOf | Later) else refused
             size = sum(message_sizes(batch, body, config)[1])
             is_past = batch.max_expire > DELAY_MICROS_MAX and batch.min_expire <= self._log_time
             # With KEEPS_AGE, retention counts from an earlier time, as for a forwarded dead letter.
@@ -588,6 +589,7 @@ class QueueAdmission:
         for entered in in_flight or ():
             if entered[0] == sequence:
                 original = AssignedBatch(*entered[:5])
+        is_in_flight = original is not None
         if original is None and known is not None:
             original = known.find(sequence)
         if original is None or not original.is_repeated_by(batch):
@@ -595,7 +597,9 @@ class QueueAdmission:
         reply = Published(original.base_offset, original.messages, duplicate=True)
         ids = column(body, batch, "dedup_hash")
         if ids is not None:
-            reply = reply._replace(repeated=partition.dedup.repeated(ids, original.base_offset))
+            if is_in_flight:
+                return Later(original.index)  # Only applying it decides which messages are duplicates.
+            reply = reply._replace(repeated=repeated_in(partition, original, ids))
         return DuplicateOf(original.index, reply)
 
 

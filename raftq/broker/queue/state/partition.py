@@ -12,6 +12,7 @@ retention hold (`held_from`) or the audit retention may keep it on disk for long
 """
 
 from collections.abc import Iterator
+from heapq import merge
 from itertools import count
 from typing import Final, NamedTuple
 
@@ -358,6 +359,12 @@ class Partition:
             for spared in sparing:
                 parts = [left for part in parts for left in spared.missing(*part)]
             yield from parts
+
+    def annulled_for(self, reason: str, start: int, stop: int) -> Iterator[tuple[int, int]]:
+        """The parts of [start, stop) on record as cancelled, or as duplicates. They ascend, and may overlap."""
+        records = [each.discarded_ranges.get(reason) for each in self.subscriptions.values()]
+        records.append(self.origins.annulled[reason])
+        return merge(*(each.covered(start, stop) for each in records if each))
 
     def note_removed(self, start: int, stop: int, reason: str) -> None:
         """Record a range that was not removed before. No subscription has any of it waiting."""
