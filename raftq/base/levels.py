@@ -225,3 +225,5 @@ SPARED_REDRIVES: Final = Rule(9, "keeping redriven messages")
 """A redrive spares its messages from retention and from an earlier expiry or removal, in its subscription only."""
 LASTING_FLOORS: Final = Rule(9, "keeping trimmed messages unreadable")
 """What a log's retention has expired stays expired when the queue drops retain="log"."""
+LOST_DEDUP_IDS: Final = Rule(9, "sending a lost message again")
+"""A message that a forced recovery gives up loses its dedup id, so that it can be sent again."""

@@ -131,6 +131,9 @@ class MachineBroker:
         first = max(start, bounds.keep_from)
         return bounds.receivable(first, stop) if first < stop else ()
 
+    def lost(self, key: PartitionKey, start: int, stop: int) -> Iterable[tuple[int, int]]:
+        return self._partition(key).bounds.lost.covered(start, stop)
+
     def has_dedup_ids(self, key: PartitionKey) -> bool:
         return len(self._partition(key).dedup) > 0
 

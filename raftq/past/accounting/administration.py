@@ -151,8 +151,15 @@ def _raise_floor(_: Step, books: PartitionBooks, bound: Any, _broker: Broker) ->
         books.floor = max(books.floor, min(bound.offset, books.next_offset))
 
 
-def _give_up(step: Step, books: PartitionBooks, lost: Any, _broker: Broker) -> None:
+def _give_up(step: Step, books: PartitionBooks, lost: Any, broker: Broker) -> None:
     """A lost message that is in flight ends like one that has expired there."""
+    if levels.LOST_DEDUP_IDS.at(step.level) and books.dedup.originals:
+        live = union(books.not_live(lost.start, lost.stop)).missing(lost.start, lost.stop)
+        # The books have forgotten a message that only a log has kept.
+        given_up = union((*live, *broker.lost(books.key, lost.start, lost.stop)))
+        for hashed, original in list(books.dedup.originals.items()):
+            if given_up.overlaps(original.offset, original.offset + 1):
+                del books.dedup.originals[hashed]
     for account in books.accounts.values():
         step.permitted.setdefault((account, LOST), RangeSet()).include(lost.start, lost.stop)
     for part in union(books.not_live(lost.start, lost.stop)).missing(lost.start, lost.stop):

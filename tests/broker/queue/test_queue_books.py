@@ -14,6 +14,7 @@ from raftq.broker.queue.administration import operations
 from raftq.broker.queue.commands import SESSIONLESS
 from raftq.broker.queue.commands.activate import encode_activate_level
 from raftq.broker.queue.commands.forward import DeadLetterShipment, encode_forward
+from raftq.broker.queue.commands.losses import DiscardLost, encode_discard_lost
 from raftq.broker.queue.commands.offsets import encode_cancel
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.consuming import requeueing
@@ -230,6 +231,24 @@ def test_random_commands_add_up_at_level_9(seed, rises_at):
     findings, balances = audit(run.world)
     assert findings == []
     assert audit(run.world, every=23) == ([], balances)
+
+
+@pytest.mark.parametrize("retain", ["until_settled", "log"])
+@pytest.mark.parametrize(("before", "level"), [(8, 8), (8, 9), (9, 9)])
+def test_a_lost_message_gives_up_its_dedup_id_from_level_9(before, level, retain):
+    world = CheckedQueue(dedup_window=60, retain=retain)
+    world.apply(encode_activate_level(before))
+    settled_lost_and_intact = [b"%16d" % number for number in range(3)]
+    world.publish(3, dedup_hashes=settled_lost_and_intact)
+    client = Client(world)
+    client.ack(client.take(1))
+    world.apply(encode_activate_level(level))
+    world.apply(encode_discard_lost(DiscardLost(((QUEUE, 0, 0, 2),))))
+    repeated = world.publish(3, dedup_hashes=settled_lost_and_intact).repeated
+    for every in 1, WHOLE:
+        assert audit(world, every)[0] == []
+    at_level_9 = [2] if retain == "log" else [0, 2]
+    assert [position for position, _ in repeated] == (at_level_9 if level == 9 else [0, 1, 2])
 
 
 def drop_in_silence(partition, subscription, start, stop, **_):

@@ -109,7 +109,7 @@ def test_the_report_warns_that_a_lost_message_keeps_its_dedup_id(has_ids):
         for number, body in enumerate(ORDERS):
             await client.send("orders", body, dedup_id=str(number) if has_ids or number > 6 else None)
 
-    with StoppedCluster(("n1",), send, tuning=BACKLOG).copy() as world:
+    with StoppedCluster(("n1",), send, tuning=BACKLOG, max_feature_level=8).copy() as world:
         for number in 5, 6:
             destroy(world.machines["n1"].disk, number)
         _, report = force(world, "n1", accepts_loss=True)
@@ -118,6 +118,24 @@ def test_the_report_warns_that_a_lost_message_keeps_its_dedup_id(has_ids):
             "queue 'orders' (id 1), partition 0: offsets 5 to 6 (2 in all)"
         )
         assert [each for each in report.problems if "dedup" in each] == [warning] * has_ids
+
+
+def test_a_lost_message_can_be_sent_again_with_its_dedup_id():
+    async def send(client):
+        await client.create_queue("orders", dedup_window="1h")
+        for number, body in enumerate(ORDERS):
+            await client.send("orders", body, dedup_id=str(number))
+
+    async def send_again(client):
+        receipts = [await client.send("orders", ORDERS[number], dedup_id=str(number)) for number in (4, 5)]
+        assert [each.duplicate for each in receipts] == [True, False]
+
+    with StoppedCluster(("n1",), send, tuning=BACKLOG).copy() as world:
+        destroy(world.machines["n1"].disk, 5)
+        _, report = force(world, "n1", accepts_loss=True)
+        assert not any("dedup" in each for each in report.problems)
+        world.start()
+        world.carry_out(send_again)
 
 
 def test_a_gap_after_the_snapshot_ends_the_log():

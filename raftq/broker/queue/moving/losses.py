@@ -9,6 +9,7 @@ verification, and a promotion discards them. A partition that is frozen for a mo
 from itertools import groupby
 from typing import Final
 
+from raftq.base import levels
 from raftq.base.endings import LOST
 from raftq.broker.queue.administration.operations import discard_dead
 from raftq.broker.queue.commands.losses import DiscardLost
@@ -61,6 +62,9 @@ def discard(state: QueueGroupState, meta: Meta, partition: Partition, lost: Rang
         return
     state.touch(partition)
     partition.bounds.note_lost(ranges)
+    if partition.dedup and state.has(levels.LOST_DEDUP_IDS):
+        # Otherwise a sender who replaces a lost message would be told that it is a duplicate.
+        partition.dedup = partition.dedup.without(union(ranges))
     for each in ranges:
         partition.annul(*each)  # No later subscription gets them.
     for subscription in partition.subscriptions.values():

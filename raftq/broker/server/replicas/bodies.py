@@ -167,6 +167,8 @@ class SalvagedBodies:
 
     def lost_with_dedup_ids(self) -> Iterator[LostRange]:
         """The lost messages whose dedup ids are still in force, so that the queue would drop them if sent again."""
+        if levels.LOST_DEDUP_IDS.at(self._machine.level):
+            return
         for (queue, partition), rows in groupby(self.lost, lambda row: (row.queue, row.partition)):
             state = self._machine.partition_state(queue, partition)
             if state is None:
