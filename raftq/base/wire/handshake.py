@@ -44,6 +44,8 @@ REMOVED: Final = "removed"
 """The feature of clients that accept the removed offsets in a BATCHES (`reading.py`)."""
 SPARSE: Final = "sparse"
 """The feature of nodes that accept `omits_removed` in a READ."""
+ARRIVAL: Final = "arrival"
+"""The feature of nodes that accept `arrive_by` in a CONTROL request (`arrival.py`)."""
 GROWTH: Final = "growth"
 """The feature of clients whose consumers notice partitions that are added to a queue."""
 

@@ -22,7 +22,7 @@ from raftq.base.limits import MAX_CONNECTIONS
 from raftq.base.observability.logs import logger
 from raftq.base.observability.repeats import LogRateLimiter
 from raftq.base.security.pending_connections import PendingConnections, Stage
-from raftq.base.wire import cbor, errors, handshake
+from raftq.base.wire import arrival, cbor, errors, handshake
 from raftq.base.wire import operations as ops
 from raftq.base.wire.connection import CANCELLABLE, OPEN, PING, PONG, ServerConnection
 from raftq.base.wire.frames import FORWARDED_REPLY, NOTHING_SKIPPED, Frame, FrameKind, encode_frame
@@ -246,6 +246,7 @@ class ClientConnection(BufferedProtocol):
         self._writer = ResponseWriter(registry.flusher, context.buffers.responses)
         self._next_report_at = 0
         """No unsolicited PONG is sent before this time."""
+        self._welcomed_at = 0
         self._is_established = False
         """Whether it has logged in, and so counts against the connection limit."""
         self._close_at: int | None = None
@@ -386,7 +387,22 @@ class ClientConnection(BufferedProtocol):
             self._cancel(stream)
         elif kind == FrameKind.CONTROL:
             self._arrivals[stream] = read_at
-            self._controls.add(frame)
+            if arrival.has_time(frame.body):
+                self._add_if_timely(frame, age=read_at - self._welcomed_at)
+            else:
+                self._controls.add(frame)
+
+    def _add_if_timely(self, frame: Frame, *, age: int) -> None:
+        """Serve a change, unless its client may have given it up."""
+        try:
+            arrive_by, body = arrival.without_time(frame.body)
+        except RaftqError as error:
+            self.fail(frame.stream, frame.kind, error)
+            return
+        if age < arrive_by:
+            self._controls.add(frame._replace(body=memoryview(body)))
+        else:
+            self._new_request(frame._replace(body=memoryview(b""))).answer_map({arrival.ARRIVED_AT: age})
 
     def _cancel(self, stream: int) -> None:
         if (waiting := self._requests.get(stream)) is not None:
@@ -488,6 +504,7 @@ class ClientConnection(BufferedProtocol):
                 handshake.SKIPPED,
                 handshake.ROOM,
                 handshake.SPARSE,
+                handshake.ARRIVAL,
             ),
             cluster=self._context.host.identity.cluster,
             node=self._context.config.name,
@@ -496,6 +513,7 @@ class ClientConnection(BufferedProtocol):
         )
         reply = self._wire.reply(FrameKind.WELCOME, frame.stream, handshake.encode_welcome(welcome))
         self._wire.welcomed()
+        self._welcomed_at = self._monotonic()
         self._is_established = True
         self._registry.established += 1
         self._registry.pending.discard(self)

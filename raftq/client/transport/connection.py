@@ -37,7 +37,7 @@ from raftq.base.env.streams import reset, write, write_vectors
 from raftq.base.ids import ClusterId
 from raftq.base.limits import MAX_ANSWER_BYTES
 from raftq.base.security.scram import ClientExchange
-from raftq.base.wire import cbor, handshake
+from raftq.base.wire import arrival, cbor, handshake
 from raftq.base.wire import operations as ops
 from raftq.base.wire.connection import CANCELLABLE, GOODBYE, OPEN, PING, PONG, ClientEnd
 from raftq.base.wire.errors import Moved, NotLeader, WireError, decode_error
@@ -45,6 +45,7 @@ from raftq.base.wire.frames import Frame, FrameKind
 from raftq.base.wire.progress import decode_progress, ping_frame
 from raftq.client.transport.borrowed_connection import BorrowedConnection, ReturnedConnection
 from raftq.client.transport.stream_quotas import CLASS_OF_KIND, RequestClass, StreamQuota
+from raftq.client.transport.timely_changes import TimelyChanges
 from raftq.client.transport.timeouts import AdaptiveTimeouts
 from raftq.client.transport.watchdog import Stopwatch, Watchdog
 from raftq.errors import ConnectionFailed, ProtocolError, RaftqError, Timeout, TlsError
@@ -155,6 +156,8 @@ class Connection(asyncio.BufferedProtocol):
         """Set by the handshake."""
         self._loop = asyncio.get_running_loop()
         self.features: tuple[str, ...] = ()
+        self._changes: TimelyChanges | None = None
+        """None if the node is too old to refuse a late change."""
         self.node = ""
         self.cluster = ClusterId(0)
         """0 if the node belonged to no cluster at the handshake."""
@@ -336,6 +339,12 @@ class Connection(asyncio.BufferedProtocol):
 
     async def control(self, values: ops.Call[ops.Reply], seconds: float, *, is_patient: bool = False) -> ops.Reply:
         """Run one CONTROL operation. It raises the same errors as `request`."""
+        if self._changes is not None and values["do"] in arrival.CHANGES:
+
+            def send(body: bytes, left: float) -> Awaitable[Frame]:
+                return self.request(FrameKind.CONTROL, [body], left, is_patient=is_patient, request_class="control")
+
+            return cast("ops.Reply", await self._changes.run(values, seconds, send))
         # A lease (an SQS-style receive) may wait for the node's memory, and would then hide messages that nobody gets.
         is_lease = values["do"] == ops.LEASE.name
         body = cbor.encode(values)
@@ -367,6 +376,8 @@ class Connection(asyncio.BufferedProtocol):
         self.node = welcome.node
         self.cluster = welcome.cluster
         self.features = welcome.features
+        if handshake.ARRIVAL in welcome.features:
+            self._changes = TimelyChanges(self.timeouts)
         reports_progress = handshake.PROGRESS in welcome.features
         self.watchdog = Watchdog(
             self.timeouts, self._stopwatch, str(self.address), self.node, reports_progress=reports_progress
