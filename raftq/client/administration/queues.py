@@ -34,7 +34,12 @@ from raftq.client.administration.stats import (
     with_dead_letter_depth,
     with_dead_letter_links,
 )
-from raftq.client.administration.subscribing import subscribe_request, warn_of_mistaken_patterns, warn_of_newer_filter
+from raftq.client.administration.subscribing import (
+    subscribe_request,
+    warn_of_mistaken_patterns,
+    warn_of_newer_filter,
+    warn_of_sooner_expiry,
+)
 from raftq.client.administration.unread import check_read
 from raftq.client.arguments import own_argument
 from raftq.client.compat import older_nodes
@@ -541,7 +546,8 @@ class Administration:
             start: "earliest", "latest", an offset (int), or a time (an aware `datetime`, or seconds
                 since 1970 as a float). None means "earliest", or with a filter "latest".
             expires_after: Delete it once nobody has polled it, waited on it or had one of its
-                messages in flight for this many seconds. None keeps it.
+                messages in flight for this many seconds. None keeps it. If an existing one
+                expires sooner, a warning is logged.
             filter: Deliver only the messages in which each of these headers matches its value, or one
                 of a list. In text, `*` stands for one word between dots and `#` for any number.
                 It allows no other `start` than "latest", and no `expires_after`.
@@ -563,6 +569,8 @@ class Administration:
             if older_nodes.lacks_field(error, "filter"):
                 raise older_nodes.too_old(levels.FILTERS.requirement) from None
             raise
+        if sooner := reply.get("sooner_expiry"):
+            warn_of_sooner_expiry(name, subscription, sooner)
         if newer := reply.get("newer_filter"):
             warn_of_newer_filter(name, subscription, newer)
         elif filter is not None:

@@ -53,6 +53,17 @@ def warn_of_mistaken_patterns(queue: str, subscription: str, mistaken: list[str]
         )
 
 
+def warn_of_sooner_expiry(queue: str, subscription: str, expires_us: int) -> None:
+    """Warn that an existing subscription, with its backlog, can be deleted sooner than the program expects."""
+    _log.warning(
+        "subscription %r of queue %r exists already, and expires after %.10g s without use; "
+        "pass that as expires_after, or unsubscribe it first to change it",
+        subscription,
+        queue,
+        expires_us / SECOND_US,
+    )
+
+
 def warn_of_newer_filter(queue: str, subscription: str, text: str) -> None:
     """Warn that the program passed a filter that has since been replaced, so it may get unexpected messages."""
     _log.warning(

@@ -403,3 +403,49 @@ def test_a_client_cannot_write_a_marker(world):
                 await client._call(each)
 
     world.carry_out(scenario)
+
+
+@pytest.mark.parametrize(("wanted", "is_warned"), [(3600, True), (None, True), (60, False), (30, False)])
+def test_subscribing_warns_if_the_existing_subscription_expires_sooner(world, caplog, wanted, is_warned):
+    async def scenario(client):
+        await client.create_queue("q", partitions=2)
+        await client.subscribe("q", "billing", expires_after=60)
+        await client.subscribe("q", "billing", expires_after=wanted)
+
+    world.carry_out(scenario)
+    assert ("expires after 60 s without use" in caplog.text) == is_warned
+
+
+def test_expiry_waits_until_a_full_dead_letter_queue_has_taken_the_dead_letters(world):
+    async def scenario(client):
+        await client.create_queue("dead", max_messages=1)
+        await client.send("dead", b"earlier")
+        await client.create_queue("q", dead_letter_queue="dead")
+        await client.subscribe("q", "billing", expires_after=3)
+        await client.send("q", b"rejected")
+        [message] = await client.receive("q", subscription="billing")
+        await message.nack(reject=True)
+        await asyncio.sleep(15)
+        await client.purge_queue("dead")
+        assert [each.body for each in await client.receive("dead", wait=20)] == [b"rejected"]
+        await asyncio.sleep(5)
+        assert holders(world) == 0
+
+    world.carry_out(scenario)
+
+
+def test_dead_letters_from_after_its_time_do_not_keep_a_subscription(world):
+    async def scenario(client):
+        await client.create_queue("dead", max_messages=1)
+        await client.send("dead", b"earlier")
+        await client.create_queue("q", dead_letter_queue="dead")
+        await client.subscribe("q", "billing", expires_after=3)
+        await client.unsubscribe("q", "default")  # A queue's last subscription outlasts its time.
+        await client.send("q", b"expiring", ttl=6)
+        await asyncio.sleep(7)
+        assert len(await client.dead_letters("q", subscription="billing")) == 1
+        await client.subscribe("q", "other", start="latest")
+        await asyncio.sleep(3)
+        assert holders(world) == 0
+
+    world.carry_out(scenario)

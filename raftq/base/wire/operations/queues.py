@@ -868,6 +868,7 @@ def check_filtered(request: Subscribe) -> None:
 
 class Subscription(TypedDict):
     newer_filter: NotRequired[str]
+    sooner_expiry: NotRequired[int]
 
 
 SUBSCRIBE = Operation("subscribe", Subscribe, Subscription, "receive", "all group leaders")
@@ -875,7 +876,8 @@ SUBSCRIBE = Operation("subscribe", Subscribe, Subscription, "receive", "all grou
 without use. `filter` needs feature level 7, the `start` "latest" and no expiry. It is the text of a JSON object
 that maps header names to lists of values: topic patterns, integers, booleans, `{"exact": text}` or `{"bytes":
 hex}`. The request fails with InvalidArgument if the subscription exists and has never had that filter. A former
-filter changes nothing, and the reply then has the `newer_filter`, unless a group is down."""
+filter changes nothing, and the reply then has the `newer_filter`, unless a group is down. Likewise it has
+`sooner_expiry`, the `expires_after` of an existing subscription that expires sooner than requested."""
 UNSUBSCRIBE = Operation("unsubscribe", OfSubscription, Empty, "manage", "all group leaders", cleans_system_queues=True)
 """Deletes a subscription with its unsettled messages."""
 

@@ -200,6 +200,7 @@ class _SubscriptionChange:
             step = plan.next_step(copies, goal, self._token, is_idle=is_idle)
             if goal == "create":
                 self._check_filter(step, reports)
+                self._note_sooner_expiry(step, reports)
             if step is None:
                 return
             if step.action == "create" and self.spec.filter:
@@ -248,6 +249,14 @@ class _SubscriptionChange:
                 "existed, and a receive does not create one that may have had a filter; "
                 "subscribe again, with the filter if it needs one"
             )
+
+    def _note_sooner_expiry(self, step: ChangeStep | None, reports: Sequence[ops.SubscriptionSurvey]) -> None:
+        """Tell the caller if the subscription keeps a shorter `expires_after` than it has asked for."""
+        if step is not None and step.action in {"mark", "delete"}:
+            return
+        existing = _existing_spec(reports)
+        if existing is not None and existing.expires_us and not 0 < self.spec.expires_us <= existing.expires_us:
+            self.reply["sooner_expiry"] = existing.expires_us
 
     def _check_room(self) -> None:
         """Refuse a filter past the queue's limits before it changes the label and the feature level for good."""

@@ -18,6 +18,8 @@ Rules:
    pending has the change recovered, whether or not anyone receives.
 5. All this needs the feature level `QUEUE_WIDE_SUBSCRIPTIONS`. Below it no copy is pending, and the
    state machine expires each copy by a timer of its own.
+6. Expiry waits until the dead letters are forwarded, because it would destroy them. Those that died after the
+   subscription's time ran out do not count, or a steady flow of expiring messages would keep it for ever.
 """
 
 from collections.abc import Callable, Coroutine
@@ -240,7 +242,10 @@ class SubscriptionUpkeep:
                 return False
         use = self._use(group, queue, name)
         is_due = self._context.now() >= use.idle_at and not use.may_be_in_use
-        return is_due and not self._is_used(group, queue, name)
+        if not is_due or self._is_used(group, queue, name):
+            return False
+        ran_out_at = use.recorded + use.interval + _TICK_SLACK_MICROS + use.expires_micros
+        return not any(_must_forward(partition, name, ran_out_at) for partition in _with_copy(group, queue, name))
 
     def _is_used(self, group: Group, queue: QueueId, name: str) -> bool:
         """Return whether the subscription is in use right now, even if no new receive has come."""
@@ -387,6 +392,13 @@ def _has_old_timer(partition: Partition, name: str) -> bool:
     proves no idleness. A renewal clears the timer.
     """
     return bool(partition.subscriptions[name].check_at)
+
+
+def _must_forward(partition: Partition, name: str, died_by: int) -> bool:
+    """Return whether a copy has dead letters from up to that log time for the `dead_letter_queue` (rule 6)."""
+    if not partition.config.dead_letter_queue:
+        return False
+    return any(span.died_at <= died_by for span in partition.subscriptions[name].dead)
 
 
 def _for_receiver(error: WireError) -> RaftqError:
