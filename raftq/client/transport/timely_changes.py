@@ -38,6 +38,7 @@ class TimelyChanges:
         """Return the reply to a change. `send` takes an encoded request and its timeout, and its errors are raised."""
         ends_at = self._loop.time() + seconds
         travel = self._timeouts.for_network(self._loop.time(), _TRAVEL_SECONDS_MIN)
+        travel = min(travel, seconds / 2)  # The wait of rule 1 must leave time for a retry.
         while True:
             sent_at = self._loop.time()
             due_at = min(sent_at + travel, ends_at)
