@@ -15,6 +15,7 @@ from raftq.log.storage.sizes import Sizes
 from raftq.sim.environment.hardware import Hardware
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.network import Fabric, Latency
+from support.simulated_waiting import run_until
 
 SECOND = 1_000_000
 CLIENT_PORT = 70
@@ -263,7 +264,7 @@ class ServerCluster:
         self.loop.run_for(int(seconds * SECOND))
 
     def until(self, predicate, seconds=10):
-        self.loop.run_until_true(predicate, limit=int(seconds * SECOND))
+        run_until(self.loop, predicate, seconds)
 
     def carry_out(self, scenario, *, seconds=600, **options):
         """Runs `scenario(client)`, with a client library of its own, and returns its result."""

@@ -47,7 +47,11 @@ async def until_async(condition, *, seconds=60, every=0.05, holds=bool):
 
 
 def _timed_out(condition, seconds, last_seen):
+    return AssertionError(f"waited {seconds} s for `{name_of(condition)}`; {last_seen}")
+
+
+def name_of(condition):
     name = getattr(condition, "__name__", repr(condition))
     if name == "<lambda>":
-        name = " ".join(inspect.getsource(condition).split())
-    return AssertionError(f"waited {seconds} s for `{name}`; {last_seen}")
+        return " ".join(inspect.getsource(condition).split())
+    return name

@@ -4,6 +4,7 @@ from functools import cache, partial
 
 import pytest
 from support.kept_files import EVENTS, TUNING, age, check_all_is_there, find
+from support.server_world import ServerCluster
 from support.stopped_cluster import StoppedCluster, force, leaderless, stored_entries
 
 from raftq.base.wire import cbor
@@ -205,3 +206,22 @@ def test_damaged_markers_still_count():
         world.until(lambda: 1 in world.nodes["n1"].host.groups)
         assert not world.group("n1", 1).raft.may_vote
         assert not world.nodes["n1"].access._policy.is_open
+
+
+def test_a_batch_that_rots_under_a_running_leader_is_read_from_a_sound_copy():
+    body = b"a body that rots"
+
+    async def send(client):
+        await client.create_queue("rots", retain="log")
+        await client.send("rots", body)
+
+    async def read(client):
+        assert [each.body async for each in client.reader("rots", follow=False)] == [body]
+
+    with ServerCluster(groups=1) as world:
+        world.carry_out(send)
+        world.run(1)
+        disk = world.machines[world.leader(1)].disk
+        [path] = [each for each in disk.paths() if body in disk.contents(each)]
+        disk.flip_bit(path, disk.contents(path).index(body))
+        world.carry_out(read)

@@ -12,7 +12,7 @@ from raftq.base import batch
 from raftq.base.limits import KIB, MAX_FRAME_BYTES, MAX_STREAMS, MIB
 from raftq.base.observability.repeats import LogRateLimiter
 from raftq.base.wire import cbor, handshake, reading, requests
-from raftq.base.wire.frames import FrameKind, encode_frame
+from raftq.base.wire.frames import CHUNK_BYTES_MIN, FrameKind, encode_frame
 from raftq.errors import Corrupted, InvalidArgument, ProtocolError, RaftqError
 
 
@@ -379,20 +379,25 @@ def test_mutated_captures_of_a_real_session_break_nothing(world, caplog):
     assert [each for each in caplog.records if "request failed" in str(each.msg)] == []
 
 
-def test_announced_bytes_are_not_allocated(world):
-    """A hundred clients announce the largest frame and send a little of it."""
+@pytest.mark.parametrize(
+    ("announced_bytes", "sent_bytes"),
+    [(MAX_FRAME_BYTES - 4, 100), (256 * KIB, CHUNK_BYTES_MIN + 100)],
+    ids=["within the buffer", "beyond the buffer"],
+)
+def test_announced_bytes_are_not_allocated(world, announced_bytes, sent_bytes):
+    """A hundred clients announce a large frame and send a little of it."""
     world.connect("n1").transport.abort()
     clients = [world.connect("n1") for _ in range(100)]
     tracemalloc.start()
     try:
         for client in clients:
-            data = frame(FrameKind.PUBLISH, bytes(100), length=MAX_FRAME_BYTES - 4)
+            data = frame(FrameKind.PUBLISH, bytes(sent_bytes), length=announced_bytes)
             client.transport.write(data)
         world.run(1)
         size, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert size < 100 * 32 * KIB
+    assert size < 100 * 64 * KIB, "announced bytes were allocated"
     for client in clients:
         client.transport.abort()
 

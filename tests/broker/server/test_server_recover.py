@@ -98,7 +98,7 @@ def test_replacing_one_node_leaves_the_next_replacement_waiting(world):
     wait_until_changed(world, "n3")
 
 
-def test_an_old_directory_is_refused_and_never_votes(world):
+def test_an_old_directory_is_refused_and_never_votes(world, caplog):
     queue = begun(world)
     kept = lose_all_but(world, "n1")
     offline = Offline(world, "n1")
@@ -110,6 +110,8 @@ def test_an_old_directory_is_refused_and_never_votes(world):
         restore(world.machines[name].disk, kept[name])
         world.start(name)
         world.run(3)
+        # The old directory refuses the new cluster too, so a missing link does not show that n1 has.
+        assert f"node '{name}' has obsolete data" in caplog.text, "the recovered node has not refused it"
         assert name not in world.nodes["n1"].host.links.up()
         assert world.nodes[name].host.links.up() == []
         for group in world.nodes[name].host.groups.values():

@@ -184,6 +184,24 @@ def test_a_lost_replica_comes_back_under_a_new_id(world, group):
         publish_somewhere(world, queue, partition)
 
 
+def test_a_replica_whose_directory_is_lost_elects_no_leader_that_lacks_its_messages():
+    """All nodes restart, so no leader remembers what the replica had acknowledged."""
+    with ServerCluster(groups=1) as world:
+        queue = begun(world, partitions=1)
+        world.run(1)
+        world.kill("n2")
+        publish_somewhere(world, queue)
+        world.kill("n1")
+        world.kill("n3")
+        world.wipe("n3", below="group-1/")
+        world.start("n2", "n3")
+        world.run(5)
+        world.start("n1")
+        world.run(5)
+        stored = read_bodies(world.connect(world.leader(1)).read(queue))
+        assert stored == [b"0"] * 5 + [b"more"], "an acknowledged message is lost"
+
+
 def test_a_replica_that_forgot_comes_back_under_a_new_id(world):
     queue = begun(world)
     group = queue["partitions"][0]["group"]

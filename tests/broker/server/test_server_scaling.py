@@ -6,7 +6,7 @@ from math import ceil
 
 import pytest
 from support.growing_world import Growing
-from support.server_world import CLIENT_PORT
+from support.server_world import CLIENT_PORT, SECOND
 from support.small_segments import SMALL
 
 from raftq.base.limits import FEATURE_LEVEL
@@ -130,6 +130,23 @@ def test_unsafe_changes_are_refused(three):
     assert (found["safe"], found["down"], found["queues"]) == (False, ["n3", "n4"], ["q"])
     with pytest.raises(InvalidArgument, match="no node can take over"):
         three.call(admin.drain("n2"))
+
+
+def test_a_group_tolerates_a_failure_while_its_new_replica_lags():
+    with Growing(groups=1) as world:
+        world.fill()
+        world.call(world.admin.configure(auto_rebalance=False))
+        world.boot("n4")
+        world.run(2)
+        world.call(world.admin.remove("n3"))
+        world.until(lambda: 1 in world.nodes["n4"].host.groups)
+        world.machines["n4"].disk.stall(600 * SECOND, times=1_000, path_contains="group-1/")
+        world.run(5)
+        world.kill("n2")
+        sending = world.client_process.spawn(world.client.send("q", b"on n1 and n3"))
+        world.run(5)
+        assert sending.done(), "the old replica has left before the new one caught up"
+        sending.result()
 
 
 def test_dry_runs_change_nothing_and_moves_are_throttled(three):

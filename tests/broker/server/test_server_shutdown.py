@@ -199,7 +199,8 @@ def test_a_leader_with_a_full_disk_hands_over_to_one_that_has_room(world):
     queue, group, leader, (scarce, roomy) = begun(world)
     fill(world, leader, left=DISK_RESERVE_BYTES - MIB)
     fill(world, scarce, left=DISK_RESERVE_BYTES + MIB)
-    world.leader(group, among=[roomy])
+    world.run(1)  # Too short for the balancing of leaders, which would also move the group.
+    world.connect(leader).publish(queue, [b"it is forwarded"])
     world.run(3)
     assert world.group(roomy, group).leading
     world.connect(roomy).publish(queue, [b"there is room here"])

@@ -1,6 +1,7 @@
 """Hosts on simulated machines, with a toy machine in place of queues and metadata."""
 
 import cbor2
+from support.simulated_waiting import run_until
 from xxhash import xxh3_128
 
 from raftq.errors import InvalidArgument
@@ -195,7 +196,7 @@ class HostCluster:
         self.loop.run_for(int(seconds * SECOND))
 
     def until(self, predicate, seconds=10):
-        self.loop.run_until_true(predicate, limit=int(seconds * SECOND))
+        run_until(self.loop, predicate, seconds)
 
     def group(self, name, group=1):
         return self.nodes[name].host.groups[group]
