@@ -19,6 +19,10 @@ UNRELATED_FAILURES = (
 )
 
 
+def test_each_promise_has_a_bug():
+    assert [promise.text for promise in TABLE.unproved(read_page())] == [], "see docs/developing/guarantees.md"
+
+
 def test_each_quote_is_in_one_statement():
     page = read_page()
     found = {quote: sum(quote in statement.text for statement in page) for quote in TABLE.quotes()}
