@@ -6,16 +6,16 @@ from subprocess import PIPE
 import pytest
 from compat_load import check_healthy, restart, under_load, wait_for_level, with_backlog
 from compat_processes import CURRENT, EIGHTH, WAIT_SECONDS, Nodes, spawn
-from compat_site import PASSWORD, drain
+from compat_site import PASSWORD, drain, take
 
 import raftq
 
 pytestmark = pytest.mark.cluster
 
 
-def command(tree, url, *words):
+def command(tree, url, *words, url_flag="--url"):
     """Returns the exit status, and the output with single spaces."""
-    with spawn(tree, "-m", "raftq", *words, "--url", url, stdout=PIPE, stderr=PIPE) as process:
+    with spawn(tree, "-m", "raftq", *words, url_flag, url, stdout=PIPE, stderr=PIPE) as process:
         output, errors = process.communicate(timeout=WAIT_SECONDS)
     return process.returncode, " ".join((output + errors).split())
 
@@ -27,6 +27,24 @@ def check_tokens(nodes):
             token = sender.create_token(expires_in="1h")
         with raftq.Client(nodes.url, token=token.secret, timeout=WAIT_SECONDS) as holder:
             assert holder.whoami().name == "sender"
+
+
+def check_backup_leads_back(client, released, url, root):
+    """A redriven message has state that only level 9 knows."""
+    client.create_queue("redriven", retain="log", delivery_limit=1)
+    client.send("redriven", b"again")
+    client.nack(take(client, "redriven", 1))
+    assert client.redrive("redriven") == 1
+    root.mkdir()
+    status, output = command(released, url, "backup", "create", root / "backup", "--queue", "redriven")
+    assert status == 0, output
+    with Nodes(root, 1) as old:
+        old.start("n1", released)
+        wait_for_level(old, 8)
+        status, output = command(released, old.url, "backup", "restore", root / "backup", url_flag="--to")
+        assert status == 0, output
+        with raftq.Client(old.url, timeout=WAIT_SECONDS) as restored:
+            assert drain(restored, "redriven", 1) == [b"again"]
 
 
 def test_the_way_back_stays_open_until_the_level_is_raised(tree_of, tmp_path):
@@ -68,6 +86,7 @@ def test_the_way_back_stays_open_until_the_level_is_raised(tree_of, tmp_path):
             assert (status, "upgrade raftq" in refusal) == (1, True), refusal
             assert command(released, sender_url, "send", "orders", "second")[0] == 0
             assert drain(client, "orders", 2) == [b"first", b"second"]
+            check_backup_leads_back(client, released, url, tmp_path / "back")
         check_healthy(nodes)
 
         nodes.stop("n3")
