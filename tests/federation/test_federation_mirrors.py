@@ -57,6 +57,18 @@ async def test_a_stopped_mirror_takes_no_room_and_does_not_block_deletion(world,
     await a.delete_queue("q")
 
 
+@on_two_clusters
+async def test_a_mirror_does_not_change_what_its_source_delivers(world, a, b):
+    await a.create_queue("dead")
+    await a.create_queue("q", partitions=1, message_ttl=10, on_expiry="dead_letter", dead_letter_queue="dead")
+    await a.send("q", b"copied")
+    await Mirror(a, b, "q").run(once=True)
+    await a.send("q", b"held")
+    assert bodies(await take_all(a)) == [b"copied", b"held"], "the source lacks a message"
+    await asyncio.sleep(12)
+    assert not await take_all(a, "dead"), "an acknowledged message was delivered as a dead letter"
+
+
 def test_a_hold_keeps_settled_messages_on_disk_until_they_are_copied():
     async def scenario(world, a, b):
         async def first_offset_after_traffic():

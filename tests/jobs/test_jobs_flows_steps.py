@@ -92,11 +92,11 @@ class Site:
         jobs.by_name = {"send": send}
         return jobs
 
-    def start(self, name, service=None):
+    def start(self, name, service=None, *, concurrency=8):
         if name not in self.machines:
             self.machines[name] = Hardware(self.world.loop, self.world.fabric, name, seed=1)
         process, _ = self.machines[name].start()
-        worker = process.call(lambda: (service or self.shop)().worker(concurrency=8))
+        worker = process.call(lambda: (service or self.shop)().worker(concurrency=concurrency))
         self.workers[name] = process, worker, process.spawn(worker.serve())
 
     def stop(self, name):
@@ -159,6 +159,13 @@ def test_a_quick_step_takes_four_commits():
             assert site.result(site.chain(length)) == sum(range(length + 1))
             commits.append(site.commits() - before)
         assert round((commits[1] - commits[0]) / 40, 1) == 4
+
+
+def test_one_slot_finishes_several_flows():
+    with simulated() as site:
+        flows = [site.chain(2), site.chain(3)]
+        site.start("w1", concurrency=1)
+        assert [site.run(job.aresult(10)) for job in flows] == [3, 6]
 
 
 def test_a_slow_step_is_soon_in_the_journal():
@@ -408,8 +415,28 @@ def test_an_abort_at_each_write_of_a_step_stops_its_job(outage):
             assert aborting.result()
             site.world.run(5)
             assert site.run(site.client.describe_queue("shop")).depth == 0
-            assert (site.runs[first + 1], site.runs[first + 2]) <= (1, 0)
+            assert site.runs[first + 1] <= 1
+            assert site.runs[first + 2] == 0
             site.stop("w1")
+
+
+def test_no_step_begins_after_an_abort_between_two_steps():
+    """The abort finds no job to stop, and cannot cancel the flow, which is in flight to a worker that is cut off."""
+    with simulated(visibility_timeout=10) as site:
+        site.run(site.client.create_queue("shop", dedup_window=WINDOW, delay=2, visibility_timeout=2))
+        job = site.flow([("step", 1)], [("step", 2)])
+        site.start("w1")
+        site.world.run(1.5)
+        assert site.run(site.stored()) == [1]
+        site.world.fabric.partition(["w1"], ["n1"])
+        site.start("w2")
+        site.world.until(lambda: site.runs, 60)
+        site.world.run(0.5)
+        assert site.run(site.client.describe_queue("shop")).depth == 0
+        assert not site.run(job.aabort(timeout=0))
+        site.world.run(20)
+        assert site.run(site.stored()) == [1], "a step began after the abort had returned"
+        assert site.run(job.astatus()).reason == "cancelled"
 
 
 def test_an_on_failure_waits_for_a_worker_that_has_its_queue():

@@ -388,7 +388,7 @@ def test_the_imported_copy_stands_in_for_a_compacted_original(request, logs):
     assert audited(compacted)[0] == []
 
 
-def test_receipts_are_checked_against_the_imported_copy(truncated, spark, tmp_path):
+def check_receipts_against_the_imported_copy(truncated, spark, tmp_path):
     """Only the row that is forged here is a violation."""
     lines = list(map(json.loads, (truncated / "ledger").read_text().splitlines()))
     next(each for each in lines if each.get("base_offset") == 10)["digest"] ^= 1
@@ -399,6 +399,14 @@ def test_receipts_are_checked_against_the_imported_copy(truncated, spark, tmp_pa
     found = [each for audit in report.audits for each in audit.findings if not each.is_note]
     assert [(each.audit, each.offset) for each in found] == [("acknowledged", 10)]
     assert "the imported bodies are not those that were sent" in found[0].detail
+
+
+def test_receipts_are_checked_against_the_imported_copy(truncated, spark, tmp_path):
+    check_receipts_against_the_imported_copy(truncated, spark, tmp_path)
+
+
+def test_receipts_are_checked_against_the_imported_copy_without_spark(truncated, tmp_path):
+    check_receipts_against_the_imported_copy(truncated, None, tmp_path)
 
 
 def test_recorded_totals_convict_a_move_that_cannot_be_replayed(tmp_path):

@@ -9,7 +9,7 @@ import asyncio
 import json
 import re
 from collections.abc import Callable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import NamedTuple
 from urllib.parse import urlencode
@@ -192,10 +192,11 @@ def mirror(site):
 
     west, west_client = site.start_cluster("west")
     west_client.create_queue("source", **WEAK)
-    site.client.create_queue("source")
+    site.client.create_queue("source", acks="leader")  # The target gets its source's mode.
     copy = partial(site.command, "mirror", "source", "--to", west.url, "--once")
     copy()
-    site.client.send("source", BODY)
+    assert west_client.get_queue("source").config["acks"] == "leader"
+    site.client.send("source", BODY, acks="quorum")
     return Move(copy, lambda: asyncio.run(held_messages()))
 
 
@@ -206,19 +207,41 @@ def partition_move(site):
     return Move(move, store_in_partition(site))
 
 
-def exact_federation_move(site, clusters=("east",)):
+def federation_move(site, clusters):
+    """Returns a function that moves the part of the queue that is on the site's cluster."""
     west, _ = site.start_cluster("west")
     federation = site.enter_context(raftq.FederatedClient(site.node.url, timeout=60))
     federation.add_cluster("east", site.node.url)
     federation.add_cluster("west", west.url)
-    federation.create_queue("source", clusters=list(clusters), acks="leader")
-    move = partial(federation.move_queue, "source", "west", source="east")
+    federation.create_queue("source", clusters=clusters, acks="leader")
+    return partial(federation.move_queue, "source", "west", source="east")
+
+
+def exact_federation_move(site):
+    move = federation_move(site, ["east"])
     return Move(move, store_in_partition(site))
 
 
 def republishing_federation_move(site):
-    """A target that has a part of the queue cannot take an exact move."""
-    return exact_federation_move(site, clusters=("east", "west"))
+    """A target that has a part of the queue cannot take an exact move.
+
+    The message arrives just before the last pass. A pass begins with a commit on the target, so after an
+    earlier pass the move would wait for a quorum whatever the mode of the copy.
+    """
+
+    def interrupt(text, *_):
+        if text.endswith("switching"):
+            raise InterruptedError
+
+    def has_original():
+        with suppress(raftq.QueueNotFound):
+            return "default" in site.client.describe_queue("source").subscriptions
+
+    move = federation_move(site, ["east", "west"])
+    with pytest.raises(InterruptedError):
+        move(progress=interrupt)
+    site.client.send("source", BODY, acks="quorum")
+    return Move(move, has_original)
 
 
 PATHS = [

@@ -186,6 +186,33 @@ def test_an_idle_log_that_is_ahead_keeps_the_time_that_passed(ahead, event):
     assert (19 if event == "restart" else 24.9) * SECOND < passed < 27 * SECOND
 
 
+@pytest.mark.parametrize("seconds", [1, DAY])
+def test_log_time_does_not_go_back_with_the_clocks(seconds):
+    async def send(client):
+        await client.send("times", b"x")
+
+    async def log_times(client):
+        reader = client.reader("times", follow=False)
+        return [message.source.log_time_us(message.offset) async for message in reader]
+
+    with ServerCluster(groups=1, tuning=TUNING) as world:
+        world.carry_out(lambda client: client.create_queue("times", partitions=1))
+        world.carry_out(send)
+        events = [
+            lambda: world.run(0.2),
+            lambda: world.run(CONFIRM + 1),
+            lambda: restart(world, reboot=True),
+            lambda: world.kill(world.leader(1)),
+        ]
+        for event in events:
+            jump(world, -seconds)
+            event()
+            world.carry_out(send)
+        times = world.carry_out(log_times)
+    assert len(times) == 1 + len(events)
+    assert times == sorted(times), "log time went back"
+
+
 @SIZES
 def test_clocks_set_back_for_good_stop_no_timer(names):
     with ServerCluster(*names, groups=1, tuning=TUNING) as world:

@@ -1,12 +1,14 @@
 """What a call has confirmed holds, as clients see it on a simulated cluster."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 from support.replacing import ask, wiped
 from support.server_world import ServerCluster
 
 from raftq import RaftqError
+from raftq.base.wire import requests
 
 
 @pytest.fixture
@@ -37,6 +39,49 @@ def test_the_loss_of_a_follower_loses_no_send(world, acks, victim):
         assert await stored(client) == bodies
 
     world.carry_out(scenario)
+
+
+@pytest.mark.parametrize("acks", ["quorum", "leader", "none"])
+def test_the_loss_of_a_follower_loses_no_send_that_went_through_it(world, acks):
+    leader = world.leader(1)
+    victim, witness = (name for name in world.names if name != leader)
+    mode = requests.ACKS_NAMES.index(acks)
+    client = world.connect(victim)
+    queue = client.create("q", partitions=1)
+    client.publish(queue, [b"forwarded"], acks=mode)
+    acknowledged = [b"forwarded"]
+    world.fabric.partition([victim], [leader, witness])
+    with suppress(RaftqError):
+        client.publish(queue, [b"held up"], acks=mode)
+        acknowledged.append(b"held up")
+    world.kill(victim)
+
+    async def scenario(client):
+        await asyncio.sleep(1)
+        assert await stored(client) == acknowledged, "an acknowledged send is lost"
+
+    world.carry_out(scenario)
+
+
+def chains_of_receipts(*bodies):
+    """Send to a new cluster. Its seed is fixed, so that all but the bodies is the same in each."""
+
+    async def scenario(client):
+        await client.create_queue("q", partitions=1)
+        return [(await client.send("q", body)).chain for body in bodies]
+
+    with ServerCluster("n1", groups=1) as world:
+        return world.carry_out(scenario)
+
+
+@pytest.mark.parametrize("size", [1, 10_000])
+def test_a_receipts_hash_depends_on_its_message_and_on_all_before(size):
+    first, second, other, last = (letter * size for letter in (b"a", b"b", b"x", b"c"))
+    original = chains_of_receipts(first, second, last)
+    changed = chains_of_receipts(first, other, last)
+    assert changed[0] == original[0]
+    assert changed[1] != original[1], "another message has the same hash"
+    assert changed[2] != original[2], "another past has the same hash"
 
 
 def test_an_ack_that_has_returned_outlives_its_leader(world):
