@@ -13,9 +13,9 @@ import raftq
 pytestmark = pytest.mark.cluster
 
 
-def command(tree, url, *words, url_flag="--url"):
+def command(tree, url, *words):
     """Returns the exit status, and the output with single spaces."""
-    with spawn(tree, "-m", "raftq", *words, url_flag, url, stdout=PIPE, stderr=PIPE) as process:
+    with spawn(tree, "-m", "raftq", *words, "--url", url, stdout=PIPE, stderr=PIPE) as process:
         output, errors = process.communicate(timeout=WAIT_SECONDS)
     return process.returncode, " ".join((output + errors).split())
 
@@ -34,14 +34,14 @@ def check_backup_leads_back(client, released, url, root):
     client.create_queue("redriven", retain="log", delivery_limit=1)
     client.send("redriven", b"again")
     client.nack(take(client, "redriven", 1))
-    assert client.redrive("redriven") == 1
+    assert client.redrive("redriven").count == 1
     root.mkdir()
-    status, output = command(released, url, "backup", "create", root / "backup", "--queue", "redriven")
+    status, output = command(released, url, "backup", "create", root / "backup", "--no-users")
     assert status == 0, output
     with Nodes(root, 1) as old:
         old.start("n1", released)
         wait_for_level(old, 8)
-        status, output = command(released, old.url, "backup", "restore", root / "backup", url_flag="--to")
+        status, output = command(released, old.url, "backup", "restore", root / "backup", "--queue", "redriven")
         assert status == 0, output
         with raftq.Client(old.url, timeout=WAIT_SECONDS) as restored:
             assert drain(restored, "redriven", 1) == [b"again"]
