@@ -31,7 +31,8 @@ def test_a_faithful_mirror_matches_and_a_damaged_one_does_not(spark, tmp_path):
     async def overflow(url):
         async with ClusterClient(url) as client:
             await client.update_queue("copy", max_messages=50, overflow="drop_oldest")
-            await Mirror(client, client, "q", "copy").run(once=True)
+            # The last copy differs from its original, at which a mirror would stop.
+            await Mirror(client, client, "q", "copy", allow_gaps=True).run(once=True)
 
     with Node(data=tmp_path) as node:
         side, reports = audit.Connection(node.url), []

@@ -20,10 +20,8 @@ def pass_all(site, audit_from=None):
         group.machine,
         TruncationBound(partition.queue, partition=0, offset=0, passed=4, arrival=0, audit_from=audit_from),
     )
-    for header in (
-        machine.activation_command(levels.KEPT_FILES),
-        machine.release_past_command(*machine.released, (bound,)),
-    ):
+    activation = machine.activation_command(levels.KEPT_FILES)
+    for header in filter(None, (activation, machine.release_past_command(*machine.released, (bound,)))):
         group.propose(header, b"", lambda *_: None)
         site.run(1)
     assert partition.bounds.passed == 4
