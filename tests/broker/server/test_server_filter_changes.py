@@ -75,6 +75,7 @@ def filters(world):
     return [spec.filter for spec in specs(world)]
 
 
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_the_backlog_its_order_and_the_dead_letters_stay(world):
     async def scenario(client):
         await create_topic(client, partitions=4, ordering="key")

@@ -99,7 +99,9 @@ def test_no_work_grows_with_idle_queues():
         bob.create("bob-busy", partitions=1)
 
         def measure():
-            return costs(world, bob, admin) | {"idle": calls_of(lambda: world.run(10))}
+            requests = costs(world, bob, admin)
+            world.run(10)  # Periodic jobs visit each new queue once.
+            return requests | {"idle": calls_of(lambda: world.run(10))}
 
         few = measure()
         add_queues(bob, [f"bob-{number}" for number in range(ADDED)])

@@ -76,6 +76,7 @@ def test_a_move_raises_the_level_of_its_target_and_keeps_the_removals():
         world.carry_out(scenario)
 
 
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_a_restore_keeps_the_removals_also_of_a_message_that_was_in_flight(sites):
     async def scenario(east, west):
         repository = new_repository()
@@ -88,6 +89,7 @@ def test_a_restore_keeps_the_removals_also_of_a_message_that_was_in_flight(sites
     sites.run(scenario)
 
 
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_a_removal_alone_reaches_a_running_standby(sites):
     async def scenario(east, west):
         await fill(east)
