@@ -97,7 +97,7 @@ class Subject:
             "password": "a long password", "permissions": ["send"], "token_id": "rqt_0",
             "access_key_id": "RQ0", "date": "20260101", "group": 1, "groups": 1, "to": "b",
             "url": "raftq://a:7400", "wait": WAIT, "partition": 0, "to_group": 1, "key": b"k",
-            "before": 0, "filter": {"type": "a"},
+            "before": 0, "filter": {"type": "a"}, "level": 1,
         }  # fmt: skip
         positional, named = [], {}
         for key, each in inspect.signature(method).parameters.items():

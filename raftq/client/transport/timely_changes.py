@@ -17,7 +17,8 @@ from raftq.base.wire.frames import Frame
 from raftq.client.transport.timeouts import FACTOR, AdaptiveTimeouts
 from raftq.errors import ConnectionFailed, Timeout
 
-_TRAVEL_SECONDS_MIN: Final = 1.0
+_TRAVEL_SECONDS_MIN: Final = 0.5
+"""A client gives up a silent node no sooner, so rule 1 does not prolong a failover."""
 _TRUSTED_SECONDS: Final = 600.0
 """How long the two clocks are taken to run at the same rate."""
 

@@ -58,8 +58,8 @@ BUGS = (
     Bug(
         name="expiry_reaches_the_next_message",
         file="broker/queue/administration/expiry.py",
-        right="partition.bounds.annul(start, stop)",
-        wrong="partition.bounds.annul(start, stop + 1)",
+        right="partition.annul(start, stop)",
+        wrong="partition.annul(start, stop + 1)",
         chosen_by=Chooser.BLIND,
         breaks=Rule.BALANCE,
         scenario=scenarios.nack_the_neighbour_of_an_expired_message,
