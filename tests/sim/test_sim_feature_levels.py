@@ -30,9 +30,8 @@ def cluster():
 
 
 @pytest.fixture
-def upgraded(request):
+def upgraded():
     """A cluster that nobody tells to rise beyond level 8."""
-    request.getfixturevalue("upgraded_clusters")
     with SimLoop(seed=1) as loop:
         yield SimCluster(loop, 1, nodes=3, clients=2, groups=1, setup=ClusterSetup(final_level=AUTOMATIC_LEVEL))
 

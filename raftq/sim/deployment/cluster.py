@@ -282,7 +282,7 @@ class SimCluster:
             admin_verifier=None if joins else self.setup.admin_verifier,
         )
         while True:
-            level = self.held_level if name in self.held_back else FEATURE_LEVEL
+            level = self.held_level if name in self.held_back else self.setup.final_level
             tuning = self._tuning
             if name in self.held_back:  # Older releases have no erasure.
                 tuning = replace(tuning, erase_within_micros=0)
