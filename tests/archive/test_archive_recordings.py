@@ -9,7 +9,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 import pyarrow.dataset
 from support.archive_workload import counted, read, record, save_both, write_store
-from support.archive_world import archive, catch_up, following, intervals, work
+from support.archive_world import archive, catch_up, contents, following, intervals, work
 from support.recordings import played, run_backwards
 from support.server_world import ServerCluster
 from support.small_segments import SMALL
@@ -207,13 +207,43 @@ def test_an_export_says_how_to_get_the_earlier_queue_of_a_name(tmp_path):
         world.carry_out(lambda client: client.delete_queue("jobs"))
         work(world, 1, partitions=1)
         archive(world, store)
-    source = write_store(store, tmp_path / "archive")
+        source, directories, _ = save_both(world, store, tmp_path)
     newer = export(source, tmp_path / "newer")
     [warning] = newer.warnings
+    assert export(directories, tmp_path / "newer").warnings == [warning.partition(";")[0]]
     until = warning.partition("--until ")[2].split()[0]
     older = export(source, tmp_path / "older", until=until)
     assert (older.messages, newer.messages) == (3, 1)
     assert older.warnings == export(source, tmp_path / "newer", since=until).warnings == []
+
+
+@pytest.mark.parametrize("kind", ["archive", "directories"])
+def test_an_export_does_not_pass_over_the_messages_that_reuse_its_offsets_after_a_restore(tmp_path, kind):
+    store = MemoryStore()
+    root = tmp_path / "export"
+    with ServerCluster("n1", groups=1) as world:
+        work(world, 1, "kept", partitions=1)
+        work(world, 3, partitions=1)
+        archive(world, store)
+        export(getattr(save_both(world, store, tmp_path / "before"), kind), root)
+    # The same seed gives a cluster with the same id, like one that was put back to before "jobs" was created.
+    with ServerCluster("n1", groups=1) as restored:
+        work(restored, 1, "kept", partitions=1)
+        restored.run(20)
+        restored.carry_out(lambda client: client.subscribe("kept", "later"))
+        archive(restored, store)
+        bounds = {"since": contents(store).until // 1_000 / 1_000 + 1} if kind == "archive" else {}
+        restored.run(2)
+        work(restored, 1, "kept")
+        work(restored, 5, partitions=1)
+        archive(restored, store)
+        source = getattr(save_both(restored, store, tmp_path / "after"), kind)
+    with pytest.raises(OffsetOutOfRange, match=r"lost the exported message 2 of queue 'jobs'.*other queues were"):
+        export(source, root, **bounds)
+    assert {key: len(rows) for key, rows in played(root).items()} == {("kept", 0): 2, ("jobs", 0): 3}
+    report = export(source, root, allow_gaps=True, **bounds)
+    assert (report.messages, len(report.warnings)) == (2, 1)
+    assert export(source, root, **bounds).warnings == []
 
 
 def test_the_former_name_of_export_files_still_imports():

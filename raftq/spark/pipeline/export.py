@@ -24,6 +24,7 @@ from raftq.client.reading.absent import may_remove
 from raftq.copies.stores.opening import is_s3, open_s3
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument, QueueNotFound
 from raftq.spark import tasks as spark_tasks
+from raftq.spark.pipeline.export_continuity import check_continuity
 from raftq.spark.pipeline.interval_export import export_intervals, older_messages
 from raftq.spark.pipeline.recordings import export_files, s3_files
 from raftq.spark.pipeline.recordings.export_files import Location
@@ -95,7 +96,8 @@ def export(
         progress: Called with a description, the work done and the total.
 
     Raises:
-        OffsetOutOfRange: Messages were lost to retention, or in a gap, and `allow_gaps` is false.
+        OffsetOutOfRange: Messages were lost to retention, or in a gap, or the source has lost exported messages,
+            and `allow_gaps` is false.
         ClusterMismatch: The export holds a different queue of the same name.
         Busy: Another export is writing to the directory.
         RaftqError: The source cannot be read (QueueNotFound, ConnectionFailed, Corrupted).
@@ -119,9 +121,10 @@ def export(
                 # Starting Spark can take longer than a short retention keeps messages.
                 recording = reopen(recording.connection, list(recording.queues))
                 manifest = _prepare(root, recording, queues, failures)
-            readable = {k: v for k, v in recording.queues.items() if k not in failures}
-            recording = replace(recording, queues=readable)
-            before = {part for each in _partitions(root, recording) for part in each.parts}
+            earlier = _partitions(root, _without_failed(recording, failures))
+            before = {part for each in earlier for part in each.parts}
+            warnings += check_continuity(executors, earlier, recording, failures)
+            recording = _without_failed(recording, failures)
             progress("exporting", 0, None)
             if not recording.is_ordered:  # A log archive, whose intervals are read in parallel.
                 warnings += older_messages(executors, manifest, recording)
@@ -142,6 +145,10 @@ def export(
         queues=rows,
         warnings=warnings,
     )
+
+
+def _without_failed(recording: Recording, failures: Failures) -> Recording:
+    return replace(recording, queues={name: queue for name, queue in recording.queues.items() if name not in failures})
 
 
 def _export_in_order(

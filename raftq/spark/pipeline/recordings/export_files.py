@@ -201,6 +201,13 @@ def holes_in(part: ExportedFile) -> list[range]:
     return [range(offsets[row] + 1, offsets[row + 1]) for row in rows_before]
 
 
+def last_message(part: ExportedFile, columns: Sequence[str]) -> pa.Table:
+    """Some columns of a file's last row. Raises: Corrupted."""
+    with _opened(part) as file:
+        rows = file.read_row_group(file.num_row_groups - 1, columns, use_threads=False)
+    return rows[-1:]
+
+
 class ExportedPartition(NamedTuple):
     """An input split: the files of one partition in offset order, and the offsets that they should have."""
 

@@ -12,13 +12,21 @@ from collections.abc import Iterator, Mapping, Sequence
 from raftq.archive.format import folder
 from raftq.archive.repository import ArchiveRepository
 from raftq.errors import OffsetOutOfRange
+from raftq.past.catalog import Catalog
 from raftq.past.record import utc
 from raftq.spark.archived_logs.copies import imports_in
 from raftq.spark.archived_logs.parts import PartKey, with_indexed_offsets
 from raftq.spark.archived_logs.selection import ArchivedLogs, ArchiveGap
 from raftq.spark.archived_logs.source import ArchiveSource
 from raftq.spark.pipeline.recordings.archived_duplicates import read_duplicate_records
-from raftq.spark.pipeline.recordings.log_files import GroupSplit, SplitPart, group_splits, queue_names, recorded_queues
+from raftq.spark.pipeline.recordings.log_files import (
+    GroupSplit,
+    SplitPart,
+    earlier_namesakes,
+    group_splits,
+    queue_names,
+    recorded_queues,
+)
 from raftq.spark.pipeline.recordings.recording import GAP_ADVICE, Failures, QueuePartition, Recording, isolated
 from raftq.spark.time_span import TimeSpan
 
@@ -52,22 +60,13 @@ def open_log_archive(
     queues = recorded_queues(logs.catalog, cluster, names, records, source.copies.absent)
     unbounded = _interval_splits(source, names) if by_interval else group_splits(source, names, queues)
     splits = [split._replace(span=span) for split in unbounded]
-    lacking = [*(gap.text for gap in gaps), *_earlier_namesakes(logs, names, span)]
+    lacking = [*(gap.text for gap in gaps), *_describe_namesakes(logs.catalog, names, span)]
     return Recording(logs.name, queues, splits, is_ordered=not by_interval, gaps=lacking)
 
 
-def _earlier_namesakes(logs: ArchivedLogs, names: Mapping[int, str], span: TimeSpan) -> Iterator[str]:
-    """Describe the deleted queues of the span that are left out, because a name stands for one queue."""
-    catalog = logs.catalog
-    chosen_names = set(names.values())
-    for queue_id, deleted_at in sorted(catalog.deleted_at.items()):
-        name = catalog.queues[queue_id].name
-        created_at = catalog.created_at[queue_id]
-        if name in chosen_names and queue_id not in names and span.overlaps(created_at, deleted_at):
-            yield (
-                f"another queue called {name!r} existed from {utc(created_at)} to {utc(deleted_at)}, and is left "
-                f"out; for its messages, use --until {utc(deleted_at)} and another destination"
-            )
+def _describe_namesakes(catalog: Catalog, names: Mapping[int, str], span: TimeSpan) -> Iterator[str]:
+    for text, deleted_at in earlier_namesakes(catalog, names, span):
+        yield f"{text}; for its messages, use --until {utc(deleted_at)} and another destination"
 
 
 def _missing_files(source: ArchiveSource) -> dict[PartKey, ArchiveGap]:

@@ -23,6 +23,7 @@ from raftq.client.reading.absent import NOTHING_ABSENT
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.past.catalog import Catalog
 from raftq.past.inventory import NodeFiles
+from raftq.past.record import utc
 from raftq.spark.logs.absent import find_removed, of_queue
 from raftq.spark.logs.copies import CopyChoice, CopySeries, GroupCopies
 from raftq.spark.logs.nodes import NodeSource, open_nodes
@@ -257,6 +258,20 @@ def queue_names(catalog: Catalog, wanted: Sequence[str], where: str, until: int 
     return {catalog.queue_id(name, before=until): name for name in names}
 
 
+def earlier_namesakes(catalog: Catalog, names: Mapping[int, str], span: TimeSpan) -> Iterator[tuple[str, int]]:
+    """Describe the deleted queues of the span that are left out, because a name stands for one queue.
+
+    Each description comes with the log time of the deletion.
+    """
+    chosen_names = set(names.values())
+    for queue_id, deleted_at in sorted(catalog.deleted_at.items()):
+        name = catalog.queues[queue_id].name
+        created_at = catalog.created_at[queue_id]
+        if name in chosen_names and queue_id not in names and span.overlaps(created_at, deleted_at):
+            lifetime = f"from {utc(created_at)} to {utc(deleted_at)}"
+            yield f"another queue called {name!r} existed {lifetime}, and is left out", deleted_at
+
+
 def recorded_queues(
     catalog: Catalog,
     cluster: str,
@@ -316,4 +331,5 @@ def recording_of(nodes: Sequence[NodeFiles], wanted: Sequence[str], where: str) 
     queues = recorded_queues(catalog, f"{cluster:032x}", names, records, absent)
     kept = list(distinct_kept(source.planned))
     splits = [_with_kept(split, kept) for split in group_splits(source, names, queues)]
-    return Recording(where, queues, splits)
+    namesakes = [text for text, _deleted_at in earlier_namesakes(catalog, names, ALL_TIME)]
+    return Recording(where, queues, splits, gaps=namesakes)

@@ -90,7 +90,7 @@ class Recording:
     is_ordered: bool = True
     """False if the splits are a log archive's intervals. A partition is then in many, so no cursor is used."""
     gaps: Sequence[str] = ()
-    """What a recording of a log archive lacks: the gaps, if they are allowed, and other queues of the same names."""
+    """What a recording of logs lacks: an archive's gaps, if they are allowed, and other queues of the same names."""
     has_deliveries: bool = True
     """Whether its source also records what consumers did, as a log does and a copy of messages does not."""
 
