@@ -291,7 +291,7 @@ class Archiver:
             lines.append(f"{chain.head_problem}; it is rebuilt from the records")
         strays = find_strays(sizes, journal.contents)
         if strays:
-            lines.append(f"{store}: {describe_strays(strays)}; they are left alone")
+            lines.append(f"{store}: {describe_strays(strays)}; --keep-for deletes those that a kill has left")
         for line in lines:
             self._warn_once(line)
 

@@ -35,6 +35,7 @@ from raftq.archive.format import (
     IntervalBegun,
     IntervalSealed,
     IntervalsPruned,
+    SupersededQueue,
     draft_name,
 )
 from raftq.base.ids import METADATA_GROUP, GroupId, Micros, QueueId
@@ -87,6 +88,8 @@ class ArchiveContents(Struct):
     """The drafts that the newest record replaced."""
     restated_at: int = 0
     """The number of the newest restatement, or 0."""
+    superseded: tuple[SupersededQueue, ...] = ()
+    """What `queues` had before restores, oldest first."""
 
     @property
     def pending(self) -> dict[GroupId, Micros]:
@@ -118,9 +121,17 @@ class ArchiveContents(Struct):
         """The number of the oldest interval that stays, for each group that was ever pruned."""
         return {group: log.first for group, log in self.logs.items() if log.first > 1}
 
+    def queues_at(self, moment: Micros | None) -> dict[QueueId, KnownQueue]:
+        """The catalog for the logs that the cluster had at this time or, for None, has now."""
+        queues = dict(self.queues)
+        for earlier in reversed(self.superseded):
+            if moment is not None and moment <= earlier.until:
+                queues[earlier.known.queue.queue] = earlier.known
+        return queues
+
     def restatement(self) -> list[ArchiveStep]:
         """The steps that lead from nothing to these contents."""
-        catalog = CatalogUpdated(groups=self.groups, queues=dict(self.queues))
+        catalog = CatalogUpdated(groups=self.groups, queues=dict(self.queues), superseded=self.superseded)
         # The prune drops nothing, but explains why the older intervals are absent. It must follow the
         # intervals, because a prune ignores a group that has none.
         return [*map(IntervalBegun, self.intervals()), IntervalsPruned(self.firsts), catalog]
@@ -191,6 +202,8 @@ class ArchiveContents(Struct):
                 # entries, so rule 1 does not cover it.
                 for queue in step.forgotten:
                     self.queues.pop(queue, None)
+                if step.superseded is not None:
+                    self.superseded = step.superseded
             case IntervalsPruned():
                 self.prune(step.firsts)
 

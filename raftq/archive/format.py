@@ -45,6 +45,8 @@ IN_DRAFT: Final = "a draft"
 RECORD_NAME: Final = re.compile(r"chain/(?P<number>\d{12})")
 DRAFT_NAME: Final = re.compile(r"archive/draft-(?P<number>\d{12})-\w*-\d{4}")
 """Captures the number of the record that will replace the draft."""
+FILE_NAME: Final = re.compile(r"log-(?P<group>\d+)/(?P<number>\d{8})-(?P<digest>[0-9a-f]{16,})\.(?P<kind>\w+)")
+"""Matches what `file_name` returns."""
 
 _MAGIC: Final = b"raftq-archive"
 _FIRST_LINE: Final = re.compile(_MAGIC + rb" (?P<version>\d{1,9}) (?P<checksum>\w+)")
@@ -231,12 +233,21 @@ class IntervalSealed(Struct, frozen=True, tag="sealed"):
     offsets_file: ArchiveFile
 
 
+class SupersededQueue(Struct, frozen=True):
+    """A queue as the catalog had it up to the log time `until`. A restore has undone some of that, or reused its id."""
+
+    known: KnownQueue
+    until: Micros
+
+
 class CatalogUpdated(Struct, frozen=True, omit_defaults=True, tag="cataloged"):
     """All groups, the queues that are new or changed, and those that are dropped. It has no credentials."""
 
     groups: dict[int, Group] = {}
     queues: dict[QueueId, KnownQueue] = {}
     forgotten: tuple[QueueId, ...] = ()
+    superseded: tuple[SupersededQueue, ...] | None = None
+    """All of them, oldest first, or None if they are unchanged."""
 
 
 class IntervalsPruned(Struct, frozen=True, tag="pruned"):

@@ -238,6 +238,12 @@ class Journal:
         async with self._tip_lock:
             await offload(self._delete_pruned)
 
+    async def delete_strays(self, names: Sequence[str]) -> None:
+        """Delete files that no record names. A refusal is raised."""
+        async with self._tip_lock:
+            await offload(self._check_tip)
+            await offload(self._store.delete_all, names)
+
     def _needs_record(self, steps: Sequence[ArchiveStep]) -> bool:
         if self._records_written == 0:
             # A damaged draft from an earlier run may occupy the next draft's name. A record starts new names.

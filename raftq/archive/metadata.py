@@ -8,16 +8,17 @@ A cluster forgets deleted queues and old partition moves. The catalog keeps them
 have their entries, which could not be found otherwise.
 
 A restore or a forced recovery can take a queue from the cluster without a deletion. The catalog then marks it as
-deleted, or it would keep its name from the queue that the cluster has.
+deleted, or it would keep its name from the queue that the cluster has. A restore can also undo a deletion, a growth
+or a move, and give an id to another queue. The catalog then keeps the *superseded* row too, for earlier times.
 """
 
-from collections.abc import Mapping
 from contextlib import aclosing
 
 import msgspec
 from msgspec.structs import replace
 
-from raftq.archive.format import ArchiveOrigin, CatalogUpdated
+from raftq.archive.contents import ArchiveContents
+from raftq.archive.format import ArchiveOrigin, CatalogUpdated, SupersededQueue
 from raftq.base.ids import ClusterId, Micros, NodeIncarnation, QueueId
 from raftq.broker.metadata import MetadataMachine, history
 from raftq.broker.metadata.records import Group
@@ -35,12 +36,14 @@ def metadata_machine(origin: ArchiveOrigin) -> MetadataMachine:
 class MetadataFollower:
     """Keeps a replay of the metadata group up to date. `queues` starts as the archive's catalog."""
 
-    def __init__(self, log: RecordedLog, origin: ArchiveOrigin, queues: Mapping[QueueId, history.KnownQueue]) -> None:
+    def __init__(self, log: RecordedLog, contents: ArchiveContents) -> None:
         self.groups: dict[int, Group] = {}
-        self.queues = dict(queues)
+        self.queues = dict(contents.queues)
         self.has_users = False
         self._log = log
-        self._origin = origin
+        self._origin = contents.origin
+        self._superseded = list(contents.superseded)
+        self._newly_superseded: list[history.KnownQueue] = []
         self._changed: set[QueueId] = set()
         """The queues that were added, changed or forgotten since `take_changes` was last called."""
         self._replay: Replay[MetadataMachine] | None = None
@@ -87,8 +90,11 @@ class MetadataFollower:
             self._mark_as_deleted(queue_id)
         for queue_id, current in known.items():
             cataloged = self.queues.get(queue_id)
-            moves = set(cataloged.history.moves) if cataloged else set()
-            moves.update(current.history.moves)
+            moves = set(current.history.moves)
+            if cataloged and _is_same_queue(cataloged, current):
+                moves.update(cataloged.history.moves)
+            if cataloged and _is_undone(cataloged, current):
+                self._newly_superseded.append(cataloged)
             with_all_moves = replace(current.history, moves=tuple(sorted(moves)))
             merged = history.KnownQueue(queue=current.queue, history=with_all_moves)
             self.queues[queue_id] = merged
@@ -107,7 +113,8 @@ class MetadataFollower:
         self._changed.add(queue_id)
 
     def forget(self, before: Micros) -> None:
-        """Drop the queues that were deleted before this time."""
+        """Drop the queues that were deleted or superseded before this time."""
+        self._superseded = [earlier for earlier in self._superseded if earlier.until >= before]
         for queue_id, cataloged in list(self.queues.items()):
             is_deleted = cataloged.history.deleted_at > 0
             if is_deleted and cataloged.history.deleted_at < before:
@@ -115,13 +122,40 @@ class MetadataFollower:
                 self._history.pop(queue_id, None)
                 self._changed.add(queue_id)
 
-    def take_changes(self, groups: dict[int, Group]) -> CatalogUpdated:
-        """Return a step with these groups, and with the queues that have changed since the last call."""
+    def take_changes(self, groups: dict[int, Group], contents: ArchiveContents) -> CatalogUpdated:
+        """Return a step with these groups, and with the queues that have changed since the last call.
+
+        Call it after each `refresh`, before `contents` gains entries of a restored cluster.
+        """
+        archived_until = max((log.until for log in contents.logs.values()), default=Micros(0))
+        self._superseded += [SupersededQueue(known=known, until=archived_until) for known in self._newly_superseded]
+        self._newly_superseded = []
+        superseded = tuple(self._superseded)
         changed = sorted(self._changed)
         self._changed = set()
         queues = {queue_id: self.queues[queue_id] for queue_id in changed if queue_id in self.queues}
         forgotten = tuple(queue_id for queue_id in changed if queue_id not in self.queues)
-        return CatalogUpdated(groups=groups, queues=queues, forgotten=forgotten)
+        return CatalogUpdated(
+            groups=groups,
+            queues=queues,
+            forgotten=forgotten,
+            superseded=None if superseded == contents.superseded else superseded,
+        )
+
+
+def _is_same_queue(cataloged: history.KnownQueue, current: history.KnownQueue) -> bool:
+    """Whether two rows with one id stand for one queue. The time of an old queue's creation may be unknown, or 0."""
+    return cataloged.history.created_at in {0, current.history.created_at} or current.history.created_at == 0
+
+
+def _is_undone(cataloged: history.KnownQueue, current: history.KnownQueue) -> bool:
+    """Whether the cluster's row lacks something that tells where the queue's messages were at an earlier time."""
+    is_undeleted = bool(cataloged.history.definition) and not current.history.definition
+    lacks_growth = not set(cataloged.history.grown) <= set(current.history.grown)
+    # A cluster also forgets old moves by itself, which changes no group.
+    lacks_move = not set(cataloged.history.moves) <= set(current.history.moves)
+    has_other_groups = cataloged.queue.groups != current.queue.groups
+    return not _is_same_queue(cataloged, current) or is_undeleted or lacks_growth or (lacks_move and has_other_groups)
 
 
 def _is_equal(one: history.KnownQueue, other: history.KnownQueue) -> bool:

@@ -128,6 +128,14 @@ class ArchiveRepository:
             raise AuthenticationFailed(f"{file.name} is encrypted; {credentials.ADVICE}")
         return plain
 
+    def newest_log_time(self, group: GroupId, data: bytes) -> int:
+        """The log time of the last entry in a stored file of entries, or 0 if they cannot be read."""
+        plain = credentials.decrypt(self.key, data, _CONTEXT) if self.encrypts(group) else None
+        try:
+            return max((entry.log_time for entry in parse_entries(plain or data)), default=0)
+        except Corrupted:
+            return 0
+
     def offsets(self, interval: ArchivedInterval) -> IntervalOffsets:
         """The offsets that were published in the interval. They are unknown until it is closed."""
         file = interval.offsets_file

@@ -18,15 +18,17 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from raftq.archive.format import EntriesAdded, GroupListing, IntervalBegun
+from raftq.archive.format import CatalogUpdated, EntriesAdded, GroupListing, IntervalBegun
 from raftq.archive.journal import REFUSALS, Journal, JournalPace
 from raftq.archive.metadata import MetadataFollower, metadata_machine
 from raftq.archive.pruning import next_prune
 from raftq.archive.repository import ArchiveRepository
 from raftq.archive.retries import REFUSED, UNSUPPORTED, refusals_are_final
 from raftq.archive.stats import ArchiveStats
+from raftq.archive.strays import describe_strays, find_pruned_strays
 from raftq.archive.writer import GroupWriter, IntervalSizes, describe_break
 from raftq.base.env import Clock
+from raftq.base.env.offload import offload
 from raftq.base.ids import METADATA_GROUP, GroupId, Micros
 from raftq.base.limits import SECOND
 from raftq.base.task_groups import at_most
@@ -82,9 +84,8 @@ class ArchiverRounds:
         self._clock = clock
         self._stats = stats
         self._warn = warn
-        contents = journal.contents
         log = cluster.record(METADATA_GROUP)  # A reader of the group's log.
-        self._metadata = MetadataFollower(log, contents.origin, contents.queues)
+        self._metadata = MetadataFollower(log, journal.contents)
         self._writers: dict[GroupId, GroupWriter] = {}
         self._nodes_without_lease: set[object] = set()
         """The addresses of the nodes that have not granted the log lease, and were warned of."""
@@ -93,6 +94,9 @@ class ArchiverRounds:
         self._next_delete_at = 0
         self._next_prune_at = 0
         self._is_first_round = True
+        self._pruned_strays: dict[str, int] = {}
+        self._listed_firsts: dict[GroupId, int] | None = None
+        """What was pruned when `_pruned_strays` were listed."""
 
     async def run(self, *, is_final: bool) -> dict[GroupId, RaftqError]:
         """Run one round. Returns the errors of the groups that could not be copied to their end."""
@@ -115,12 +119,14 @@ class ArchiverRounds:
         await metadata.refresh()
         if options.keep_for is not None:
             await self._prune(metadata_extent, is_final=is_final)
+            self._forget_queues(metadata_extent)
         self._update_catalog(groups)
         await self._commit(is_final=is_final)
         if not errors:
             self._stats.complete_at = began_at
         if options.keep_for is not None:
             await self._delete_pruned(is_final=is_final)
+            await self._delete_strays(metadata_extent)
         self._warn_of_nodes_without_lease()
         return errors
 
@@ -152,8 +158,8 @@ class ArchiverRounds:
         `groups` must be those of this round's listing. A newer group is not copied yet, and an audit that
         found it in the catalog would report it as missing.
         """
-        step = self._metadata.take_changes(groups)
-        if step.queues or step.forgotten or groups != self._journal.contents.groups:
+        step = self._metadata.take_changes(groups, self._journal.contents)
+        if step != CatalogUpdated(groups=self._journal.contents.groups):
             self._journal.add(step)
 
     async def _copy_groups(
@@ -225,6 +231,7 @@ class ArchiverRounds:
         if self._journal.contents.firsts != firsts_before:
             await self._commit()
             await self._delete_pruned(is_final=False)
+        await self._delete_strays(metadata_extent)
 
     async def _prune(self, metadata_extent: ReplayableRange, *, is_final: bool) -> None:
         journal = self._journal
@@ -245,9 +252,28 @@ class ArchiverRounds:
                     self._stats.pruned += 1
             journal.add(step)
             self._next_prune_at = now + self._options.pace.record_micros
-        # A deleted queue stays in the catalog as long as an interval may have entries of it.
-        starts = (interval.since for interval in contents.intervals() if interval.chunks)
-        self._metadata.forget(Micros(min([before, *starts])))
+
+    def _forget_queues(self, metadata_extent: ReplayableRange) -> None:
+        """Drop the deleted queues of which no interval may have entries. Only the copying shows which those are."""
+        starts = (interval.since for interval in self._journal.contents.intervals() if interval.chunks)
+        self._metadata.forget(Micros(min([self._oldest_kept_time(metadata_extent), *starts])))
+
+    async def _delete_strays(self, metadata_extent: ReplayableRange) -> None:
+        """Delete the files that a kill has left in intervals which are pruned by now. Call it after a commit."""
+        journal = self._journal
+        if self._listed_firsts != journal.contents.firsts:
+            self._pruned_strays = await offload(find_pruned_strays, self._repository, journal.contents)
+            self._listed_firsts = journal.contents.firsts
+        before = self._oldest_kept_time(metadata_extent)
+        expired = [name for name, newest_time in self._pruned_strays.items() if newest_time < before]
+        if not expired:
+            return
+        try:
+            await journal.delete_strays(expired)
+        except REFUSALS as error:
+            self._warn(f"{describe_strays(expired)}, and they stay until a later prune can delete them: {error}")
+        for name in expired:
+            del self._pruned_strays[name]
 
     async def _delete_pruned(self, *, is_final: bool) -> None:
         """Delete the pruned files.

@@ -8,7 +8,8 @@ Rules:
 
 1. One version is read: the old one for a time up to the fork, and otherwise the new one. Mixing them would
    give a state that the cluster never had. A time between the archiver's last look at the old version and the
-   first entry of the new one is refused: the old version may have grown until then.
+   first entry of the new one is refused: the old version may have grown until then. So is any earlier time,
+   once the old version is pruned.
 2. A replay that reaches a gap fails, and so does a log whose end a damaged record may have named. Either
    would otherwise give a wrong result without a warning.
 """
@@ -53,17 +54,17 @@ class Archive:
             raise InvalidArgument(f"{store} is not a log archive")
         self._chain = chain
         self._logs = contents.logs
-        self._queues = contents.queues
+        self._contents = contents
         self._moment: Micros | None = None
 
     async def queue(self, name: str, moment: Micros | None) -> QueueInfo:
         """Internal: the queue that had this name at the given time, which also selects the logs."""
         self._moment = moment
-        return named_queue(self._queues, name, moment)
+        return named_queue(self._contents.queues_at(moment), name, moment)
 
     async def moves(self, queue: QueueId) -> Sequence[PastMove]:
         """Internal: the past moves of the queue's partitions."""
-        return self._queues[queue].history.moves
+        return self._contents.queues_at(self._moment)[queue].history.moves
 
     def record(self, group: GroupId) -> RecordedLog:
         """Internal: the log of a group, as it was before any later forced recovery."""
@@ -86,8 +87,13 @@ def _version_at(intervals: list[ArchivedInterval], moment: Micros | None) -> lis
     for interval in intervals:
         after = interval.after  # The gap or fork before it, if any.
         if after is not None and after.kind == "fork":
-            if selected and moment is not None and moment <= after.log_time:
-                break
+            if moment is not None and moment <= after.log_time:
+                if selected:
+                    break
+                raise MomentOutOfRange(
+                    f"the log archive has pruned group {interval.group} up to {utc(after.log_time)}, when the "
+                    "cluster went on with another log, as after a forced recovery or a restore"
+                )
             _check_is_seen(moment, interval, after)
             selected = [older for older in selected if older.start.index < interval.start.index]
         selected.append(interval)

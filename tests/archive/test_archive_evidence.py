@@ -3,6 +3,8 @@
 import asyncio
 import dataclasses
 import json
+import math
+from contextlib import suppress
 from copy import deepcopy
 from datetime import datetime
 from itertools import count
@@ -119,6 +121,48 @@ def test_unknown_files_are_reported_and_outlive_a_prune(world, store):
     job = archive(world, store, keep_for=0.1)
     assert job.stats.pruned
     assert all(name in job.warnings[0] and name in store.files for name in strays)
+
+
+def test_keep_for_deletes_what_a_kill_has_left_at_any_write(world, store):
+    runs(world, store, 1)
+    world.carry_out(lambda client: client.send("jobs", b"secret"))
+    work(world, 1)
+    killed = [DyingStore(store.files, left) for left in range(8)]
+    for volume in killed:
+        with suppress(OSError):
+            archive(world, volume)
+        volume.left = math.inf
+        volume.files |= dict.fromkeys(["log-1/.k3_9xq0a", "archive/.k3_9xq0a"], b"secret")
+    work(world, 1)
+    world.run(60)
+    for volume in killed:
+        archive(world, volume, keep_for=5)
+        assert [name for name, data in volume.files.items() if b"secret" in data] == []
+
+
+def test_a_file_of_a_lost_record_stays_until_its_own_entries_are_too_old(world, store):
+    runs(world, store, 1)
+    world.run(100)
+    runs(world, store, 1)
+    [young] = intervals(store, 1)[-1].chunks
+    stray = young.name.replace("00000002", "00000001")
+    store.files[stray] = store.files[young.name]
+    assert archive(world, store, keep_for=50).stats.pruned
+    assert stray in store.files
+    world.run(100)
+    archive(world, store, keep_for=50)
+    assert stray not in store.files
+
+
+def test_a_first_run_with_keep_for_names_every_queue_whose_entries_it_keeps(world, store):
+    work(world, 1, "deleted", partitions=1)
+    world.carry_out(lambda client: client.delete_queue("deleted"))
+    world.run(20)
+    work(world, 1)
+    world.run(20)
+    archive(world, store, keep_for=30, sizes=IntervalSizes())
+    assert intervals(store, 1)[0].start.index == 0
+    assert "deleted" in contents(store).names.values()
 
 
 def test_a_volume_that_is_mounted_late_is_continued_and_loses_nothing(world, store):

@@ -1,4 +1,4 @@
-"""Seeded mishandling of a log archive, against a model: no evidence is deleted, and no damaged archive passes."""
+"""Seeded mishandling of a log archive, against a model: only expired files go, and no damaged archive passes."""
 
 import math
 import random
@@ -20,6 +20,8 @@ from raftq.archive.format import HEAD, ArchiveRecord, IntervalsPruned, decode, d
 from raftq.archive.journal import JournalPace
 
 KEEP_SECONDS = 40
+BODY_START = b"1391b51f32d9"
+"""Every message of `work` begins with it."""
 
 
 @dataclass
@@ -150,6 +152,15 @@ class Run:
     def chain_digests(self):
         return {digest_of(data) for name, data in self.store.files.items() if name.startswith("chain/")}
 
+    def outwait_keep_for(self):
+        """No body outlasts `--keep-for` on any volume, whatever a kill or a copy has left there."""
+        self.world.run(2 * KEEP_SECONDS)
+        for volume in (self.volume, *self.others):
+            store = DyingStore(volume.files)
+            archive(self.world, store, keep_for=KEEP_SECONDS)
+            assert [name for name, data in store.files.items() if BODY_START in data] == []
+            assert audit(store).verdict == "passed"
+
     def damage_each_file(self, files_max):
         """Also with saved results. Only the head, a notice, and files that are not evidence may go unnoticed."""
         self.stop()
@@ -185,3 +196,4 @@ def test_no_evidence_is_deleted_and_no_damaged_archive_passes(seed):
             run.check()
         run.damage_each_file(20)
         assert run.store.offences == []
+        run.outwait_keep_for()

@@ -186,6 +186,16 @@ def test_an_export_is_incremental_and_outlives_retention(source, target, tmp_pat
     assert exported(tmp_path) == sorted(target.numbers(name)) == [*range(30), 40]
 
 
+def test_an_export_that_is_ahead_of_its_cluster_is_not_continued(source, tmp_path):
+    name = source.queue(3)
+    export(source.url, tmp_path, queues=[name])
+    # As after a restore, the export has an offset that the cluster is yet to give out.
+    [file] = tmp_path.rglob("*.parquet")
+    file.rename(file.with_name(f"part-0-{0:020}-{4:020}.parquet"))
+    with pytest.raises(raftq.errors.OffsetOutOfRange, match="has lost the exported message 3"):
+        export(source.url, tmp_path, queues=[name])
+
+
 def test_a_retried_export_task_counts_what_its_first_attempt_skipped(source, tmp_path, monkeypatch):
     def twice(executors, task, items):
         once(executors, task, items)
