@@ -4,6 +4,8 @@ from typing import Final, NamedTuple
 
 DEFAULT_PORT: Final = 7400
 """The port on which a node serves clients."""
+GATEWAY_PORT: Final = 9324
+"""The port on which a gateway serves HTTP."""
 
 
 class Address(NamedTuple):

@@ -9,10 +9,11 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from raftq.base.addresses import GATEWAY_PORT
 from raftq.base.env.secret_files import decode_lines, read_file
 from raftq.errors import InvalidArgument
 
-DEFAULT_PORT: Final = 9324
+DEFAULT_PORT: Final = GATEWAY_PORT
 DEFAULT_ACCOUNT: Final = "000000000000"
 DEFAULT_REGION: Final = "us-east-1"
 ANY_QUEUE: Final = "*"

@@ -49,6 +49,10 @@ def test_the_help_loads_no_command():
     assert not loaded(modules_of([*COMMAND, "--help"]), OPTIONAL, SERVER, CLIENT)
 
 
+def test_a_development_cluster_loads_no_gateway():
+    assert not loaded(modules_of([*COMMAND, "dev", "--help"]), OPTIONAL, "raftq.gateway")
+
+
 def test_a_send_loads_only_the_client(tmp_path):
     with Node(data=tmp_path) as node, node.client() as client:
         node.ready()

@@ -8,6 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
+from raftq.base.addresses import GATEWAY_PORT
 from raftq.base.env import loop
 from raftq.base.env.service_output import buffer_output
 from raftq.base.env.signals import stop_on_signal, survive_hangup
@@ -16,9 +17,7 @@ from raftq.base.text.commands import quoted, raftq_command
 from raftq.cli.framework.options import DEFAULT_TIMEOUT, DIRECTORY, DURATION, JsonOption
 from raftq.cli.framework.output import print_error, print_json, print_note, print_text
 from raftq.cli.framework.passwords import local_admin_password, local_key_file
-from raftq.cli.servers.gateway import require_extra
 from raftq.embedded.launcher.processes import Processes
-from raftq.gateway.settings import DEFAULT_PORT, Settings, read_key_file
 
 _SHUTDOWN_SECONDS = 25.0
 _POLL_SECONDS = 0.5
@@ -50,7 +49,7 @@ def dev(
         bool,
         typer.Option(
             "--gateway",
-            help=f"Also run the SQS gateway: on port {DEFAULT_PORT}, or 300 above another --port. "
+            help=f"Also run the SQS gateway: on port {GATEWAY_PORT}, or 300 above another --port. "
             "Queues that ask for encryption use DATA/encryption-key.",
         ),
     ] = False,
@@ -81,8 +80,10 @@ def dev(
     buffer_output()
     gateway_port = None
     if gateway:
+        from raftq.cli.servers.gateway import require_extra  # noqa: PLC0415 - a cluster alone needs no gateway.
+
         require_extra()
-        gateway_port = {7400: DEFAULT_PORT, 0: 0}.get(port, port + 300)
+        gateway_port = {7400: GATEWAY_PORT, 0: 0}.get(port, port + 300)
     if secure:
         # Without the extra, fail before writing a password that would secure the next start.
         import_module("raftq.base.env.tls.certificates")
@@ -126,6 +127,7 @@ async def _run_until(stop: asyncio.Event, processes: Processes, gateway_port: in
 
 def _gateway(processes: Processes, port: int) -> AbstractAsyncContextManager[str]:
     from raftq.gateway.server import serving  # noqa: PLC0415
+    from raftq.gateway.settings import Settings, read_key_file  # noqa: PLC0415
 
     ca = processes.tls_ca
     cert, key = (ca and ca.with_name(name) for name in ("node.pem", "node.key"))
