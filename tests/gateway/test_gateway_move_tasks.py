@@ -10,7 +10,10 @@ from types import SimpleNamespace
 import pytest
 from gateway_world import now, run
 
+from raftq.base.env.entropy import RealEntropy
 from raftq.base.task_groups import cancel_all
+from raftq.client.encryption import Keyring
+from raftq.errors import NoQuorum
 from raftq.gateway.sqs import moves
 
 pytestmark = pytest.mark.simulation
@@ -146,5 +149,120 @@ def test_messages_that_fail_again_take_no_other_dead_letters_place(options):
         assert await outcome(gateway) == ("COMPLETED", 30, None)
         assert Counter(seen) == Counter(bodies)
         assert await drain(gateway, "dead") == bodies[:5]
+
+    run(scenario)
+
+
+async def ended(gateway):
+    while True:
+        if (found := await outcome(gateway))[0] != "RUNNING":
+            return found
+        await asyncio.sleep(1)
+
+
+async def fifo_queues(client):
+    await client.create_queue("dead", **FIFO)
+    await client.create_queue("q", **FIFO, dead_letter_queue="dead")
+
+
+@pytest.mark.parametrize("late", [0, 1, 3])
+def test_a_task_waits_for_a_message_of_the_group_that_another_consumer_has(late):
+    async def scenario(gateway):
+        client = gateway.admin
+        await fifo_queues(client)
+        await bury(client, "qqq", keys=b"group")
+        await gateway.receive("dead", VisibilityTimeout=20)
+        await start(gateway)
+        for _ in range(late):
+            await asyncio.sleep(1)
+            await client.send("dead", b"late", key=b"other")
+        assert await ended(gateway) == ("COMPLETED", 2, None)
+        assert await drain(gateway, "q") == ["0", "1"]
+
+    run(scenario)
+
+
+def test_a_task_ends_when_only_later_messages_are_left():
+    async def scenario(gateway):
+        client = gateway.admin
+        await fifo_queues(client)
+        await bury(client, "qqq", keys=b"group")
+        [first] = await gateway.receive("dead", VisibilityTimeout=60)
+        await start(gateway)
+        await client.send_many("dead", [b"late"] * 5, keys=b"other")
+        await asyncio.sleep(5)
+        await client.cancel("dead", [(0, 1), (0, 2)], ready=True)
+        await gateway.delete("dead", first)
+        assert await ended(gateway) == ("COMPLETED", 0, None)
+        assert await drain(gateway, "dead") == ["late"] * 5
+
+    run(scenario)
+
+
+def test_a_task_that_reads_the_log_overtakes_no_message_that_another_consumer_has():
+    async def scenario(gateway):
+        client = gateway.admin
+        await fifo_queues(client)
+        await client.subscribe("q", "billing", filter={"type": "paid"})
+        await bury(client, "qqq", keys=b"group")
+        await gateway.receive("dead", VisibilityTimeout=60)
+        await client.send("q", b"unwanted", key=b"other", headers={"type": "paid"})
+        await take(gateway, "q")
+        await client.nack(await client.receive("q", subscription="billing"), reject=True)
+        await client.update_subscription("q", "billing", filter={"type": "refund"})
+        await asyncio.sleep(3)
+        await start(gateway)
+        status, moved, reason = await ended(gateway)
+        assert (status, moved) == ("FAILED", 0)
+        assert reason.startswith("LettersNotWanted: left 3 letters dead")
+        assert await drain(gateway, "q") == []
+
+    run(scenario)
+
+
+def test_a_task_fails_if_it_cannot_decrypt_some_dead_letters():
+    async def scenario(gateway):
+        client = gateway.admin
+        await gateway.call("CreateQueue", None, QueueName="dead")
+        await client.create_queue("q", semantics="sqs", dead_letter_queue="dead")
+        sealed = Keyring({"q": bytes(32)}, RealEntropy()).seal_marked("q", b"secret")
+        await client.send("dead", sealed, headers={"raftq-dead-queue": "q"})
+        await bury(client, "qq")
+        await start(gateway)
+        assert await ended(gateway) == ("FAILED", 2, "AccessDenied")
+
+    run(scenario)
+
+
+def test_the_records_of_earlier_tasks_make_room_for_a_new_one():
+    async def scenario(gateway):
+        client = gateway.admin
+        await client.create_queue("dead", semantics="sqs", labels={f"tag{number}": "x" for number in range(61)})
+        await client.create_queue("q", semantics="sqs", dead_letter_queue="dead")
+        for count in range(1, 13):
+            await bury(client, "q" * count)
+            await start(gateway)
+            assert await ended(gateway) == ("COMPLETED", count, None)
+        reply = await gateway.call("ListMessageMoveTasks", None, SourceArn=DEAD, MaxResults=10)
+        assert [task["ApproximateNumberOfMessagesMoved"] for task in reply["Results"]] == [12, 11, 10]
+
+    run(scenario)
+
+
+def test_a_queue_whose_deletion_failed_hides_no_dead_letter(monkeypatch):
+    async def fail(*_arguments, **_options):
+        raise NoQuorum
+
+    async def scenario(gateway):
+        client = gateway.admin
+        await client.create_queue("dead", **FAIR)
+        await client.create_queue("q", **FAIR, dead_letter_queue="dead", delivery_limit=1)
+        await gateway.send("q", "x")
+        monkeypatch.setattr(client, "delete_queue", fail)
+        assert await gateway.call("DeleteQueue", "q") == {"Error": "ServiceUnavailable"}
+        for _ in range(3):
+            await gateway.receive("q", VisibilityTimeout=0)
+        await asyncio.sleep(3)
+        assert await drain(gateway, "q", "dead") == ["x"]
 
     run(scenario)

@@ -95,10 +95,24 @@ def _position(message: BaseMessage) -> tuple[str, int]:
     return partition_name(message, message.partition), message.offset
 
 
-async def read_ready(client: AsyncClient, queue: str, ends: Mapping[int, int]) -> AsyncIterator[list[WalkedMessage]]:
-    """Yield pages of the ready messages below each partition's end, even those that no receive gets to."""
+async def has_ready(client: AsyncClient, queue: str, ends: Mapping[int, int]) -> bool:
+    """Whether a message below its partition's end is ready, even one that no receive gets to."""
     messages = await MessageWalker.open(client, queue)
     for partition, end in ends.items():
-        steps = messages.walk(partition, range(end), tried=None, keeps=lambda each: each.state == "ready")
+        start, has_more = 0, True
+        while has_more and start < end:
+            rows, start, has_more = await messages.states_from(partition, start, fetches_errors=False)
+            if any(row.state == "ready" and row.start < end for row in rows):
+                return True
+    return False
+
+
+async def read_unfinished(
+    client: AsyncClient, queue: str, ends: Mapping[int, int]
+) -> AsyncIterator[list[WalkedMessage]]:
+    """Yield pages of the messages below each partition's end that are ready, delayed or in flight."""
+    messages = await MessageWalker.open(client, queue)
+    for partition, end in ends.items():
+        steps = messages.walk(partition, range(end), tried=None, keeps=lambda each: each.state != "dead")
         async for step in steps:
             yield step.found

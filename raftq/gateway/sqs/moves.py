@@ -14,7 +14,8 @@ Rules:
 3. A task that has to leave some dead letters behind moves the others, and then fails, because only a failed task
    has a reason that SQS clients show.
 4. If the messages that stay may block others, as in a FIFO queue, the task reads the rest from the log, and removes
-   each by cancelling it.
+   each by cancelling it. Reading ignores the order of keys, so it leaves those behind a message that is not ready.
+5. A later message blocks no earlier one. So it is no reason to read the log, which needs more grants.
 """
 
 import asyncio
@@ -31,12 +32,14 @@ from raftq import AsyncClient, QueueDescription
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX, SQS_LABEL_PREFIX, SQS_MOVE_LABEL_PREFIX
 from raftq.base.security.permissions import User, names_subscription
 from raftq.base.task_groups import cancel_all, start_task
+from raftq.client.internal.message_walk import WalkedMessage
 from raftq.client.internal.messages import BaseMessage
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError
 from raftq.gateway.sqs import subscription_moves
 from raftq.gateway.sqs.call import Json, RequestShape, SqsCall, fetch
 from raftq.gateway.sqs.errors import SqsError, check_range, invalid, translate
-from raftq.gateway.sqs.kept_letters import HeldDeadLetters, UnmovedDeadLetters, read_ready
+from raftq.gateway.sqs.kept_letters import HeldDeadLetters, UnmovedDeadLetters, has_ready, read_unfinished
+from raftq.gateway.sqs.queues import MAX_LABELS
 from raftq.gateway.sqs.returning import return_between
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 from raftq.jobs.calls.forwarded import check_removal, return_from_log
@@ -52,8 +55,9 @@ _ACTIVE: Final = ("RUNNING", "CANCELLING")
 _STOPPED: Final = "GatewayStopped"
 _UNWANTED: Final = "LettersNotWanted"
 _RECORD_LENGTH_MAX: Final = 256
-_BLOCKED_SECONDS: Final = 2
-"""A task with dead letters left in flight stops receiving after this long idle, as those may block the rest."""
+_BEHIND: Final = "an earlier message of the group is in flight or delayed"
+_IDLE_SECONDS: Final = 2
+"""How long a receive waits. It outlasts the delay of a message without a key here, so that one fails the task."""
 
 
 class _MoveRecord(msgspec.Struct, array_like=True, frozen=True):
@@ -102,10 +106,15 @@ def _active(queue: SqsQueue, handle: str) -> _MoveRecord | None:
 
 
 async def _store(call: SqsCall, source: SqsQueue, task: _MoveRecord) -> bool:
-    """Write the record, unless it has changed since `source` was read."""
-    return await call.client.update_labels(
-        source.name, {task.label: task.encoded()}, expected={task.label: source.labels.get(task.label)}
-    )
+    """Write the record, unless it has changed since `source` was read.
+
+    In a queue with all its labels, it replaces the oldest record. Otherwise no task could ever start again.
+    """
+    changes: dict[str, str | None] = {task.label: task.encoded()}
+    if len({*source.labels, task.label}) > MAX_LABELS and (earlier := _tasks(source)):
+        changes[earlier[-1].label] = None
+    expected = {label: source.labels.get(label) for label in changes}
+    return await call.client.update_labels(source.name, changes, expected=expected)
 
 
 async def _resource(call: SqsCall, name: str, parameter: str = "SourceArn") -> SqsQueue:
@@ -204,29 +213,34 @@ class _MoveTaskRunner:
             if not await self._begin_step():
                 return "CANCELLED"
             messages = await client.receive(
-                self._source.name,
-                max_messages=self._batch_size,
-                wait=_BLOCKED_SECONDS if self._held else 0,
-                visibility_timeout=STALE_SECONDS,
+                self._source.name, max_messages=self._batch_size, wait=_IDLE_SECONDS, visibility_timeout=STALE_SECONDS
             )
             self._held.add(messages)
-            if not messages:
-                source = await client.describe_queue(self._source.name)
-                if not source.ready or self._held:
-                    break
-                if source.config.get("paused"):
-                    raise SqsError("QueuePaused", "Resume the source queue.")
-                # Other consumers have messages of their groups.
-                await asyncio.sleep(_REPORT_SECONDS)
+            if not messages and (self._kept or not await self._waits_for_others()):
+                break
             for name, group in groupby(filter(self._is_from_before, messages), self._destination):
                 if not self._should_go_on():
                     return "CANCELLED"
                 way = await self._return_to(name)
                 self._kept.count(await way.run(list(group), self._remove))
+        may_block = bool(self._kept) or self._held.is_full
         # A federation's queues have no filters, so no dead letter is blocked there.
-        if self._held and self._batch_size and isinstance(client, AsyncClient):
+        if may_block and self._batch_size and isinstance(client, AsyncClient):
             return await self._move_blocked(client)
         return "COMPLETED"
+
+    async def _waits_for_others(self) -> bool:
+        """Whether dead letters are ready behind messages that other consumers have. Raises: SqsError if paused."""
+        client = self._call.client
+        source = await client.describe_queue(self._source.name)
+        if not source.ready:
+            return False
+        if source.config.get("paused"):
+            raise SqsError("QueuePaused", "Resume the source queue.")
+        if not self._held:
+            return True
+        # The count includes the later messages behind those that this task holds (rule 5).
+        return isinstance(client, AsyncClient) and await has_ready(client, self._source.name, self._ends)
 
     def _is_from_before(self, message: BaseMessage) -> bool:
         """Whether the message was in the queue when the task started."""
@@ -240,8 +254,9 @@ class _MoveTaskRunner:
         """Move the messages that are blocked behind those which stay, by reading them from the log (rule 4)."""
         await self._held.requeue()
         may_remove = False
-        async for page in read_ready(client, self._source.name, self._ends):
-            letters = [each for each in page if each.message not in self._kept]
+        busy_keys: set[bytes] = set()
+        async for page in read_unfinished(client, self._source.name, self._ends):
+            letters = self._movable(page, busy_keys)
             while size := self._batch_size:
                 if not await self._begin_step():
                     return "CANCELLED"
@@ -255,6 +270,22 @@ class _MoveTaskRunner:
                     self._kept.count(await return_from_log(client, way, list(group), self._count))
                 del letters[:size]
         return "COMPLETED"
+
+    def _movable(self, page: list[WalkedMessage], busy_keys: set[bytes]) -> list[WalkedMessage]:
+        """Return the ready messages that overtake none but those which stay. Adds to `busy_keys` (rule 4)."""
+        letters = []
+        for each in page:
+            message = each.message
+            if message in self._kept:
+                continue
+            if each.detail.state != "ready":
+                if self._source.is_fifo and message.key:
+                    busy_keys.add(message.key)
+            elif message.key in busy_keys:
+                self._kept.count({message: _BEHIND})
+            else:
+                letters.append(each)
+        return letters
 
     def _count(self, sent: Sent) -> None:
         self._moved += len(sent)

@@ -173,8 +173,9 @@ async def delete_queue(call: SqsCall, request: QueueRequest) -> None:
         await call.client.unsubscribe(queue.name, subscription.name)
         return
     if queue.dead_letter_queue and not queue.config.get("protected"):
-        # Otherwise raftq would move the remaining messages there.
-        await call.client.update_queue(queue.name, dead_letter_queue=None)
+        # Otherwise raftq would move the remaining messages there. The delivery limit goes too: if the deletion
+        # fails, that limit alone would make dead letters which no SQS client can see.
+        await call.client.update_queue(queue.name, **redrive.options_for("", None))
     await call.client.delete_queue(queue.name, force=True)
     call.cache.clear()
 
