@@ -4,7 +4,7 @@ The simulator's checkers watch every log entry of that cluster.
 """
 
 import asyncio
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, nullcontext
 from typing import get_type_hints
 
 import msgspec
@@ -75,6 +75,7 @@ class Gateway:
             pollers=self.pollers,
             lease_changer=self._lease_changer,
             response_claim=claim or MemoryClaim(GatewayMemory().responses, MemoryOwner(user)),
+            own_client=lambda: nullcontext(self.admin),
         )
         if url is not None:
             fields["QueueUrl"] = url

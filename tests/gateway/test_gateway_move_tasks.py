@@ -4,6 +4,7 @@ Workers judge the outcome: each dead letter returns once or stays, and the task'
 """
 
 import asyncio
+import random
 from collections import Counter
 from types import SimpleNamespace
 
@@ -266,3 +267,51 @@ def test_a_queue_whose_deletion_failed_hides_no_dead_letter(monkeypatch):
         assert await drain(gateway, "q", "dead") == ["x"]
 
     run(scenario)
+
+
+@pytest.mark.parametrize("change", ["revoke", "delete"])
+def test_a_task_whose_user_loses_the_right_to_it_says_so_at_once(change):
+    async def scenario(gateway):
+        client = gateway.admin
+        await fifo_queues(client)
+        await client.grant("worker", ["send", "manage"], queues="*")
+        await bury(client, "q" * 30, keys=b"group")
+        await start(gateway, user="worker", MaxNumberOfMessagesPerSecond=1)
+        await asyncio.sleep(2.7)
+        await (client.delete_user("worker") if change == "delete" else client.revoke("worker", ["manage"], queues="*"))
+        await asyncio.sleep(5)
+        assert await outcome(gateway) == ("FAILED", len(await drain(gateway, "q")), "AccessDenied")
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_tasks_among_random_readers_and_arrivals_keep_the_order_of_each_group(seed):
+    """Readers of the dead-letter queue only look, so each message must return once, in the order of its group."""
+    choose = random.Random(seed)
+    sent = {group: [] for group in "abcd"}
+
+    async def arrive(client):
+        group = choose.choice(list(sent))
+        sent[group].append(f"{group}{len(sent[group])}")
+        await client.send("dead", sent[group][-1].encode(), key=group.encode(), headers={"raftq-dead-queue": "q"})
+
+    async def scenario(gateway):
+        client = gateway.admin
+        await fifo_queues(client)
+        for _ in range(4):
+            for _ in range(8):
+                await arrive(client)
+            await gateway.receive("dead", VisibilityTimeout=choose.choice([1, 5, 12]))
+            await start(gateway, MaxNumberOfMessagesPerSecond=choose.choice([2, 500]))
+            for _ in range(choose.randrange(4)):
+                await asyncio.sleep(choose.random())
+                await arrive(client)
+            assert (await ended(gateway))[0] == "COMPLETED"
+        await asyncio.sleep(13)
+        await start(gateway)
+        await ended(gateway)
+        returned = await drain(gateway, "q")
+        assert {group: [body for body in returned if body[0] == group] for group in sent} == sent
+
+    run(scenario, seed=seed + 1)

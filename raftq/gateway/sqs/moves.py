@@ -34,7 +34,7 @@ from raftq.base.security.permissions import User, names_subscription
 from raftq.base.task_groups import cancel_all, start_task
 from raftq.client.internal.message_walk import WalkedMessage
 from raftq.client.internal.messages import BaseMessage
-from raftq.errors import AccessDenied, QueueNotFound, RaftqError
+from raftq.errors import AccessDenied, AuthenticationFailed, QueueNotFound, RaftqError
 from raftq.gateway.sqs import subscription_moves
 from raftq.gateway.sqs.call import Json, RequestShape, SqsCall, fetch
 from raftq.gateway.sqs.errors import SqsError, check_range, invalid, translate
@@ -163,13 +163,23 @@ class _MoveTaskRunner:
             await cancel_all([self._reporting, extending])
             await self._held.requeue()
             with suppress(RaftqError):
-                await self._report(status, reason)
+                await self._report_end(status, reason)
+
+    async def _report_end(self, status: str, reason: str) -> None:
+        """Store the outcome, with the gateway's login if need be. Otherwise the task would seem to run on."""
+        try:
+            await self._report(self._call, status, reason)
+        except (AccessDenied, AuthenticationFailed):
+            if self._call.own_client is None:
+                raise
+            async with self._call.own_client() as client:
+                await self._report(dataclasses.replace(self._call, client=client), status, reason)
 
     async def _keep_reporting(self) -> None:
         """Report the progress until the task is cancelled (rule 1). Raises: RaftqError."""
         while True:
             await asyncio.sleep(_REPORT_SECONDS)
-            if not await self._report():
+            if not await self._report(self._call):
                 return
 
     def _should_go_on(self) -> bool:
@@ -179,15 +189,15 @@ class _MoveTaskRunner:
             return False
         return True
 
-    async def _report(self, status: str = "", reason: str = "") -> bool:
+    async def _report(self, call: SqsCall, status: str = "", reason: str = "") -> bool:
         """Store the progress. Returns whether the task should go on."""
         while True:
-            source = await fetch(self._call.client, self._source.name)
+            source = await fetch(call.client, self._source.name)
             if (task := _active(source, self._task.handle(source))) is None:
                 return False
             task = replace(task, moved=self._moved, reported=int(time.time()))
             task = replace(task, status=status or task.status, reason=reason or None)
-            if await _store(self._call, source, task):
+            if await _store(call, source, task):
                 return task.status == "RUNNING"
 
     @property
