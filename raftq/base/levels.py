@@ -227,3 +227,5 @@ LASTING_FLOORS: Final = Rule(9, "keeping trimmed messages unreadable")
 """What a log's retention has expired stays expired when the queue drops retain="log"."""
 LOST_DEDUP_IDS: Final = Rule(9, "sending a lost message again")
 """A message that a forced recovery gives up loses its dedup id, so that it can be sent again."""
+LOST_USER_IDS: Final = Rule(9, "retiring the ids of lost users")
+"""The users that a forced recovery of group 0 has lost count as deleted, and no new user gets their ids."""

@@ -29,6 +29,8 @@ from raftq.errors import Busy, ClusterMismatch, InvalidArgument
 
 SKIPPED_QUEUE_IDS: Final = 10_000
 """After a recovery of group 0, other groups may still hold queues that its lost entries created."""
+SKIPPED_USER_IDS: Final = 10_000
+"""They may also hold the producers and sessions of lost users. A new user with such an id would own them."""
 
 
 def unpromoted(group: Group) -> tuple[ReplicaId, ...]:
@@ -77,6 +79,8 @@ def recovered(tables: Tables, command: GroupRecovered) -> GroupReply:
         # First, so that the successors' ids stay below those of the other recovered replicas.
         _lose_other_nodes(tables, command.node)
         tables.next_queue = QueueId(min(tables.next_queue + SKIPPED_QUEUE_IDS, MAX_ID + 1))
+    if levels.LOST_USER_IDS.at(tables.level) and group.group == METADATA_GROUP:
+        tables.security_changed(replace(tables.security, next_user=tables.security.next_user + SKIPPED_USER_IDS))
     highest = max(command.replica, command.highest)
     tables.next_replica = max(tables.next_replica, ReplicaId(highest + 1))
     group = _alone(group, own, command)

@@ -12,7 +12,7 @@ from raftq.broker.metadata import (
     ReplicaLost,
     ReplicasLeft,
 )
-from raftq.broker.metadata.commands import AbandonGroup
+from raftq.broker.metadata.commands import AbandonGroup, CreateUser
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument, UnsupportedVersion
 
 CHOSEN = 1_000
@@ -155,3 +155,12 @@ def test_from_level_3_a_node_that_the_group_does_not_list_may_bring_it_back(mach
     apply(machine, ActivateLevel(level=3))
     assert recover(machine, 3, former=(10,)).group == 3
     assert states(machine, 3)[CHOSEN] == ("n1", "created")
+
+
+@pytest.mark.parametrize(("level", "group", "next_id"), [(8, 0, 2), (9, 1, 2), (9, 0, 10_002)])
+def test_from_level_9_no_user_gets_the_id_of_one_that_a_recovery_has_lost(machine, level, group, next_id):
+    apply(machine, ActivateLevel(level=level))
+    apply(machine, CreateUser("kept", ""))
+    assert recover(machine, group, former=tuple(machine.group(group).nodes)).group == group
+    apply(machine, CreateUser("new", ""))
+    assert {name: each.id for name, each in machine.directory.accounts.items()} == {"kept": 1, "new": next_id}
