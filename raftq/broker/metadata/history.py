@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raftq.base.ids import Index, Micros, QueueId
+from raftq.base.ids import Index, Micros, Partition, QueueId
 from raftq.base.limits import MAX_CBOR_DEPTH
 from raftq.broker.metadata import commands, plain, queues
 from raftq.broker.metadata.records import PartitionMove, PastMove, Queue, QueueHistory
@@ -99,6 +99,12 @@ def _last_moves(moves: Iterable[PastMove]) -> tuple[PastMove, ...]:
         if counts[each.partition, each.is_switched] <= (MOVES_KEPT if each.is_switched else 1):
             kept.append(each)
     return tuple(reversed(kept))
+
+
+def partitions_lacking_moves(row: QueueHistory) -> set[Partition]:
+    """The partitions of which earlier moves may have been dropped from the row."""
+    counts = Counter(each.partition for each in row.moves)
+    return {each.partition for each in row.moves if not each.is_switched or counts[each.partition] >= MOVES_KEPT}
 
 
 def merge(rows: Rows, row: QueueHistory) -> None:

@@ -51,7 +51,7 @@ class ErasureDueTimes:
         """Return since when the deleted messages are due: None if no round found them so, 0 if none exist."""
         key = (partition.queue, partition.number)
         if key not in self._times:
-            return None if partition.bounds.deleted_end else Micros(0)
+            return None if _may_have_deleted(partition) else Micros(0)
         due = self._times[key]
         if due is None:
             return None
@@ -66,15 +66,19 @@ class ErasureDueTimes:
     def note_round(self, began_at: Micros) -> None:
         """Examine the partitions when any replica begins a round."""
         machine = machine_of(self._group)
-        active = [(kept.queue, kept.partition) for kept in machine.kept()]
-        for key in dict.fromkeys(chain(self._times, active)):
-            partition = machine.partition_state(*key)
-            if partition is None:
-                self._times.pop(key, None)
-            elif any(_reasons_to_keep(self._group, partition)):
+        self._times = {key: due for key, due in self._times.items() if machine.partition_state(*key) is not None}
+        for partition in chain.from_iterable(map(machine.partitions_of, machine.queues())):
+            key = (partition.queue, partition.number)
+            if any(_reasons_to_keep(self._group, partition)):
                 self._times[key] = None
             elif self.of(partition) is None:
                 self._times[key] = _DueSince(began_at, partition.bounds.floor)
+
+
+def _may_have_deleted(partition: Partition) -> bool:
+    """Truncation forgets which messages were deleted, and comes before any replica has erased them."""
+    bounds = partition.bounds
+    return bool(bounds.deleted_end or bounds.floor or (partition.config.index_keys and bounds.released))
 
 
 def add_deleted_data(row: ops.PartitionStatus, group: Group, partition: Partition) -> None:

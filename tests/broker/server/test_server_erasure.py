@@ -14,6 +14,8 @@ from support.waiting import until_async
 
 from raftq.base.ids import NEVER
 from raftq.base.wire import operations as ops
+from raftq.broker.metadata import partition_moves
+from raftq.broker.metadata.history import MOVES_KEPT
 from raftq.broker.partition_copy import PartitionCopy
 from raftq.embedded.metrics import metrics_page
 from raftq.log.storage.segment import segment_name, spare_name
@@ -350,6 +352,61 @@ def test_the_group_that_a_partition_has_left_holds_its_report_back(three_groups)
     assert f"group {source}" in partition.erasure_blocker
     assert "log lease" in partition.erasure_blocker
     world.run(2 * PERIOD)
+    check_erased(world)
+    assert describe(world).erased_before > acked_at
+
+
+async def move_back_and_forth(client, groups):
+    for number in range(MOVES_KEPT + 1):
+        await move(client, "q", group=groups[number % 2])
+
+
+async def cancel_moves(client, groups):
+    for group in *groups, groups[-1]:
+        with held_at_fence() as hold:
+            number = await start_move(client, "q", group=group)
+            await hold.fenced()
+            await cancel(client, number)
+
+
+@pytest.mark.parametrize("moves", [move_back_and_forth, cancel_moves])
+def test_a_group_holds_the_report_back_after_the_metadata_has_forgotten_its_move(three_groups, moves, monkeypatch):
+    monkeypatch.setattr(partition_moves, "FINISHED_KEPT", 1)
+    world = three_groups
+    send_secret(world)
+    (source,) = result_of(world, lambda client: groups_of(client, "q"))
+    others = [group for group in (1, 2, 3) if group != source]
+    forgotten = others[0] if moves is cancel_moves else source
+    wire = world.connect()
+    wire.control(do="log_lease", lease=1, holder="t", ttl_us=600 * SECOND, after=[[forgotten, 0]])
+    world.carry_out(lambda client: moves(client, others))
+    world.carry_out(ack_secret)
+    acked_at = wall_seconds(world)
+    world.run(PERIOD)
+    assert {path.split("/")[0] for _, path in holders(world)} == {f"group-{forgotten}"}
+    (partition,) = describe(world).partitions
+    assert (partition.erased_before or 0) < acked_at
+    assert f"group {forgotten}" in partition.erasure_blocker
+    wire.control(do="log_lease", lease=1, holder="t", ttl_us=0)
+    check_erased(world)
+    assert describe(world).erased_before > acked_at
+
+
+def test_a_group_that_never_had_the_partition_does_not_hold_its_report_back(three_groups):
+    async def use_the_other_group(client):
+        await client.create_queue("other", audit_retention=0)
+        await call(client, ops.MOVE_PARTITION(name="other", partition=0, group=unrelated))
+        await client.send("other", b"kept by the log lease")
+
+    world = three_groups
+    send_secret(world)
+    (source,) = result_of(world, lambda client: groups_of(client, "q"))
+    target, unrelated = (group for group in (1, 2, 3) if group != source)
+    world.connect().control(do="log_lease", lease=1, holder="t", ttl_us=600 * SECOND, after=[[unrelated, 0]])
+    world.carry_out(use_the_other_group)
+    world.carry_out(lambda client: cancel_moves(client, [target]))
+    world.carry_out(ack_secret)
+    acked_at = wall_seconds(world)
     check_erased(world)
     assert describe(world).erased_before > acked_at
 
@@ -765,3 +822,40 @@ def test_the_description_reports_a_trim_that_follows_an_erased_one(world):
     check_reported_until_erased(world)
     world.carry_out(lambda client: client.trim("q", before=2))
     check_reported_until_erased(world)
+
+
+@pytest.mark.parametrize(("ending", "options"), [("delete_key", {"index_keys": True}), ("trim", LOG)])
+def test_a_new_leader_reports_truncated_messages_that_a_follower_still_stores(world, ending, options):
+    async def send_and_end(client):
+        await client.create_queue("q", audit_retention=0, **options)
+        await client.send("q", MARKER, key=SECRET["key"])
+        await end(client)
+
+    _, end = ENDINGS[ending]
+    leader = world.leader(1)
+    successor, leased = (name for name in NAMES if name != leader)
+    wire = world.connect(leased)
+    wire.control(do="log_lease", lease=1, holder="t", ttl_us=600 * SECOND, after=[[1, 0]])
+    world.carry_out(send_and_end)
+    world.run(PERIOD)
+    world.carry_out(lambda client: client.cluster.transfer(1, successor))
+    world.run(PERIOD)
+    assert leased in nodes_with(world)
+    assert reasons(world) == ["erasure"]
+    wire.control(do="log_lease", lease=1, holder="t", ttl_us=0)
+    check_erased(world)
+    assert reasons(world) == []
+
+
+def test_a_trim_is_reported_although_the_log_is_truncated_before_the_next_round():
+    hourly = replace(ERASING, erase_within_micros=3_600 * SECOND)
+    with ServerCluster("n1", tuning=hourly) as world:
+        send_secret(world, **LOG)
+        world.run(PERIOD)
+        world.carry_out(lambda client: client.trim("q", before=2))
+        queue = describe(world)
+        group = world.group("n1", 1)
+        world.machines["n1"].process.call(group.maintenance.retention.truncate_soon, group.applied_index)
+        world.until(lambda: group.machine.partition_state(queue.id, 0).bounds.released == 2, 60)
+        assert holders(world)
+        assert reasons(world) == ["erasure"]

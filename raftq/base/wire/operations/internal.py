@@ -8,7 +8,7 @@ from collections.abc import Collection
 from typing import Annotated, Literal, NotRequired, TypedDict
 
 from raftq.base import levels
-from raftq.base.ids import GroupId, Index, Micros, NodeIncarnation, QueueId, ReplicaId, Term
+from raftq.base.ids import GroupId, Index, Micros, NodeIncarnation, Partition, QueueId, ReplicaId, Term
 from raftq.base.limits import KIB
 from raftq.base.wire.operations.cluster import Roster
 from raftq.base.wire.operations.declaration import Empty, Operation
@@ -109,11 +109,13 @@ class GroupPart(TypedDict):
     failures: NotRequired[GroupFailures]
     full: NotRequired[FullPartition]
     near_miss: NotRequired[dict[str, str]]
+    away: NotRequired[list[Partition]]
 
 
 GROUP_DESCRIBE = Operation("group_describe", DescribeInGroup, GroupPart, "node", "group leader", linearizable=True)
 """One group's part of `describe_queue`. `only` leaves out the counts of other subscriptions, and lists
-the names of all in `subscriptions`. Without partitions, it returns the group's `erasure`, if any."""
+the names of all in `subscriptions`. Without partitions, it returns the group's `erasure`, if any, and in `away`
+the queue's partitions that have left the group, are moving, or whose move to it was cancelled."""
 
 
 class GetLetters(TypedDict):

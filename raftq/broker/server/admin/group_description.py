@@ -49,7 +49,7 @@ class GroupDescription:
     @serves(ops.GROUP_DESCRIBE)
     async def _group_describe(self, call: ServerCall, fields: ops.DescribeInGroup) -> ops.GroupPart:
         if not fields["partitions"]:
-            part: ops.GroupPart = {"partitions": [], "outlooks": {}}
+            part: ops.GroupPart = {"partitions": [], "outlooks": {}, "away": call.machine.away(fields["queue"])}
             if (erasure := self._erasure_status(call.group)) is not None:
                 part["erasure"] = erasure
             return part
