@@ -18,6 +18,7 @@ from raftq.base.ids import Micros, Offset, QueueId
 from raftq.base.ids import Partition as PartitionNumber
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.administration.leftovers import has_dead_letter, has_dead_letter_of_deleted_key, next_leftovers
+from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.server.context import machine_of
 from raftq.errors import Corrupted
@@ -38,6 +39,8 @@ class _DueSince(NamedTuple):
     since: Micros
     floor: int
     """The lowest offset that the partition retained at that time."""
+    removed: int
+    """How many of its messages `keep_last` or `delete_key` had removed."""
 
 
 class ErasureDueTimes:
@@ -58,21 +61,41 @@ class ErasureDueTimes:
         # Under a limit the floor rises all the time, and the report on a deleted key would never end.
         has_limit = partition.config.retain_seconds_us or partition.config.retain_bytes
         was_trimmed = partition.bounds.floor > due.floor and not has_limit
-        return None if was_trimmed else due.since
+        # Nothing calls `note_deletion` for a standby, whose deletions arrive in checkpoints.
+        is_standby = machine_of(self._group).partition_state(*key) is None
+        has_new_removals = is_standby and partition.bounds.removed.count() != due.removed
+        return None if was_trimmed or has_new_removals else due.since
 
     def note_deletion(self, partition: Partition) -> None:
         self._times[partition.queue, partition.number] = None
 
     def note_round(self, began_at: Micros) -> None:
         """Examine the partitions when any replica begins a round."""
-        machine = machine_of(self._group)
-        self._times = {key: due for key, due in self._times.items() if machine.partition_state(*key) is not None}
-        for partition in chain.from_iterable(map(machine.partitions_of, machine.queues())):
-            key = (partition.queue, partition.number)
-            if any(_reasons_to_keep(self._group, partition)):
-                self._times[key] = None
-            elif self.of(partition) is None:
-                self._times[key] = _DueSince(began_at, partition.bounds.floor)
+        times: dict[tuple[QueueId, PartitionNumber], _DueSince | None] = {}
+        for oldest, newest in _stored_states(machine_of(self._group)):
+            key = (newest.queue, newest.number)
+            if key not in self._times and not _may_have_deleted(newest):
+                continue
+            due = _due_since(began_at, newest)
+            is_held_by_checkpoint = _due_since(began_at, oldest) != due
+            if is_held_by_checkpoint or any(_reasons_to_keep(self._group, oldest)):
+                times[key] = None
+            else:
+                times[key] = due if self.of(newest) is None else self._times[key]
+        self._times = times
+
+
+def _due_since(since: Micros, partition: Partition) -> _DueSince:
+    return _DueSince(since, floor=partition.bounds.floor, removed=partition.bounds.removed.count())
+
+
+def _stored_states(machine: QueueMachine) -> Iterator[tuple[Partition, Partition]]:
+    """Yield each partition's oldest and newest state. A standby keeps the messages of its oldest checkpoint."""
+    for partition in chain.from_iterable(map(machine.partitions_of, machine.queues())):
+        yield partition, partition
+    for transit in machine.transits.values():
+        if transit.standby and (saved := transit.standby.saved):
+            yield saved[0].partition, saved[-1].partition
 
 
 def _may_have_deleted(partition: Partition) -> bool:

@@ -859,3 +859,30 @@ def test_a_trim_is_reported_although_the_log_is_truncated_before_the_next_round(
         world.until(lambda: group.machine.partition_state(queue.id, 0).bounds.released == 2, 60)
         assert holders(world)
         assert reasons(world) == ["erasure"]
+
+
+@pytest.mark.parametrize("ending", ["delete_key", "trim"])
+def test_a_standby_reports_each_deletion_until_it_has_erased_it(ending):
+    async def delete_first(client):
+        await client.create_queue("q", audit_retention=0, **INDEXED)
+        await client.send_many("q", [b"first", MARKER, b"last"], keys=[b"first", SECRET["key"], b"last"])
+        await client.trim("q", before=1)
+
+    async def delete_second(client):
+        await (client.trim("q", before=2) if ending == "trim" else client.delete_key("q", SECRET["key"]))
+
+    with Sites(groups=(1, 1), tuning=ERASING) as sites:
+        sites.east.carry_out(delete_first)
+        sites.run(sync)
+        sites.start_mirror()
+        sites.east.run(2 * PERIOD)
+        assert reasons(sites.west) == []
+        sites.east.carry_out(delete_second)
+        deadline = wall_seconds(sites.west) + 3 * PERIOD
+        while not reasons(sites.west):
+            assert wall_seconds(sites.west) < deadline
+            sites.east.run(0.25)
+        while reasons(sites.west):
+            assert wall_seconds(sites.west) < deadline
+            sites.east.run(0.25)
+        assert holders(sites.west) == []
