@@ -83,17 +83,22 @@ def wait_for(what, condition):
 
 
 class Nodes:
-    """A cluster of node processes; a context manager that kills what still runs."""
+    """A cluster of node processes; a context manager that kills what still runs.
 
-    def __init__(self, root, count, program=("-m", "raftq")):
+    With `certificates`, a directory of `raftq tls init`, it uses TLS, and its clients need RAFTQ_TLS_CA.
+    """
+
+    def __init__(self, root, count, program=("-m", "raftq"), certificates=None):
         self.program = program
+        self.certificates = certificates
+        self.scheme = "raftqs" if certificates else "raftq"
         self.root = root
         self.names = [f"n{number + 1}" for number in range(count)]
         free = asyncio.run(free_addresses(RealNetwork(), RealEntropy(), 2 * count))
         addresses = [format_address(address) for address in free]
         self.listen = dict(zip(self.names, addresses[:count], strict=True))
         self.members = ",".join(map("=".join, zip(self.names, addresses[count:], strict=True)))
-        self.url = "raftq://" + ",".join(self.listen.values())
+        self.url = f"{self.scheme}://" + ",".join(self.listen.values())
         self.login = ""
         """The `user:password@` with which `status` asks."""
         self.processes = {}
@@ -109,6 +114,9 @@ class Nodes:
     def start(self, name, tree, *options):
         arguments = ["--name", name, "--data", self.root / name, "--listen", self.listen[name]]
         arguments += ["--cluster", self.members, "--groups", 2, *options]
+        if self.certificates:
+            for option, file in (("--tls-ca", "ca.pem"), ("--tls-cert", "node.pem"), ("--tls-key", "node.key")):
+                arguments += [option, self.certificates / file]
         with (self.root / f"{name}.log").open("a") as log:
             process = spawn(tree, *self.program, "node", *arguments, stdout=log, stderr=log)
         self.processes[name] = process
@@ -125,7 +133,7 @@ class Nodes:
         """The node's own view; empty while it does not answer."""
         assert self.processes[name].poll() is None, self.log(name)
         try:
-            with raftq.Client(f"raftq://{self.login}{self.listen[name]}", timeout=2) as client:
+            with raftq.Client(f"{self.scheme}://{self.login}{self.listen[name]}", timeout=2) as client:
                 status = client.status()
         except raftq.RaftqError:
             return {}
