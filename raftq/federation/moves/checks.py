@@ -111,6 +111,16 @@ def _check_queue(queue: QueueDescription, *, redrive: bool) -> None:
         raise _LossError("it has dead letters; purge them, or pass --redrive to deliver them again")
 
 
+def why_unreadable(page: ops.Unsettled, partition: int) -> str | None:
+    """Why a copy would lack a message that the partition still delivers or keeps dead; None if it would not."""
+    if "unreadable" not in page:
+        return None
+    return (
+        f"retention has removed dead letters or redriven messages such as {partition}/{page['unreadable']} "
+        "for readers, so they cannot be published again; consume or purge them first"
+    )
+
+
 def _check_merge(source: Mapping[str, Any], target: Mapping[str, Any]) -> None:
     if any(each.get("retain") == "log" or "overflow" in each for each in (source, target)):
         raise _LossError("merging two parts would redeliver or drop messages; choose another cluster")
@@ -141,12 +151,14 @@ class _PartitionCheck:
 
     async def run(self, *, has_dead: bool) -> None:
         needed, page = await self._needed()
+        if reason := why_unreadable(page, self._partition):
+            raise _LossError(reason)
         self._history = OptionHistory.read(page, self._queue.config)
         copied, unsettled_from = needed, needed[0].start if needed else page["end"]
         if self._is_log:
             first = (await self._source.bounds(self._queue))[self._partition].start
             copied = [range(first, page["end"])]
-            if has_dead and unsettled_from < first:
+            if has_dead and unsettled_from < first:  # Before release 0.9.0, a node does not name them.
                 raise _LossError("retention has removed some of its dead letters; purge them")
         async with aclosing(self._batches(copied)) as batches:
             async for stored, batch, part in batches:

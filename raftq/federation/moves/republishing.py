@@ -42,6 +42,7 @@ from raftq.federation.copying.cancellations import has_delayed
 from raftq.federation.copying.partition import RepublishingCopy, open_copies
 from raftq.federation.copying.publish_options import OptionHistory
 from raftq.federation.member import MemberClient
+from raftq.federation.moves.checks import why_unreadable
 from raftq.federation.moves.ending import find_queue
 from raftq.federation.subscriptions import check_unfiltered, copy_subscriptions, renew, specs_of
 
@@ -273,6 +274,11 @@ class RepublishingMove:
         while True:
             # `ranges` are the offsets that some subscription still needs.
             page = await self._source.call(ops.UNSETTLED(start=copy.position, **of_partition))
+            if reason := why_unreadable(page, copy.partition):  # Retention goes on after the move's check.
+                raise InvalidArgument(
+                    f"the move of queue {self._name!r} has stopped: {reason}, through the URL of cluster "
+                    f"{self._source.name!r}, then repeat the move"
+                )
             copy.history = OptionHistory.read(page, queue.config)
             copy.note_source_state(page)
             ranges, more = page["ranges"], page["more"]

@@ -294,6 +294,7 @@ class Unsettled(TypedDict):
     folded: NotRequired[list[OffsetRange]]
     folded_below: NotRequired[int]
     next_expiry: NotRequired[int | None]
+    unreadable: NotRequired[int]
 
 
 UNSETTLED = Operation("unsettled", FromOffset, Unsettled, "receive", "partition leader", linearizable=True)
@@ -303,7 +304,9 @@ subscription needs, dead letters included. `repeated` lists the discarded duplic
 null where they are unknown. `holds` is null below feature level 3. `folded` lists finished messages, all below
 `folded_below`, that may have been duplicates or cancelled. `withdrawn` is `cancelled` without a log's expired
 messages. It is present only if ready messages of the partition may have been cancelled. `next_expiry` is the
-earliest log time at which a time to live has yet to be ended. Release 0.2.0 has none of the optional fields."""
+earliest log time at which a time to live has yet to be ended. `unreadable` is the first dead letter or redriven
+message that the queue keeps although retention has removed it for readers.
+Release 0.2.0 has none of the optional fields."""
 
 
 class Undelivered(TypedDict):

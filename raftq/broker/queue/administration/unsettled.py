@@ -107,7 +107,22 @@ def unsettled(partition: Partition, start: int, shared: SharedState) -> dict[str
         "starts": [[each.name, each.start] for each in subscriptions],
         "subscriptions": rows,
     }
-    return page | _folded(partition, start) | _withdrawn(partition, start)
+    return page | _folded(partition, start) | _withdrawn(partition, start) | _unreadable(partition, start)
+
+
+def _unreadable(partition: Partition, start: int) -> dict[str, Any]:
+    """The first dead letter or unfinished redriven message below the floor. It stays, but no reader gets it."""
+    floor = partition.bounds.floor
+    if floor <= start:
+        return {}
+    firsts = []
+    for each in partition.subscriptions.values():
+        unfinished_from = min(each.finished.first_missing(max(start, each.start)), floor)
+        spared = each.spared.covered(unfinished_from, floor)
+        redriven = (part for whole in spared for part in each.finished.missing(*whole))
+        for ranges in (each.dead.ranges(start, floor), redriven):
+            firsts += [max(low, start) for low, _ in islice(ranges, 1)]
+    return {"unreadable": min(firsts)} if firsts else {}
 
 
 def _subscription_rows(partition: Partition, start: int) -> list[list[Any]]:
