@@ -30,7 +30,6 @@ from raftq.broker.server.admin import (
     cluster,
     damage_check,
     departures,
-    feature_level,
     federation,
     group_operations,
     growth,
@@ -48,6 +47,7 @@ from raftq.broker.server.admin.abandon import AbandonOperation
 from raftq.broker.server.admin.cluster_facts import FactsOperation
 from raftq.broker.server.admin.create_pacing import CreatePacer
 from raftq.broker.server.admin.describe import DescribeOperation
+from raftq.broker.server.admin.feature_level import LevelRequests
 from raftq.broker.server.admin.group_description import GroupDescription
 from raftq.broker.server.admin.join import JoinOperation
 from raftq.broker.server.admin.log_export import LogExport
@@ -140,7 +140,6 @@ _HANDLER_MODULES = (
     cluster,
     damage_check,
     departures,
-    feature_level,
     federation,
     group_operations,
     imported,
@@ -327,6 +326,7 @@ class Node:
         add(QueueOperations(health, old, pacer, controller.node_states))
         add(ScalingOperations(controller, health, moves))
         add(StopNotices(calls))
+        add(LevelRequests(calls))
         add(TrialOperations(context, calls))
         add(AbandonOperation(controller, search))
         self.join = add(JoinOperation(context, router, members))

@@ -1,5 +1,7 @@
 """A new cluster starts at level 9. An upgraded one goes there only when told to, and then all its logs do."""
 
+import asyncio
+
 import pytest
 from support.server_world import ServerCluster
 
@@ -103,3 +105,21 @@ def test_a_node_that_is_told_at_its_start_waits_for_the_last_one(upgraded):
     assert node_levels(upgraded) == {AUTOMATIC_LEVEL}
     restart(upgraded, "n3")
     upgraded.until(lambda: log_levels(upgraded) == {FEATURE_LEVEL})
+
+
+def test_the_requests_that_follow_a_raise_get_its_rules(upgraded):
+    names = ["a", "b", "c"]
+
+    async def redrive_after_the_raise(client):
+        for name in names:
+            await client.create_queue(name, retain="log")
+            await client.send(name, b"dead")
+            await client.nack(await client.receive(name, wait=5), reject=True)
+        await raise_level(client)
+        await asyncio.gather(*map(client.redrive, names))
+        for name in names:
+            await client.trim(name, before=1, force=True)
+        return [(await client.describe_queue(name)).ready for name in names]
+
+    upgraded.run(60)  # The leaders spread over the nodes.
+    assert upgraded.carry_out(redrive_after_the_raise) == [1, 1, 1]

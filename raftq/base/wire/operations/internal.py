@@ -352,6 +352,10 @@ StopNotice = TypedDict("StopNotice", {"is_leaving": bool | None})
 STOP_NOTICE = Operation("stop_notice", StopNotice, StopNotice, "node")
 """Stores the node's part of `announce_stop`, unless it is null, and returns it. Null means none."""
 
+TakeLevel = TypedDict("TakeLevel", {"level": int})
+TAKE_LEVEL = Operation("take_level", TakeLevel, Empty, "node")
+"""The node's part of `raise_level`: it stores the level, and proposes it in the groups that it leads."""
+
 NodeLogLeases = TypedDict("NodeLogLeases", {"leases": list[LogLeaseInfo]})
 NODE_LOG_LEASES = Operation("node_log_leases", Empty, NodeLogLeases, "node")
 """The node's part of `list_log_leases`."""

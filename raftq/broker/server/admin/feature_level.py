@@ -1,27 +1,48 @@
 """Serves `raise_level`: an operator tells the cluster to use a feature level that it does not take by itself."""
 
+from dataclasses import dataclass
+
 from raftq.base import levels
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import ActivateLevel
+from raftq.broker.server.controller.feature_level import activation
+from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.errors import StorageFull, UnsupportedVersion
 
 
-@serves(ops.RAISE_LEVEL)
-async def _raise_level(call: ServerCall, fields: ops.RaiseLevel) -> ops.RaisedLevel:
-    host, level = call.context.host, fields["level"]
-    if host.identity.level < level:
-        supported = host.levels.supported()
-        if behind := [name for name, highest in supported.items() if (highest or 0) < level]:
-            raise UnsupportedVersion(
-                f"feature level {level} waits for {', '.join(behind)}; start and upgrade every node, "
-                "remove --max-feature-level, and replace nodes that are lost"
-            )
-        host.levels.advance(at_least=level)
-    if host.identity.level < level:
-        raise StorageFull(f"node {host.identity.name} could not store the feature level; see its log")
-    if levels.EVERY_LOG.at(level):
-        # The reconciler would do this too. Once it is committed, the level survives the loss of this node.
-        await call.change(ActivateLevel(level=level))
-    return {"feature_level": host.identity.level}
+@dataclass
+class LevelRequests:
+    """Serves the request on the metadata leader, and its part on each node."""
+
+    calls: NodeCalls
+
+    @serves(ops.RAISE_LEVEL)
+    async def _raise_level(self, call: ServerCall, fields: ops.RaiseLevel) -> ops.RaisedLevel:
+        host, level = call.context.host, fields["level"]
+        if host.identity.level < level:
+            supported = host.levels.supported()
+            if behind := [name for name, highest in supported.items() if (highest or 0) < level]:
+                raise UnsupportedVersion(
+                    f"feature level {level} waits for {', '.join(behind)}; start and upgrade every node, "
+                    "remove --max-feature-level, and replace nodes that are lost"
+                )
+            host.levels.advance(at_least=level)
+        if host.identity.level < level:
+            raise StorageFull(f"node {host.identity.name} could not store the feature level; see its log")
+        if levels.EVERY_LOG.at(level):
+            # The reconcilers would do both too. Once it is committed, the level survives the loss of this node.
+            await call.change(ActivateLevel(level=level))
+            # Otherwise the caller's next request could reach a group first, and get the rules of the old level.
+            await self.calls.responding([host.identity.name, *host.links.up()], ops.TAKE_LEVEL(level=level))
+        return {"feature_level": host.identity.level}
+
+    @serves(ops.TAKE_LEVEL)
+    async def _take_level(self, call: ServerCall, fields: ops.TakeLevel) -> ops.Empty:
+        host = call.context.host
+        host.levels.advance(at_least=fields["level"])
+        for group in list(host.groups.values()):
+            if group.leading and (header := activation(group, host.identity.level)):
+                group.propose(header, b"", lambda *_: None, reserve=True)
+        return {}
