@@ -87,7 +87,7 @@ class StoreLock:
             name = f"{folder}/{each}"
             text = self._text(name) if sizes.get(each) else b""
             if text.isdigit() and self._now() - int(text) < self._micros:
-                raise self.conflict(name)
+                raise self.conflict(name, ahead_micros=max(int(text) - self._now(), 0))
             if text.isdigit() or not text:  # Any other file is not a lock.
                 expired.append(name)
         with suppress(RaftqError, OSError):  # They block nothing.
@@ -95,11 +95,12 @@ class StoreLock:
                 self._store.delete(name)
         return own in locks
 
-    def conflict(self, name: str) -> Busy:
-        """The error for another lock that is held."""
+    def conflict(self, name: str, *, ahead_micros: int = 0) -> Busy:
+        """The error for another lock that is held, and whose time is that far ahead of this clock."""
+        minutes = (self._micros + ahead_micros) // SECOND // 60
         return Busy(
             f"`raftq {self._command}` is running on {self._store}. If it was killed, wait "
-            f"{self._minutes} minutes, or delete {name}"
+            f"{minutes:,} minutes, or delete {name}"
         )
 
     def confirm(self) -> bool:

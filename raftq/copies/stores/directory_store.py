@@ -9,6 +9,7 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from stat import S_ISDIR
 from typing import Final
 
 from raftq.base.env.syncing import sync_path
@@ -63,7 +64,9 @@ class DirectoryStore:
     def _stats(self, folder: str) -> Iterator[tuple[str, os.stat_result]]:
         for name in self.names(folder):
             with suppress(FileNotFoundError):
-                yield name, (self._path / folder / name).stat()
+                stat = (self._path / folder / name).stat()
+                if not S_ISDIR(stat.st_mode):  # Such as a file server's .snapshot.
+                    yield name, stat
 
     def read(self, name: str) -> bytes:
         return (self._path / name).read_bytes()

@@ -220,6 +220,13 @@ def test_a_prune_whose_lock_has_expired_deletes_nothing(node, monkeypatch):
     assert repository.backups() == names
 
 
+def test_a_lock_from_a_clock_that_is_ahead_says_how_long_it_lasts():
+    repository = new_repository()
+    repository.lock("prune", lambda: 100 * LOCK_MICROS, run=1).renew()
+    with pytest.raises(Busy, match="wait 1,010 minutes, or delete locks/prune-1"):
+        repository.lock("create", lambda: 0, run=2).renew()
+
+
 def test_no_prune_runs_while_a_manifest_may_still_arrive(node, monkeypatch):
     repository = new_repository()
     back_up(node, repository)

@@ -92,3 +92,10 @@ def test_an_object_of_a_backup_is_damaged_only_if_two_reads_agree(second, failur
     store.read = lambda _: next(replies)
     with pytest.raises(failure) if failure else nullcontext():
         assert BackupRepository(store).get(sha256(b"intact").hexdigest()) == b"intact"
+
+
+def test_a_folder_is_not_listed_among_the_files(tmp_path):
+    store = DirectoryStore(tmp_path)
+    store.write("objects/a", b"1")
+    store.write("objects/.snapshot/a", b"1")
+    assert store.sizes("objects") == {"a": 1}
