@@ -229,3 +229,5 @@ LOST_DEDUP_IDS: Final = Rule(9, "sending a lost message again")
 """A message that a forced recovery gives up loses its dedup id, so that it can be sent again."""
 LOST_USER_IDS: Final = Rule(9, "retiring the ids of lost users")
 """The users that a forced recovery of group 0 has lost count as deleted, and no new user gets their ids."""
+ENDED_HOLDS: Final = Rule(9, "ending old holds at a promotion")
+"""A promotion deletes the subscriptions that a mirror has made in place of a hold, as a restore does."""

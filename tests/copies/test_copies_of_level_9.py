@@ -1,5 +1,7 @@
 """A cluster at feature level 9 is copied whole to another, and to one at level 8 with the rules of that level."""
 
+import asyncio
+
 import pytest
 from support.backup_world import back_up, drain, new_repository, run
 from support.server_world import ServerCluster
@@ -51,5 +53,52 @@ def test_a_standby_is_promoted(level, left):
 
     with Sites() as sites:
         sites.east.config = {"max_feature_level": level}  # The next site takes it.
+        sites.west = Site(sites.east, ["v1"], seed=1, groups=1, tuning=SHORT_LOGS)
+        assert sites.run(scenario) == left
+
+
+OLD_HOLD = "raftq-mirror-0123456789abcdef-0"
+
+
+async def hold_by_subscription(client):
+    await client.create_queue("q")
+    await client.subscribe("q", OLD_HOLD)
+    await client.send("q", b"held")
+    await drain(client, "q")
+    await client.send("q", b"waiting")
+
+
+async def subscriptions_of_copy(client):
+    assert await drain(client, "q") == [b"waiting"]
+    await asyncio.sleep(60)
+    return sorted((await client.describe_queue("q")).subscriptions)
+
+
+@pytest.mark.parametrize("level", [8, 9])
+def test_a_restore_ends_a_hold_that_is_a_subscription(level):
+    repository = new_repository()
+    with ServerCluster("n1") as world:
+        run(world, hold_by_subscription)
+        back_up(world, repository)
+
+    async def restored(client):
+        await restore(client, repository, repository.manifest())
+        return await subscriptions_of_copy(client)
+
+    with ServerCluster("n1", seed=9, max_feature_level=level) as world:
+        assert run(world, restored) == ["default"]
+
+
+@pytest.mark.parametrize(("level", "left"), [(8, ["default", OLD_HOLD]), (9, ["default"])])
+def test_a_promotion_ends_a_hold_that_is_a_subscription(level, left):
+    async def scenario(east, west):
+        await hold_by_subscription(east)
+        async with following(east, west) as mirror:
+            await mirror.caught_up()
+            await west.cluster.promote("q")
+        return await subscriptions_of_copy(west)
+
+    with Sites() as sites:
+        sites.east.config = {"max_feature_level": level}
         sites.west = Site(sites.east, ["v1"], seed=1, groups=1, tuning=SHORT_LOGS)
         assert sites.run(scenario) == left

@@ -98,11 +98,11 @@ def test_a_restored_queue_is_due_when_its_untouched_twin_is(node, kind, seed):
     run(node, scenario)
 
 
-def adapted_by_decoding(transit, source_queue, chosen):
+def adapted_by_decoding(transit, source_queue, chosen, **options):
     """What a promotion does up to release 0.7.0: it requeues, encodes, decodes and then shifts."""
     captured = backups.decoded(chosen.parts)
     key = (source_queue, transit.number)
-    requeued = backups.importable(key, captured, transit.offsets, chosen.arrived)
+    requeued = backups.importable(key, captured, transit.offsets, chosen.arrived, **options)
     transit.parts = list(state_stream.encode(requeued))
     transit.shift = chosen.shift
     return loading.result(transit)
@@ -113,8 +113,8 @@ def adapted_by_decoding(transit, source_queue, chosen):
 def test_a_promoted_replica_agrees_with_one_that_decodes_again(node, monkeypatch, kind, seed):
     ways = [promotion._adapted, adapted_by_decoding]
 
-    def in_the_next_way(*arguments):
-        return ways.pop()(*arguments)
+    def in_the_next_way(*arguments, **options):
+        return ways.pop()(*arguments, **options)
 
     monkeypatch.setattr(promotion, "_adapted", in_the_next_way)
     random = Random(seed)

@@ -9,12 +9,14 @@ from itertools import chain
 from weakref import ref
 
 from raftq.base import levels
+from raftq.base.endings import UNSUBSCRIBED
 from raftq.base.filters.revisions import newest_of_each
 from raftq.base.ids import Index, Micros, QueueId, SessionId, Term
 from raftq.base.ids import Partition as PartitionNumber
 from raftq.base.limits import FEATURE_LEVEL, MAX_STATE_BYTES
 from raftq.base.queue_options import SubscriptionSpec
-from raftq.broker.queue.administration.operations import forward
+from raftq.base.reserved_names import HOLD_PREFIX
+from raftq.broker.queue.administration.operations import end_subscription, forward, has_other_subscription
 from raftq.broker.queue.commands.forward import Forward
 from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.broker.queue.moving import compat, loading, losses, source, state_stream
@@ -102,6 +104,7 @@ def importable(
     shift: int = 0,
     *,
     lost: RangeSet | None = None,
+    ends_old_holds: bool = True,
 ) -> DetachedPartition:
     """Turn a captured state into one that an import accepts, with no delivery or forwarding in progress.
 
@@ -115,6 +118,7 @@ def importable(
         arrived: The subscriptions whose batch being forwarded is in the dead-letter queue's captured state.
         shift: Microseconds to add to its log times.
         lost: Messages to discard if they are needed, as a recovery does. Their dedup ids are forgotten.
+        ends_old_holds: Whether to delete the subscriptions that a mirror has made in place of a hold.
 
     Raises: Corrupted if the state is another partition's, or needs other batches.
     """
@@ -144,12 +148,21 @@ def importable(
             following = shipment._replace(sequence=shipment.sequence + (name in arrived))
             forward(state, meta, Forward(partition.queue, partition.number, name, following, ()))
         losses.requeue_all(state, meta, partition, subscription)
+    if ends_old_holds:
+        _end_old_holds(state, partition)
     if lost:
         losses.discard(state, meta, partition, lost)
         if partition.dedup:
             # Otherwise a sender who replaces a lost message would be told that it is a duplicate.
             partition.dedup = partition.dedup.without(lost)
     return _detached(state, partition, now)
+
+
+def _end_old_holds(state: QueueGroupState, partition: Partition) -> None:
+    """Nobody would consume or delete these subscriptions in the copy, so they would keep every message."""
+    for name, subscription in list(partition.subscriptions.items()):
+        if name.startswith(HOLD_PREFIX) and has_other_subscription(partition, subscription):
+            end_subscription(state, partition, subscription, UNSUBSCRIBED)
 
 
 def without_lost(

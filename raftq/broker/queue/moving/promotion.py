@@ -70,7 +70,7 @@ def _install(
     transit.passed = standby.passed  # Lower offsets have left this group's Raft log.
     # A promotion must not fail. SAVE has checked the batches, and later losses are discarded below.
     transit.offsets.add(0, OFFSET_MAX)
-    transit.loaded = _adapted(transit, source_queue, chosen)
+    transit.loaded = _adapted(transit, source_queue, chosen, ends_old_holds=state.has(levels.ENDED_HOLDS))
     partition = transit.loaded.partition
     cut_end = partition.next_offset
     _skip_to(partition, standby.copied)
@@ -85,11 +85,15 @@ def _install(
     return effects
 
 
-def _adapted(transit: TransitRecord, source_queue: int, chosen: StandbyGeneration) -> DetachedPartition:
+def _adapted(
+    transit: TransitRecord, source_queue: int, chosen: StandbyGeneration, *, ends_old_holds: bool
+) -> DetachedPartition:
     """Adapt the state that SAVE has decoded. To decode a large one again would pause the node for seconds."""
     chosen.partition.rename(QueueId(source_queue))  # The jitter of a retry depends on the id.
     old_key = (source_queue, transit.number)
-    requeued = backups.importable(old_key, chosen.export, transit.offsets, chosen.arrived, chosen.shift)
+    requeued = backups.importable(
+        old_key, chosen.export, transit.offsets, chosen.arrived, chosen.shift, ends_old_holds=ends_old_holds
+    )
     return finish(loading.adapted(transit, requeued))
 
 
