@@ -16,6 +16,7 @@ from raftq.log.host.tuning import Tuning
 from raftq.log.storage.sizes import Sizes
 from raftq.sim.copies.application import NAMES, RecordedApplication
 from raftq.sim.copies.archive import BackupArchive
+from raftq.sim.copies.failback import Failback
 from raftq.sim.copies.primary import SickPrimary
 from raftq.sim.copies.record import ClientRecord, Findings
 from raftq.sim.copies.standby import StandbyOperator
@@ -69,9 +70,9 @@ class CopyRun:
         site.start(*site.nodes)
         self._primary = SickPrimary(site, record, self.findings, choose)
         self._application = RecordedApplication(site, record, self.findings, choose)
-        self._standby = StandbyOperator(
-            primary=site, standby=self._start_site(site), record=record, findings=self.findings
-        )
+        standby = self._start_site(site)
+        self._standby = StandbyOperator(primary=site, standby=standby, record=record, findings=self.findings)
+        self._new_failback = partial(Failback, primary=site, standby=standby, findings=self.findings, choose=choose)
         self._new_archive = partial(
             BackupArchive, site, self._start_site, record, self.findings, choose, accepts_loss=accepts_loss
         )
@@ -241,6 +242,11 @@ class CopyRun:
             await self._archive.back_up()
         await self._archive.restore(is_latest=self._happens(0.7))
 
+    async def failback(self) -> None:
+        """Other queues fail over, and get the messages that they lack from their old primary."""
+        self._standby.stop_mirror()
+        await self._new_failback().play()
+
 
 Episode = Callable[[CopyRun], Awaitable[None]]
 
@@ -258,15 +264,23 @@ EPISODES: Final[dict[Episode, int]] = {
 
 
 def run_copies(
-    seed: int, episodes: tuple[Episode, ...] | None = None, *, accepts_loss: bool = True, table: bool = False
+    seed: int,
+    episodes: tuple[Episode, ...] | None = None,
+    *,
+    accepts_loss: bool = True,
+    resends: bool = True,
+    table: bool = False,
 ) -> SimResult:
     """Run one seed, by default with episodes that it draws. The result has the first violation of each rule.
 
-    Without `accepts_loss`, no restore uses that option, which release 0.8.0 lacks.
+    Without `accepts_loss`, no restore uses that option, which release 0.8.0 lacks. It also lacks what the
+    failback needs, which follows the drawn episodes if `resends` is set.
     """
     if episodes is None:
         choose = generator(seed, "episodes")
         episodes = tuple(choose.choices(list(EPISODES), list(EPISODES.values()), k=_EPISODES_PER_RUN))
+        if resends:
+            episodes += (CopyRun.failback,)
     with simulation(seed, table=table) as loop:
         run = CopyRun(loop, seed, accepts_loss=accepts_loss)
         playing = watched(loop.create_task(run.play(episodes)))

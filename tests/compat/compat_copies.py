@@ -14,8 +14,8 @@ SEEDS_MAX = 120
 def search(rules):
     first_seeds = {}
     for seed in range(1, SEEDS_MAX + 1):
-        # Release 0.8.0 has no `accept_loss`.
-        for violation in run_copies(seed, accepts_loss=False).violations:
+        # Release 0.8.0 has no `accept_loss`, and cannot resend.
+        for violation in run_copies(seed, accepts_loss=False, resends=False).violations:
             first_seeds.setdefault(violation.partition(":")[0], seed)
         if first_seeds.keys() >= rules:
             break

@@ -23,6 +23,7 @@ def test_the_copies_find_the_faults_of_a_release(tree_of, tmp_path):
     shutil.copytree(tree_of(EIGHTH) / "raftq", tmp_path / "raftq")
     shutil.copytree(CURRENT / "raftq/sim/copies", tmp_path / "raftq/sim/copies")
     shutil.copy(CURRENT / "raftq/sim/copy_scenario.py", tmp_path / "raftq/sim")
+    (tmp_path / "raftq/copies/standby/resending.py").touch()
     output = run_script(tmp_path, "compat_copies.py", *BROKEN_RULES, seconds=540)
     print(output)
     assert json.loads(output).keys() >= BROKEN_RULES

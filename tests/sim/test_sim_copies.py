@@ -11,10 +11,13 @@ from raftq.broker.queue.moving import backups
 from raftq.copies.backup import saving
 from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.backup.damage import PartitionDamage, RestoreLosses
+from raftq.copies.standby import resending
 from raftq.copies.standby.continuity import PrimaryHistory, StandbyMessages
 from raftq.copies.standby.mirror import StandbyMirror
+from raftq.copies.standby.originals import CopiedOriginals
 from raftq.copies.standby.placement import StandbyPlacement
 from raftq.copies.standby.queues import StandbyQueues
+from raftq.copies.standby.runs import SentMessages
 from raftq.errors import StorageFull
 from raftq.sim.copies.expectations import ExpectedStandby
 from raftq.sim.copies.record import RecordedMessage, RecordedQueue
@@ -158,3 +161,19 @@ def test_a_hold_that_survives_a_restore_is_found(monkeypatch):
 
     monkeypatch.setattr(backups, "_detached", keep_holds)
     assert_is_found("hold survives", first_seed=10)
+
+
+def test_a_resend_that_examines_the_dead_letter_queue_first_is_found(monkeypatch):
+    monkeypatch.setattr(resending, "_origins_first", lambda queues: [each["name"] for each in queues])
+    assert_is_found("not resent", CopyRun.failback)
+
+
+def test_a_resend_that_passes_over_a_redriven_letter_is_found(monkeypatch):
+    monkeypatch.setattr(SentMessages, "may_have", lambda sent, offset: offset < sent.stop)
+    assert_is_found("not resent", CopyRun.failback)
+
+
+def test_the_dead_letter_of_a_resent_message_is_found(monkeypatch):
+    read = CopiedOriginals.read
+    monkeypatch.setattr(CopiedOriginals, "read", lambda *arguments: read(*arguments[:-1], {}))
+    assert_is_found("resent twice", CopyRun.failback)

@@ -226,6 +226,8 @@ async def _resend(
     for each in results:
         if each.problem:
             print_warning(f"resending to {each.name} is incomplete: {each.problem}", as_json=as_json)
+        for warning in each.warnings:
+            print_warning(f"{each.name}: {warning}", as_json=as_json)
         if each.left_out:
             print_warning(
                 f"the readers of the log {each.name} lack {counted(each.left_out, 'message')} that the source "
@@ -234,9 +236,8 @@ async def _resend(
             )
         if each.dead:
             print_warning(
-                f"{each.name} has {counted(each.dead, 'dead letter')} that only the source has, and a "
-                "repetition can miss what you redrive there; to keep them, restore the queue from "
-                "the source's backup with --as, and redrive them in that copy",
+                f"{each.name} has {counted(each.dead, 'dead letter')} that only the source has; to "
+                "resend them, redrive them there, and repeat this command",
                 as_json=as_json,
             )
     if any(each.problem for each in results):

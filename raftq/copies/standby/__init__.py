@@ -18,6 +18,7 @@ primary, as a backup does, and commits it on the standby as a numbered checkpoin
     progress     what the mirror reports
     metrics      that progress for Prometheus
     resending    after a failover, sends the messages that the promoted queues never got
+    runs         what its earlier runs have sent
     originals    the dead letters that it leaves out, because a promoted queue has got their originals
 
 The mirror stores nothing, and leaves nothing on the primary but a backup lease that expires.

@@ -5,19 +5,21 @@ messages are published again, at new offsets. Rules:
 
 1. The old primary's state decides, because its log also has cancelled, acknowledged and duplicate messages. A
    message is sent if some subscription there has it ready, delayed or in flight.
-2. A named producer sends them, with the old offsets as its sequence numbers. So the target knows where an
-   interrupted run has stopped, and a repeated run sends nothing twice. It forgets an idle producer, so a run that
+2. A named producer sends them, with the old offsets as its sequence numbers. So the target knows what earlier
+   runs have sent (`runs.py`), and a repeated run sends nothing twice. It forgets an idle producer, so a run that
    finds none long after the failover needs the operator's consent.
 3. A log with indexed keys gets nothing. An old message would follow the key's newer ones, without the version
    check that its writer has asked for.
 4. A message keeps its dedup id only within its own window. Later, the id would drop it or a new message.
 5. No message of the target makes room for an old one, as it would with `overflow="drop_oldest"`.
+6. A queue is examined before its dead-letter queue. Otherwise a message that dies in between is found in neither.
 """
 
 from collections import defaultdict
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import groupby
 from typing import Final
 
 from raftq.base import levels
@@ -33,7 +35,8 @@ from raftq.client.partitions import Columns, PartitionWriter, StoredBatch, Stret
 from raftq.client.producing.outgoing import full_at
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.copies.backup.cluster import ClusterRequests
-from raftq.copies.standby.originals import CopiedOriginals
+from raftq.copies.standby.originals import CopiedOriginals, ResentOffsets
+from raftq.copies.standby.runs import SentMessages, begin_run
 from raftq.copies.standby.selection import QueueSelection
 from raftq.errors import Busy, InvalidArgument, MessageTooLarge, QueueFull, QueueNotFound, Throttled
 from raftq.federation.copying.partition import LONG_AGO, copied_columns
@@ -55,6 +58,14 @@ _FORGOTTEN: Final = (
     "the target would have forgotten a resend from more than seven days ago; if there was none, or duplicates do no "
     "harm, add --accept-duplicates"
 )
+_UNRECORDED: Final = (
+    "its log no longer has all that an earlier run has sent, so a dead letter that you have redriven on the source "
+    "since then may be missing; restore the queue from the source's backup with --as, and redrive it in that copy"
+)
+_LATE: Final = (
+    "it is ordered by timestamp, so the resent messages that are behind its reorder_window become dead letters "
+    "with the reason late; redrive them"
+)
 
 
 @dataclass
@@ -65,11 +76,17 @@ class ResentQueue:
     resent: int = 0
     """The messages that this run has sent."""
     dead: int = 0
-    """The dead letters, which are not sent."""
+    """The dead letters, which are not sent, except those that an earlier run has sent alive."""
     left_out: int = 0
     """The messages that the readers of a log lack: the finished ones, or all if it has indexed keys."""
     problem: str | None = None
     """Why some messages, or all, were not sent."""
+    warnings: list[str] = field(default_factory=list)
+    """Why consumers may miss some messages nevertheless."""
+
+    def warn(self, text: str) -> None:
+        if text not in self.warnings:
+            self.warnings.append(text)
 
 
 @dataclass(frozen=True)
@@ -94,6 +111,8 @@ class _QueueResend:
     may_begin: bool
     """Whether a partition gets messages if it knows of no earlier run."""
     result: ResentQueue
+    resent: ResentOffsets
+    """Shared by the queues of one run."""
 
     @property
     def keeps_history(self) -> bool:
@@ -153,11 +172,11 @@ async def resend(
         if row is not None and row["source_queue"] == queue["id"]:
             rows[queue["name"]] = row
             origins[queue["config"].get("dead_letter_queue", "")][queue["name"]] = row
-    results = []
-    for queue in selection.of(catalog):
-        name = queue["name"]
-        result = ResentQueue(selection.target_name(name))
-        results.append(result)
+    queues = selection.of(catalog)
+    results = {queue["name"]: ResentQueue(selection.target_name(queue["name"])) for queue in queues}
+    resent: ResentOffsets = {}
+    for name in _origins_first(queues):
+        result = results[name]
         if name not in rows:
             is_of_other_cluster = result.name in promoted and result.name not in own
             result.problem = _OTHER_CLUSTER if is_of_other_cluster else _NOT_PROMOTED
@@ -173,13 +192,28 @@ async def resend(
                 source_time=source_time,
                 may_begin=is_remembered or accept_duplicates,
                 result=result,
+                resent=resent,
             )
             await _resend_queue(job)
         except _REFUSALS as error:
             result.problem = str(error)
     if not results:
         raise QueueNotFound(f"no queue of the source matches {patterns!r}")
-    return results
+    return list(results.values())
+
+
+def _origins_first(queues: list[ops.CatalogQueue]) -> list[str]:
+    """Return the queues' names, each before that of its dead-letter queue (rule 6)."""
+    targets = {queue["name"]: queue["config"].get("dead_letter_queue", "") for queue in queues}
+
+    def chain_length(name: str) -> int:
+        chain = set()
+        while name in targets and name not in chain:
+            chain.add(name)
+            name = targets[name]
+        return len(chain)
+
+    return sorted(targets, key=chain_length, reverse=True)
 
 
 async def _resend_queue(job: _QueueResend) -> None:
@@ -192,7 +226,7 @@ async def _resend_queue(job: _QueueResend) -> None:
             f"`{queue_command('update', row['name'], '--partitions', partitions)}`"
         )
     originals = CopiedOriginals()
-    await originals.read(target.client, row, job.origins)
+    await originals.read(target.client, row, job.origins, job.resent)
     # The checkpoint lacks the partitions that were added after it.
     starts = dict(enumerate(row["ends"]))
     producer = f"resend/{row['source']}/{row['source_queue']}"
@@ -202,8 +236,9 @@ async def _resend_queue(job: _QueueResend) -> None:
         if job.keeps_history and source.queue.config.get("index_keys"):
             job.result.left_out += len(missing)
         elif missing:
-            writer = await target.client.writer(target.queue, partition, producer)
-            await _PartitionResend(job, partition, state, writer, originals).run(missing)
+            writer, sent = await begin_run(target.client, target.queue, partition, name=producer, start=missing.start)
+            job.resent[source.queue.name, partition] = sent.found
+            await _PartitionResend(job, partition, state, writer, sent=sent, originals=originals).run(missing)
 
 
 class _PartitionResend:
@@ -215,6 +250,8 @@ class _PartitionResend:
         partition: int,
         state: ops.Unsettled,
         writer: PartitionWriter,
+        *,
+        sent: SentMessages,
         originals: CopiedOriginals,
     ) -> None:
         self._job = job
@@ -223,13 +260,14 @@ class _PartitionResend:
         self._originals = originals
         self._partition = partition
         self._writer = writer
+        self._sent = sent
         self._history = OptionHistory.read(state, job.source.queue.config)
         next_expiry = state.get("next_expiry", 0)
         self._expired_before = NEVER if next_expiry is None else next_expiry
         """The source has ended every time to live before this log time. A node before release 0.9.0 does not tell."""
         self._subscriptions = [name for _, name, *_ in state["subscriptions"] if not name.startswith(HOLD_PREFIX)]
-        self._position = writer.first_sequence
-        """The source's offset below which nothing is left to send."""
+        self._position = 0
+        """The source's offset after the last message that this run has sent."""
         self._used_ids: set[bytes] = set()
         self._may_declare_gaps = False
         """Whether a batch can leave out sequence numbers. Otherwise each gap waits for two commits."""
@@ -242,7 +280,8 @@ class _PartitionResend:
         async with aclosing(stretches):
             async for stretch in stretches:
                 unfinished = await self._unfinished(stretch.offsets)
-                result.dead += len(unfinished.dead - unfinished.due_times.keys())
+                dead = unfinished.dead - unfinished.due_times.keys()
+                result.dead += sum(not self._sent.found.overlaps(offset, offset + 1) for offset in dead)
                 for run, columns in self._unsent(stretch, unfinished):
                     await self._send(run, columns)
         await self._writer.flush()
@@ -263,6 +302,8 @@ class _PartitionResend:
         """Return the messages to deliver that no earlier run has sent, and count those that readers lose."""
         most = full_at(self._target.queue.config, len(self._target.queue.groups)).messages
         unread = set(unfinished.due_times)
+        if any(offset < self._sent.known_from for offset in unread):
+            self._job.result.warn(_UNRECORDED)
         parts: list[tuple[range, Columns]] = []
         for stored in stretch.batches:
             batch = Batch(bytes(stored.data))
@@ -275,17 +316,20 @@ class _PartitionResend:
             if wanted and self._originals:
                 headers = dict(enumerate(batch.headers(0, batch.count), stored.base_offset))
                 wanted = [offset for offset in wanted if not self._originals.has_original_of(headers[offset])]
-            for run in _runs(wanted, most=most, boundary=self._position):
-                parts.append((run, self._columns(stored, batch, run, unfinished)))
+            for is_sent, alike in groupby(wanted, self._sent.may_have):
+                for run in _runs(list(alike), most=most):
+                    columns = self._columns(stored, batch, run, unfinished)  # Sent messages use up their ids too.
+                    if not is_sent:
+                        parts.append((run, columns))
         if unread:  # Going on would pass these offsets for good.
             raise Busy(
                 f"queue {self._source.queue.name!r} did not return its waiting message "
                 f"{self._partition}/{min(unread)}; try again"
             )
-        return [(run, columns) for run, columns in parts if run.start >= self._position]
+        return parts
 
     async def _send(self, offsets: range, columns: Columns) -> None:
-        if not self._position and not self._job.may_begin:
+        if not self._sent.stop and not self._job.may_begin:
             raise InvalidArgument(_FORGOTTEN)
         if self._target.queue.config.get("overflow") == "drop_oldest":
             await self._require_room(columns)
@@ -299,6 +343,9 @@ class _PartitionResend:
 
     def _count(self, offsets: range) -> None:
         self._job.result.resent += len(offsets)
+        self._sent.found.include(offsets.start, offsets.stop)
+        if self._target.queue.config.get("ordering") == "timestamp":
+            self._job.result.warn(_LATE)
 
     async def _require_room(self, columns: Columns) -> None:
         """Wait until the messages fit without dropping others (rule 5). Raises: QueueFull."""
@@ -355,11 +402,11 @@ class _PartitionResend:
         return dedup_id
 
 
-def _runs(offsets: list[int], *, most: int, boundary: int) -> list[range]:
-    """Divide ascending offsets into ranges of at most `most`, each wholly on one side of `boundary`."""
+def _runs(offsets: list[int], *, most: int) -> list[range]:
+    """Divide ascending offsets into ranges of at most `most`."""
     runs: list[range] = []
     for offset in offsets:
-        continues = bool(runs) and runs[-1].stop == offset and offset != boundary
+        continues = bool(runs) and runs[-1].stop == offset
         if continues and len(runs[-1]) < most:
             runs[-1] = range(runs[-1].start, offset + 1)
         else:

@@ -104,7 +104,10 @@ class OperatorCommand:
     The command, `work`, gets an administrator's client of each cluster.
     """
 
-    def __init__(self, host: str, *clusters: Cluster, **client_options: Any) -> None:
+    def __init__(
+        self, host: str, *clusters: Cluster, client_type: type[AsyncClient] = AsyncClient, **client_options: Any
+    ) -> None:
+        self._client_type = client_type
         self._machine: Hardware = clusters[0].machine(host)
         self._urls = [each.url for each in clusters]
         self._client_options = client_options
@@ -116,7 +119,7 @@ class OperatorCommand:
         options = {"outside": outside, "encryption_keys": KEYS, **self._client_options}
 
         async def main() -> Result:
-            return await work(*(AsyncClient(url, **options) for url in self._urls))
+            return await work(*(self._client_type(url, **options) for url in self._urls))
 
         return process.spawn(main())
 

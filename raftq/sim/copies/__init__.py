@@ -9,5 +9,6 @@ primary.py       the primary's restarts, forced recoveries and rollbacks
 inspection.py    reads a promoted or restored queue, and compares it with the record
 expectations.py  what the guarantees allow a standby to have, and when its mirror may stop
 standby.py       runs the mirror, fills the standby's disk, and promotes
+failback.py      resends from an old primary after a failover
 archive.py       makes backups, damages their files, and restores them
 """

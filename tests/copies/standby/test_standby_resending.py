@@ -1,10 +1,11 @@
 """Going back after a failover resends only what should still be delivered, at its time, and once."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 from support.backup_world import HOUR, drain
-from support.server_world import CLIENT_PORT
+from support.server_world import CLIENT_PORT, SHORT_LOGS
 from support.standby_world import Sites, numbered, recover_whole, sync
 
 from raftq.base.limits import SECOND
@@ -16,11 +17,15 @@ from raftq.copies.standby.resending import ResentQueue, resend
 from raftq.errors import QueueNotFound
 from raftq.federation.member import ClusterClient
 
+COMPACTING = replace(
+    SHORT_LOGS, snapshot_entries=20, retention_micros=SECOND, expire_micros=SECOND, live_batches=0, log_entries=1
+)
+
 
 @pytest.fixture
-def sites():
-    """Two sites whose clients can copy batches."""
-    with Sites() as sites:
+def sites(request):
+    """Two sites whose clients can copy batches. The parameter is their tuning."""
+    with Sites(tuning=getattr(request, "param", SHORT_LOGS)) as sites:
         outside = sites.east.client_environment
         sites.client = lambda site: ClusterClient(f"{site.names[0]}:{CLIENT_PORT}", outside=outside)
         yield sites
@@ -433,3 +438,64 @@ def test_an_old_primary_that_was_recovered_resends_with_consent_and_once(sites):
     sites.run(before)
     recover_whole(sites)
     sites.run(after)
+
+
+def test_each_repetition_sends_the_letters_that_were_redriven_since(run):
+    async def scenario(east, west):
+        await east.create_queue("q")
+        await fail_over(east, west)
+        receipts = await east.send_many("q", numbered(4))
+        for _ in range(3):
+            await (await take(east, "q")).nack(reject=True)
+        assert await resend(east, west, "q") == [ResentQueue("q", resent=1, dead=3)]
+        assert await drain(west, "q") == [b"3"]
+        for dead, number in (2, 1), (1, 2), (0, 0):
+            await east.redrive("q", offsets=[receipts[number]])
+            assert await resend(east, west, "q") == [ResentQueue("q", resent=1, dead=dead)]
+            assert await resend(east, west, "q") == [ResentQueue("q", dead=dead)]
+            assert await drain(west, "q") == [b"%d" % number]
+        await (await take(east, "q")).nack(reject=True)
+        assert await resend(east, west, "q") == [ResentQueue("q")]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("sites", [COMPACTING], indirect=True)
+@pytest.mark.parametrize("unfinished", [0, 1])
+def test_a_repetition_warns_and_repeats_nothing_if_the_log_has_lost_the_earlier_run(run, unfinished):
+    bodies = [each.ljust(2_000) for each in numbered(50)]
+
+    async def scenario(east, west):
+        await east.create_queue("q", audit_retention=0)
+        await fail_over(east, west)
+        await west.send_many("q", numbered(unfinished), delay=HOUR)
+        await east.send_many("q", bodies)
+        await resend(east, west, "q")
+        for _ in range(10):
+            await drain(west, "q")
+            await west.send_many("q", bodies)
+            await asyncio.sleep(30)
+        await drain(west, "q")
+        await east.send("q", b"later")
+        for resent in 1, 0:
+            [result] = await resend(east, west, "q")
+            assert (result.resent, result.problem) == (resent, None)
+            assert "may be missing" in result.warnings[0]
+        assert await drain(west, "q") == [b"later"]
+
+    run(scenario)
+
+
+def test_a_resend_to_a_queue_in_timestamp_order_warns_of_late_messages(run):
+    async def scenario(east, west):
+        await east.create_queue("q", ordering="timestamp")
+        await fail_over(east, west)
+        await east.send("q", b"old")
+        await asyncio.sleep(10)
+        [result] = await resend(east, west, "q")
+        assert "late" in result.warnings[0]
+        assert await drain(west, "q") == []
+        await west.redrive("q")
+        assert await drain(west, "q") == [b"old"]
+
+    run(scenario)
