@@ -50,7 +50,7 @@ class Failback:
         self._arrivals: Counter[bytes] = Counter()
 
     async def play(self) -> None:
-        """Raises: ViolationError if a call fails."""
+        """Fail over, resend, and delete the queues. Raises: ViolationError if a call fails."""
         await self._run(self._fail_over)
         for _ in range(_ROUNDS):
             await self._run(self._use_old_primary)
