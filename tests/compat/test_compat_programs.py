@@ -1,10 +1,10 @@
 """Random seeds of today's simulated programs find the known faults of release 0.8.0's client and nodes."""
 
 import json
-import shutil
 
 import pytest
-from compat_processes import CURRENT, EIGHTH, run_script
+from compat_overlay import overlay
+from compat_processes import EIGHTH, run_script
 
 BROKEN_RULES = {
     "wrong headers",
@@ -20,9 +20,7 @@ BROKEN_RULES = {
 @pytest.mark.soak
 @pytest.mark.simulation
 def test_the_programs_find_the_faults_of_a_release(tree_of, tmp_path):
-    shutil.copytree(tree_of(EIGHTH) / "raftq", tmp_path / "raftq")
-    shutil.copytree(CURRENT / "raftq/sim/programs", tmp_path / "raftq/sim/programs")
-    shutil.copy(CURRENT / "raftq/sim/program_scenario.py", tmp_path / "raftq/sim")
+    overlay(tree_of(EIGHTH), tmp_path, "programs/*.py", "program_scenario.py")
     output = run_script(tmp_path, "compat_programs.py", *BROKEN_RULES, seconds=540)
     print(output)
     assert json.loads(output).keys() >= BROKEN_RULES
