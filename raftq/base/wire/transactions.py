@@ -19,13 +19,16 @@ from typing import Any, Final, NamedTuple
 
 from raftq.base.batch.conditions import MAX_EXPECTED, AppendCondition, decode_conditions, encode_conditions
 from raftq.base.ids import GroupId, Index, Offset, Partition, QueueId, SessionId, Term
-from raftq.base.limits import MAX_ACK_RANGES, MAX_QUEUE_NAME, MAX_TRANSACTION_BATCHES, MAX_TRANSACTION_BYTES
+from raftq.base.limits import MAX_ACK_RANGES, MAX_QUEUE_NAME, MAX_TRANSACTION_BATCHES, MAX_TRANSACTION_BYTES, OFFSET_MAX
 from raftq.base.wire.reading import Buffer
 from raftq.base.wire.requests import SettleItem, pack_items, read_text, unpack_items
 from raftq.errors import MessageTooLarge, ProtocolError
 
 PART_BYTES: Final = 100
 """An upper bound on one part's overhead in the log."""
+
+_PROBE_BYTES_MAX: Final = 256
+"""Room for one empty message. A larger probe would carry bytes past the quotas."""
 
 _COMMIT: Final = Struct("<IQIQQII")
 _ACKS: Final = Struct("<IIB")
@@ -74,6 +77,12 @@ class Committed(NamedTuple):
     batches: tuple[PlacedBatch, ...]
     group: GroupId | None = None
     """The group whose log has the entry, if the partitions have moved there."""
+
+
+def is_probe(request: Commit) -> bool:
+    """Whether it only asks for an earlier attempt's result. It stores nothing, so no quota or full disk refuses it."""
+    cannot_hold = any(condition.next_offset == OFFSET_MAX for condition in request.conditions)
+    return cannot_hold and sum(map(len, request.batches)) <= _PROBE_BYTES_MAX
 
 
 def too_large(request: Commit) -> str | None:

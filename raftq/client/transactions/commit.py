@@ -13,9 +13,10 @@ Rules:
    was cancelled. Either would make the members wait or commit for each other's sake.
 3. While an attempt may have been applied, rule 2 is suspended, and the same request is repeated under the
    same number. Sending its members in another request could apply them twice.
-4. A node refuses an invalid message before it looks for earlier attempts. If that happens to a repeat, a
-   *probe* follows under the same number, or all members would fail for one's sake. A probe has conditions
-   that cannot hold in place of the messages. It gets the response of an applied attempt, or else a conflict.
+4. A node checks messages, quotas and its disk before it looks for earlier attempts. If that refuses a repeat, a
+   *probe* follows under the same number. A probe has conditions that cannot hold in place of the messages. It gets
+   the response of an applied attempt, or else a conflict. Without it, all members would fail for one's invalid
+   message, and a commit that has filled a quota would neither learn that it is stored nor free its number.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -42,7 +43,7 @@ from raftq.client.transactions.append import PreparedAppend
 from raftq.client.transactions.locations import Placements, TransactionLocations
 from raftq.client.transactions.stored import CommitResult
 from raftq.client.transactions.transaction_buffer import TransactionBuffer
-from raftq.client.transport.admission import UNASKED_OVER_LIMIT_BYTES_MAX, PendingWrite
+from raftq.client.transport.admission import UNASKED_OVER_LIMIT_BYTES_MAX, PendingWrite, is_over_limit
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
 from raftq.client.transport.send_backoff import SendBackoff
@@ -146,10 +147,12 @@ class _CommitDeadline(RetryDeadline):
         return self._backoff.pause_us(self._tries, error, left_us=left_us)
 
     def pause_us(self, error: WireError, *, repeatable: bool = True) -> int:
-        if self._members and isinstance(error, RaftqError) and may_be_one_members_fault(error):
-            if not self.unknown:
+        if isinstance(error, RaftqError):
+            must_split = bool(self._members) and may_be_one_members_fault(error)
+            if must_split and not self.unknown:
                 raise error
-            if self.refusal is None and isinstance(error, InvalidArgument | MessageTooLarge):
+            is_invalid = must_split and isinstance(error, InvalidArgument | MessageTooLarge)
+            if self.unknown and self.refusal is None and (is_invalid or is_over_limit(error)):
                 self.refusal = error
                 return 0
         pause = super().pause_us(error, repeatable=repeatable)
@@ -237,8 +240,6 @@ class TransactionCommit:
             except _GroupDiedError:
                 continue
             except Conflict as error:
-                if deadline.refusal is not None:
-                    raise deadline.refusal from None
                 raise self.buffer.explain(error) from error
             except ProtocolError as error:
                 if not older_nodes.lacks_conditions(error):
@@ -327,6 +328,12 @@ class TransactionCommit:
                     raise _aborted(runs, all_ranges, deadline.full) from error
                 # The transaction acks nothing from the expired session, so a new one will do.
                 await deadline.after(ConnectionFailed(str(error)))
+            except Conflict:
+                if (refusal := deadline.refusal) is None:
+                    raise
+                # The probe has shown that no attempt was applied, so the refusal counts like a first attempt's.
+                deadline.refusal = None
+                await deadline.after(refusal)
             except TransactionAborted as error:
                 raise _aborted(runs, error.failed or all_ranges, deadline.full) from error
         stored = [
@@ -372,7 +379,7 @@ def _probe_for(request: transactions.Commit) -> transactions.Commit:
         AppendCondition(queue, partition, next_offset=OFFSET_MAX, versions=()) for queue, partition in partitions
     )
     # A node refuses a commit without acks and messages, so an empty message stands in for all of them.
-    placeholders = tuple(map(_placeholder_for, headers[:1]))
+    placeholders = () if request.acks else tuple(map(_placeholder_for, headers[:1]))
     return request._replace(batches=placeholders, conditions=impossible)
 
 

@@ -26,7 +26,7 @@ from raftq import (
     Timeout,
     TransactionAborted,
 )
-from raftq.base.limits import KIB, MAX_TRANSACTION_BATCHES, SESSION_REPLIES
+from raftq.base.limits import DISK_RESERVE_BYTES, KIB, MAX_TRANSACTION_BATCHES, SESSION_REPLIES
 from raftq.base.wire.frames import FrameKind
 from raftq.base.wire.transactions import decode_commit
 from raftq.broker.metadata.transactions import ONE_NUMBER
@@ -566,3 +566,61 @@ def test_a_denied_or_throttled_queue_holds_up_no_other_transaction():
         world.add_user("alice", send="open*", receive="secret")
         world.call(prepare)
         assert world.call(send_to_all, "alice", timeout=2) == [Receipts, AccessDenied, Throttled] * 3
+
+
+@pytest.mark.parametrize("is_applied", [True, False], ids=["response-lost", "request-lost"])
+@pytest.mark.parametrize("has_acks", [True, False], ids=["transaction", "append"])
+@pytest.mark.parametrize("limit", [Throttled, StorageFull])
+def test_a_limit_does_not_hide_the_outcome_of_a_lost_attempt(monkeypatch, limit, has_acks, is_applied):
+    exchange = GroupSession._exchange
+    is_lost = asyncio.Event()
+
+    async def reach_limit():
+        if limit is Throttled:
+            await admin.send("out", bytes(2 * KIB))
+            await admin.set_quota("admin", stored_bytes=KIB)
+        else:
+            disk = world.machines["n1"].disk
+            disk.capacity_bytes = disk.used_bytes + DISK_RESERVE_BYTES // 2
+        await asyncio.sleep(3)
+
+    async def lossy(session, connection, kind, *rest):
+        if kind != FrameKind.COMMIT or is_lost.is_set():
+            return await exchange(session, connection, kind, *rest)
+        if is_applied:
+            await exchange(session, connection, kind, *rest)
+        await reach_limit()
+        is_lost.set()
+        raise Timeout
+
+    async def write(client, job):
+        async with client.transaction() as transaction:
+            await transaction.append("out", [b"once"])
+            await transaction.ack([job] if has_acks else [])
+        return transaction.receipts
+
+    async def scenario(client):
+        nonlocal admin
+        admin = client
+        await client.create_queue("in")
+        await client.create_queue("out", colocate_with="in")
+        await client.send_many("in", [b""] * 2 * SESSION_REPLIES)
+        first, *others = await client.receive("in", max_messages=2 * SESSION_REPLIES)
+        call = asyncio.create_task(write(client, first))
+        await is_lost.wait()
+        for job in others:
+            await client.ack(job)
+        await asyncio.sleep(1)
+        assert call.done() == is_applied
+        [result] = await outcomes([call])
+        if is_applied:
+            assert [each.offset for each in result] == [0]
+        else:
+            assert (type(result), result.outcome) == (limit, "not_applied")
+        bodies = [message.body async for message in client.reader("out", follow=False)]
+        assert bodies.count(b"once") == int(is_applied)
+
+    admin = None
+    monkeypatch.setattr(GroupSession, "_exchange", lossy)
+    with SecuredWorld("n1", groups=1) as world:
+        world.call(scenario, timeout=10)

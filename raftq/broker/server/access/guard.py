@@ -255,7 +255,8 @@ class ConnectionGuard:
             (self._use("send", header.queue, pending), header.count, header.payload_bytes)
             for header in map(batch.read_header, commit.batches)
         )
-        self._spend(sent, commit.batches, pending)
+        if not transactions.is_probe(commit):
+            self._spend(sent, commit.batches, pending)
 
     def check_control(self, body: memoryview, pending: _CheckedRequest) -> None:
         fields = cbor.decode(body)

@@ -34,7 +34,7 @@ from raftq.log.machine import Buffer
 
 
 class TransactionHandler:
-    """Handles COMMIT. A transaction without publishes frees space, so it may use the disk's reserve."""
+    """Handles COMMIT. A transaction that stores no messages may use the disk's reserve."""
 
     def __init__(
         self,
@@ -141,14 +141,15 @@ class TransactionHandler:
         conditions = encode_conditions(decoded.conditions)
         # `_prepare` encodes an early response, which can go out before the entry is applied.
         waiter = PreparingCallback(done, partial(_prepare, request), is_urgent=not items)
+        stores_messages = bool(publishes) and not transactions.is_probe(decoded)
 
         def propose(refusal: Busy | None) -> None:
             if refusal is None:
-                group.propose(commit, conditions, waiter, rest=publishes, reserve=not publishes)
+                group.propose(commit, conditions, waiter, rest=publishes, reserve=not stores_messages)
             else:
                 done(refusal, None)
 
-        if publishes:
+        if stores_messages:
             size = len(request.body)
             self._admission.submit(group, propose, sender=decoded.session, size=size, is_transaction=True)
         else:
