@@ -17,6 +17,8 @@ from raftq.errors import (
     QueueFull,
     QueueNotFound,
     RaftqError,
+    StorageFull,
+    Throttled,
     TransactionAborted,
 )
 
@@ -234,6 +236,26 @@ def test_a_full_queue_is_named_although_messages_expired_while_room_was_waited_f
             assert cluster.describe("in")["ready"] == 1
             await client.ack(await client.receive("out"))
             await transact(client, forward_soon)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("limit", [QueueFull, StorageFull, Throttled])
+def test_waiting_for_room_is_no_failure_of_the_received_messages(limit):
+    async def forward_soon(tx):
+        (message,) = await tx.receive("in", visibility_timeout=2.0)
+        await tx.send("out", message.body)
+        await message.ack()
+
+    async def scenario(cluster):
+        async with prepare(cluster) as client:
+            await client.send("in", b"a")
+            cluster.n1.refuse[K.COMMIT] = [limit("no room") for _ in range(1_000)]
+            for _ in range(3):
+                with pytest.raises(limit, match="no room") as refused:
+                    await transact(client, forward_soon)
+                assert refused.value.outcome == "not_applied"
+            assert cluster.describe("in")["ready"] == 1  # Two failures would have made it a dead letter.
 
     run(scenario)
 

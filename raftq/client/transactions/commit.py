@@ -17,6 +17,8 @@ Rules:
    *probe* follows under the same number. A probe has conditions that cannot hold in place of the messages. It gets
    the response of an applied attempt, or else a conflict. Without it, all members would fail for one's invalid
    message, and a commit that has filled a quota would neither learn that it is stored nor free its number.
+5. A commit stops waiting for a full queue, a quota or disk space just before its deliveries expire, so that they
+   can be requeued. An expiry counts as a failure, and a full output would turn good input into dead letters.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -78,6 +80,9 @@ _CAUSED_BY_ONE: Final = (
 
 Members use the same partitions as the same user, so any other error would befall each of them alone."""
 
+_REQUEUE_US: Final = 250_000
+"""The time that rule 5 leaves for requeueing."""
+
 _Members = Sequence[SharedCall[Any, Any]]
 
 
@@ -104,16 +109,17 @@ def may_be_one_members_fault(error: RaftqError) -> bool:
 
 
 class _CommitDeadline(RetryDeadline):
-    """A retry deadline that also backs off after a refusal, stops if `can_move`, and applies rules 2 to 4."""
+    """A retry deadline that also backs off after a refusal, stops if `can_move`, and applies rules 2 to 5."""
 
-    __slots__ = ("_backoff", "_members", "_sent_at", "_sent_bytes", "can_move", "refusal")
+    __slots__ = ("_acked", "_backoff", "_members", "_sent_at", "_sent_bytes", "can_move", "refusal")
 
-    def __init__(self, router: Router, seconds: float, members: _Members) -> None:
+    def __init__(self, router: Router, seconds: float, members: _Members, acked: Iterable[BaseMessage]) -> None:
         super().__init__(router.outside, seconds, router.explain)
         self.can_move: Callable[[], bool] = lambda: False
         self.refusal: RaftqError | None = None
         """The error for which the next attempts are probes."""
         self._members = members
+        self._acked = acked
         self._backoff = SendBackoff(router.outside, seconds)
         self._sent_at: int | None = None
         """When the current attempt sent its request; None until it does."""
@@ -158,7 +164,23 @@ class _CommitDeadline(RetryDeadline):
         pause = super().pause_us(error, repeatable=repeatable)
         if not self.unknown and self.can_move():
             raise _GroupDiedError
+        if isinstance(error, RaftqError) and is_over_limit(error) and not self.unknown:
+            return self._pause_before_expiry(pause, error)
         return pause
+
+    def _pause_before_expiry(self, pause_us: int, refusal: RaftqError) -> int:
+        """Shorten the pause for rule 5. Raises: the refusal, if a delivery is about to expire."""
+        now = self._outside.clock.monotonic()
+        states = [message.source.state for message in self._acked]
+        # A delivery can outlast its deadline after an outage. Only the group knows by how much.
+        deadlines = [state.deadline_us for state in states if state is not None and state.deadline_us > now]
+        if not deadlines:
+            return pause_us
+        left_us = min(deadlines) - _REQUEUE_US - now
+        if left_us <= 0:
+            text = f"{refusal}. The transaction gave up before its deliveries expired"
+            raise type(refusal)(text, outcome="not_applied", retry_after=refusal.retry_after) from refusal
+        return min(pause_us, left_us)
 
 
 class TransactionCommit:
@@ -203,7 +225,7 @@ class TransactionCommit:
         return await self._send(waited_us, members)
 
     async def _send(self, waited_us: int, members: _Members) -> CommitResult:
-        deadline = _CommitDeadline(self._router, self.seconds, members)
+        deadline = _CommitDeadline(self._router, self.seconds, members, self.acked)
         deadline.postpone(-waited_us)
         if waited_us and not deadline.left():
             # An attempt without time for a response would only make the outcome unknown.
