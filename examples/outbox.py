@@ -20,6 +20,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import psycopg
@@ -33,6 +34,7 @@ log = logging.getLogger("outbox")
 QUEUE = "payments"
 BATCH_KEYS = 200
 BATCH_LATER_ROWS = 2_000
+BATCH_LATER_BYTES = 32 << 20
 BATCH_SECONDS = 2.0
 POLL_SECONDS = 0.1
 SEND_SECONDS = 10.0
@@ -89,18 +91,34 @@ def pay(database: psycopg.Connection, account: str, cents: int) -> None:
 
 # There is no "last id sent", because a smaller id can commit later. The relay that locks a key's oldest
 # row sends its later rows too. A query for each row would fall ever further behind a busy key.
-# The `>=` forces the index: with `=` or NOT EXISTS, PostgreSQL may compare all pairs of a key's rows.
+# Each query follows the index, and CLAIM jumps from key to key in it, so a backlog does not slow them down.
+# While its statistics are behind, PostgreSQL would rather sort the backlog.
+FOLLOW_INDEX = "SET LOCAL enable_sort = off"
 CLAIM = """
-SELECT id, event::text, key, body FROM outbox AS candidate
-WHERE queue = %s AND retry_at <= now() AND (key IS NULL OR id = (
-    SELECT id FROM outbox WHERE queue = candidate.queue AND key >= candidate.key ORDER BY key, id LIMIT 1
-))
-ORDER BY id LIMIT %s FOR UPDATE SKIP LOCKED
+WITH RECURSIVE oldest (key, id) AS (
+    SELECT %(after)s::text, NULL::bigint
+    UNION ALL
+    SELECT following.* FROM oldest, LATERAL (
+        SELECT key, id FROM outbox WHERE queue = %(queue)s AND key > oldest.key ORDER BY key, id LIMIT 1
+    ) AS following
+)
+SELECT claimed.* FROM oldest, LATERAL (
+    SELECT id, event::text, key, body FROM outbox WHERE id = oldest.id AND retry_at <= now() FOR UPDATE SKIP LOCKED
+) AS claimed
+LIMIT %(limit)s
 """
-LATER_ROWS = """
+CLAIM_KEYLESS = """
 SELECT id, event::text, key, body FROM outbox
-WHERE queue = %s AND key = ANY(%s) AND id <> ALL(%s)
-ORDER BY id LIMIT %s
+WHERE queue = %(queue)s AND key IS NULL AND retry_at <= now()
+ORDER BY key, id LIMIT %(limit)s FOR UPDATE SKIP LOCKED
+"""
+# With `key =` inside, PostgreSQL may read all of a key's rows, or all rows in the order of their ids.
+LATER_ROWS = """
+SELECT later.id, later.event::text, later.key, later.body FROM outbox AS oldest, LATERAL (
+    SELECT id, event, key, body, sum(length(body)) OVER (ORDER BY key, id ROWS UNBOUNDED PRECEDING) AS bytes FROM outbox
+    WHERE queue = %(queue)s AND (key, id) > (oldest.key, oldest.id) ORDER BY key, id LIMIT %(limit)s
+) AS later
+WHERE oldest.id = ANY(%(ids)s) AND later.key = oldest.key AND later.bytes <= %(bytes)s
 """
 POSTPONE = """
 UPDATE outbox SET failures = failures + 1, error = %s,
@@ -116,6 +134,13 @@ class Row(NamedTuple):
     event: str
     key: str | None
     body: bytes
+
+
+@dataclass
+class Turn:
+    """Where a relay's next batch begins. Keys take turns, so those that keep failing cannot shut out the others."""
+
+    after_key: str = ""
 
 
 async def send(client: raftq.AsyncClient, queue: str, row: Row) -> str | None:
@@ -149,20 +174,31 @@ async def send_in_order(client: raftq.AsyncClient, queue: str, rows: list[Row]) 
     return results
 
 
-async def relay_batch(database: psycopg.AsyncConnection, client: raftq.AsyncClient, queue: str) -> int:
+async def claim(cursor: psycopg.AsyncCursor[Row], queue: str, turn: Turn) -> list[list[Row]]:
+    """Lock rows that are due. Each list must be sent in order."""
+    await cursor.execute(FOLLOW_INDEX)
+    await cursor.execute(CLAIM, {"queue": queue, "after": turn.after_key, "limit": BATCH_KEYS})
+    oldest = await cursor.fetchall()
+    turn.after_key = oldest[-1].key if len(oldest) == BATCH_KEYS else ""
+    runs = {row.key: [row] for row in oldest}
+    if oldest:
+        ids = [row.id for row in oldest]
+        share = {"limit": BATCH_LATER_ROWS // len(ids), "bytes": BATCH_LATER_BYTES // len(ids)}
+        await cursor.execute(LATER_ROWS, {"queue": queue, "ids": ids, **share})
+        for row in sorted(await cursor.fetchall()):
+            runs[row.key].append(row)
+    await cursor.execute(CLAIM_KEYLESS, {"queue": queue, "limit": BATCH_KEYS})
+    return [*runs.values(), *([row] for row in await cursor.fetchall())]
+
+
+async def relay_batch(database: psycopg.AsyncConnection, client: raftq.AsyncClient, queue: str, turn: Turn) -> int:
     """Send the rows that are due, delete those that were stored, and return how many were tried."""
     async with database.transaction(), database.cursor(row_factory=class_row(Row)) as cursor:
         await cursor.execute(LIMIT_LOCKS)
-        await cursor.execute(CLAIM, (queue, BATCH_KEYS))
-        oldest = await cursor.fetchall()
-        if not oldest:
+        runs = await claim(cursor, queue, turn)
+        if not runs:
             return 0
-        runs = {row.key or row.id: [row] for row in oldest}  # Rows without a key do not wait for each other.
-        keys = [row.key for row in oldest if row.key]
-        await cursor.execute(LATER_ROWS, (queue, keys, [row.id for row in oldest], BATCH_LATER_ROWS))
-        for row in await cursor.fetchall():
-            runs[row.key].append(row)
-        outcomes = await asyncio.gather(*(send_in_order(client, queue, rows) for rows in runs.values()))
+        outcomes = await asyncio.gather(*(send_in_order(client, queue, rows) for rows in runs))
         results = [result for outcome in outcomes for result in outcome]
         sent = [row_id for error, row_id in results if error is None]
         await cursor.execute("DELETE FROM outbox WHERE id = ANY(%s)", (sent,))
@@ -172,6 +208,7 @@ async def relay_batch(database: psycopg.AsyncConnection, client: raftq.AsyncClie
 
 async def relay(database_url: str, queue: str) -> None:
     """Relay one queue's rows until cancelled. It is safe to run several, and to kill any."""
+    turn = Turn()
     while True:
         try:
             async with (
@@ -179,7 +216,7 @@ async def relay(database_url: str, queue: str) -> None:
                 raftq.AsyncClient(timeout=SEND_SECONDS / 2) as client,
             ):
                 while True:
-                    if not await relay_batch(database, client, queue):
+                    if not await relay_batch(database, client, queue, turn):
                         await asyncio.sleep(POLL_SECONDS)
         except (psycopg.Error, raftq.RaftqError) as error:
             log.warning("reconnecting after an error: %s", error)

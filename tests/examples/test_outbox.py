@@ -68,6 +68,7 @@ class Scenario:
 
     def __init__(self, postgres, client):
         self.postgres, self.client = postgres, client
+        self.turn = outbox.Turn()
 
     async def relay(self, after_send=None):
         """Relay one batch. `after_send` runs between the send and the delete."""
@@ -80,7 +81,7 @@ class Scenario:
 
         connecting = psycopg.AsyncConnection.connect(self.postgres.url, autocommit=True)
         async with await connecting as database:
-            return await outbox.relay_batch(database, Interrupted() if after_send else client, QUEUE)
+            return await outbox.relay_batch(database, Interrupted() if after_send else client, QUEUE, self.turn)
 
     async def handle_all(self):
         """Handle every queued message, and return their amounts."""
@@ -174,22 +175,57 @@ def test_a_batch_sends_the_later_rows_of_a_key_while_it_has_time(scenario, datab
     asyncio.run(main())
 
 
+def test_a_batch_loads_a_bounded_size_of_later_rows(scenario, database, monkeypatch):
+    monkeypatch.setattr(outbox, "BATCH_SECONDS", math.inf)
+    monkeypatch.setattr(outbox, "BATCH_LATER_BYTES", 250)
+
+    async def main():
+        async with scenario() as run:
+            with database.transaction():
+                for size in (100, 100, 100, 300, 1):
+                    outbox.enqueue(database, QUEUE, bytes(size), key="ada")
+            assert [await run.relay() for _ in range(3)] == [3, 2, 0]
+
+    asyncio.run(main())
+
+
 def rows_examined(plan):
     """Count the rows that the nodes of an executed query plan have returned or filtered out."""
     rows = plan["Actual Rows"] + plan.get("Rows Removed by Filter", 0) + plan.get("Rows Removed by Join Filter", 0)
     return rows * plan["Actual Loops"] + sum(map(rows_examined, plan.get("Plans", ())))
 
 
-@pytest.mark.parametrize("analyzed_keys", [[], ["ada"], ["ada", "bob"]], ids=len)
-def test_the_work_of_a_claim_grows_no_faster_than_the_backlog(database, analyzed_keys):
-    rows_per_key = 1_000
+@pytest.mark.parametrize("analyzed_keys", [[], ["ada"], ["ada", "bob", None]], ids=len)
+def test_the_work_of_a_batch_does_not_grow_with_the_backlog(database, analyzed_keys):
+    rows_per_key = 5_000
     insert = "INSERT INTO outbox (queue, key, body) SELECT %s, %s, '' FROM generate_series(1, %s)"
-    for key in ("ada", "bob"):
+    for key in ("ada", "bob", None):
         database.execute(insert, (QUEUE, key, rows_per_key))
         if key in analyzed_keys:
             database.execute("ANALYZE outbox")
-    [[plan]] = database.execute("EXPLAIN (ANALYZE, FORMAT JSON)" + outbox.CLAIM, (QUEUE, 200)).fetchone()
-    assert rows_examined(plan["Plan"]) < 20 * rows_per_key
+    arguments = {"queue": QUEUE, "after": "", "ids": [1, 1 + rows_per_key], "limit": 20, "bytes": 1}
+    for query in (outbox.CLAIM, outbox.CLAIM_KEYLESS, outbox.LATER_ROWS):
+        with database.transaction():
+            database.execute(outbox.FOLLOW_INDEX)
+            [[plan]] = database.execute("EXPLAIN (ANALYZE, FORMAT JSON)" + query, arguments).fetchone()
+        assert rows_examined(plan["Plan"]) < rows_per_key / 10, query
+
+
+def test_keys_that_keep_failing_do_not_shut_out_the_others(scenario, database, monkeypatch):
+    monkeypatch.setattr(outbox, "BATCH_KEYS", 2)
+
+    async def main():
+        async with scenario(max_message_bytes=1024) as run:
+            with database.transaction():
+                for key in "abcd":
+                    outbox.enqueue(database, QUEUE, bytes(2000), key=key)
+            outbox.pay(database, "eve", 1)
+            for _ in range(3):
+                database.execute("UPDATE outbox SET retry_at = '-infinity'")  # The batch outlasted their pause.
+                await run.relay()
+            assert await run.handle_all() == [1]
+
+    asyncio.run(main())
 
 
 @pytest.mark.parametrize(("window", "deliveries"), [(3600, [1]), (0.05, [1, 1])])
