@@ -41,7 +41,7 @@ from raftq.base.limits import (
 )
 from raftq.log.raft.entry import Buffer, Entry
 from raftq.log.raft.ready import Write
-from raftq.log.storage import index_file
+from raftq.log.storage import closed_end, index_file
 from raftq.log.storage.append import AppendedState, state_after
 from raftq.log.storage.index_file import TailDiscard
 from raftq.log.storage.reading import LogFiles, is_read_error
@@ -571,6 +571,9 @@ class LogWriter:
         self._spare.close()
         if not self._failed and self._syncing is None and self.shortage is None:
             self._write_end()
+        last_synced = min(self._last_write_number, self._synced_number)
+        if not self._failed and last_synced > 1:  # The first unit only repeats the file `members`.
+            closed_end.record(self._disk, self._directory, segment=self._appender.sequence, unit=last_synced)
 
     def _write_end(self) -> None:
         appender = self._appender

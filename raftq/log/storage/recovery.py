@@ -33,7 +33,7 @@ from raftq.log.raft.membership import Membership
 from raftq.log.raft.membership import decode as decode_membership
 from raftq.log.raft.membership import encode as encode_membership
 from raftq.log.raft.ready import HardState, SnapshotMeta
-from raftq.log.storage import horizon, index_file, small_file
+from raftq.log.storage import closed_end, horizon, index_file, small_file
 from raftq.log.storage.append import EMPTY_STATE, AppendedState, Appender, state_of
 from raftq.log.storage.file_cache import CachedFile, FileCache
 from raftq.log.storage.horizon import Horizon
@@ -64,7 +64,11 @@ Progress = Callable[[int, int], None]
 """Called with the number of segments read so far, and their total."""
 
 PADDING_SHARE: Final = 8
-"""A new segment is padded with zeros only if the disk has space for this many of them."""
+"""A new segment is padded with zeros only if the disk has space for this many of them.
+
+Nor is it if the log has this many segments that are less than 1/PADDING_SHARE used. Each opening begins a segment,
+so a node that exits and restarts over and over would fill its disk with zeros.
+"""
 
 
 @dataclass(slots=True)
@@ -104,6 +108,7 @@ def create(
     names = disk.names(directory)
     if any(is_segment(name) for name in names):
         raise FileExistsError(f"{directory} holds a log already")
+    closed_end.forget(disk, directory, names)
     appender = Appender(incarnation=incarnation, boot=boot)
     meta = NO_BASE._replace(membership=membership)
     # Otherwise the only copy would be in the first unit, which no peer can repair.
@@ -112,7 +117,7 @@ def create(
     def write() -> None:
         _append_reset(appender, meta, EMPTY_STATE, synced_through=0)
 
-    _new_segment(disk, directory, appender, segment_bytes, write)
+    _new_segment(disk, directory, appender, segment_bytes, write, may_pad=True)
     _drop_temporaries(disk, directory, disk.names(directory))
     contents = LogContents(keeps_history=keeps_history)
     contents.reset(meta)
@@ -171,7 +176,7 @@ class LogRecovery:
         with FileCache(lambda name: self._disk.open(f"{self._directory}/{name}")) as cache:
             self._open_files(names, cache)
             packed = () if self._horizon is None else self._horizon.packed
-            layout = lay_out(self._files, self._incarnation, packed)
+            layout = lay_out(self._files, self._incarnation, packed, closed_through=closed_end.synced_through(names))
             replay = self._replay
             self._rewind(layout)
             walk = SegmentWalk(layout, replay, boot=self._boot, indexes=self)
@@ -194,6 +199,7 @@ class LogRecovery:
                 self._drop_rewritten(walk)
             self._drop_blank_spares(walk)
             _drop_temporaries(self._disk, self._directory, names)
+            closed_end.forget(self._disk, self._directory, names)
         state = appender.state
         # `amnesia` lists the signs that durable state, such as a vote, is lost. The replica is then AMNESIAC.
         damage = (*walk.amnesia, *walk.problems, *replay.problems, *self._missing)
@@ -383,8 +389,15 @@ class LogRecovery:
                 )
             appender.write_header()
 
-        _new_segment(self._disk, self._directory, appender, self._segment_bytes, write)
+        may_pad = self._count_barely_used(walk.layout) < PADDING_SHARE
+        _new_segment(self._disk, self._directory, appender, self._segment_bytes, write, may_pad=may_pad)
         return appender
+
+    def _count_barely_used(self, layout: SegmentLayout) -> int:
+        """Count the segments that are superseded, or that hold far less than a new one is padded to."""
+        least_bytes = self._segment_bytes // PADDING_SHARE
+        used = [each for each in layout.segments if each.stop is None or each.stop >= least_bytes]
+        return len(self._files) - len(used)
 
     def _winning_snapshot(self, appender: Appender) -> SnapshotMeta | None:
         """The snapshot that has to be installed, if any (step 7)."""
@@ -481,7 +494,9 @@ def _append_reset(appender: Appender, meta: SnapshotMeta, state: AppendedState, 
     )
 
 
-def _new_segment(disk: Disk, directory: str, appender: Appender, segment_bytes: int, write: Callable[[], None]) -> None:
+def _new_segment(
+    disk: Disk, directory: str, appender: Appender, segment_bytes: int, write: Callable[[], None], *, may_pad: bool
+) -> None:
     """Create a segment that gets its final name only once the output of `write` is durable."""
     # Temporary and spare files count, so that no sequence is reused for different bytes.
     names = disk.names(directory)
@@ -494,7 +509,7 @@ def _new_segment(disk: Disk, directory: str, appender: Appender, segment_bytes: 
         write()
         # Zero padding saves later syncs a size change. A nearly full disk goes without.
         missing = segment_bytes - appender.position
-        if missing > 0 and disk.free_bytes() >= PADDING_SHARE * segment_bytes:
+        if may_pad and missing > 0 and disk.free_bytes() >= PADDING_SHARE * segment_bytes:
             file.write(appender.position, [bytes(missing)])
         _sync_and_close(file)
     except OSError:

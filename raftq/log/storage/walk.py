@@ -6,7 +6,7 @@ Crash recovery and the offline reader use it. A segment consists of *units*, whi
 Segment headers form a linked list from the newest back (`continues`); data outside it is
 superseded. The walk takes the listed units in order, each linked to its predecessor by number and
 checksum. A failed link is a break. Its meaning depends on M, the highest of all valid units'
-`synced_through` and all segment headers' `number`:
+`synced_through`, all segment headers' `number`, and the end of a closed log (`closed_end.py`):
 
     M above the last linked unit   Synced data is missing. If a valid unit follows, it gives term,
                                    vote and log end: the replica is damaged, and the walk resumes
@@ -70,9 +70,13 @@ class SegmentLayout(NamedTuple):
     newest: SegmentHeader | None
     problems: tuple[str, ...]
     incarnation: int
+    closed_through: int = 0
+    """The last unit with a write, if the log was closed; else 0."""
 
 
-def lay_out(files: Mapping[int, Readable], incarnation: int | None, packed: Sequence[Packed] = ()) -> SegmentLayout:
+def lay_out(
+    files: Mapping[int, Readable], incarnation: int | None, packed: Sequence[Packed] = (), *, closed_through: int = 0
+) -> SegmentLayout:
     """Link the segments, given by sequence. `incarnation` is the replica's random id; None reads it from them."""
     gone = {item.sequence: item for item in packed}
 
@@ -114,6 +118,7 @@ def lay_out(files: Mapping[int, Readable], incarnation: int | None, packed: Sequ
         newest=headers.get(newest),
         problems=tuple(problems),
         incarnation=incarnation or 0,
+        closed_through=closed_through,
     )
 
 
@@ -221,6 +226,7 @@ class SegmentWalk:
             self.tail_cut = self.tail_cut or garbage
             if self._last_number > before:
                 self.problems.append(f"the header of segment {segment.sequence} is invalid")
+        self._mark(self.layout.closed_through)
         self._finish()
 
     def _skip_packed(self, packed: Packed, following: SegmentHeader) -> None:

@@ -7,6 +7,7 @@ from storage_world import INCARNATION, MEMBERS, ReplicaStorage
 from raftq.errors import Corrupted
 from raftq.log.raft.ready import SnapshotMeta
 from raftq.log.storage.group_log import Condition, Sizes
+from raftq.log.storage.salvage import SalvagedLog
 from raftq.log.storage.segment import read_segment_header, sequence_of
 from raftq.log.storage.unit import UNIT_HEADER_BYTES
 
@@ -328,3 +329,49 @@ def test_a_truncation_below_the_commit_mark_is_damage():
     log = world.open()
     assert log.condition is Condition.DAMAGED
     assert "truncates from 2" in log.damage[0]
+
+
+def zero_to_the_end(world: ReplicaStorage, path, unit) -> None:
+    world.disk.zero(path, unit.position, len(world.disk.contents(path)))
+
+
+@pytest.mark.parametrize("damage", [truncate, zero_to_the_end], ids=lambda damage: damage.__name__)
+@pytest.mark.parametrize("is_syncing", [False, True], ids=["idle", "syncing"])
+def test_a_closed_log_never_loses_its_last_writes_unnoticed(damage, is_syncing):
+    def closed() -> ReplicaStorage:
+        world = make()
+        world.open()
+        for _ in range(3):
+            world.write_and_sync(1, 50)
+        if is_syncing:
+            world.log.write(world.writer.write())
+        world.log.close()
+        return world
+
+    path = (intact := closed()).segments()[-1]
+    units = list(units_of(intact, path))
+    last_write = max(unit.number for unit in units if unit.body_bytes)
+    assert units[0].number < last_write < units[-1].number
+    for unit in units:
+        world = closed()
+        damage(world, path, unit)
+        expected = Condition.AMNESIAC if unit.number <= last_write else Condition.OK
+        assert SalvagedLog(world.disk, "group-1").stored.condition is expected, f"unit {unit.number}"
+        for _ in range(2):
+            assert world.open().condition is expected, f"unit {unit.number}"
+            world.power_loss()
+
+
+@pytest.mark.parametrize("is_damaged", [False, True], ids=["sound", "damaged"])
+def test_a_log_that_is_opened_over_and_over_does_not_fill_the_disk(is_damaged):
+    world = ReplicaStorage(2)
+    world.create()
+    for _ in range(3):
+        world.write_and_sync(1, 200)
+    world.log.close()
+    if is_damaged:
+        [path] = world.segments()
+        flip_body(world, path, list(units_of(world, path))[1])
+    for _ in range(30):
+        world.open().close()
+    assert world.disk.used_bytes < 10 * Sizes().segment_bytes_first
