@@ -21,7 +21,7 @@ from raftq.base.text.parsing import parse_path
 from raftq.broker.server.replicas import manifest, recover, rejoin
 from raftq.broker.server.replicas.inspection import ReplicaReport
 from raftq.broker.server.replicas.recover import RecoveryDecision, whole_node
-from raftq.broker.server.replicas.survivors import SurvivorReport, UnmarkedTail, share_of, survivor
+from raftq.broker.server.replicas.survivors import SurvivorReport, UnmarkedTail, forgotten_queues, share_of, survivor
 from raftq.embedded.real_environment import environment_of
 from raftq.errors import InvalidArgument
 
@@ -32,6 +32,7 @@ __all__ = [
     "ReplicaReport",
     "SurvivorReport",
     "UnmarkedTail",
+    "forgotten_queues",
     "share_of",
     "whole_node",
 ]

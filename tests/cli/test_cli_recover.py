@@ -201,6 +201,30 @@ def test_survivors_get_one_plan_from_their_reports(written, tmp_path, run, objec
         assert "changed since" in again.stderr or "already prepared to rejoin" in again.stderr
 
 
+def test_a_queue_that_one_survivor_has_and_the_others_metadata_lacks_needs_consent(tmp_path, run):
+    data, stale = tmp_path / "cluster", tmp_path / "stale"
+
+    async def write(queue):
+        async with Cluster(3, data=data, groups=1) as cluster, cluster.client() as client:
+            await client.create_queue(queue)
+            await client.send(queue, b"a line of text")
+            await replicated(data)
+
+    asyncio.run(write("known"))
+    shutil.copytree(data / "n1", stale)
+    asyncio.run(write("later"))
+    shutil.rmtree(data / "n2" / "group-0")
+    file = reports(run, tmp_path / "survivors.json", stale, data / "n2")
+    loss = "group 1 on n2 has messages of queue 2, which group 0 on n1 does not know"
+    for directory in stale, data / "n2":
+        words = ("cluster", "recover", "--data", directory, "--survivors", file, "--yes")
+        before = contents(directory)
+        assert json.loads(run(*words, "--json").stderr)["message"].startswith(f"{loss}; add the report")
+        assert contents(directory) == before
+        done = run(*words, "--accept-loss")
+        assert (done.exit_code, loss in done.stdout) == (0, True)
+
+
 @pytest.mark.parametrize(
     ("change", "says"),
     [

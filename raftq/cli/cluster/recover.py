@@ -9,7 +9,7 @@ are listed even if nothing is changed, because the operator needs them to choose
 """
 
 import sys
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Annotated, Any, Final, NamedTuple
@@ -33,6 +33,7 @@ from raftq.embedded.recovery import (
     ReplicaReport,
     SurvivorReport,
     UnmarkedTail,
+    forgotten_queues,
     share_of,
     whole_node,
 )
@@ -109,12 +110,14 @@ class _RecoveryPlan(NamedTuple):
         skipped: The groups that have a replica here, and are deliberately left out.
         rejoins: The directory gets a new identity, and joins the cluster as its own node's replacement.
         sources: For each group, the surviving node that it is taken from.
+        forgotten: Describes the queues that are lost because the chosen group 0 does not know them.
     """
 
     groups: list[GroupId]
     skipped: Collection[GroupId] = ()
     rejoins: bool = False
     sources: Mapping[GroupId, str] = {}
+    forgotten: Sequence[str] = ()
 
     @property
     def is_change(self) -> bool:
@@ -209,6 +212,10 @@ def _check_plans(changing: list[tuple[_InspectedNode, _RecoveryPlan]], *, accept
     needed_bytes = sum(node.recovery.needed_bytes(plan.groups) for node, plan in changing)
     for node, plan in changing:
         node.recovery.check(plan.groups, plan.skipped, accepts_loss=accepts_loss)
+        if plan.forgotten and not accepts_loss:
+            raise InvalidArgument(
+                f"{plan.forgotten[0]}; add the report of another survivor, or add --accept-loss if none knows it"
+            )
         node.recovery.check_space(needed_bytes)
 
 
@@ -330,8 +337,9 @@ def _plan_from_survivors(nodes: list[_InspectedNode], path: Path | None) -> list
     plans = []
     for node, survivor in zip(nodes, own, strict=True):
         groups, sources = share_of(survivor, survivors)
+        forgotten = forgotten_queues(survivors, sources)
         skipped = [held.group for held in node.replicas if held.group not in groups]
-        plans.append(_RecoveryPlan(groups, skipped, METADATA_GROUP not in groups, sources))
+        plans.append(_RecoveryPlan(groups, skipped, METADATA_GROUP not in groups, sources, forgotten))
     return plans
 
 
@@ -346,6 +354,8 @@ class _ReportedReplica(msgspec.Struct):
     published: int = 0
     unmarked: int = 0
     unmarked_messages: int = 0
+    next_queue: int = 0
+    queues: tuple[int, ...] = ()
 
 
 class _SurvivorReport(msgspec.Struct):
@@ -378,6 +388,8 @@ def _survivor_of(report: _SurvivorReport) -> SurvivorReport:
         lost={each.group: each.lost_messages for each in usable},
         published={each.group: each.published for each in usable if each.published},
         unmarked={each.group: UnmarkedTail(each.unmarked, each.unmarked_messages) for each in usable},
+        next_queue=max((each.next_queue for each in usable), default=0),
+        queues={each.group: each.queues for each in usable},
     )
 
 
@@ -481,6 +493,8 @@ def _show(name: str, replicas: list[ReplicaReport], aside: list[str], plan: _Rec
     if plan.sources:
         print_text("")
         print_table(("group", "taken from"), list(plan.sources.items()))
+    for forgotten in plan.forgotten:
+        print_text(f"{forgotten}: they will be lost")
     if plan.groups or plan.rejoins:
         scope = _REJOIN if plan.rejoins else _WHOLE if METADATA_GROUP in plan.groups else _SINGLE
         print_text("")
@@ -544,6 +558,8 @@ def _result(
                 "needed_bytes": held.needed_bytes,
                 "published": held.published,
                 "unmarked_messages": held.unmarked_messages,
+                "next_queue": held.next_queue,
+                "queues": held.queues,
             }
             for held in replicas
         ],

@@ -358,7 +358,8 @@ def _problem(error: OSError, node: Node) -> str:
     if error.errno == errno.EIO:
         return (
             f"the disk of its data directory {node.data} fails ({error.strerror}); check the disk, "
-            "and start the node again"
+            "and start the node again. If some blocks stay unreadable, run `raftq cluster recover --data DIR` with "
+            "--rejoin, or with --all on a single server"
         )
     if error.filename is not None or error.errno == errno.ENOSPC:
         return (

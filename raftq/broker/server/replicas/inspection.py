@@ -69,6 +69,10 @@ class ReplicaReport(NamedTuple):
     """The number of messages that were sent in its `unmarked` entries."""
     forgotten: tuple[LostRange, ...] = ()
     """The messages that are lost with their queue if group 0 is recovered from this directory."""
+    next_queue: int = 0
+    """For group 0, the lowest queue id that it does not know."""
+    queues: tuple[QueueId, ...] = ()
+    """The queues of which it has messages."""
 
     @property
     def unmarked(self) -> int:
@@ -235,6 +239,8 @@ class Inspection:
             published=salvaged.bodies.published if salvaged.bodies else 0,
             unmarked_messages=salvaged.bodies.count_unmarked() if salvaged.bodies else 0,
             forgotten=forgotten,
+            next_queue=self._metadata().next_queue if group == METADATA_GROUP else 0,
+            queues=tuple(sorted({each.queue for each in salvaged.bodies.retained()})) if salvaged.bodies else (),
         )
 
     def _consequences(self, salvaged: SalvagedReplica, forgotten: tuple[LostRange, ...]) -> Iterator[str]:

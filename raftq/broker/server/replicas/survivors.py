@@ -32,6 +32,10 @@ class SurvivorReport(NamedTuple):
     published: Mapping[GroupId, int] = {}
     """The number of offsets that each replica has assigned. An older release does not report it."""
     unmarked: Mapping[GroupId, UnmarkedTail] = {}
+    next_queue: int = 0
+    """The lowest queue id that its group 0 does not know. An older release does not report it."""
+    queues: Mapping[GroupId, Sequence[int]] = {}
+    """The queues of which each replica has messages."""
 
 
 class RecoveryAssignment(NamedTuple):
@@ -52,6 +56,8 @@ def survivor(node: str, origin: int, reports: Sequence[ReplicaReport]) -> Surviv
         lost={each.group: each.losses.discarded_messages for each in usable},
         published={each.group: each.published for each in usable if each.published},
         unmarked={each.group: UnmarkedTail(each.unmarked, each.unmarked_messages) for each in usable},
+        next_queue=max((each.next_queue for each in usable), default=0),
+        queues={each.group: each.queues for each in usable},
     )
 
 
@@ -92,6 +98,21 @@ def share_of(own: SurvivorReport, survivors: Sequence[SurvivorReport]) -> Recove
     groups = sorted({group for each in survivors for group in each.positions})
     sources = {group: _best(survivors, group, preferred=first) for group in groups}
     return RecoveryAssignment([group for group in groups if sources[group] == own.node], sources)
+
+
+def forgotten_queues(survivors: Sequence[SurvivorReport], sources: Mapping[GroupId, str]) -> list[str]:
+    """Describe the queues whose messages the chosen replicas have, and which the chosen group 0 does not know.
+
+    No single directory shows that loss, because group 0 may come from another node than the messages.
+    """
+    by_node = {each.node: each for each in survivors}
+    metadata = by_node[sources[METADATA_GROUP]]
+    return [
+        f"group {group} on {node} has messages of queue {queue}, which group 0 on {metadata.node} does not know"
+        for group, node in sources.items()
+        for queue in by_node[node].queues.get(group, ())
+        if 0 < metadata.next_queue <= queue
+    ]
 
 
 def _best(survivors: Sequence[SurvivorReport], group: GroupId, *, preferred: str) -> str:
