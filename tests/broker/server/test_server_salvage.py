@@ -11,7 +11,7 @@ from support.stopped_cluster import StoppedCluster, find_body, force, stored_ent
 
 from raftq.broker.server.replicas import manifest, recover
 from raftq.broker.server.replicas.survivors import SurvivorReport, share_of, survivor
-from raftq.errors import Corrupted, InvalidArgument
+from raftq.errors import Corrupted, InvalidArgument, RaftqError
 from raftq.log.host import identity as identities
 from raftq.log.host.tuning import Tuning
 from raftq.log.storage import batch_flips
@@ -622,3 +622,23 @@ def test_the_messages_of_a_queue_that_went_with_the_end_of_the_metadata_log_need
         world.run(5)
         world.kill("n1")
         assert [each.forgotten for each in Offline(world, "n1").holdings()] == [(), ()]
+
+
+def test_a_new_queue_does_not_inherit_the_messages_of_one_that_the_metadata_have_forgotten():
+    async def create_and_receive(client):
+        await client.create_queue("other")
+        return [each.body for each in await client.receive("other", wait=1)]
+
+    with backlog().copy() as world:
+        disk = world.machines["n1"].disk
+        entries = stored_entries(disk, "group-0")
+        path, position, _ = next(row for row in entries if b"orders" in bytes(row[2].vectors[0]))
+        disk.truncate(path, position)
+        world.start()
+        world.run(2)
+        with pytest.raises(RaftqError, match="group 1 has a queue that the metadata do not know"):
+            world.carry_out(create_and_receive)
+        world.kill("n1")
+        force(world, "n1", [0, 1], accepts_loss=True)
+        world.start()
+        assert world.carry_out(create_and_receive) == []

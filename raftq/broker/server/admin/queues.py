@@ -34,7 +34,7 @@ from raftq.broker.metadata import (
 from raftq.broker.metadata.commands import AvoidList, GrowQueue, PlacementTies
 from raftq.broker.queue.administration.reconfigure import visits_backlog
 from raftq.broker.queue.config import BY_KEY, QueueConfig
-from raftq.broker.server.admin import colocation
+from raftq.broker.server.admin import colocation, queue_ids
 from raftq.broker.server.admin.create_pacing import CreatePacer
 from raftq.broker.server.admin.declared_config import with_records_of
 from raftq.broker.server.admin.paging import PAGE_BYTES, SLICE_QUEUES
@@ -109,6 +109,8 @@ class QueueOperations:
             forwarding_user=_forwarding_user(call, fields["config"]),
         )
         _check_new_groups(call, command)
+        if call.metadata.queue_by_name(name) is None:
+            queue_ids.check_next_is_unused(call)
         return {"queue": await _once_active(call, name, await _declare(call, command))}
 
     async def _wait_for_turn(self, call: ServerCall) -> None:

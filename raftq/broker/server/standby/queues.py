@@ -14,6 +14,7 @@ from raftq.base.wire import operations as ops
 from raftq.broker.metadata import MetadataMachine, Queue, QueueReply, commands
 from raftq.broker.metadata.records import Standby
 from raftq.broker.queue.config import QueueConfig
+from raftq.broker.server.admin import queue_ids
 from raftq.broker.server.admin.departures import is_active_or_gone, old_and_new_config
 from raftq.broker.server.admin.paging import PAGE_BYTES, take_page
 from raftq.broker.server.admin.queues import queue_map, ties_of
@@ -90,6 +91,7 @@ async def _create(call: ServerCall, fields: ops.CreateStandby) -> ops.OneStandby
     metadata, config = call.metadata, QueueConfig.from_map(fields["config"])
     origin = (fields["source"], fields["source_queue"], fields["run"])
     if (known := metadata.queue_by_name(fields["name"])) is None:
+        queue_ids.check_next_is_unused(call)
         creator = fields.get("creator") or ""
         queue = commands.CreateQueue(
             fields["name"],
