@@ -20,6 +20,7 @@ Rules:
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Sequence
+from contextlib import suppress
 from functools import partial
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self, Unpack
@@ -41,6 +42,7 @@ from raftq.client.producing.encoding import BARE, Envelope, MessageColumns, as_b
 from raftq.client.producing.failures import SubmitFailures
 from raftq.client.producing.identity import ProducerIdentity, take_name
 from raftq.client.producing.lifetimes import warn_if_any_never_due, warn_if_one_never_due
+from raftq.client.producing.limit_lookups import LimitLookups
 from raftq.client.producing.many import PartitionChoice, collect, divide
 from raftq.client.producing.outgoing import DEFAULT_LIMITS, BatchLimits, OutgoingBatch, full_at
 from raftq.client.producing.receipts import PendingReceipt, Receipt, Receipts, receipt_of
@@ -121,6 +123,7 @@ class Producer:
         self._send_queues: list[SendQueue] = []
         self.queue_id = QueueId(0)
         self._max_message_bytes = 0
+        self._lookups = LimitLookups()
         self._seal_body: Seal | None = None
         """Encrypts a body; None unless the queue is encrypted."""
         self._full = DEFAULT_LIMITS
@@ -384,12 +387,14 @@ class Producer:
 
     async def send_columns(self, messages: MessageColumns) -> Receipts:
         """Internal: `send_many`, for arguments that are encoded."""
-        try:
-            batches, positions = self._put_all(messages)
-        except MessageTooLarge:
-            await self.confirm_limit()
-            batches, positions = self._put_all(messages)
-        return await collect(batches, positions)
+        put = None
+        if not self._lookups.waiting:
+            with suppress(MessageTooLarge):
+                put = self._put_all(messages)
+        if put is None:
+            await self._lookups.wait_turn(self.confirm_limit)
+            put = self._put_all(messages)
+        return await collect(*put)
 
     async def flush(self) -> None:
         """Send all buffered messages and wait for their results.
@@ -424,7 +429,7 @@ class Producer:
         elif type(body) is not bytes:
             body = as_bytes(body)
         size = len(body)
-        if size > self._max_message_bytes or self._buffered >= BUFFER_BYTES:
+        if size > self._max_message_bytes or self._buffered >= BUFFER_BYTES or self._lookups.waiting:
             return self._add_later(body, envelope, is_awaited)
         if envelope is BARE:
             # Fast path: one more body in a batch that holds only bodies, and does not become full.
@@ -441,8 +446,9 @@ class Producer:
         return self._add(body, envelope, is_awaited)
 
     async def _add_later(self, body: bytes, envelope: Envelope, is_awaited: bool) -> BatchPosition:
-        if len(body) > self._max_message_bytes:
-            await self.confirm_limit()
+        seems_too_large = len(body) > self._max_message_bytes
+        if seems_too_large or self._lookups.waiting:
+            await self._lookups.wait_turn(self.confirm_limit if seems_too_large else None)
             self._check_size(len(body))
         if not self._waiting and self._buffered >= BUFFER_BYTES:
             self._seal_all()
