@@ -1,78 +1,126 @@
 """Implements a consumer's `auto_ack`: it acknowledges messages before the application gets them.
 
 That gives at-most-once delivery.
+
+Rules:
+
+1. An ack stays one command of its session throughout an outage, so the group repeats its response. A second ack
+   would find the messages stale if the first was applied, and nobody would ever get them.
+2. Each group has an ack of its own. One that is down holds up only its own messages.
 """
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
-from typing import Final
+from typing import Final, Generic
 
+from raftq.base.ids import GroupId
+from raftq.base.task_groups import cancel_all
+from raftq.base.text.plurals import counted
 from raftq.client.consuming.confirmations import receipts_in
 from raftq.client.consuming.feed import ConsumerFeed
-from raftq.client.consuming.prefetch import PrefetchBuffer
-from raftq.client.consuming.reconnect import Reconnector
 from raftq.client.message import AnyMessage
 from raftq.errors import RaftqError, StaleReceipt
+
+log: Final = logging.getLogger("raftq.consumer")
 
 AHEAD_MAX: Final = 1_000
 """The most messages acknowledged together."""
 
+_PATIENCE_SECONDS: Final = 2.0
+"""How long an ack holds up other groups. Without that wait, an early exit would lose the messages of all."""
+
 Ack = Callable[[Sequence[AnyMessage]], Awaitable[None]]
 
 
-async def acknowledge_ahead(
-    feed: ConsumerFeed[AnyMessage],
-    asked: asyncio.Event,
-    ack: Ack[AnyMessage],
-    reconnect: Reconnector,
-    now: Callable[[], int],
-    wake: Callable[[], None],
-) -> None:
-    """Acknowledge the next buffered messages each time `asked` signals that the application waits. Never returns.
+class AutoAck(Generic[AnyMessage]):
+    """`ack` must follow rule 1. `fail` ends the iteration, and `wake` makes the application look for messages."""
 
-    The number at once doubles while the application handles them faster than their ack took, and else halves.
+    def __init__(
+        self,
+        feed: ConsumerFeed[AnyMessage],
+        ack: Ack[AnyMessage],
+        *,
+        now: Callable[[], int],
+        wake: Callable[[], None],
+        fail: Callable[[BaseException], None],
+    ) -> None:
+        self._feed = feed
+        self._ack = ack
+        self._now = now
+        self._wake = wake
+        self._fail = fail
+        self._in_flight: dict[asyncio.Task[None], list[AnyMessage]] = {}
 
-    Raises: RaftqError.
-    """
-    buffer, count = feed.buffer, 1
-    done = took = 0
-    while True:
-        await asked.wait()
-        asked.clear()
-        if not buffer.pending or buffer.acked:
-            continue
-        begun = now()
-        count = min(2 * count, AHEAD_MAX) if begun - done < took else max(count // 2, 1)
-        some = [buffer.pending.popleft() for _ in range(min(count, len(buffer.pending)))]
-        feed.unacked.end(some)
-        buffer.acking = len(some)
-        await reconnect.run(partial(_attempt, buffer, some, ack, wake))
-        done = now()
-        took = done - begun
-        asked.clear()
-        wake()
+    async def run(self, asked: asyncio.Event) -> None:
+        """Acknowledge the next buffered messages each time `asked` signals that the application waits. Never returns.
 
+        The number at once doubles while the application handles them faster than their ack took, and else halves.
+        """
+        buffer = self._feed.buffer
+        count = 1
+        done = took = 0
+        try:
+            while True:
+                await asked.wait()
+                asked.clear()
+                if not buffer.pending or buffer.acked:
+                    continue
+                begun = self._now()
+                count = min(2 * count, AHEAD_MAX) if begun - done < took else max(count // 2, 1)
+                if tasks := self._start(self._take(count)):
+                    await asyncio.wait(tasks, timeout=_PATIENCE_SECONDS)
+                    done = self._now()
+                    took = done - begun
+                    asked.clear()
+                    self._wake()
+        finally:
+            await cancel_all(self._in_flight)
+            buffer.acking = 0
 
-async def _attempt(
-    buffer: PrefetchBuffer[AnyMessage], unconfirmed: list[AnyMessage], ack: Ack[AnyMessage], wake: Callable[[], None]
-) -> None:
-    """Acknowledge the messages, and move the confirmed ones from the list to the application.
+    def _take(self, count: int) -> list[AnyMessage]:
+        """Take the first messages whose group and partition have no ack in flight. A partition may have moved."""
+        waiting = [message for messages in self._in_flight.values() for message in messages]
+        groups = {message.source.target.group for message in waiting}
+        partitions = {message.partition for message in waiting}
+        pending = self._feed.buffer.pending
+        taken: list[AnyMessage] = []
+        passed_over: list[AnyMessage] = []
+        while pending and len(taken) < count:
+            message = pending.popleft()
+            is_held_up = message.source.target.group in groups or message.partition in partitions
+            (passed_over if is_held_up else taken).append(message)
+        pending.extendleft(reversed(passed_over))
+        return taken
 
-    That holds after an error too. A second ack would find them stale, and nobody would ever get them.
+    def _start(self, messages: list[AnyMessage]) -> list[asyncio.Task[None]]:
+        self._feed.unacked.end(messages)
+        self._feed.buffer.acking += len(messages)
+        by_group: dict[GroupId, list[AnyMessage]] = {}
+        for message in messages:
+            by_group.setdefault(message.source.target.group, []).append(message)
+        started = {asyncio.create_task(self._acknowledge(some)): some for some in by_group.values()}
+        self._in_flight |= started
+        return list(started)
 
-    Raises: RaftqError, unless all others are stale.
-    """
-    try:
-        await ack(unconfirmed)
-    except RaftqError as error:
-        failed = set(receipts_in(error)) or {message.receipt for message in unconfirmed}
-        buffer.acked += [message for message in unconfirmed if message.receipt not in failed]
-        unconfirmed[:] = [message for message in unconfirmed if message.receipt in failed]
-        if not isinstance(error, StaleReceipt):
-            buffer.acking = len(unconfirmed)
-            wake()
-            raise
-    else:
-        buffer.acked += unconfirmed
-    buffer.acking = 0
+    async def _acknowledge(self, messages: list[AnyMessage]) -> None:
+        """Acknowledge one group's messages, and pass the confirmed ones to the application, also after an error."""
+        buffer = self._feed.buffer
+        try:
+            await self._ack(messages)
+        except RaftqError as error:
+            failed = set(receipts_in(error)) or {message.receipt for message in messages}
+            buffer.acked += [message for message in messages if message.receipt not in failed]
+            if error.outcome == "unknown":
+                log.warning(
+                    "a consumer of queue %r with auto_ack may have lost %s, because an ack got no response",
+                    self._feed.queue,
+                    counted(len(failed), "message"),
+                )
+            if not isinstance(error, StaleReceipt):
+                self._fail(error)
+        else:
+            buffer.acked += messages
+        buffer.acking -= len(messages)
+        self._in_flight = {task: some for task, some in self._in_flight.items() if some is not messages}
+        self._wake()

@@ -42,7 +42,7 @@ from raftq.base.text.plurals import counted
 from raftq.base.wire.requests import NACK
 from raftq.client import tracing
 from raftq.client.consuming.acks import AckBuffer
-from raftq.client.consuming.auto_ack import acknowledge_ahead
+from raftq.client.consuming.auto_ack import AutoAck
 from raftq.client.consuming.confirmations import is_known_lost, record_losses, warn_of_losses
 from raftq.client.consuming.feed import TICK_US, ConsumerFeed, FeedRole
 from raftq.client.consuming.flow import ConsumerDemand, ReceiveFlow
@@ -467,12 +467,13 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
                     self._admit()
                     if message := self.take_ready():
                         return message
-                    if self.error is not None:
+                    if self.error is None:
+                        self._asked.set()
+                    elif not self._buffer.acking:  # Nobody else would get the messages of an ack in flight.
                         raise self.error
                     if not self.is_open:
                         raise StopAsyncIteration
                     self._acks.send_now()
-                    self._asked.set()
                     self._share()
                     self._wake_fetcher()
                     self._wake_reader.clear()
@@ -826,12 +827,9 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
     async def _acknowledge_ahead(self) -> None:
         async def ack(messages: Sequence[AnyMessage]) -> None:
             self._wake_fetcher()
-            await self._settling.ack(messages)
+            await self._reconnect.run_once(partial(self._settling.ack, messages))
 
-        try:
-            await acknowledge_ahead(self.feed, self._asked, ack, self._reconnect, self._clock.monotonic, self._wake)
-        except RaftqError as error:
-            self._fail(error)
+        await AutoAck(self.feed, ack, now=self._clock.monotonic, wake=self._wake, fail=self._fail).run(self._asked)
 
     def _fail(self, error: BaseException) -> None:
         self.error = error

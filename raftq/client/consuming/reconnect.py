@@ -7,7 +7,7 @@ from typing import Final, TypeVar
 
 from raftq.base.redaction import printable
 from raftq.client.ports import SECOND_US, Outside
-from raftq.client.transport.retry import pause_before
+from raftq.client.transport.retry import Renewal, pause_before
 from raftq.client.transport.tls import is_certificate_date_error
 from raftq.errors import RaftqError, TlsError
 
@@ -50,25 +50,37 @@ class Reconnector:
 
     async def run(self, request: Callable[[], Awaitable[Result]]) -> Result:
         """Retry `request` after transient errors, while reconnecting is enabled."""
+
+        async def repeat(renewal: Renewal) -> Result:
+            while True:
+                try:
+                    return await request()
+                except RaftqError as error:
+                    await renewal(error)
+
+        return await self.run_once(repeat)
+
+    async def run_once(self, request: Callable[[Renewal], Awaitable[Result]]) -> Result:
+        """As `run`, for a request that must not start over. It awaits the renewal with each error that would end it."""
         tries = 0
-        while True:
-            stalls = self._count_stalls()
-            try:
-                result = await request()
-            except RaftqError as error:
-                if error.retriable and self._count_stalls() > stalls:
-                    continue
+        stalls = self._count_stalls()
+
+        async def renewal(error: RaftqError) -> None:
+            nonlocal tries, stalls
+            if not (error.retriable and self._count_stalls() > stalls):
                 if not (self.enabled and self._is_transient(error)):
-                    raise
+                    raise error
                 self._warn(error)
                 tries += 1
                 await asyncio.sleep(pause_before(self._outside, tries, error) / SECOND_US)
-            else:
-                self._has_connected = True
-                if tries and self._warned_at is not None:
-                    self._warned_at = None
-                    log.info("queue %r is available again", self._queue)
-                return result
+            stalls = self._count_stalls()
+
+        result = await request(renewal)
+        self._has_connected = True
+        if tries and self._warned_at is not None:
+            self._warned_at = None
+            log.info("queue %r is available again", self._queue)
+        return result
 
     def _is_transient(self, error: RaftqError) -> bool:
         """Return whether waiting can cure the error. TLS settings that have worked once count as right."""

@@ -17,7 +17,7 @@ from raftq.base.wire.requests import ACK, EXTEND, NACK, SettleItem
 from raftq.client.consuming.confirmations import SettleAttempt, record_extension
 from raftq.client.message import BaseMessage, BatchSource, DeliveryReceipt, NackOptions, Settler, SinglesSource, Target
 from raftq.client.ports import Outside
-from raftq.client.transport.retry import RetryDeadline
+from raftq.client.transport.retry import Renewal, RetryDeadline
 from raftq.client.transport.session import Sessions
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, StaleReceipt
 
@@ -246,13 +246,13 @@ class Settling:
         finally:
             self._lazy_requests -= 1
 
-    async def ack(self, messages: Iterable[BaseMessage]) -> None:
+    async def ack(self, messages: Iterable[BaseMessage], renewal: Renewal | None = None) -> None:
         """Acknowledge the messages, and tell their consumers. Raises: StaleReceipt with `failed`, RaftqError."""
         done = list(_checked(messages))
         ranges = ranges_of(done)
         try:
             with SettleAttempt(self._own(ranges)):
-                await self.settle(by_target(ranges), ACK)
+                await self.settle(by_target(ranges), ACK, renewal=renewal)
         finally:
             self._notify(done, ranges)
 
@@ -323,6 +323,7 @@ class Settling:
         reject: bool = False,
         seconds: float | None = None,
         is_patient: bool = False,
+        renewal: Renewal | None = None,
     ) -> None:
         """Settle all runs concurrently within `seconds`, and raise only when all have finished.
 
@@ -331,6 +332,7 @@ class Settling:
         Raises: RaftqError, whose `failed` lists every message that was not confirmed.
         """
         deadline = self._sessions.deadline(self._seconds if seconds is None else seconds, is_patient=is_patient)
+        deadline.renewal = renewal
         how = SettleAction(action, time_us, count, reason, reject)
         calls = [self._send_parts(deadline, target, items, how) for target, items in runs.items()]
         # Without a task of its own, a consumer's ack is written together with its next receive.

@@ -41,6 +41,8 @@ from raftq.errors import (
 )
 
 Result = TypeVar("Result")
+Renewal = Callable[[RaftqError], Awaitable[None]]
+"""Takes the error that would end a call, and raises it, or returns when the call may go on."""
 
 _BACKOFF_US: Final = Backoff(first=10_000, limit=500_000)
 _REDIRECT_BACKOFF_US: Final = Backoff(first=10_000, limit=80_000)
@@ -55,7 +57,7 @@ class RetryDeadline:
 
     __slots__ = (
         "_call_until", "_expiry", "_explain", "_outside", "_seconds", "_tries",
-        "_whole", "before_retry", "full", "holds_messages", "is_patient", "unknown", "until",
+        "_whole", "before_retry", "full", "holds_messages", "is_patient", "renewal", "unknown", "until",
     )  # fmt: skip
 
     def __init__(
@@ -82,6 +84,8 @@ class RetryDeadline:
         """Whether the call has deliveries from another group, whose visibility timeout is running."""
         self.before_retry: Callable[[], None] | None = None
         """Called after each backoff. It may raise to end the retries."""
+        self.renewal: Renewal | None = None
+        """Whenever it lets the call go on, the timeout starts again."""
 
     def part(self, seconds: float) -> "RetryDeadline":
         """Return a deadline for one of several groups that a call tries in turn.
@@ -108,8 +112,15 @@ class RetryDeadline:
 
     async def after(self, error: WireError, *, repeatable: bool = True) -> None:
         """Back off before the next attempt, or raise the call's final error."""
-        pause_us = self.pause_us(error, repeatable=repeatable)
-        await asyncio.sleep(pause_us / SECOND_US)
+        try:
+            pause_us = self.pause_us(error, repeatable=repeatable)
+        except RaftqError as final:
+            if self.renewal is None:
+                raise
+            await self.renewal(final)
+            self.until = self._call_until = self._outside.clock.monotonic() + int(self._seconds * SECOND_US)
+        else:
+            await asyncio.sleep(pause_us / SECOND_US)
         if self.before_retry is not None:
             self.before_retry()
 
