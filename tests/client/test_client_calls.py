@@ -19,6 +19,7 @@ from raftq.client.producing.identity import ProducerIdentity
 from raftq.client.producing.many import cut
 from raftq.client.producing.outgoing import BatchLimits, OutgoingBatch
 from raftq.client.producing.send_queue import SendQueue
+from raftq.client.transport.connection import Connection
 from raftq.log.host import Group
 
 
@@ -473,3 +474,70 @@ async def test_auto_ack_yields_what_it_has_settled_although_another_group_is_dow
     await outcomes([consuming])
     left = [each for each in await admin.receive("q", max_messages=100) if each.partition == 1]
     assert sorted(each.offset for each in yielded + left if each.partition == 1) == list(range(20))
+
+
+@simulated
+async def test_auto_ack_goes_on_in_other_groups_while_one_is_down(client, admin):
+    groups, keys = await queue_in_two_groups(admin, 40)
+    yielded = []
+
+    async def consume():
+        async for message in consumer:
+            yielded.append(message)
+
+    async with client.consumer("q", auto_ack=True, prefetch=100, visibility_timeout=600, reconnect=True) as consumer:
+        for key in keys:
+            await admin.send("q", b"", key=key)
+            await asyncio.sleep(0.1)
+        with without_quorum(groups[0]):
+            consuming = asyncio.create_task(consume())
+            await asyncio.sleep(10)
+            assert [(each.partition, each.offset) for each in yielded] == [(1, offset) for offset in range(20)]
+            await asyncio.sleep(2 * client.timeout)
+        await asyncio.sleep(20)
+        assert [(each.partition, each.offset) for each in yielded[20:]] == [(0, offset) for offset in range(20)]
+    await consuming
+
+
+@pytest.mark.parametrize("second", ["send", "send_many", "submit"])
+@pytest.mark.parametrize("first", ["send", "send_many", "submit"])
+@simulated
+async def test_no_call_overtakes_one_that_looks_up_a_raised_limit(client, admin, first, second):
+    await admin.create_queue("q", max_message_bytes=2000)
+    async with client.producer("q") as producer:
+
+        def call(kind, body):
+            if kind == "send_many":
+                return producer.send_many([body], keys=b"k")
+            return getattr(producer, kind)(body, key=b"k")
+
+        await admin.update_queue("q", max_message_bytes=9000)
+        calls = [call(first, b"1" * 5000), call(second, b"x" * 10_000), call(second, b"2")]
+        results = await outcomes(calls)
+    assert isinstance(results[1], errors.MessageTooLarge)
+    assert [each.body[:1] for each in await stored(admin)] == [b"1", b"2"]
+
+
+@simulated
+async def test_a_retried_trim_spares_a_queue_that_was_created_again(client, admin):
+    await admin.create_queue("q", retain="log")
+    await admin.send_many("q", [b"old"] * 5)
+    control = Connection.control
+    lost = []
+
+    async def lose_first_response(connection, values, *arguments, **options):
+        reply = await control(connection, values, *arguments, **options)
+        if values["do"] == "trim" and not lost:
+            lost.append(reply)
+            await admin.delete_queue("q", force=True)
+            await admin.create_queue("q", retain="log")
+            await admin.send_many("q", [b"new"] * 8)
+            raise errors.ConnectionFailed("the connection broke", outcome="unknown")
+        return reply
+
+    with mock.patch.object(Connection, "control", lose_first_response):
+        [error] = await outcomes([client.trim("q", before=5, force=True)])
+    assert len(await stored(admin)) == 8
+    assert (type(error), error.outcome) == (errors.QueueNotFound, "unknown")
+    await client.trim("q", before=5, force=True)
+    assert len(await stored(admin)) == 3

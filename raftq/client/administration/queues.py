@@ -40,6 +40,7 @@ from raftq.client.administration.subscribing import (
     warn_of_newer_filter,
     warn_of_sooner_expiry,
 )
+from raftq.client.administration.trimming import trim_log
 from raftq.client.administration.unread import check_read
 from raftq.client.arguments import own_argument
 from raftq.client.compat import older_nodes
@@ -457,12 +458,7 @@ class Administration:
         check_queue_name(log)
         check_number(before, "before")
         check_number(partition, "partition")
-        try:
-            await self._call(ops.TRIM(name=log, partition=partition, before=before, force=force))
-        except ProtocolError as error:
-            if older_nodes.lacks_operation(error):
-                raise older_nodes.too_old("trimming needs raftq 0.5") from error
-            raise
+        await trim_log(self._router, self._seconds, ops.Trim(name=log, partition=partition, before=before, force=force))
 
     async def delete_key(self, log: str, key: bytes, before: int | None = None, *, dead_letters: bool = False) -> int:
         """Remove a key's messages, and return how many the queue had retained.

@@ -527,11 +527,13 @@ class Trim(QueueRequest):
     partition: PartitionNumber
     before: int
     force: bool
+    id: NotRequired[Annotated[QueueId, Field(low=1, high=U32_MAX)] | None]
 
 
 TRIM = Operation("trim", Trim, Empty, "manage", "partition leader", linearizable=True)
 """Deletes a log's messages below `before`. Without `force`, it fails with QueueNotEmpty if a cursor, a
-subscription or a mirror needs one."""
+subscription or a mirror needs one. With `id`, it fails with QueueNotFound if the queue was deleted
+and created again."""
 
 
 class SelectLetters(OfSubscription, total=False):

@@ -10,6 +10,7 @@ from raftq.broker.queue.commands import sweep
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.server.admin.all_readers import cursors_of_all_readers
 from raftq.broker.server.admin.group_operations import DEAD_PAGE_BYTES
+from raftq.broker.server.admin.offsets import known_queue
 from raftq.broker.server.admin.sweep import SweepCall
 from raftq.broker.server.compat import single_step
 from raftq.broker.server.handlers.standbys import check_in_service
@@ -51,6 +52,7 @@ async def _purge(call: ServerCall, fields: ops.PurgeQueue | ops.PurgeDead, actio
 async def _trim(call: ServerCall, fields: ops.Trim) -> ops.Empty:
     name, before = fields["name"], Offset(fields["before"])
     where = f"partition {fields['partition']} of {name!r}"
+    known_queue(call, ops.KnownQueue(name=name, id=fields.get("id")))
     # This refuses a standby copy.
     check_in_service(call.context.metadata, call.group, call.partition[0])
     expected = [] if fields["force"] else await _expected_cursors(call, name)
