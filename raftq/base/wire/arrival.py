@@ -19,9 +19,13 @@ ARRIVED_AT: Final = "arrived_at"
 
 CHANGES: Final = frozenset(
     {name for name, operation in ops.OPERATIONS.items() if operation.permission == "manage"}
-    | {"subscribe", "drop_cursor"}
-    | {"create_user", "delete_user", "grant", "revoke", "set_quota", "create_access_key", "delete_access_key"}
-    | {"configure_cluster", "drain_node", "remove_node", "move_partition"}
+    | {"subscribe", "commit_cursor", "drop_cursor"}
+    | {"create_user", "restore_user", "delete_user", "grant", "revoke", "set_quota"}
+    | {"set_password", "create_token", "create_access_key", "delete_access_key"}
+    | {"configure_cluster", "drain_node", "remove_node", "move_partition", "rebalance", "transfer_leader"}
+    | {"announce_stop", "abandon_groups", "end_log_leases"}
+    | {"create_standby", "claim_standby", "update_standby", "delete_standby", "promote_queues"}
+    | {"put_federation_cluster", "remove_federation_cluster", "mark_cluster_lost", "add_shard", "remove_shard"}
 )
 """The operations that a client repeats, and that have no number by which a node could recognize the original."""
 

@@ -46,7 +46,7 @@ from raftq.base.wire.progress import decode_progress, ping_frame
 from raftq.client.transport.borrowed_connection import BorrowedConnection, ReturnedConnection
 from raftq.client.transport.stream_quotas import CLASS_OF_KIND, RequestClass, StreamQuota
 from raftq.client.transport.timely_changes import TimelyChanges
-from raftq.client.transport.timeouts import AdaptiveTimeouts
+from raftq.client.transport.timeouts import FACTOR, AdaptiveTimeouts
 from raftq.client.transport.watchdog import Stopwatch, Watchdog
 from raftq.errors import ConnectionFailed, ProtocolError, RaftqError, Timeout, TlsError
 
@@ -344,7 +344,9 @@ class Connection(asyncio.BufferedProtocol):
             def send(body: bytes, left: float) -> Awaitable[Frame]:
                 return self.request(FrameKind.CONTROL, [body], left, is_patient=is_patient, request_class="control")
 
-            return cast("ops.Reply", await self._changes.run(values, seconds, send))
+            queued = self.watchdog.upload_seconds_left(sent=self._sent_bytes)
+            allowed = seconds + FACTOR * queued if is_patient else seconds
+            return cast("ops.Reply", await self._changes.run(values, allowed, send, queued_seconds=queued))
         # A lease (an SQS-style receive) may wait for the node's memory, and would then hide messages that nobody gets.
         is_lease = values["do"] == ops.LEASE.name
         body = cbor.encode(values)

@@ -5,6 +5,7 @@ Rules:
 1. An attempt without a response fails only once its time has passed. It could otherwise arrive behind its retry.
 2. The connection's age is counted from when the node's last word on it was received, so it is never too high.
 3. A change that was too late is sent again, with more time. A slow link would otherwise never pass one.
+4. Its time allows for the client's own upload. If it queued behind that twice, it could miss the call's timeout.
 """
 
 import asyncio
@@ -34,12 +35,18 @@ class TimelyChanges:
         self._heard_at = self._loop.time()
 
     async def run(
-        self, request: dict[str, Any], seconds: float, send: Callable[[bytes, float], Awaitable[Frame]]
+        self,
+        request: dict[str, Any],
+        seconds: float,
+        send: Callable[[bytes, float], Awaitable[Frame]],
+        *,
+        queued_seconds: float,
     ) -> dict[str, Any]:
         """Return the reply to a change. `send` takes an encoded request and its timeout, and its errors are raised."""
         ends_at = self._loop.time() + seconds
         travel = self._timeouts.for_network(self._loop.time(), _TRAVEL_SECONDS_MIN)
         travel = min(travel, seconds / 2)  # The wait of rule 1 must leave time for a retry.
+        travel += FACTOR * queued_seconds  # Rule 4.
         while True:
             sent_at = self._loop.time()
             due_at = min(sent_at + travel, ends_at)

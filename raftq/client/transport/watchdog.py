@@ -175,6 +175,13 @@ class Watchdog:
         if self._upload.tick(now, arrived=self._uploaded, expected=sent, is_silent=is_silent):
             self._advanced(now, self._upload, "upload")
 
+    def upload_seconds_left(self, *, sent: int) -> float:
+        """Return how long a request would queue behind a slow upload; 0 if none is under way."""
+        upload = self._upload
+        if upload.seconds < _SLOW_TRANSFER_SECONDS or not upload.bytes_per_second:
+            return 0.0
+        return (sent - self._uploaded) / upload.bytes_per_second
+
     def follow_download(self, now: float, *, received: int, missing: int) -> bool:
         """Track the download at each tick, and return whether the incoming frame is arriving slowly.
 
