@@ -8,7 +8,7 @@ from raftq.errors import InvalidArgument, ProtocolError, QueueNotFound
 
 
 async def trim_log(router: Router, seconds: float, fields: ops.Trim) -> None:
-    """Raises: RaftqError."""
+    """Trim the log that has this name when the call begins. Raises: RaftqError."""
     info = await router.recent_queue(fields["name"], seconds)
     by_name = ops.TRIM(**fields)
     try:

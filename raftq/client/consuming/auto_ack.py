@@ -12,6 +12,7 @@ Rules:
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Final, Generic
 
 from raftq.base.ids import GroupId
@@ -69,7 +70,7 @@ class AutoAck(Generic[AnyMessage]):
                 begun = self._now()
                 count = min(2 * count, AHEAD_MAX) if begun - done < took else max(count // 2, 1)
                 if tasks := self._start(self._take(count)):
-                    await asyncio.wait(tasks, timeout=_PATIENCE_SECONDS)
+                    await _wait_briefly(tasks)
                     done = self._now()
                     took = done - begun
                     asked.clear()
@@ -124,3 +125,10 @@ class AutoAck(Generic[AnyMessage]):
         buffer.acking -= len(messages)
         self._in_flight = {task: some for task, some in self._in_flight.items() if some is not messages}
         self._wake()
+
+
+async def _wait_briefly(acks: list[asyncio.Task[None]]) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_PATIENCE_SECONDS):
+            for ack in acks:
+                await asyncio.shield(ack)
