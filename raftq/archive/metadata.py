@@ -21,7 +21,7 @@ from raftq.archive.contents import ArchiveContents
 from raftq.archive.format import ArchiveOrigin, CatalogUpdated, SupersededQueue
 from raftq.base.ids import ClusterId, Micros, NodeIncarnation, QueueId
 from raftq.broker.metadata import MetadataMachine, history
-from raftq.broker.metadata.records import Group
+from raftq.broker.metadata.records import Group, PastMove, QueueHistory
 from raftq.errors import Corrupted, MomentOutOfRange
 from raftq.log.log_replay import Replay
 from raftq.past.record import BEGINNING, RecordedLog, ReplayableRange, Start, begin
@@ -92,7 +92,7 @@ class MetadataFollower:
             cataloged = self.queues.get(queue_id)
             moves = set(current.history.moves)
             if cataloged and _is_same_queue(cataloged, current):
-                moves.update(cataloged.history.moves)
+                moves.update(set(cataloged.history.moves) - _lost_moves(cataloged, current))
             if cataloged and _is_undone(cataloged, current):
                 self._newly_superseded.append(cataloged)
             with_all_moves = replace(current.history, moves=tuple(sorted(moves)))
@@ -148,14 +148,25 @@ def _is_same_queue(cataloged: history.KnownQueue, current: history.KnownQueue) -
     return cataloged.history.created_at in {0, current.history.created_at} or current.history.created_at == 0
 
 
+def _lost_moves(cataloged: history.KnownQueue, current: history.KnownQueue) -> set[PastMove]:
+    """The cataloged moves that the cluster lacks, although too few later ones have followed for it to forget them."""
+    queue_id = current.queue.queue
+    lost = set()
+    for move in set(cataloged.history.moves) - set(current.history.moves):
+        of_partition = [other for other in current.history.moves if other.partition == move.partition]
+        rows: history.Rows = {}
+        history.merge(rows, QueueHistory(queue_id, moves=(move, *of_partition)))
+        if move in rows[queue_id].moves:
+            lost.add(move)
+    return lost
+
+
 def _is_undone(cataloged: history.KnownQueue, current: history.KnownQueue) -> bool:
     """Whether the cluster's row lacks something that tells where the queue's messages were at an earlier time."""
-    is_undeleted = bool(cataloged.history.definition) and not current.history.definition
+    lacks_deletion = bool(cataloged.history.definition) and cataloged.history.deleted_at != current.history.deleted_at
     lacks_growth = not set(cataloged.history.grown) <= set(current.history.grown)
-    # A cluster also forgets old moves by itself, which changes no group.
-    lacks_move = not set(cataloged.history.moves) <= set(current.history.moves)
-    has_other_groups = cataloged.queue.groups != current.queue.groups
-    return not _is_same_queue(cataloged, current) or is_undeleted or lacks_growth or (lacks_move and has_other_groups)
+    lacks_move = bool(_lost_moves(cataloged, current))
+    return not _is_same_queue(cataloged, current) or lacks_deletion or lacks_growth or lacks_move
 
 
 def _is_equal(one: history.KnownQueue, other: history.KnownQueue) -> bool:

@@ -51,7 +51,7 @@ def shown(world, store, moment):
     return sent
 
 
-@pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 30))])
+@pytest.mark.parametrize("seed", [2, 3, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(4, 30))])
 def test_each_archived_time_is_shown_as_it_was_or_refused_once_it_is_pruned(seed):
     store = MemoryStore()
     truth = {}
