@@ -82,8 +82,28 @@ def test_no_queue_expires_while_its_owner_cannot_renew_it(node, disk, monkeypatc
         monkeypatch.setattr(queues, "time", SimpleNamespace(time=lambda: time.time() + 3600))
         other.connect()
         with node.client() as client:
-            until(lambda: len(reads) > 10 or "t.replies" not in [each.name for each in client.list_queues()])
+            until(
+                lambda: (
+                    len(reads) > 5 * queues.EXPIRED_ROUNDS
+                    or "t.replies" not in [each.name for each in client.list_queues()]
+                )
+            )
         assert queue.get().payload == "kept"
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("declares", [False, True])
+def test_a_temporary_queue_is_drained_although_its_expiry_cannot_be_postponed(node, disk, monkeypatch, declares):
+    broker = Broker(node.url, "t.")
+    with broker.connect() as publisher:
+        queue = Queue("jobs", expires=3600)
+        publisher.Producer().publish("backlog", routing_key="jobs", declare=[queue])
+    disk.fill()
+    monkeypatch.setattr(queues, "time", SimpleNamespace(time=lambda: time.time() + 600))
+    with broker.connect() as consumer:
+        if declares:
+            queue(consumer.default_channel).declare()
+        assert queue(consumer.default_channel).get().payload == "backlog"
 
 
 @pytest.mark.cluster

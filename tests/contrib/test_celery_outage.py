@@ -3,6 +3,7 @@
 import asyncio
 import math
 import os
+import shutil
 import signal
 import tempfile
 import time
@@ -97,6 +98,24 @@ def test_calls_end_in_time_and_work_again_afterwards(site, cluster, outage, monk
     asyncio.run(cluster.ready())
     site.send("record", "after")
     assert app.control.purge() == 2
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("settings", [{}, {"result_backend": "rpc://"}])
+def test_the_first_task_after_the_cluster_was_replaced_is_stored(site, cluster, tmp_path, settings):
+    app = site.configure(**settings)
+    site.send("record", "before")
+    cluster.kill("n1")
+    shutil.rmtree(tmp_path / "data" / "n1")
+    cluster.start_node("n1")
+    until(lambda: is_empty(cluster))
+    site.send("record", "after")
+    assert app.control.purge() == 1
+
+
+def is_empty(cluster):
+    with raftq.Client(cluster.url) as client:
+        return client.list_queues() == []
 
 
 @pytest.mark.cluster

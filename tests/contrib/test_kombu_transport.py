@@ -344,6 +344,109 @@ def test_no_declaration_brings_the_expiry_of_a_queue_forward(connect, expire, li
     assert expire() == {"jobs"}
 
 
+@pytest.mark.parametrize("later", [{}, {"expires": 60 * 86_400}])
+def test_a_connection_lengthens_the_life_of_a_queue_that_it_has_declared(connect, expire, later):
+    with connect() as gone:
+        for lifetime in ({"expires": 60}, later, {"expires": 60}):
+            declare(gone, "jobs", **lifetime)
+    assert expire() == {"jobs"}
+
+
+@pytest.fixture
+def maintain(monkeypatch):
+    """Return a function that runs a connection's round of maintenance, with its clock this many minutes ahead."""
+
+    def maintain(connection, minutes):
+        monkeypatch.setattr(queues, "time", SimpleNamespace(time=lambda: time.time() + 60 * minutes))
+        broker = connection.default_channel._broker
+        broker.run(broker.queues.maintain_once())
+
+    return maintain
+
+
+def exists(node, name):
+    with node.client() as client:
+        return name in [each.name for each in client.list_queues()]
+
+
+def test_a_clock_that_is_ahead_deletes_no_queue_of_a_live_owner(connect, node, prefix, maintain):
+    owner, other = connect(), connect()
+    declare(owner, "q", exclusive=True)
+    for minute in range(30):
+        maintain(owner, minute)
+        maintain(other, minute + 600)
+    assert exists(node, f"{prefix}q")
+    for minute in range(30, 50):
+        maintain(other, minute)
+    assert not exists(node, f"{prefix}q")
+
+
+def test_getting_postpones_the_expiry_without_a_declaration(connect, node, prefix, maintain):
+    with connect() as gone:
+        declare(gone, "q", expires=3600)
+    other = connect()
+    for minute in range(0, 200, 5):
+        maintain(other, minute)
+        if minute == 50:
+            with connect() as brief:
+                Queue("q")(brief).get()
+        if minute == 110:
+            assert exists(node, f"{prefix}q")
+    assert not exists(node, f"{prefix}q")
+
+
+@pytest.mark.parametrize("lifetime", [{"expires": 60}, {"auto_delete": True}])
+def test_a_queue_outlives_a_consumer_that_has_not_declared_it(connect, node, prefix, maintain, lifetime):
+    with connect() as gone:
+        declare(gone, "q", **lifetime)
+    other = connect()
+    with connect() as consumer:
+        consumer.Consumer([Queue("q", no_declare=True)], on_message=print).consume()
+        for minute in range(3000, 3020):
+            maintain(consumer, minute)
+            maintain(other, minute)
+    for minute in range(3020, 3024):
+        maintain(other, minute)
+    assert exists(node, f"{prefix}q")
+
+
+@pytest.mark.parametrize("lifetime", [{}, {"exclusive": True}])
+def test_closing_spares_a_later_queue_with_the_name_of_an_exclusive_one(connect, lifetime):
+    first, second = connect(), connect()
+    declare(first, "q", exclusive=True)
+    Queue("q")(second).delete()
+    queue = declare(second, "q", **lifetime)
+    second.Producer().publish("kept", routing_key="q")
+    first.release()
+    assert drain(queue) == ["kept"]
+
+
+def test_closing_deletes_an_exclusive_queue_that_its_owner_has_created_again(connect, node, prefix):
+    with connect() as owner, node.client() as client:
+        declare(owner, "q", exclusive=True)
+        client.delete_queue(f"{prefix}q")
+        owner.Producer().publish(1, routing_key="q")
+        assert exists(node, f"{prefix}q")
+    assert not exists(node, f"{prefix}q")
+
+
+@pytest.mark.parametrize("deletion", ["refused", "interrupted"])
+def test_a_queue_that_was_not_deleted_keeps_its_dead_letter_exchange(connect, node, prefix, deletion):
+    dead = declare(connect(), "dead", Exchange("dead", "fanout"))
+    queue = declare(connect(), "q", queue_arguments={"x-dead-letter-exchange": "dead"})
+    with node.client() as client:
+        if deletion == "refused":
+            client.update_queue(f"{prefix}q", protected=True)
+            with pytest.raises(ChannelError, match="protected"):
+                queue.delete()
+        else:
+            client.update_queue(f"{prefix}q", dead_letter_queue=None)
+            queue.declare()
+    queue.channel.Producer().publish("rejected", routing_key="q")
+    queue.get().reject()
+    assert until(lambda: drain(dead)) == ["rejected"]
+
+
 def test_a_refused_declaration_does_not_keep_a_queue_from_expiring(connect, monkeypatch):
     with connect() as gone:
         declare(gone, "q", expires=60)
@@ -456,15 +559,46 @@ def test_connections_record_their_queues_again_in_a_topology_that_was_lost(conne
             patch.setattr(raftq.Reader, "__anext__", AsyncMock(side_effect=raftq.Timeout("down")))
             with pytest.raises(publisher.connection_errors):
                 producer.publish("failed", exchange="x", routing_key="jobs.a")
-    with node.client() as client:
-        client.update_queue(f"{prefix}kombu.topology", protected=False)
-        client.delete_queue(f"{prefix}kombu.topology", force=True)
+    delete_topology(node, prefix)
     producer.publish("after", exchange="x", routing_key="jobs.a")
     assert drain(queue) == ["before", "after"]
     listener.default_channel._tables()  # It reads them each minute.
     producer.publish("other", exchange="x", routing_key="unbound")
     assert drain(rest) == ["other"]
     assert connect().default_channel._tables() == tables
+
+
+def delete_topology(node, prefix):
+    with node.client() as client:
+        client.update_queue(f"{prefix}kombu.topology", protected=False)
+        client.delete_queue(f"{prefix}kombu.topology", force=True)
+
+
+def test_any_connection_records_the_listeners_again_but_no_binding_that_was_removed_since(connect, node, prefix):
+    with connect() as offline:
+        declare(offline, "a", Exchange("x", "fanout"), expires=60)
+        declare(offline, "b", Exchange("x", "fanout"))
+    early, late = connect().Producer(), connect().Producer()
+    leases = dict(early.channel._tables().leases)
+    late.publish(1, exchange="x")
+    delete_topology(node, prefix)
+    early.publish(2, exchange="x")
+    early.channel.queue_unbind("b", "x")
+    late.publish(3, exchange="x")
+    assert [drain(Queue(name)(early.channel)) for name in "ab"] == [[1, 2, 3], [1, 2]]
+    assert late.channel._tables().leases == leases
+
+
+def test_a_checkpoint_after_a_gap_outweighs_what_a_connection_knew_of_others(connect, node, prefix, monkeypatch):
+    """The log is deleted here. Retention leaves such a gap to a process that was suspended."""
+    with connect() as gone:
+        declare(gone, "old", Exchange("x", "fanout"))
+    suspended = connect().default_channel
+    assert suspended._tables().route("x", "") == {"old"}
+    delete_topology(node, prefix)
+    monkeypatch.setattr(topology, "CHECKPOINT_RECORDS", 1)
+    declare(connect(), "new", Exchange("x", "fanout"))
+    assert suspended._tables().route("x", "") == {"new"}
 
 
 def test_urls(node):

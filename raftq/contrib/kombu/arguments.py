@@ -25,6 +25,7 @@ _UNKNOWN_LIFETIME: Final = "true"
 QUORUM_DELIVERY_LIMIT: Final = 20
 """RabbitMQ's default for quorum queues."""
 
+_EXPIRES: Final = "x-expires"
 _TTL: Final = "x-message-ttl"
 _LENGTH: Final = "x-max-length"
 _BYTES: Final = "x-max-length-bytes"
@@ -55,6 +56,9 @@ class QueueSettings:
     dead_letter_exchange: str | None
     dead_letter_key: str | None
     limits_in_flight: bool = False
+    may_expire: bool = False
+    expires: float | None = None
+    """The `x-expires` with which the queue was created, if that is recorded."""
 
     @property
     def is_bounded(self) -> bool:
@@ -81,6 +85,8 @@ class QueueSettings:
             dead_letter_exchange=labels.get(_EXCHANGE),
             dead_letter_key=labels.get(_KEY),
             limits_in_flight="max_in_flight" in config or "max_in_flight_per_key" in config,
+            may_expire=may_expire(config),
+            expires=numbers[_EXPIRES] / 1000 if _EXPIRES in numbers else None,
         )
 
 
@@ -129,6 +135,8 @@ def new_options(
     given = checked(arguments)
     labels = {key: str(value) for key, value in given.items()}
     labels[KOMBU_DECLARED_LABEL] = lifetime
+    if lifetime == "expiring":
+        labels[_EXPIRES] = f"{float(arguments[_EXPIRES]):.0f}"
     if (highest := int(arguments.get("x-max-priority") or 0)) > MAX_PRIORITIES:
         labels[KOMBU_PRIORITY_LABEL] = str(highest)
     options: QueueOptions = {
@@ -183,7 +191,8 @@ def changed_options(
     is_limit_new = _LIMIT in labels and _LIMIT not in before
     if "delivery_limit" not in overrides and (is_limit_new or (is_unlimited and _delivery_limit(arguments))):
         options["delivery_limit"] = _delivery_limit(arguments)
-    if _EXCHANGE in labels and _EXCHANGE not in before:
+    # Deleting a queue first removes its dead-letter queue, and may have been interrupted after that.
+    if _EXCHANGE in labels and (_EXCHANGE not in before or not config.get("dead_letter_queue")):
         labels[KOMBU_NAME_LABEL] = name[:_LABEL_CHARACTERS]
         options.update(_dead_lettering(relay_queue))
     if labels != before:
@@ -194,6 +203,10 @@ def changed_options(
 def may_be_created_as(config: Mapping[str, Any], *lifetimes: Lifetime) -> bool:
     """Whether kombu has created the queue with one of these lifetimes, or with one that it did not record."""
     return _labels_in(config).get(KOMBU_DECLARED_LABEL) in (*lifetimes, _UNKNOWN_LIFETIME)
+
+
+def may_expire(config: Mapping[str, Any]) -> bool:
+    return may_be_created_as(config, "expiring", "auto-delete", "exclusive")
 
 
 def was_created_as(config: Mapping[str, Any], lifetime: Lifetime) -> bool:

@@ -16,7 +16,7 @@ from raftq.base.env.clock import monotonic_seconds
 from raftq.base.text.parsing import parse_duration
 from raftq.client.internal.threads import Bridge
 from raftq.contrib.kombu import deadlines, worker
-from raftq.contrib.kombu.deadlines import Unavailable
+from raftq.contrib.kombu.deadlines import ClusterReplaced, Unavailable
 from raftq.contrib.kombu.deliveries import ReadyConsumers, UnackedDeliveries
 from raftq.contrib.kombu.publishing import Publisher
 from raftq.contrib.kombu.queues import DeclaredQueues
@@ -56,6 +56,7 @@ class Broker:
         self._bridge = Bridge(self._client)  # The private thread and its loop.
         self._tasks: list[asyncio.Task[None]] = []
         self.inbox = ReadyConsumers()  # The consumers that have a message or an error.
+        self._is_connected = False
         try:
             self._bridge.run(self._start())
             seconds = min(connect_seconds or math.inf, self._client.timeout)
@@ -78,6 +79,7 @@ class Broker:
         usual, client.timeout = client.timeout, seconds
         await client.connect()
         client.timeout = usual
+        self._is_connected = True
 
     @property
     def is_open(self) -> bool:
@@ -102,7 +104,13 @@ class Broker:
             problem = f"{type(error).__name__}: {error}"
             if not (error.retriable or isinstance(error, ClusterMismatch)):
                 raise ChannelError(problem) from error
-            raise self._failure(problem, is_final=allowed <= seconds) from error
+            is_final = allowed <= seconds
+            is_replaced = self._is_connected and isinstance(error, ClusterMismatch)
+            if is_final and is_replaced and error.outcome == "not_applied":
+                # The refusal came at once, so the call has time left for a new connection.
+                self._abort_if_idle()
+                raise ClusterReplaced(problem) from error
+            raise self._failure(problem, is_final=is_final) from error
         except TimeoutError:
             problem = "the cluster did not respond in time; check `raftq cluster status`"
             raise self._failure(problem, is_final=allowed <= seconds) from None
@@ -126,9 +134,13 @@ class Broker:
         elif not is_final:
             return RecoverableConnectionError(problem)  # type: ignore[no-any-return]
         deadlines.expire()
-        if not (self.is_in_event_loop or self.deliveries.is_busy):
-            self._abort()  # Otherwise the client would send a failed message after the outage.
+        self._abort_if_idle()  # Otherwise the client would send a failed message after the outage.
         return Unavailable(problem)  # kombu does not retry this error.
+
+    def _abort_if_idle(self) -> None:
+        """Have the next call connect again, unless this connection has consumers or unsettled messages."""
+        if not (self.is_in_event_loop or self.deliveries.is_busy):
+            self._abort()
 
     def deliver_one(self, seconds: float | None) -> bool:
         """Pass one message to its callback. Return False if none arrives in time."""

@@ -261,6 +261,7 @@ class Channel(base.StdChannel):
         subscription = BasicConsumer(deliver, no_ack, pool)
         name = broker.queues.stored_name(queue)
         prefetch = _NO_ACK_PREFETCH if no_ack else self._prefetch
+        broker.run(broker.queues.mark_used(queue, settings))
         broker.run(broker.queues.mark_consumed(queue))
         if not queue.endswith(".pidbox"):
             broker.run(broker.relay.start())
@@ -327,6 +328,7 @@ class Channel(base.StdChannel):
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
         broker, queue = self._broker, self._own(queue)
         name, settings = broker.queues.stored_name(queue), broker.run(broker.queues.settings(queue))
+        broker.run(broker.queues.mark_used(queue, settings))
         broker.run(broker.relay.start())
         while (stored := broker.run(broker.deliveries.get(name))) is not None:
             if (message := self._accept(stored, no_ack, settings)) is not None:

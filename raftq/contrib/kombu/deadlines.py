@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 
+from amqp.exceptions import RecoverableConnectionError
 from kombu.exceptions import OperationalError
 
 from raftq.base.env.clock import monotonic_seconds
@@ -17,6 +18,10 @@ from raftq.base.env.clock import monotonic_seconds
 
 class Unavailable(OperationalError):
     """The cluster did not respond in time. A message that was being sent may have been stored."""
+
+
+class ClusterReplaced(RecoverableConnectionError, Unavailable):
+    """The connection's cluster was recreated or recovered. kombu retries this error, with a new connection."""
 
 
 @dataclass

@@ -16,7 +16,7 @@ from raftq.contrib.kombu.topology import RoutingTables, Topology
 from raftq.errors import RaftqError
 
 _POLL_SECONDS: Final = 1.0
-"""How long a write takes before the disk is suspected, and how often a full one is looked at."""
+"""How often a full disk is looked at."""
 
 
 class DeferringTopology(Topology):
@@ -33,7 +33,7 @@ class DeferringTopology(Topology):
         return tables.after(deferred) if deferred else tables
 
     async def write(self, *record: object) -> None:
-        if not self._deferred and await self._write_unless_full(record):
+        if not self._deferred and await self.write_unless_full(*record):
             return
         if (await self.read()).is_changed_by(list(record)):
             self._deferred.append(list(record))
@@ -41,22 +41,10 @@ class DeferringTopology(Topology):
                 log.warning("the cluster's disk is full; new bindings and remote control wait until it has space")
                 self._catching_up = asyncio.create_task(self._write_deferred())
 
-    async def _write_unless_full(self, record: tuple[object, ...]) -> bool:
-        """Return whether the record is written. The client itself would wait for space until its timeout."""
-        writing = asyncio.create_task(super().write(*record))
-        try:
-            await asyncio.wait([writing], timeout=_POLL_SECONDS)
-            if not writing.done() and await self.is_disk_full():
-                return False
-            await writing
-        finally:
-            writing.cancel()
-        return True
-
     async def _write_deferred(self) -> None:
         while self._deferred:
             try:
-                if await self.is_disk_full() or not await self._write_unless_full(tuple(self._deferred[0])):
+                if await self.is_disk_full() or not await self.write_unless_full(*self._deferred[0]):
                     await asyncio.sleep(_POLL_SECONDS)
                     continue
             except RaftqError as error:

@@ -1,7 +1,7 @@
 """Declares and deletes queues for kombu, and expires temporary ones (exclusive, auto-delete or `x-expires`).
 
 A temporary queue has an expiry time, stored as a "lease" record in the log that `topology.py` shares.
-Connections that declared the queue keep postponing that time, and any connection deletes the queue
+Connections that declared or consumed the queue keep postponing that time, and any connection deletes the queue
 once it has passed.
 
 A declaration can lengthen a queue's life, but never shorten it. Otherwise one process with other settings
@@ -11,10 +11,12 @@ it was created as a temporary one.
 """
 
 import asyncio
+import math
 import time
+from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from amqp.exceptions import PreconditionFailed, ResourceLocked
@@ -35,6 +37,11 @@ from raftq.errors import AccessDenied, QueueExists, QueueNotFound, RaftqError
 MIN_EXPIRY_SECONDS: Final = 300.0
 UNCONSUMED_EXPIRY_SECONDS: Final = 86_400.0
 MAINTAIN_SECONDS: Final = 60.0
+EXPIRED_ROUNDS: Final = 8
+"""In how many rounds of maintenance an expiry time must be past and unchanged before its queue is deleted.
+
+A live owner changes it sooner. So neither a clock that is ahead nor the end of an outage costs an owner its queue.
+"""
 SETTINGS_SECONDS: Final = 2.0
 """How long a queue's settings are cached."""
 
@@ -66,13 +73,14 @@ class QueueDeclaration:
             return max(float(expires) / 1000, MIN_EXPIRY_SECONDS)
         return UNCONSUMED_EXPIRY_SECONDS if self.auto_delete else None
 
+    def supersedes(self, earlier: "QueueDeclaration") -> bool:
+        """Whether this gives the queue a longer life than its connection's earlier declaration did."""
+        earlier_seconds = replace(earlier, was_consumed=False).expiry_seconds
+        return not earlier.exclusive and (self.expiry_seconds or math.inf) > (earlier_seconds or math.inf)
+
 
 def has_consumers(found: QueueDescription) -> bool:
     return bool(found.in_flight or found.outlook.waiting_consumers)
-
-
-def _may_expire(found: QueueDescription) -> bool:
-    return arguments.may_be_created_as(found.config, "expiring", "auto-delete", "exclusive")
 
 
 class DeclaredQueues:
@@ -83,6 +91,12 @@ class DeclaredQueues:
         self._prefix = prefix
         self._options = options
         self._declared: dict[str, QueueDeclaration] = {}
+        self._used: dict[str, QueueDeclaration] = {}
+        """The temporary queues that this connection consumes without having declared them."""
+        self._exclusive_ids: dict[str, int] = {}
+        """The ids of this connection's exclusive queues. A later queue of the same name is not its own."""
+        self._suspected = Counter[tuple[str, float]]()
+        """For a queue and its expiry time, the successive rounds in which that time was past."""
         # Each lock ends with its owner's connection.
         self._locks = ExclusiveQueueLocks(client, self.stored_name)
         self._settings: dict[str, tuple[float, QueueSettings]] = {}
@@ -116,15 +130,18 @@ class DeclaredQueues:
         if known is None and (declaration.exclusive or await self._has_lease(queue)):
             await self._locks.check(queue)
         is_claim = declaration.exclusive and known is None
+        lasting = declaration if known is None or declaration.supersedes(known) else known
         if not is_claim:  # A claim that is refused again and again must not keep the queue from expiring.
-            await self._renew(queue, known or declaration)
+            await self._renew(queue, lasting)
         try:
             found = await self.describe(queue)
         except QueueNotFound:
             # The expiry time comes first, so that a crash cannot leave a temporary queue without one.
-            await self._renew(queue, known or declaration, may_begin=True)
+            await self._renew(queue, lasting, may_begin=True)
             await self._create(queue, declaration)
             found = await self.describe(queue)
+            if lasting.exclusive:
+                self._exclusive_ids[queue] = found.id
         else:
             if known is None:
                 await self._check_lifetime(queue, declaration, found)
@@ -137,7 +154,8 @@ class DeclaredQueues:
                 found = await self.describe(queue)
         if is_claim:
             await self._locks.hold(queue)
-        self._declared.setdefault(queue, declaration)
+            self._exclusive_ids[queue] = found.id
+        self._declared[queue] = lasting
         return found
 
     async def _has_lease(self, queue: str) -> bool:
@@ -150,7 +168,7 @@ class DeclaredQueues:
         if is_private(queue) and declaration.exclusive and arguments.was_created_as(found.config, "exclusive"):
             # A full disk may have refused the lease of this process's earlier connection.
             await self._renew(queue, declaration, may_begin=True)
-        is_temporary = _may_expire(found) and await self._has_lease(queue)
+        is_temporary = arguments.may_expire(found.config) and await self._has_lease(queue)
         if declaration.exclusive and not (is_temporary and arguments.may_be_created_as(found.config, "exclusive")):
             kind = "shared" if is_temporary else "permanent"
             raise ResourceLocked(
@@ -201,6 +219,17 @@ class DeclaredQueues:
                     self.relay_queue, delivery_limit=None, max_message_bytes=16 * MIB, protected=True
                 )
 
+    async def mark_used(self, queue: str, settings: QueueSettings) -> None:
+        """Postpone the expiry of a queue that this connection takes messages from, as a declaration would."""
+        if not settings.may_expire or queue in self._declared or queue in self._used:
+            return
+        expires = {"x-expires": 1000 * (settings.expires or MIN_EXPIRY_SECONDS)}
+        use = QueueDeclaration(expires, auto_delete=False, exclusive=False)
+        if settings.expires:  # The connection may close before its first round of maintenance.
+            with suppress(AccessDenied):
+                await self._renew(queue, use)
+        self._used[queue] = use
+
     async def mark_consumed(self, queue: str) -> None:
         if (declaration := self._declared.get(queue)) and declaration.auto_delete:
             if not declaration.was_consumed:
@@ -214,12 +243,16 @@ class DeclaredQueues:
     async def delete(self, queue: str, *, force: bool = True) -> None:
         name = self.stored_name(queue)
         with suppress(QueueNotFound):
-            if force and (await self.describe(queue)).config.get("dead_letter_queue") == self.relay_queue:
-                # Otherwise raftq would dead-letter the remaining messages.
-                await self._client.update_queue(name, dead_letter_queue=None)
+            if force:
+                config = (await self.describe(queue)).config
+                # Otherwise raftq would dead-letter the remaining messages. A protected queue is not deleted.
+                if config.get("dead_letter_queue") == self.relay_queue and not config.get("protected"):
+                    await self._client.update_queue(name, dead_letter_queue=None)
             await self._client.delete_queue(name, force=force)
         await self._locks.delete(queue)
         self._declared.pop(queue, None)
+        self._used.pop(queue, None)
+        self._exclusive_ids.pop(queue, None)
         self._settings.pop(queue, None)
         await self.topology.write("delete_queue", queue)
 
@@ -236,31 +269,38 @@ class DeclaredQueues:
         if seconds is None:
             await self.topology.write("lease", queue, None)
             return
-        spare = 0.0 if until is None else until - now - seconds
+        lease = "lease", queue, now + seconds + MIN_EXPIRY_SECONDS
+        if until is None:
+            await self.topology.write(*lease)
+            return
+        spare = until - now - seconds
         if spare <= 0 or (declaration.was_consumed and spare >= 2 * MIN_EXPIRY_SECONDS):
-            await self.topology.write("lease", queue, now + seconds + MIN_EXPIRY_SECONDS)
+            # Nothing expires on a full disk, and waiting for space would keep consumers from freeing it.
+            await self.topology.write_unless_full(*lease)
 
     async def maintain(self) -> None:
         """Postpone the expiry of this connection's queues and delete expired ones, until cancelled."""
-        suspected: set[str] = set()
         while True:
             await asyncio.sleep(MAINTAIN_SECONDS)
-            self._settings.clear()
-            try:
-                # Permanent queues too: release 0.8.0 begins a lease with any temporary declaration.
-                for queue, declaration in list(self._declared.items()):
-                    await self._renew(queue, declaration)
-                # Only in the second round: after an outage, owners need time to renew.
-                for queue in suspected:
-                    await self._delete_if_abandoned(queue)
-                suspected = await self._expired()
-            except RaftqError as error:
-                suspected = set()
-                log.info("cannot maintain temporary queues: %s", printable(error))
+            await self.maintain_once()
 
-    async def _delete_if_abandoned(self, queue: str) -> None:
+    async def maintain_once(self) -> None:
+        self._settings.clear()
         try:
-            if queue in await self._expired():
+            # Permanent queues too: release 0.8.0 begins a lease with any temporary declaration.
+            for queue, declaration in [*self._declared.items(), *self._used.items()]:
+                await self._renew(queue, declaration)
+            self._suspected = Counter({lease: self._suspected[lease] + 1 for lease in await self._expired()})
+            for (queue, until), rounds in self._suspected.items():
+                if rounds >= EXPIRED_ROUNDS:
+                    await self._delete_if_abandoned(queue, until)
+        except RaftqError as error:
+            self._suspected = Counter()
+            log.info("cannot maintain temporary queues: %s", printable(error))
+
+    async def _delete_if_abandoned(self, queue: str, until: float) -> None:
+        try:
+            if (queue, until) in await self._expired():
                 await self._expire(queue)
         except RaftqError as error:
             if error.retriable:
@@ -271,20 +311,22 @@ class DeclaredQueues:
     async def _expire(self, queue: str) -> None:
         with suppress(QueueNotFound):
             found = await self.describe(queue)
-            if not _may_expire(found):
+            if not arguments.may_expire(found.config):
                 await self.topology.write("lease", queue, None)
                 return
             if has_consumers(found):
                 return
         await self.delete(queue)
 
-    async def _expired(self) -> set[str]:
+    async def _expired(self) -> set[tuple[str, float]]:
         expiries = (await self.topology.read()).leases
-        expired = {queue for queue, until in expiries.items() if until < time.time()}
+        expired = {(queue, until) for queue, until in expiries.items() if until < time.time()}
         # On a full disk, their owners could not renew them.
         return set() if expired and await self.topology.is_disk_full() else expired
 
     async def delete_exclusive(self) -> None:
-        for queue, declaration in list(self._declared.items()):
-            if declaration.exclusive:
-                await self.delete(queue)
+        for queue, own_id in list(self._exclusive_ids.items()):
+            with suppress(QueueNotFound):
+                if (await self.describe(queue)).id != own_id:
+                    continue
+            await self.delete(queue)

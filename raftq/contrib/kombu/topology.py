@@ -4,8 +4,8 @@ A record is a JSON list: an operation and its arguments. Every lookup first read
 end, so a binding applies to all later publishes. A checkpoint holds the tables as of an offset,
 and a cursor (a stored read position) marks that offset, so a new connection never replays the whole log.
 
-The log can lose records, as when its group is abandoned. Each connection then records its own queues again:
-kombu does not repeat a declaration, so their messages would be dropped as unroutable for good.
+The log can lose records, as when its group is abandoned. Each connection then records again what it knew:
+kombu does not repeat a declaration, so messages would be dropped as unroutable for good.
 """
 
 import asyncio
@@ -22,6 +22,8 @@ from raftq.errors import AccessDenied, OffsetOutOfRange, QueueExists, QueueNotFo
 
 CHECKPOINT_RECORDS: Final = 500
 _RETAIN_BYTES: Final = 256 * MIB
+_SLOW_WRITE_SECONDS: Final = 1.0
+"""How long a write takes before a full disk is suspected."""
 
 
 @dataclass
@@ -66,6 +68,16 @@ class RoutingTables:
 
     def is_changed_by(self, record: list[Any]) -> bool:
         return self.after([record]) != self
+
+    def records(self) -> Iterator[list[Any]]:
+        """Yield the records that build these tables."""
+        for queue, until in self.leases.items():
+            yield ["lease", queue, until]
+        for exchange, kind in self.exchanges.items():
+            yield ["exchange", exchange, kind]
+        for exchange, pairs in self.bindings.items():
+            for pair in pairs:
+                yield ["bind", exchange, *pair]
 
     def records_of(self, queues: Container[str]) -> Iterator[list[Any]]:
         """Yield the records that give these queues their expiry times, their bindings and the exchanges of those."""
@@ -118,10 +130,12 @@ class Topology:
         self._lock = asyncio.Lock()
         self._reader: Reader[Message] | None = None
         self._tables = RoutingTables()
-        self._checkpoint = 0
+        self._checkpoint: int | None = None
+        self._first_offset: int | None = None
         self._unapplied: dict[int, Any] = {}
         """By offset, the records of a read that has not reached the end."""
-        self._maybe_lost: list[list[Any]] = []
+        self._maybe_lost: RoutingTables | None = None
+        """The tables from before a gap in the log, with the later records applied, until they are recorded again."""
 
     async def read(self) -> RoutingTables:
         """Return the tables with every change that was acknowledged before this call."""
@@ -131,11 +145,27 @@ class Topology:
 
     async def write(self, *record: object) -> None:
         """Append a record, unless it would leave the tables as they are."""
+        await self._write(record)
+
+    async def write_unless_full(self, *record: object) -> bool:
+        """Return whether the record is written. The client itself would wait for space until its timeout."""
+        writing = asyncio.create_task(self._write(record))
+        try:
+            await asyncio.wait([writing], timeout=_SLOW_WRITE_SECONDS)
+            if not writing.done() and await self.is_disk_full():
+                return False
+            await writing
+        finally:
+            writing.cancel()
+        return True
+
+    async def _write(self, record: tuple[object, ...]) -> None:
         async with self._lock:
             reader = await self._refresh()
             if not self._tables.is_changed_by(list(record)):
                 return
-            if (end := reader.next_offset or 0) - self._checkpoint >= CHECKPOINT_RECORDS:
+            end = reader.next_offset or 0
+            if end - (self._checkpoint or self._first_offset or 0) >= CHECKPOINT_RECORDS:
                 await self._append("checkpoint", end, vars(self._tables))
                 await reader.commit()
         await self._append(*record)
@@ -153,22 +183,28 @@ class Topology:
         try:
             reader = await self._read_to_end()
         except (OffsetOutOfRange, QueueNotFound) as error:
-            self._maybe_lost += self._tables.records_of(self._declared)
+            self._maybe_lost = self._maybe_lost or self._tables
             self._start_over()
             if isinstance(error, QueueNotFound):
                 await self._create()
             reader = await self._read_to_end()
-        if self._maybe_lost:
-            for record in filter(self._tables.is_changed_by, self._maybe_lost):
-                await self._append(*record)
-            self._maybe_lost = []
+        if self._maybe_lost is not None:
+            await self._record_again(self._maybe_lost)
+            self._maybe_lost = None
             await self._read_to_end()
         return reader
+
+    async def _record_again(self, earlier: RoutingTables) -> None:
+        # With a checkpoint, the gap may be mere retention, in which others have removed their bindings.
+        records = earlier.records() if self._checkpoint is None else earlier.records_of(self._declared)
+        if missing := [json.dumps(record).encode() for record in records if self._tables.is_changed_by(record)]:
+            await self._client.send_many(self._name, missing)
 
     def _start_over(self) -> None:
         self._reader = None
         self._tables = RoutingTables()
-        self._checkpoint = 0
+        self._checkpoint = None
+        self._first_offset = None
         self._unapplied = {}
 
     async def _create(self) -> None:
@@ -184,15 +220,19 @@ class Topology:
             self._unapplied[each.offset] = _parse(each.body)
         records, self._unapplied = self._unapplied, {}
         start = min(records, default=0)
+        if self._first_offset is None:  # After an abandoned group, an empty log can begin at a high offset.
+            self._first_offset = min(records, default=reader.next_offset)
         for record in records.values():
             match record:
                 case ["checkpoint", offset, tables]:
-                    self._checkpoint = max(self._checkpoint, offset)
+                    self._checkpoint = max(self._checkpoint or 0, offset)
                     if offset >= start:
                         start, self._tables = offset, RoutingTables(**tables)
         for offset, record in records.items():
             if offset >= start:
                 self._tables.apply(record)
+                if self._maybe_lost is not None:
+                    self._maybe_lost.apply(record)
         return reader
 
 
