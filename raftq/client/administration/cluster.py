@@ -158,12 +158,27 @@ class ClusterAdmin:
             await asyncio.sleep(next(pauses))
             with after_effect():
                 found = [each for each in await self.partition_moves() if each["move"] == number]
-            if not found:
-                raise Timeout(f"move {number} is no longer listed", outcome="unknown")
-            move = found[0]
+                move = found[0] if found else await self._forgotten(move)
             if on_progress is not None:
                 on_progress(move)
         return move
+
+    async def _forgotten(self, move: MoveStatus) -> MoveStatus:
+        """Return the end of a move that later ones have pushed off the list. Raises: Timeout if it is unknown."""
+        ended: MoveStatus = {
+            "move": move["move"],
+            "parts": move["parts"],
+            "phase": move["phase"],
+            "finished": True,
+            "note": move["note"],
+        }
+        if move["phase"] == "cancelled":
+            return ended
+        switched = (await self._call(ops.LOG_MOVES(queue=move["parts"][0]["queue"])))["moves"]
+        if all(number != move["move"] for number, *_ in switched):
+            raise Timeout(f"move {move['move']} is no longer listed", outcome="unknown")
+        ended["phase"] = "switched"
+        return ended
 
     async def standbys(self, *, fresh: bool = True) -> Listing[StandbyStatus]:
         """Return the standby queues with their lag, and those that were promoted. Any user may call it.

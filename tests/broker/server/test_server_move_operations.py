@@ -15,7 +15,7 @@ from raftq.base.wire import operations as ops
 from raftq.broker.server.dead_letters import forwarder
 from raftq.client.internal.waking import MessageWaker
 from raftq.embedded.metrics import metrics_page
-from raftq.errors import Busy, Throttled
+from raftq.errors import Busy, Throttled, Timeout
 
 KEYS = [next(b"%d" % n for n in range(99) if partition_for(b"%d" % n, 2) == p) for p in range(2)]
 """A key for each of two partitions."""
@@ -376,3 +376,42 @@ def test_dead_letters_arrive_once_when_a_queue_moves_during_a_shipment(world, mo
 
     monkeypatch.setattr(forwarder._SubscriptionForwarder, step, pausing)
     world.carry_out(scenario)
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_move_that_is_no_longer_listed_succeeds_only_if_it_has_switched(monkeypatch, is_cancelled):
+    """Method: one finished move is kept, and the caller's polls are held until later moves have replaced it."""
+    monkeypatch.setattr("raftq.broker.metadata.partition_moves.FINISHED_KEPT", 1)
+
+    async def scenario(client):
+        await client.create_queue("slow")
+        await client.create_queue("other")
+        target = (await groups_of(client, "slow"))[0] % 3 + 1
+        admin, is_replaced = client.cluster, asyncio.Event()
+        list_moves = type(admin).partition_moves
+
+        async def list_late(self):
+            await is_replaced.wait()
+            return await list_moves(self)
+
+        monkeypatch.setattr(type(admin), "partition_moves", list_late)
+        with held_at_fence() as hold:
+            waiting = asyncio.ensure_future(admin.move_partition("slow", 0, target))
+            await hold.fenced()
+            (slow,) = await list_moves(admin)
+            if is_cancelled:
+                await cancel(client, slow["move"])
+        await finished(client, slow["move"])
+        for _ in range(2):
+            await move(client, "other")
+        assert slow["move"] not in [each["move"] for each in await list_moves(admin)]
+        is_replaced.set()
+        if is_cancelled:
+            with pytest.raises(Timeout, match="no longer listed"):
+                await waiting
+        else:
+            ended = await waiting
+            assert (ended["move"], ended["phase"], ended["finished"]) == (slow["move"], "switched", True)
+
+    with ServerCluster() as world:
+        world.carry_out(scenario)
