@@ -2,6 +2,7 @@
 
 import pytest
 from support.growing_world import Growing
+from support.recovery_world import Disaster
 
 from raftq.base.ids import METADATA_GROUP, GroupId
 from raftq.base.placement.plan import NodeState
@@ -92,3 +93,24 @@ def test_a_node_without_any_space_deletes_the_replicas_that_have_left_it():
         world.run(3)
         assert {path.split("/")[0] for path in disk.paths() if path.startswith("group-")} == {"group-0"}
         world.check_messages()
+
+
+@pytest.mark.parametrize("size", [3, 4])
+def test_a_new_shared_group_leaves_an_exhausted_node_only_for_another_one(size):
+    with Disaster(size) as world:
+        admin = world.client.cluster
+        full = next(name for name in world.names if name != world.leader(METADATA_GROUP))
+        disk = world.machines[full].disk
+        capacity = disk.capacity_bytes
+        disk.capacity_bytes = disk.used_bytes
+        world.call(admin.configure(groups=size + 2))
+        world.call(admin.rebalance())
+        if size == 3:
+            world.run(5)
+            assert [group.state for group in world.metadata.groups()[-2:]] == ["creating", "creating"]
+            disk.capacity_bytes = capacity
+        world.call(admin.wait(), seconds=20)
+        for group in world.metadata.groups()[size + 1 :]:
+            assert (group.state, len(group.nodes)) == ("active", 3)
+            assert (full in group.planned_nodes) == (size == 3)
+        assert len(world.metadata.groups()) == size + 3

@@ -37,7 +37,7 @@ RACK_ROLLOUT_MICROS: Final = 600 * SECOND
 """While only some nodes have a rack, automatic rebalancing waits this long after a rack has changed."""
 
 START_MICROS: Final = SECOND
-"""How long a new dedicated group waits for a node that is down or full. A full one may still create its replica."""
+"""How long a new group waits for a node that is down or full. A full one may still create its replica."""
 
 TRANSFER_PAUSE_MICROS: Final = SECOND
 TRANSFER_ROUNDS_MAX: Final = 10

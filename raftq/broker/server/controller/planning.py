@@ -103,10 +103,12 @@ def _replica_moves(view: ClusterView, placement: Placement, *, balance: bool) ->
 
 
 def _stalled_starts(view: ClusterView) -> dict[GroupId, tuple[str, ...]]:
-    """The remaining nodes of each new dedicated group that waits for one that is down or full.
+    """The remaining nodes of each new group that starts over without a node that cannot create its replica.
 
-    A group starts only once all its nodes have created their replicas, and until then its queue can be neither
-    changed nor deleted. So it starts over without that node if it gets a majority of its replicas, and grows later.
+    A group starts only once all its nodes have created their replicas. Until then the queue of a dedicated one can be
+    neither changed nor deleted, so it leaves a node that is down or full if it gets a majority, and grows later.
+    A shared group holds up only a rebalance. It leaves a full node if it gets all its replicas, and waits for one
+    that is down, as the first groups do for nodes that are still starting.
     """
     full = {node.name for node in view.nodes if node.is_full}
     up = view.up
@@ -114,12 +116,13 @@ def _stalled_starts(view: ClusterView) -> dict[GroupId, tuple[str, ...]]:
     for number in view.overdue:
         group = view.groups[number]
         unable = {each.node for each in group.replicas if each.state == "pending"} - (up - full)
-        if group.is_dedicated and unable:
+        if unable and (group.is_dedicated or up.issuperset(unable)):
             remaining[number] = tuple(name for name in group.planned_nodes if name in up - unable)
     factor = view.settings.replication_factor
     wanted = min(factor, sum(not node.is_draining for node in view.nodes))
     possible = remaining | plan_replicas(view.nodes, remaining, factor, balance=False, new=remaining)
-    return {number: nodes for number, nodes in remaining.items() if 2 * len(possible[number]) > wanted}
+    needed = {number: wanted // 2 + 1 if view.groups[number].is_dedicated else wanted for number in remaining}
+    return {number: nodes for number, nodes in remaining.items() if len(possible[number]) >= needed[number]}
 
 
 def _stalled_moves(view: ClusterView) -> dict[GroupId, tuple[str, ...]]:
