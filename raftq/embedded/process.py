@@ -25,6 +25,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftq import errors
+from raftq.base import levels
 from raftq.base.env.child_sockets import ChildEndpoint, Inherited, PrivateEndpoint, SharedEndpoint, network_namespace
 from raftq.base.env.disk import RealDisk
 from raftq.base.env.loop import run
@@ -163,10 +164,22 @@ class ProcessRuntime:
                     )
                 if "lost_majorities" in reply:
                     warn_of(reply["lost_majorities"])
+                if self._child is None and not self.is_running:  # Another process has started this node.
+                    self._request_level()
                 self.pid = reply["pid"]
                 if not self._started.is_done:
                     self._keep_ports(addresses := BoundAddresses(*reply["addresses"]))
                     self._started.set_result(addresses)
+
+    def _request_level(self) -> None:
+        """Pass on `raise_level_to`. It is a standing request, so a node that cannot take it fails no start."""
+        level = self._options.raise_level_to or 1
+        if not levels.EVERY_LOG.at(level):  # Lower levels need no request.
+            return
+        try:
+            self._ask(f"request_level_{level}")
+        except errors.RaftqError as error:
+            _log.warning("setting is ignored", reason=f"the shared node does not take `raise_level_to`: {error}")
 
     def _keep_ports(self, addresses: BoundAddresses) -> None:
         """Restart on the ports that clients already know."""

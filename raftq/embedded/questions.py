@@ -5,8 +5,10 @@ They run on the node's loop, and call the cluster with the node's own rights, so
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Final
 
+from raftq.base.limits import AUTOMATIC_LEVEL, FEATURE_LEVEL
 from raftq.base.wire import operations as ops
 from raftq.broker.server import Node
 from raftq.embedded.readiness import unavailable_queues
@@ -55,11 +57,27 @@ async def _removal_obstacle(node: Node) -> str:
     return "; ".join(reasons)
 
 
+async def _request_level(node: Node, *, level: int) -> None:
+    """Take the `raise_level_to` of a process that shares the node. Raises: UnsupportedVersion."""
+    if level > node.config.max_feature_level:
+        raise UnsupportedVersion(
+            f"the node's process is held at level {node.config.max_feature_level}; "
+            "stop all processes that share it, and start them again"
+        )
+    node.host.levels.request(level)
+    # If the level has risen, the process's first requests must get its rules.
+    await node.calls.responding([node.config.name], ops.TAKE_LEVEL(level=node.host.identity.level))
+
+
 _QUESTIONS: Final[dict[str, Callable[[Node], Awaitable[Any]]]] = {
     "unavailable_queues": unavailable_queues,
     "check_removal": _check_removal,
     "request_removal": _request_removal,
     "removal_obstacle": _removal_obstacle,
+    **{
+        f"request_level_{level}": partial(_request_level, level=level)
+        for level in range(AUTOMATIC_LEVEL + 1, FEATURE_LEVEL + 1)
+    },
 }
 """Processes of different releases share a node, so a released name keeps its meaning."""
 

@@ -116,6 +116,24 @@ def test_failed_reports_a_killed_process(tmp_path):
         assert not node.is_running
 
 
+def levels_of(node):
+    with node.client() as client:
+        status = client.status()
+    return {status["feature_level"], *(group["feature_level"] for group in status["groups"])}
+
+
+def test_a_running_shared_node_takes_the_level_that_a_later_process_asks_for(tmp_path, caplog):
+    raising = {"data": tmp_path, "shared": True, "raise_level_to": 9}
+    with Node(data=tmp_path, shared=True, max_feature_level=8), Node(**raising) as refused:
+        assert "does not take `raise_level_to`: the node's process is held at level 8" in caplog.text
+        assert max(levels_of(refused)) == 8
+    with Node(data=tmp_path, shared=True) as first:
+        with Node(data=tmp_path, shared=True) as silent:
+            assert max(levels_of(silent)) == 8
+        with Node(**raising):
+            until(lambda: levels_of(first) == {9})
+
+
 def test_a_shared_node_outlives_its_starter_and_is_restarted(tmp_path):
     first = Node(data=tmp_path, shared=True).open()
     with Node(data=tmp_path, shared=True) as second, second.client() as client:

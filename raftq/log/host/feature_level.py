@@ -75,6 +75,11 @@ class LevelAgreement:
         """Require the highest level that all members support. A new cluster has no release to go back to."""
         self.advance(at_least=self._common())
 
+    def request(self, level: int) -> None:
+        """Raise the cluster to `level` once all members support that, as `requested_level` does."""
+        self._ceiling = max(self._ceiling, level)
+        self.advance()
+
     def advance(self, at_least: int = 1) -> None:
         """Require the level that all members support and that needs no request, or that a peer requires.
 
