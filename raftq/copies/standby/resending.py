@@ -266,6 +266,8 @@ class _PartitionResend:
         self._expired_before = NEVER if next_expiry is None else next_expiry
         """The source has ended every time to live before this log time. A node before release 0.9.0 does not tell."""
         self._subscriptions = [name for _, name, *_ in state["subscriptions"] if not name.startswith(HOLD_PREFIX)]
+        self._earliest = state["earliest"]
+        """A message that waits below this offset was redriven after a log's retention had passed it."""
         self._position = 0
         """The source's offset after the last message that this run has sent."""
         self._used_ids: set[bytes] = set()
@@ -321,12 +323,22 @@ class _PartitionResend:
                     columns = self._columns(stored, batch, run, unfinished)  # Sent messages use up their ids too.
                     if not is_sent:
                         parts.append((run, columns))
-        if unread:  # Going on would pass these offsets for good.
+        self._report_unread(unread)
+        return parts
+
+    def _report_unread(self, unread: set[int]) -> None:
+        """Account for the waiting messages that the source has not returned. Raises: Busy if it still may."""
+        if retained := [offset for offset in unread if offset >= self._earliest]:
+            # Going on would pass these offsets for good.
             raise Busy(
                 f"queue {self._source.queue.name!r} did not return its waiting message "
-                f"{self._partition}/{min(unread)}; try again"
+                f"{self._partition}/{min(retained)}; try again"
             )
-        return parts
+        if lacking := [offset for offset in unread if not self._sent.found.overlaps(offset, offset + 1)]:
+            self._job.result.problem = (
+                f"retention has removed redriven messages such as {self._partition}/{min(lacking)} for readers, "
+                "so they cannot be sent again; consume them on the source"
+            )
 
     async def _send(self, offsets: range, columns: Columns) -> None:
         if not self._sent.stop and not self._job.may_begin:

@@ -499,3 +499,26 @@ def test_a_resend_to_a_queue_in_timestamp_order_warns_of_late_messages(run):
         assert await drain(west, "q") == [b"old"]
 
     run(scenario)
+
+
+@pytest.mark.parametrize("retain", ["log", "until_settled"])
+def test_a_redriven_message_behind_the_retention_is_reported_and_holds_up_no_other(run, retain):
+    async def scenario(east, west):
+        await east.create_queue("q", retain="log")
+        await east.create_queue("z")
+        await fail_over(east, west)
+        await east.send("q", b"trimmed")
+        await (await take(east, "q")).nack(reject=True)
+        await east.send("q", b"later")
+        await east.send("z", b"other")
+        await east.trim("q", before=1)
+        await east.redrive("q")
+        await east.update_queue("q", retain=retain)
+        log, other = await resend(east, west, "*")
+        assert "retention has removed redriven messages such as 0/0" in log.problem
+        assert (log.resent, other) == (1, ResentQueue("z", resent=1))
+        await (await take(east, "q")).ack()
+        assert [each.problem for each in await resend(east, west, "*")] == [None, None]
+        assert (await drain(west, "q"), await drain(west, "z")) == ([b"later"], [b"other"])
+
+    run(scenario)
