@@ -269,6 +269,7 @@ class ClusterAdmin:
 
         Raises:
             UnsupportedVersion: A node is down, or does not support the level.
+            StorageFull: A node's disk is nearly full.
         """
         try:
             return (await self._call(ops.RAISE_LEVEL(level=level)))["feature_level"]

@@ -42,6 +42,8 @@ class LevelAgreement:
         self._ceiling = max(AUTOMATIC_LEVEL, requested_level)
         self._announced: dict[str, int] = {}
         """What each peer requires. Kept because an empty node acts on it only once it has joined."""
+        self.has_unstored_level = False
+        """Whether the last attempt to store a level has failed, as on a disk without a free byte."""
 
     def link_up(self, node: str) -> None:
         """Announce this node's level. This must precede everything else on a new connection."""
@@ -94,6 +96,7 @@ class LevelAgreement:
             if level > links.identity.level:
                 self._require(level)
         except OSError as error:
+            self.has_unstored_level = True
             links.log_event("cannot store the feature level", links.identity.name, "", error=str(error))
             for node in filter(self.is_behind, links.up()):
                 links.link(node).close(f"feature level {level} could not be stored")
@@ -106,6 +109,7 @@ class LevelAgreement:
     def _require(self, level: int) -> None:
         links = self._links
         self._save(replace(links.identity, level=level))
+        self.has_unstored_level = False
         _log.info("feature level required", feature_level=level)
         for node in links.up():
             if links.peer_levels[node] < level:

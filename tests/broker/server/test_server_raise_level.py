@@ -5,8 +5,9 @@ import asyncio
 import pytest
 from support.server_world import ServerCluster
 
-from raftq.base.limits import AUTOMATIC_LEVEL, FEATURE_LEVEL, LOG_LEVEL
-from raftq.errors import UnsupportedVersion
+from raftq.base.limits import AUTOMATIC_LEVEL, BALLAST_BYTES, FEATURE_LEVEL, LOG_LEVEL
+from raftq.errors import StorageFull, UnsupportedVersion
+from raftq.log.storage import ballast
 
 
 def log_levels(world):
@@ -123,3 +124,29 @@ def test_the_requests_that_follow_a_raise_get_its_rules(upgraded):
 
     upgraded.run(60)  # The leaders spread over the nodes.
     assert upgraded.carry_out(redrive_after_the_raise) == [1, 1, 1]
+
+
+def exhaust_disk(world, name):
+    disk = world.machines[name].disk
+    disk.capacity_bytes = disk.used_bytes
+
+
+def test_a_request_is_refused_and_forgotten_while_a_disk_is_full(upgraded):
+    follower = next(name for name in upgraded.names if name != upgraded.leader(0))
+    disk = upgraded.machines[follower].disk
+    capacity = disk.capacity_bytes
+    exhaust_disk(upgraded, follower)
+    with pytest.raises(StorageFull, match=f"feature level 9 waits for disk space on {follower};"):
+        upgraded.carry_out(raise_level)
+    disk.capacity_bytes = capacity
+    upgraded.run(30)
+    assert node_levels(upgraded) == {AUTOMATIC_LEVEL}
+    assert upgraded.carry_out(raise_level) == FEATURE_LEVEL
+
+
+def test_a_node_gives_up_its_ballast_to_follow_a_rise(upgraded):
+    restart(upgraded, "n2", ballast_bytes=BALLAST_BYTES)
+    upgraded.until(lambda: ballast.PATH in upgraded.machines["n2"].disk.paths())
+    exhaust_disk(upgraded, "n2")
+    restart(upgraded, "n1", raise_level_to=FEATURE_LEVEL)
+    upgraded.until(lambda: log_levels(upgraded) == {FEATURE_LEVEL})

@@ -3,8 +3,10 @@
 from dataclasses import dataclass
 
 from raftq.base import levels
+from raftq.base.limits import MIB
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import ActivateLevel
+from raftq.broker.server.controller.disk_pressure import FREE_BYTES_MIN
 from raftq.broker.server.controller.feature_level import activation
 from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.dispatcher import serves
@@ -22,11 +24,18 @@ class LevelRequests:
     async def _raise_level(self, call: ServerCall, fields: ops.RaiseLevel) -> ops.RaisedLevel:
         host, level = call.context.host, fields["level"]
         if host.identity.level < level:
+            rooms = await self.calls.responding([host.identity.name, *host.links.up()], ops.HAS_ROOM())
             supported = host.levels.supported()
             if behind := [name for name, highest in supported.items() if (highest or 0) < level]:
                 raise UnsupportedVersion(
                     f"feature level {level} waits for {', '.join(behind)}; start and upgrade every node, "
                     "remove --max-feature-level, and replace nodes that are lost"
+                )
+            # A node that fails to store the level loses its peers, and with it a group may lose its majority.
+            if full := sorted(name for name, reply in rooms.items() if not reply["room"]):
+                raise StorageFull(
+                    f"feature level {level} waits for disk space on {', '.join(full)}; "
+                    f"free {FREE_BYTES_MIN // MIB} MiB there, and repeat the request"
                 )
             host.levels.advance(at_least=level)
         if host.identity.level < level:

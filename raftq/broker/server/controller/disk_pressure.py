@@ -66,7 +66,8 @@ class DiskPressure:
                 _log.warning("log writes resumed", node=self._context.config.name)
             else:
                 _log.error("log writes paused", node=self._context.config.name, reason=shortage)
-        if shortage is not None:
+        # A node that cannot store the level is cut off from its peers, so no write of a log would run short.
+        if shortage is not None or self._context.host.levels.has_unstored_level:
             self.free_ballast()
         if now >= self._next_slow_check:
             self._next_slow_check = Micros(now + LOW_INTERVAL_MICROS)
