@@ -499,6 +499,30 @@ async def test_auto_ack_goes_on_in_other_groups_while_one_is_down(client, admin)
     await consuming
 
 
+@pytest.mark.parametrize("prefetch", [None, 20])
+@simulated
+async def test_a_group_that_is_down_does_not_fill_the_prefetch_of_auto_ack(client, admin, prefetch):
+    groups, keys = await queue_in_two_groups(admin, 2)
+    options = {"auto_ack": True, "prefetch": prefetch, "visibility_timeout": 600, "reconnect": True}
+    yielded = []
+
+    async def consume():
+        async for message in consumer:
+            yielded.append(message)
+
+    await admin.send_many("q", [b""] * 30, keys=keys[0])
+    async with client.consumer("q", **options) as consumer:
+        await asyncio.sleep(1)
+        with without_quorum(groups[0]):
+            consuming = asyncio.create_task(consume())
+            await admin.send_many("q", [b""] * 30, keys=keys[1])
+            await asyncio.sleep(3 * client.timeout)
+            assert [(each.partition, each.offset) for each in yielded] == [(1, offset) for offset in range(30)]
+        await asyncio.sleep(20)
+        assert sorted((each.offset, each.failures) for each in yielded[30:]) == [(offset, 0) for offset in range(30)]
+    await consuming
+
+
 @pytest.mark.parametrize("second", ["send", "send_many", "submit"])
 @pytest.mark.parametrize("first", ["send", "send_many", "submit"])
 @simulated

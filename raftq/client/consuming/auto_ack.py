@@ -7,12 +7,14 @@ Rules:
 1. An ack stays one command of its session throughout an outage, so the group repeats its response. A second ack
    would find the messages stale if the first was applied, and nobody would ever get them.
 2. Each group has an ack of its own. One that is down holds up only its own messages.
+3. If a group's ack is unanswered for a whole timeout and the buffer is full, its messages leave the buffer, or nothing
+   would be fetched from other groups. They are requeued once the ack ends: a requeue in the outage would fail.
 """
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Final, Generic
 
 from raftq.base.ids import GroupId
@@ -35,19 +37,28 @@ Ack = Callable[[Sequence[AnyMessage]], Awaitable[None]]
 
 
 class AutoAck(Generic[AnyMessage]):
-    """`ack` must follow rule 1. `fail` ends the iteration, and `wake` makes the application look for messages."""
+    """`ack` must follow rule 1. `fail` ends the iteration, and `wake` makes the application look for messages.
+
+    The timeout `seconds`, `has_several_groups` and `requeue` serve rule 3.
+    """
 
     def __init__(
         self,
         feed: ConsumerFeed[AnyMessage],
         ack: Ack[AnyMessage],
         *,
+        seconds: float,
+        has_several_groups: Callable[[], bool],
+        requeue: Callable[[Sequence[AnyMessage]], None],
         now: Callable[[], int],
         wake: Callable[[], None],
         fail: Callable[[BaseException], None],
     ) -> None:
         self._feed = feed
         self._ack = ack
+        self._seconds = seconds
+        self._has_several_groups = has_several_groups
+        self._requeue = requeue
         self._now = now
         self._wake = wake
         self._fail = fail
@@ -108,7 +119,8 @@ class AutoAck(Generic[AnyMessage]):
         """Acknowledge one group's messages, and pass the confirmed ones to the application, also after an error."""
         buffer = self._feed.buffer
         try:
-            await self._ack(messages)
+            with self._making_room(messages[0].source.target.group):
+                await self._ack(messages)
         except RaftqError as error:
             failed = set(receipts_in(error)) or {message.receipt for message in messages}
             buffer.acked += [message for message in messages if message.receipt not in failed]
@@ -125,6 +137,25 @@ class AutoAck(Generic[AnyMessage]):
         buffer.acking -= len(messages)
         self._in_flight = {task: some for task, some in self._in_flight.items() if some is not messages}
         self._wake()
+
+    @contextmanager
+    def _making_room(self, group: GroupId) -> Iterator[None]:
+        """Take the group's messages out of a full buffer if the block outlasts the timeout (rule 3)."""
+        feed = self._feed
+        removed: list[AnyMessage] = []
+
+        def make_room() -> None:
+            if self._has_several_groups() and not feed.wanted():
+                removed.extend(feed.buffer.remove(lambda message: message.source.target.group == group))
+                feed.unacked.end(removed)
+                self._wake()
+
+        timer = asyncio.get_running_loop().call_later(self._seconds, make_room)
+        try:
+            yield
+        finally:
+            timer.cancel()
+            self._requeue(removed)
 
 
 async def _wait_briefly(acks: list[asyncio.Task[None]]) -> None:

@@ -247,7 +247,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         if self._handling_us:
             works.append(self._nack_overdue())
         if self._auto_ack:
-            works.append(self._acknowledge_ahead())
+            works.append(self._acknowledge_ahead(receiver))
         self._tasks = list(map(self._loop.create_task, works))
         # These are called after a reconnect, in which deliveries may have ended.
         self._settling.reattached[self._keep_alive.extend_now] = None
@@ -824,12 +824,22 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
                 self._keep_alive.extend_now()
             self._wake_fetcher()
 
-    async def _acknowledge_ahead(self) -> None:
+    async def _acknowledge_ahead(self, receiver: Receiver[AnyMessage]) -> None:
         async def ack(messages: Sequence[AnyMessage]) -> None:
             self._wake_fetcher()
             await self._reconnect.run_once(partial(self._settling.ack, messages))
 
-        await AutoAck(self.feed, ack, now=self._clock.monotonic, wake=self._wake, fail=self._fail).run(self._asked)
+        auto_ack = AutoAck(
+            self.feed,
+            ack,
+            seconds=self._seconds,
+            has_several_groups=lambda: len(set(receiver.info.groups)) > 1,
+            requeue=self._requeue,
+            now=self._clock.monotonic,
+            wake=self._wake,
+            fail=self._fail,
+        )
+        await auto_ack.run(self._asked)
 
     def _fail(self, error: BaseException) -> None:
         self.error = error
