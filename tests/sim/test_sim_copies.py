@@ -11,10 +11,9 @@ from raftq.broker.queue.moving import backups
 from raftq.copies.backup import saving
 from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.backup.damage import PartitionDamage, RestoreLosses
-from raftq.copies.standby import resending
+from raftq.copies.standby import originals, resending
 from raftq.copies.standby.continuity import PrimaryHistory, StandbyMessages
 from raftq.copies.standby.mirror import StandbyMirror
-from raftq.copies.standby.originals import CopiedOriginals
 from raftq.copies.standby.placement import StandbyPlacement
 from raftq.copies.standby.queues import StandbyQueues
 from raftq.copies.standby.runs import SentMessages
@@ -174,6 +173,8 @@ def test_a_resend_that_passes_over_a_redriven_letter_is_found(monkeypatch):
 
 
 def test_the_dead_letter_of_a_resent_message_is_found(monkeypatch):
-    read = CopiedOriginals.read
-    monkeypatch.setattr(CopiedOriginals, "read", lambda *arguments: read(*arguments[:-1], {}))
+    async def forget_earlier_runs(*_):
+        return None, SentMessages()
+
+    monkeypatch.setattr(originals, "begin_run", forget_earlier_runs)
     assert_is_found("resent twice", CopyRun.failback)

@@ -7,7 +7,8 @@ messages are published again, at new offsets. Rules:
    message is sent if some subscription there has it ready, delayed or in flight.
 2. A named producer sends them, with the old offsets as its sequence numbers. So the target knows what earlier
    runs have sent (`runs.py`), and a repeated run sends nothing twice. It forgets an idle producer, so a run that
-   finds none long after the failover needs the operator's consent.
+   finds none long after the failover needs the operator's consent. So does a dead letter, if the target's log no
+   longer tells whether its original was resent.
 3. A log with indexed keys gets nothing. An old message would follow the key's newer ones, without the version
    check that its writer has asked for.
 4. A message keeps its dedup id only within its own window. Later, the id would drop it or a new message.
@@ -36,7 +37,7 @@ from raftq.client.producing.outgoing import full_at
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.standby.originals import CopiedOriginals, ResentOffsets
-from raftq.copies.standby.runs import SentMessages, begin_run
+from raftq.copies.standby.runs import SentMessages, begin_run, checkpoint_end
 from raftq.copies.standby.selection import QueueSelection
 from raftq.errors import Busy, InvalidArgument, MessageTooLarge, QueueFull, QueueNotFound, Throttled
 from raftq.federation.copying.partition import LONG_AGO, copied_columns
@@ -57,6 +58,10 @@ _OTHER_CLUSTER: Final = (
 _FORGOTTEN: Final = (
     "the target would have forgotten a resend from more than seven days ago; if there was none, or duplicates do no "
     "harm, add --accept-duplicates"
+)
+_DOUBTFUL: Final = (
+    "an earlier run may have resent the original of its next dead letter, but the log of that queue no longer tells; "
+    "to send such dead letters, and the messages behind them, add --accept-duplicates"
 )
 _UNRECORDED: Final = (
     "its log no longer has all that an earlier run has sent, so a dead letter that you have redriven on the source "
@@ -108,8 +113,9 @@ class _QueueResend:
     """The promoted standbys of the queues that forward dead letters to it, by their names on the source."""
     source_time: int
     """The source's wall clock when the run began."""
-    may_begin: bool
-    """Whether a partition gets messages if it knows of no earlier run."""
+    is_remembered: bool
+    """Whether the target would still know of any earlier run."""
+    accepts_duplicates: bool
     result: ResentQueue
     resent: ResentOffsets
     """Shared by the queues of one run."""
@@ -190,7 +196,8 @@ async def resend(
                 row=rows[name],
                 origins=origins[name],
                 source_time=source_time,
-                may_begin=is_remembered or accept_duplicates,
+                is_remembered=is_remembered,
+                accepts_duplicates=accept_duplicates,
                 result=result,
                 resent=resent,
             )
@@ -225,19 +232,18 @@ async def _resend_queue(job: _QueueResend) -> None:
             "the source has more partitions; add them on the target with "
             f"`{queue_command('update', row['name'], '--partitions', partitions)}`"
         )
-    originals = CopiedOriginals()
-    await originals.read(target.client, row, job.origins, job.resent)
-    # The checkpoint lacks the partitions that were added after it.
-    starts = dict(enumerate(row["ends"]))
-    producer = f"resend/{row['source']}/{row['source_queue']}"
+    originals: CopiedOriginals | None = None
     for partition in range(partitions):
         state = await partition_state(source.client, source.queue.name, partition)
-        missing = range(starts.get(partition, 0), state["end"])
+        missing = range(checkpoint_end(row, partition), state["end"])
         if job.keeps_history and source.queue.config.get("index_keys"):
             job.result.left_out += len(missing)
         elif missing:
-            writer, sent = await begin_run(target.client, target.queue, partition, name=producer, start=missing.start)
-            job.resent[source.queue.name, partition] = sent.found
+            if originals is None:  # No sooner, because reading them fences a concurrent run for an origin.
+                originals = CopiedOriginals()
+                await originals.read(target.client, row, job.origins, job.resent)
+            writer, sent = await begin_run(target.client, target.queue, partition, row)
+            job.resent[source.queue.name, partition] = sent
             await _PartitionResend(job, partition, state, writer, sent=sent, originals=originals).run(missing)
 
 
@@ -271,6 +277,8 @@ class _PartitionResend:
         self._position = 0
         """The source's offset after the last message that this run has sent."""
         self._used_ids: set[bytes] = set()
+        self._doubtful: set[int] = set()
+        """The dead letters whose originals may have been resent."""
         self._may_declare_gaps = False
         """Whether a batch can leave out sequence numbers. Otherwise each gap waits for two commits."""
 
@@ -316,8 +324,7 @@ class _PartitionResend:
             if self._job.keeps_history:
                 self._job.result.left_out += len(set(offsets).difference(wanted, unfinished.dead))
             if wanted and self._originals:
-                headers = dict(enumerate(batch.headers(0, batch.count), stored.base_offset))
-                wanted = [offset for offset in wanted if not self._originals.has_original_of(headers[offset])]
+                wanted = self._without_copied_originals(stored, batch, wanted)
             for is_sent, alike in groupby(wanted, self._sent.may_have):
                 for run in _runs(list(alike), most=most):
                     columns = self._columns(stored, batch, run, unfinished)  # Sent messages use up their ids too.
@@ -340,9 +347,24 @@ class _PartitionResend:
                 "so they cannot be sent again; consume them on the source"
             )
 
-    async def _send(self, offsets: range, columns: Columns) -> None:
-        if not self._sent.stop and not self._job.may_begin:
+    def _without_copied_originals(self, stored: StoredBatch, batch: Batch, offsets: list[int]) -> list[int]:
+        """Leave out the dead letters whose originals the target has got, and note those where it cannot tell."""
+        headers = dict(enumerate(batch.headers(0, batch.count), stored.base_offset))
+        has_original = {offset: self._originals.has_original_of(headers[offset]) for offset in offsets}
+        self._doubtful.update(offset for offset in offsets if has_original[offset] is None)
+        return [offset for offset in offsets if not has_original[offset]]
+
+    async def _refuse_possible_duplicates(self, offsets: range) -> None:
+        """Raise InvalidArgument if the target may have got one of these messages, or its original (rule 2)."""
+        if not self._sent.stop and not self._job.is_remembered:
             raise InvalidArgument(_FORGOTTEN)
+        if not self._doubtful.isdisjoint(offsets):
+            await self._writer.flush()  # So that the result counts what was sent.
+            raise InvalidArgument(_DOUBTFUL)
+
+    async def _send(self, offsets: range, columns: Columns) -> None:
+        if not self._job.accepts_duplicates:
+            await self._refuse_possible_duplicates(offsets)
         if self._target.queue.config.get("overflow") == "drop_oldest":
             await self._require_room(columns)
         gap = offsets.start - self._position

@@ -10,6 +10,7 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 
 from raftq.base.batch import read_header
+from raftq.base.wire import operations as ops
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.client.partitions import PartitionWriter
 from raftq.client.transport.queue_info import QueueInfo
@@ -32,22 +33,25 @@ class SentMessages:
         return offset < self.known_from or self.found.overlaps(offset, offset + 1)
 
 
+def checkpoint_end(promoted: ops.StandbyStatus, partition: int) -> int:
+    """The partition's next offset at the promoted checkpoint; 0 if the partition was added after it."""
+    ends = promoted["ends"]
+    return ends[partition] if partition < len(ends) else 0
+
+
 async def begin_run(
-    client: ClusterClient, queue: QueueInfo, partition: int, *, name: str, start: int
+    client: ClusterClient, queue: QueueInfo, partition: int, promoted: ops.StandbyStatus
 ) -> tuple[PartitionWriter, SentMessages]:
-    """Fence the earlier runs, and return the writer of a new one and what they have sent.
-
-    `name` begins the producers' names. `start` is the partition's next offset at the promoted checkpoint.
-
-    Raises: RaftqError.
-    """
+    """Fence the earlier runs, and return the writer of a new one and what they have sent. Raises: RaftqError."""
+    name = f"resend/{promoted['source']}/{promoted['source_queue']}"
     earlier: list[PartitionWriter] = []
     while (writer := await client.writer(queue, partition, f"{name}/{len(earlier)}")).first_sequence:
         earlier.append(writer)
     if not earlier:
         return writer, SentMessages()
     skipped = await client.skipped(queue, partition)
-    offsets = range(skipped.first_from(start), max(each.previous_offset for each in earlier) + 1)
+    start = skipped.first_from(checkpoint_end(promoted, partition))
+    offsets = range(start, max(each.previous_offset for each in earlier) + 1)
     return writer, await _read_sent(client, queue, partition, offsets, earlier)
 
 

@@ -56,6 +56,8 @@ class Failback:
             await self._run(self._use_old_primary)
             if self._choose.randrange(3) == 0:
                 await self._interrupt_resend()
+            if self._choose.randrange(3) == 0:
+                await self._run(self._resend_dead_letters)
             await self._run(self._resend)
         await self._run(self._delete_queues)
 
@@ -110,6 +112,10 @@ class Failback:
             await resending.resend(old, new, _PATTERN)
 
         await self._process.interrupt(work, lambda: self._loop.now >= until)
+
+    async def _resend_dead_letters(self, old: ClusterClient, new: ClusterClient) -> None:
+        """Leave out the queue that they come from, as does a run for another queue that forwards there."""
+        await resending.resend(old, new, _DEAD_LETTERS)
 
     async def _resend(self, old: ClusterClient, new: ClusterClient) -> None:
         self._findings.count("resends")

@@ -486,6 +486,74 @@ def test_a_repetition_warns_and_repeats_nothing_if_the_log_has_lost_the_earlier_
     run(scenario)
 
 
+@pytest.mark.parametrize("pattern", ["failed", "other"])
+def test_the_dead_letter_of_a_resent_message_is_not_sent_by_a_run_for_another_queue(run, pattern):
+    async def scenario(east, west):
+        await east.create_queue("failed")
+        for name in ("other", "q"):
+            await east.create_queue(name, dead_letter_queue="failed")
+        await fail_over(east, west)
+        await east.send("q", b"resent")
+        await resend(east, west, "q")
+        await east.send("q", b"dead")
+        for _ in range(2):
+            await (await take(east, "q")).nack(reject=True)
+        await asyncio.sleep(2)
+        await resend(east, west, pattern)
+        assert await drain(west, "failed") == [b"dead"]
+        assert await drain(west, "q") == [b"resent"]
+
+    run(scenario)
+
+
+def test_the_dead_letter_of_a_message_that_was_resent_to_an_added_partition_is_not_sent(run):
+    async def scenario(east, west):
+        await east.create_queue("failed")
+        await east.create_queue("q", dead_letter_queue="failed", partitions=1)
+        await fail_over(east, west)
+        for client in (east, west):
+            await client.update_queue("q", partitions=2)
+        receipts = [await east.send("q", body, key=body, ttl=20) for body in numbered(6)]
+        assert {each.partition for each in receipts} == {0, 1}
+        await resend(east, west, "q")
+        assert sorted(await drain(west, "q")) == numbered(6)
+        await asyncio.sleep(30)
+        assert await resend(east, west, "q") == [ResentQueue("failed"), ResentQueue("q")]
+        assert await drain(west, "failed") == []
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("sites", [COMPACTING], indirect=True)
+def test_a_dead_letter_whose_original_may_have_been_resent_needs_consent(run):
+    async def scenario(east, west):
+        await east.create_queue("failed")
+        await east.create_queue("q", dead_letter_queue="failed", audit_retention=0)
+        await fail_over(east, west)
+        await east.send("q", b"resent")
+        await resend(east, west, "q")
+        for _ in range(10):
+            await west.send_many("q", [each.ljust(2_000) for each in numbered(50)])
+            await drain(west, "q")
+            await asyncio.sleep(30)
+        resent = await take(east, "q")
+        await east.send("q", b"later")
+        await (await take(east, "q")).nack(reject=True)
+        await asyncio.sleep(2)
+        assert (await resend(east, west, "q"))[0] == ResentQueue("failed", resent=1)
+        await resent.nack(reject=True)
+        await asyncio.sleep(2)
+        refused, _ = await resend(east, west, "q")
+        assert "--accept-duplicates" in refused.problem
+        assert await drain(west, "failed") == [b"later"]
+        for count in 1, 0:
+            failed, _ = await resend(east, west, "q", accept_duplicates=bool(count))
+            assert failed == ResentQueue("failed", resent=count)
+        assert await drain(west, "failed") == [b"resent"]
+
+    run(scenario)
+
+
 def test_a_resend_to_a_queue_in_timestamp_order_warns_of_late_messages(run):
     async def scenario(east, west):
         await east.create_queue("q", ordering="timestamp")
