@@ -102,8 +102,8 @@ class PartitionImport:
         for name, free_bytes in self.free_bytes(group).items():
             if free_bytes - size < low:
                 raise StorageFull(
-                    f"the move would leave the disk of node {name!r} with less than "
-                    f"{low // MIB} MiB; free some space, or choose another group"
+                    f"the restore or move would leave the disk of node {name!r} with less than "
+                    f"{low // MIB} MiB; free some space, or choose another group for a move"
                 )
 
     def free_bytes(self, group: Group) -> dict[str, int]:
