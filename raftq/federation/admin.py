@@ -47,6 +47,7 @@ from raftq.federation.member import ClusterClient, MemberClient, log
 from raftq.federation.moves import compat, ending, orphans
 from raftq.federation.moves.checks import check_move
 from raftq.federation.moves.exact import held_messages, move_exactly, obstacle
+from raftq.federation.moves.missing import correct_parts
 from raftq.federation.moves.republishing import Progress, RepublishingMove, is_own_queue
 from raftq.federation.moves.stalled import is_paused
 from raftq.federation.queues import extend_dead_letter_queue, holds_messages
@@ -230,6 +231,10 @@ class FederationAdministration:
         if source is not None and source not in queue.layout.parts:
             raise InvalidArgument(f"queue {name!r} has no part on cluster {source!r}")
         wanted = [source] if source else sorted(queue.layout.parts)
+        if heirs := await correct_parts(registry, queue, wanted, to):
+            if source and heirs.get(source) == to:
+                return MovedMessages(0)
+            return await self.move_queue(name, to, source=source, redrive=redrive, progress=progress)
         parts = [p for p in dict.fromkeys([running.source, *wanted] if running else wanted) if p != to]
         for at, part in enumerate(parts):
             members = registry.member(part), registry.member(to)

@@ -1,4 +1,6 @@
-"""Interrupts a move of queue q at a chosen step."""
+"""Interrupts a move of queue q at a chosen step, and restores a node's disk."""
+
+import asyncio
 
 import pytest
 
@@ -41,3 +43,18 @@ async def interrupt_switch(client, monkeypatch, step, **options):
         patch.setattr(owner, name, fail_in_switch)
         with pytest.raises(InterruptedMoveError):
             await client.move_queue("q", "b", progress=lambda text, *_: phases.append(text), **options)
+
+
+def copy_of_disk(world, host):
+    disk = world.machines[host].disk
+    copy = disk.copy(is_wanted=lambda _path: True, keeps_unsynced=lambda _path: True)
+    copy.call_later = disk.call_later
+    return copy
+
+
+async def restart(world, host, disk=None):
+    world.power_loss(host)
+    await asyncio.sleep(1)
+    if disk is not None:
+        world.machines[host].disk = disk
+    world.start(host)

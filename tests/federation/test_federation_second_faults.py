@@ -4,28 +4,13 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-from federation_interruptions import interrupt_move, interrupt_switch
-from federation_world import bodies, numbered, simulate, take_all, until
+from federation_interruptions import copy_of_disk, interrupt_move, interrupt_switch, restart
+from federation_world import FORGETFUL, bodies, numbered, simulate, take_all, until
 
 from raftq import InvalidArgument, OffsetOutOfRange, QueueExists
 from raftq.base.limits import SECOND
 from raftq.broker.queue.state import producers
 from raftq.federation.mirrors.mirror import Mirror
-
-
-def copy_of_disk(world, host):
-    disk = world.machines[host].disk
-    copy = disk.copy(is_wanted=lambda _path: True, keeps_unsynced=lambda _path: True)
-    copy.call_later = disk.call_later
-    return copy
-
-
-async def restart(world, host, disk=None):
-    world.power_loss(host)
-    await asyncio.sleep(1)
-    if disk is not None:
-        world.machines[host].disk = disk
-    world.start(host)
 
 
 @pytest.mark.parametrize("sent_again", [2, 5, 8])
@@ -231,3 +216,27 @@ def test_a_running_client_follows_a_home_cluster_whose_revisions_have_gone_back(
             assert bodies(await take_all(receiver)) == numbered(2)
 
     simulate(scenario, members="ab")
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_a_mirror_without_a_copy_to_compare_warns_if_its_hold_has_gone_back(is_restored, caplog):
+    async def scenario(world, _):
+        async with world.direct("a") as a, world.direct("b") as b:
+            await a.create_queue("q", audit_retention=0)
+            await a.send_many("q", numbered(5))
+            await Mirror(a, b, "q").run(once=True)
+            disk = copy_of_disk(world, "a")
+            await a.send_many("q", numbered(10, 5))
+            await Mirror(a, b, "q").run(once=True)
+            await take_all(b)
+            await b.create_queue("filler", audit_retention=0)
+            for _ in range(15):  # The log must grow before the target drops its copies.
+                await b.send("filler", bytes(4_000))
+                await take_all(b, "filler")
+            await restart(world, "a", disk if is_restored else None)
+            async with world.direct("a") as sender:
+                await sender.send_many("q", numbered(108, 100))
+            await Mirror(a, b, "q").run(once=True)
+
+    simulate(scenario, members="", outsiders="ab", tuning=FORGETFUL)
+    assert ("cannot check offsets 5 to 9 of queue 'q'" in caplog.text) == is_restored

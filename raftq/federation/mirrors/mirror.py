@@ -348,10 +348,29 @@ class Mirror:
             )
         log.warning("%s", problem)
 
-    async def _watch_source(self, copy: RepublishingCopy) -> None:
+    async def _watch_source(self, copy: RepublishingCopy, hold: str) -> None:
         earlier = self._continuities.get(copy.partition)
         await copy.watch_source(self._on_step_back, earlier.last if earlier else None)
         self._continuities[copy.partition] = copy.continuity
+        if earlier is None and copy.position and copy.continuity.last is None:
+            await self._warn_of_doubt(copy, hold)
+
+    async def _warn_of_doubt(self, copy: RepublishingCopy, hold: str) -> None:
+        """Without a copy to compare, only the hold shows a step back: it has gone back with the source.
+
+        It also lags after a mirror was killed, so it is no reason to stop.
+        """
+        holds = (await partition_state(self._source, self._queue, copy.partition)).get("holds") or ()
+        for name, offset, _ in holds:
+            if name == hold and offset < copy.position:
+                log.warning(
+                    "cannot check offsets %d to %d of queue %r, partition %d; if its cluster was recovered or "
+                    "restored, new messages there are not copied, so mirror it with another --target-queue",
+                    offset,
+                    copy.position - 1,
+                    self._queue,
+                    copy.partition,
+                )
 
     def _loop(self) -> InvalidArgument:
         return InvalidArgument(
@@ -395,7 +414,7 @@ class Mirror:
         copies = list(map(new_copy, range(len(queue.groups))))
         await open_copies(copies)
         await together(find_position(copy) for copy in copies if not copy.position)
-        await together(map(self._watch_source, copies))
+        await together(self._watch_source(copy, name) for copy in copies)
         if await self._closes_loop(lineage):
             raise self._loop()
         bounds = await source.bounds(queue)

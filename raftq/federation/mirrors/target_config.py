@@ -14,7 +14,7 @@ _FIXED: Final = tuple(name for name, each in OPTIONS.items() if each.mirror == "
 _PARTITIONING: Final = ("partitions", "min_partitions", "max_partitions", "partition_size")
 _NEEDING_INDEX: Final = ("keep_last", "forget_keys")
 """A target without `index_keys`, or below their feature level, would refuse these, and the mirror would stop."""
-_DEFAULTS: Final = {
+RESETS: Final = {
     name: each.default
     for name, each in OPTIONS.items()
     if each.values.kind == "flag" or (each.default and each.values.kind != "choice")
@@ -60,7 +60,7 @@ def _warn_of_level(queue: str) -> None:
 def _changeable(config: Mapping[str, Any]) -> dict[str, Any]:
     """The options that a target follows, except `_PARTITIONING`."""
     skipped = (*_NOT_MIRRORED, *_FIXED, *_PARTITIONING)
-    options = _DEFAULTS | exported_options(config)
+    options = RESETS | exported_options(config)
     return {name: value for name, value in options.items() if name not in skipped}
 
 

@@ -3,7 +3,8 @@
 - `exact`: moves it with its offsets and delivery state. `ending` commits or aborts such a move, and `stalled`
   finishes one whose client has died.
 - `republishing`: moves it by publishing its messages again, where an exact move is impossible. `checks` first
-  finds what that would lose.
+  finds what that would lose, and `copy_options` follows changes of the source's options.
+- `missing`: corrects a layout whose part has moved or was deleted without the registry's knowledge.
 - `orphans`: keeps or deletes a copy whose source is lost.
 - `compat`: completes a cancellation by a client of release 0.2.0.
 """

@@ -43,6 +43,7 @@ from raftq.federation.copying.partition import RepublishingCopy, open_copies
 from raftq.federation.copying.publish_options import OptionHistory
 from raftq.federation.member import MemberClient
 from raftq.federation.moves.checks import why_unreadable
+from raftq.federation.moves.copy_options import follow_options, loosen_limits
 from raftq.federation.moves.ending import find_queue
 from raftq.federation.subscriptions import check_unfiltered, copy_subscriptions, renew, specs_of
 
@@ -212,6 +213,8 @@ class RepublishingMove:
                 await source.subscribe(name, guard, start="latest")
                 await self._renew_subscriptions()
                 await self._copy()
+                if not self._is_merge:
+                    await follow_options(self._registry, source, self._target, name)
                 await together(source.unsubscribe(name, each) for each in older)
                 if summary.config.get("protected"):
                     await source.update_queue(name, protected=False)
@@ -232,7 +235,10 @@ class RepublishingMove:
     async def _copy(self) -> None:
         source, target, name = self._source, self._target, self._name
         old = await source.current_queue(name)
-        if (await target.get_queue(name)).partitions < len(old.groups):
+        present = await target.get_queue(name)
+        if not self._is_merge:
+            await loosen_limits(target, name, old.config, present.config)
+        if present.partitions < len(old.groups):
             await target.update_queue(name, partitions=len(old.groups))
         new, producer = (await target.current_queue(name), f"move/{await source.cluster_id()}/{old.id}")
         copies = [

@@ -1,0 +1,92 @@
+"""Corrects a layout that names a part which no longer exists, before a move of that part.
+
+A restored home cluster lacks the moves since its archive. A restored member, or a deletion that bypasses the
+federation, loses a part. Sends with that part's keys fail, and no other command changes a single part.
+
+Only the record changes, by compare-and-swap, so no message is deleted and a running move is not disturbed.
+"""
+
+from collections.abc import Collection
+from contextlib import suppress
+from typing import NamedTuple
+
+from raftq.base.placement.federation import QueueRecord
+from raftq.base.task_groups import together
+from raftq.errors import Busy, ConnectionFailed, InvalidArgument
+from raftq.federation.clusters.registry import Registry
+from raftq.federation.member import MemberClient, log
+from raftq.federation.moves.ending import find_queue
+
+
+class _Part(NamedTuple):
+    cluster: str
+    queue: int
+
+
+async def correct_parts(registry: Registry, queue: QueueRecord, sources: Collection[str], to: str) -> dict[str, str]:
+    """Correct the record if a move from `sources` meets a missing part. Return who has each such cluster's keys.
+
+    A part that has moved is followed. The keys of a source that is gone go to the part on `to`.
+    If the part on `to` was created again, the new queue takes its place.
+    """
+    name, layout, move = queue.name, queue.layout, queue.layout.move
+    if move and move.phase == "switching":  # That step deletes its source.
+        return {}
+    recorded = [_Part(*each) for each in sorted(layout.parts.items())]
+    involved = [each for each in recorded if each.cluster in (*sources, to)]
+    if not any(await together(_is_missing(registry.member(each.cluster), name, each) for each in involved)):
+        return {}
+    found = {each: await _locate(registry, name, each) for each in recorded}
+    if move and not any(old.cluster == move.source and new not in (None, old) for old, new in found.items()):
+        return {}
+    parts = dict(each for each in found.values() if each)
+    heirs = {old.cluster: new.cluster for old, new in found.items() if new and new != old}
+    lost = [old for old, new in found.items() if new is None]
+    for old in sorted(lost, key=lambda each: each.cluster != to):  # The others depend on that on `to`.
+        present = await find_queue(registry.member(old.cluster), name)
+        if present and (old.cluster == to or old.cluster in parts):
+            parts[old.cluster] = present.id
+            heirs[old.cluster] = old.cluster
+        elif not present and old.cluster in sources and to in parts and old.cluster != to:
+            heirs[old.cluster] = to
+    parts |= {old.cluster: old.queue for old in lost if old.cluster not in heirs}
+    if not heirs:
+        return {}
+    try:
+        await registry.update(queue, parts=parts, slots=tuple(heirs.get(c, c) for c in layout.slots), move=None)
+    except Busy:  # Another client has moved it, and the record was right.
+        return {}
+    for old_cluster, heir in heirs.items():
+        log.warning("the part of %r on %r was missing; its keys go to the queue on %r", name, old_cluster, heir)
+    return heirs
+
+
+async def _is_missing(member: MemberClient, name: str, part: _Part) -> bool:
+    with suppress(ConnectionFailed):  # The move waits for that cluster, and reports it.
+        present = await member.run(find_queue(member, name))
+        return present is None or present.id != part.queue
+    return False
+
+
+async def _locate(registry: Registry, name: str, part: _Part) -> _Part | None:
+    """Follow a part through the moves that its clusters remember. Return None if it is nowhere."""
+    member, seen = registry.member(part.cluster), set[_Part]()
+    while part not in seen:
+        seen.add(part)
+        await member.reach()
+        present = await find_queue(member, name)
+        # A move that publishes again records 0 as the id at its destination.
+        if present and part.queue in (0, present.id):
+            return _Part(member.name, present.id)
+        if not part.queue:
+            break
+        departure = await member.departure(name, part.queue)
+        if not (departure.has_left and departure.destination):
+            break
+        following = await registry.member_at(departure.destination)
+        if following is None:
+            raise InvalidArgument(
+                f"queue {name!r} has moved to {departure.destination}, which is not registered; add that cluster first"
+            )
+        member, part = following, _Part(following.name, departure.destination.queue)
+    return None

@@ -1,0 +1,150 @@
+"""Moves that meet a record, or a copy's options, which are out of date."""
+
+import asyncio
+
+import pytest
+from federation_interruptions import copy_of_disk, interrupt_move, interrupt_switch, restart
+from federation_world import bodies, numbered, simulate, take_all
+
+from raftq import InvalidArgument, QueueNotFound
+
+LEVELS = pytest.mark.parametrize("level", [{}, {"max_feature_level": 2}], ids=["exact", "republishing"])
+
+
+async def never_exact(*_):
+    return "the test says so"
+
+
+async def assert_works(client, earlier):
+    await client.send_many("q", numbered(120, 100), keys=numbered(20))
+    assert sorted(map(int, bodies(await take_all(client)))) == [*range(earlier), *range(100, 120)]
+
+
+@pytest.mark.parametrize(
+    ("clusters", "moves", "is_exact"),
+    [
+        ("a", ["ab"], True),
+        ("a", ["ab"], False),
+        ("a", ["ab", "bc"], True),
+        ("a", ["ab", "ba"], True),
+        ("ac", ["ab"], True),
+        ("ac", ["ab"], False),
+        ("ac", ["ac"], False),
+        ("ab", ["ac", "ba"], True),
+    ],
+)
+def test_a_move_finds_the_parts_that_a_restored_home_cluster_has_forgotten(clusters, moves, is_exact, monkeypatch):
+    if not is_exact:
+        monkeypatch.setattr("raftq.federation.admin.obstacle", never_exact)
+
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=list(clusters))
+        await client.send_many("q", numbered(20), keys=numbered(20))
+        disk = copy_of_disk(world, "h0")
+        for source, to in moves:
+            await client.move_queue("q", to, source=source)
+        before = (await client._registry.fetch("q")).layout
+        await restart(world, "h0", disk)
+        async with world.client() as admin:
+            source, to = moves[-1]
+            assert await admin.move_queue("q", to, source=source if len(clusters) > 1 else None) == 0
+            assert (await admin._registry.fetch("q")).layout == before
+            await assert_works(admin, 20)
+
+    simulate(scenario)
+
+
+def test_a_move_that_a_restored_home_cluster_takes_for_unfinished_can_be_repeated(monkeypatch):
+    monkeypatch.setattr("raftq.federation.admin.obstacle", never_exact)
+
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a"])
+        await client.send_many("q", numbered(20))
+        await interrupt_move(client, "copying")
+        disk = copy_of_disk(world, "h0")
+        await client.move_queue("q", "b")
+        await restart(world, "h0", disk)
+        async with world.client() as admin:
+            await admin.move_queue("q", "b")
+            await assert_works(admin, 20)
+
+    simulate(scenario, members="ab")
+
+
+def test_a_part_is_not_given_up_while_the_cluster_that_has_it_is_unregistered():
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a", "b"])
+        await client.send_many("q", numbered(20))
+        disk = copy_of_disk(world, "h0")
+        await client.add_cluster("c", world.url("c"))
+        await client.move_queue("q", "c", source="a")
+        await restart(world, "h0", disk)
+        async with world.client() as admin:
+            with pytest.raises(InvalidArgument, match="add that cluster first"):
+                await admin.move_queue("q", "b")
+            await admin.add_cluster("c", world.url("c"))
+            await admin.move_queue("q", "b")
+            await assert_works(admin, 20)
+
+    simulate(scenario, members="ab", outsiders="c")
+
+
+@LEVELS
+@pytest.mark.parametrize("is_created_again", [False, True])
+def test_a_move_replaces_a_part_that_was_deleted(is_created_again, level):
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a", "b"])
+        async with world.direct("a") as a, world.direct("b") as b:
+            await a.send_many("q", numbered(5))
+            await b.delete_queue("q")
+            with pytest.raises(QueueNotFound):
+                await client.move_queue("q", "c", source="b")
+            if is_created_again:
+                await b.create_queue("q")
+        await client.move_queue("q", "b" if is_created_again else "a", source="b")
+        assert (await client.get_queue("q")).clusters == (("a", "b") if is_created_again else ("a",))
+        await assert_works(client, 5)
+
+    simulate(scenario, **level)
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ({"message_ttl": 20}, {"message_ttl": None}),
+        ({"max_message_bytes": 100}, {"max_message_bytes": 1_000}),
+        ({"max_messages": 2, "overflow": "drop_oldest"}, {"max_messages": 100}),
+        ({"retain_seconds": 20}, {"retain_seconds": None}),
+        ({"delivery_limit": None, "labels": {"a": "1"}}, {"delivery_limit": 5, "labels": {"b": "2"}}),
+        ({"visibility_timeout": 5, "on_expiry": "discard"}, {"visibility_timeout": 30, "on_expiry": "dead_letter"}),
+        ({}, {"delivery_limit": None, "max_messages": 50, "dead_letter_queue": "dead", "protected": True}),
+        ({"dead_letter_queue": "dead"}, {"dead_letter_queue": None, "partitions": 2}),
+    ],
+)
+def test_a_copy_gets_the_options_that_its_source_has_got_during_the_move(before, after, monkeypatch):
+    monkeypatch.setattr("raftq.federation.admin.obstacle", never_exact)
+    sent = [body * 200 for body in numbered(5)]
+
+    async def scenario(world, client):
+        await client.create_queue("dead", clusters=["a"])
+        await client.create_queue("q", clusters=["a"], **before)
+        await interrupt_move(client, "switching")
+        async with world.direct("a") as a:
+            changed = await a.update_queue("q", **after)
+            await a.send_many("q", sent)
+        await client.move_queue("q", "b")
+        await asyncio.sleep(25)
+        assert sorted(bodies(await take_all(client))) == sent
+        assert (await client.get_queue("q")).config == changed.config
+
+    simulate(scenario, members="ab")
+
+
+def test_a_queue_stays_protected_although_an_interrupted_move_has_lifted_that_on_its_source(monkeypatch):
+    async def scenario(_world, client):
+        await client.create_queue("q", clusters=["a"], protected=True)
+        await interrupt_switch(client, monkeypatch, "delete")
+        await client.move_queue("q", "b")
+        assert (await client.get_queue("q")).config["protected"]
+
+    simulate(scenario, members="ab", max_feature_level=2)
