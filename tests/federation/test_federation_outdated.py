@@ -140,6 +140,29 @@ def test_a_copy_gets_the_options_that_its_source_has_got_during_the_move(before,
     simulate(scenario, members="ab")
 
 
+@pytest.mark.parametrize(
+    ("limit", "lifted"),
+    [({"message_ttl": 20}, {"message_ttl": None}), ({"max_message_bytes": 100}, {"max_message_bytes": 1_000})],
+)
+def test_a_move_copies_messages_unharmed_that_were_sent_while_a_limit_was_lifted(limit, lifted, monkeypatch):
+    monkeypatch.setattr("raftq.federation.admin.obstacle", never_exact)
+    sent = [body * 200 for body in numbered(6)]
+
+    async def scenario(world, client):
+        made = await client.create_queue("q", clusters=["a"], partitions=2, **limit)
+        await interrupt_move(client, "copying")
+        async with world.direct("a") as a:
+            await a.update_queue("q", **lifted)
+            await a.send_many("q", sent, keys=numbered(6))
+            await a.update_queue("q", **limit)
+        await client.move_queue("q", "b")
+        await asyncio.sleep(25)
+        assert sorted(bodies(await take_all(client))) == sent
+        assert (await client.get_queue("q")).config == made.config
+
+    simulate(scenario, members="ab")
+
+
 def test_a_queue_stays_protected_although_an_interrupted_move_has_lifted_that_on_its_source(monkeypatch):
     async def scenario(_world, client):
         await client.create_queue("q", clusters=["a"], protected=True)

@@ -40,7 +40,7 @@ from raftq.federation.clusters.registry import STALE_SECONDS, Registry
 from raftq.federation.clusters.tenancy import copy_quota, create_part
 from raftq.federation.copying.cancellations import has_delayed
 from raftq.federation.copying.partition import RepublishingCopy, open_copies
-from raftq.federation.copying.publish_options import OptionHistory
+from raftq.federation.copying.publish_options import OptionHistory, PublishOptions
 from raftq.federation.member import MemberClient
 from raftq.federation.moves.checks import why_unreadable
 from raftq.federation.moves.copy_options import follow_options, loosen_limits
@@ -134,6 +134,7 @@ class RepublishingMove:
         self._is_merge = target in queue.layout.parts  # The target has a part already.
         self._progress = progress
         self._copied_ids: dict[int, set[bytes]] = {}
+        self._loosening = asyncio.Lock()
 
     async def run(self) -> QueueRecord:
         """Start or continue. Returns the new record."""
@@ -293,6 +294,8 @@ class RepublishingMove:
                 await copy.watch_source(self._refuse_step_back)
             if queue.config.get("retain") == "log":
                 ranges, more = [(first, page["end"])], False
+            if ranges and not self._is_merge:
+                await self._admit(copy, queue, max(copy.position, ranges[0][0]))
             for begin, *row in sorted(page["subscriptions"]):
                 spec = SubscriptionSpec.of_row(row)
                 if spec.name.startswith(MOVE_GUARD_PREFIX) or (more and begin > ranges[-1][1]):
@@ -306,6 +309,15 @@ class RepublishingMove:
                 await copy.copy(start, stop)
             if not more:
                 return
+
+    async def _admit(self, copy: RepublishingCopy, queue: QueueInfo, start: int) -> None:
+        """Loosen the copy's limits for the messages from `start` on, if they were sent under other options."""
+        assumed = PublishOptions.of(queue.config)
+        needed = assumed.admitting(*copy.history.since(start))
+        if needed != assumed:
+            async with self._loosening:  # Or one partition could tighten what another has just loosened.
+                present = await self._target.current_queue(self._name)
+                await loosen_limits(self._target, self._name, queue.config | needed._asdict(), present.config)
 
     def _refuse_step_back(self, partition: int) -> None:
         raise InvalidArgument(
