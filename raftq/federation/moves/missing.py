@@ -7,14 +7,13 @@ Only the record changes, by compare-and-swap, so no message is deleted and a run
 """
 
 from collections.abc import Collection
-from contextlib import suppress
 from typing import NamedTuple
 
 from raftq.base.placement.federation import QueueRecord
 from raftq.base.task_groups import together
 from raftq.errors import Busy, ConnectionFailed, InvalidArgument
 from raftq.federation.clusters.registry import Registry
-from raftq.federation.member import MemberClient, log
+from raftq.federation.member import log
 from raftq.federation.moves.ending import find_queue
 
 
@@ -33,9 +32,15 @@ async def correct_parts(registry: Registry, queue: QueueRecord, sources: Collect
     if move and move.phase == "switching":  # That step deletes its source.
         return {}
     recorded = [_Part(*each) for each in sorted(layout.parts.items())]
-    involved = [each for each in recorded if each.cluster in (*sources, to)]
-    if not any(await together(_is_missing(registry.member(each.cluster), name, each) for each in involved)):
-        return {}
+    needed = {move.source} if move else {*sources, to}  # An interrupted move goes on while other parts are down.
+    checks = (_is_missing(registry, name, each) for each in recorded if each.cluster in needed)
+    try:
+        if not any(await together(checks)):
+            return {}
+    except ConnectionFailed:
+        if needed == {to}:  # Nothing is to be moved.
+            return {}
+        raise
     found = {each: await _locate(registry, name, each) for each in recorded}
     if move and not any(old.cluster == move.source and new not in (None, old) for old, new in found.items()):
         return {}
@@ -61,11 +66,11 @@ async def correct_parts(registry: Registry, queue: QueueRecord, sources: Collect
     return heirs
 
 
-async def _is_missing(member: MemberClient, name: str, part: _Part) -> bool:
-    with suppress(ConnectionFailed):  # The move waits for that cluster, and reports it.
-        present = await member.run(find_queue(member, name))
-        return present is None or present.id != part.queue
-    return False
+async def _is_missing(registry: Registry, name: str, part: _Part) -> bool:
+    member = registry.member(part.cluster)
+    await member.reach()
+    present = await find_queue(member, name)
+    return present is None or present.id != part.queue
 
 
 async def _locate(registry: Registry, name: str, part: _Part) -> _Part | None:
