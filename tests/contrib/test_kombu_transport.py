@@ -421,6 +421,19 @@ def test_closing_spares_a_later_queue_with_the_name_of_an_exclusive_one(connect,
     assert drain(queue) == ["kept"]
 
 
+def test_an_owner_whose_lock_has_lapsed_leaves_nothing_to_its_successor_and_takes_nothing(connect, node, prefix):
+    paused, publisher = connect(), connect().Producer()
+    declare(paused, "q", Exchange("x"), "old", exclusive=True)
+    publisher.publish("stale", routing_key="q")
+    with node.client() as client:
+        client.delete_queue(f"{prefix}kombu.lock.q", force=True)
+    queue = declare(connect(), "q", Exchange("x"), "new", exclusive=True)
+    for key in ("old", "new"):
+        publisher.publish(key, exchange="x", routing_key=key)
+    paused.release()
+    assert drain(queue) == ["new"]
+
+
 def test_closing_deletes_an_exclusive_queue_that_its_owner_has_created_again(connect, node, prefix):
     with connect() as owner, node.client() as client:
         declare(owner, "q", exclusive=True)

@@ -149,14 +149,24 @@ class DeclaredQueues:
             if is_claim:
                 if found.outlook.waiting_consumers:
                     raise ResourceLocked(f"queue {queue!r} is used by another connection")
-                await self._renew(queue, declaration)
-                await self.purge(queue)  # Left by an owner that crashed.
+                await self._take_over(queue, declaration)
                 found = await self.describe(queue)
         if is_claim:
             await self._locks.hold(queue)
             self._exclusive_ids[queue] = found.id
         self._declared[queue] = lasting
         return found
+
+    async def _take_over(self, queue: str, declaration: QueueDeclaration) -> None:
+        """Clear the exclusive queue of an owner that has crashed or lost its lock."""
+        if is_private(queue):  # It is this process's own, from an earlier connection.
+            await self._renew(queue, declaration)
+            await self.purge(queue)
+            return
+        # A new queue has none of that owner's bindings, and outlasts that owner's connection.
+        await self.delete(queue)
+        await self._renew(queue, declaration, may_begin=True)
+        await self._create(queue, declaration)
 
     async def _has_lease(self, queue: str) -> bool:
         return queue in (await self.topology.read()).leases
