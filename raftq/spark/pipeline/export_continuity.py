@@ -3,19 +3,22 @@
 An export continues at an offset. A cluster that has lost messages, as in a cold restore, keeps its id and gives their
 offsets to other messages, which the export would pass over. So each partition's last exported message is compared with
 the source's message of that offset. Nothing is concluded if either side has deleted it.
+
+Exported files are the user's, who may rewrite them or put them in cold storage. One that cannot be compared is only a
+warning. A failure would repeat in every run, until retention has removed messages that are not exported.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import pyarrow as pa
 
 from raftq.base.limits import OFFSET_MAX
 from raftq.client.partitions import PartitionClient
-from raftq.errors import Corrupted, OffsetOutOfRange
+from raftq.errors import AccessDenied, Corrupted, InvalidArgument, OffsetOutOfRange
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings import export_files
 from raftq.spark.pipeline.recordings.export_files import ExportedFile, ExportedPartition
@@ -35,19 +38,29 @@ _COMPARED: Final = ["key", "body", "timestamp"]
 _LastFiles = Mapping[QueuePartition, ExportedFile]
 
 
+class _Comparison(NamedTuple):
+    replaced: set[QueuePartition]
+    """The partitions in which another message has the offset of the last exported one."""
+    unchecked: dict[str, str]
+    """By queue, why one of its files could not be compared."""
+    failures: Failures
+
+
 def check_continuity(
     executors: TaskRunner, exported: Sequence[ExportedPartition], recording: Recording, failures: Failures
 ) -> list[str]:
     """Note in `failures` the queues whose source has lost exported messages. If gaps are allowed, return warnings."""
     last_files = {partition.key: partition.parts[-1] for partition in exported if partition.parts}
     diverged = set(_ended_earlier(last_files, recording))
+    unchecked: dict[str, str] = {}
     splits = [split for split in recording.splits if _last_offsets(last_files, split)]
     if splits:
         tasks = replace(recording, splits=splits).split(2 * executors.slots)
-        for replaced, failed in executors.map(partial(_find_replaced, last_files), tasks):
-            diverged |= replaced
-            failures |= failed
-    warnings = []
+        for comparison in executors.map(partial(_compare, last_files), tasks):
+            diverged |= comparison.replaced
+            unchecked |= comparison.unchecked
+            failures |= comparison.failures
+    warnings = [f"queue {name!r} was not checked for a restore: {reason}" for name, reason in sorted(unchecked.items())]
     for name, partition in sorted(diverged):
         text = (
             f"the source has lost the exported message {last_files[name, partition].stop - 1} of queue {name!r}, "
@@ -79,20 +92,17 @@ def _last_offsets(last_files: _LastFiles, split: InputSplit) -> dict[QueuePartit
     }
 
 
-async def _find_replaced(last_files: _LastFiles, recording: Recording) -> tuple[set[QueuePartition], Failures]:
-    """The partitions in which another message has the offset of the last exported one, and the errors of queues."""
-    replaced = set()
-    failures: Failures = {}
+async def _compare(last_files: _LastFiles, recording: Recording) -> _Comparison:
+    comparison = _Comparison(replaced=set(), unchecked={}, failures={})
     async with recording.client() as client:
         for split in recording.splits:
             offsets = _last_offsets(last_files, split)
             # A split of a cluster has one queue. The export itself reports the gaps and the damage that concern it.
             name, _partition = min(offsets)
-            with isolated(name, None if client is None else failures), suppress(OffsetOutOfRange, Corrupted):
+            with isolated(name, None if client is None else comparison.failures), suppress(OffsetOutOfRange, Corrupted):
                 for key, message in (await _messages_at(offsets, split, client)).items():
-                    if not _is_last_of(last_files[key], message):
-                        replaced.add(key)
-    return replaced, failures
+                    _compare_file(key, last_files[key], message, comparison)
+    return comparison
 
 
 async def _messages_at(
@@ -115,10 +125,13 @@ async def _messages_at(
     return messages
 
 
-def _is_last_of(file: ExportedFile, message: pa.RecordBatch) -> bool:
-    """Whether the file ends with this message. A damaged file proves no difference, and a replay reports it."""
+def _compare_file(key: QueuePartition, file: ExportedFile, message: pa.RecordBatch, comparison: _Comparison) -> None:
+    """Note in `comparison` if the file does not end with this message, or cannot tell."""
+    name, _partition = key
     try:
         last = export_files.last_message(file, _COMPARED)
-    except Corrupted:
-        return True
-    return bool(last.equals(pa.Table.from_batches([message.select(_COMPARED)])))
+    except (Corrupted, AccessDenied, InvalidArgument, PermissionError) as error:
+        comparison.unchecked[name] = str(error)
+        return
+    if not last.equals(pa.Table.from_batches([message.select(_COMPARED)])):
+        comparison.replaced.add(key)

@@ -202,10 +202,14 @@ def holes_in(part: ExportedFile) -> list[range]:
 
 
 def last_message(part: ExportedFile, columns: Sequence[str]) -> pa.Table:
-    """Some columns of a file's last row. Raises: Corrupted."""
+    """Some columns of the message with which a file's name says that it ends. Raises: Corrupted."""
+    names = ["offset", *columns]
     with _opened(part) as file:
-        rows = file.read_row_group(file.num_row_groups - 1, columns, use_threads=False)
-    return rows[-1:]
+        rows = file.read_row_group(file.num_row_groups - 1, names, use_threads=False)
+    is_as_written = rows.schema == pa.schema(map(blocks.BLOCK.field, names))
+    if not is_as_written or rows["offset"][-1:].to_pylist() != [part.stop - 1]:
+        raise Corrupted(f"{part.path} was changed after it was exported")
+    return rows[-1:].select(columns)
 
 
 class ExportedPartition(NamedTuple):
