@@ -26,6 +26,7 @@ Invariants:
     journal     appends records, and between them temporary drafts
     merging     joins the drafts' changes for the next record
     metadata    follows the metadata group, for the groups, the catalog and whether there are users
+    hashes      compares entries of the cluster with the archived ones
     writer      extends the archive of one group
     retries     which failures end a run with `--follow`
     rounds      copies all groups, and commits

@@ -78,13 +78,15 @@ class Archive:
         intervals = [interval for interval in log.intervals if not interval.is_placeholder]
         if not intervals:
             raise MomentOutOfRange(f"the log archive has pruned all of group {group}")
-        return _ArchivedLog(self._repository, _version_at(intervals, self._moment), log.until)
+        return _ArchivedLog(self._repository, _version_at(self._repository, intervals, self._moment), log.until)
 
 
-def _version_at(intervals: list[ArchivedInterval], moment: Micros | None) -> list[ArchivedInterval]:
+def _version_at(
+    repository: ArchiveRepository, intervals: list[ArchivedInterval], moment: Micros | None
+) -> list[ArchivedInterval]:
     """Select the intervals of the log that the cluster had at this time or, for None, has now."""
     selected: list[ArchivedInterval] = []
-    for interval in intervals:
+    for position, interval in enumerate(intervals):
         after = interval.after  # The gap or fork before it, if any.
         if after is not None and after.kind == "fork":
             if moment is not None and moment <= after.log_time:
@@ -94,17 +96,27 @@ def _version_at(intervals: list[ArchivedInterval], moment: Micros | None) -> lis
                     f"the log archive has pruned group {interval.group} up to {utc(after.log_time)}, when the "
                     "cluster went on with another log, as after a forced recovery or a restore"
                 )
-            _check_is_seen(moment, interval, after)
+            if moment is not None:
+                _check_is_seen(moment, interval, after, _resumed_at(repository, intervals[position:], after))
             selected = [older for older in selected if older.start.index < interval.start.index]
         selected.append(interval)
     return selected
 
 
-def _check_is_seen(moment: Micros | None, interval: ArchivedInterval, fork: LogBreak) -> None:
+def _resumed_at(repository: ArchiveRepository, intervals: list[ArchivedInterval], fork: LogBreak) -> Micros:
+    """The new version's first log time after a fork, or 0. It has earlier entries too if a restore was undone."""
+    for interval in intervals:
+        for log_time in interval.start.log_time, interval.first_time:
+            if log_time > fork.log_time:
+                return log_time
+        if interval.end.log_time > fork.log_time:
+            return next(entry.log_time for entry in repository.entries(interval) if entry.log_time > fork.log_time)
+    return Micros(0)
+
+
+def _check_is_seen(moment: Micros, interval: ArchivedInterval, fork: LogBreak, resumes_at: Micros) -> None:
     """Raise MomentOutOfRange for a time of which the archive has neither version of the log (rule 1)."""
-    starts_in_new_log = interval.start.log_time > fork.log_time
-    resumes_at = interval.start.log_time if starts_in_new_log else interval.first_time
-    if moment is not None and fork.log_time < moment < resumes_at:
+    if fork.log_time < moment < resumes_at:
         raise MomentOutOfRange(
             f"the log archive has a gap in group {interval.group}, from {utc(fork.log_time)} to {utc(resumes_at)}, "
             "when the cluster went on with another log, as after a forced recovery or a restore"

@@ -29,6 +29,7 @@ from raftq.archive.format import (
     LogBreak,
     OffsetRange,
 )
+from raftq.archive.hashes import ArchivedHashes
 from raftq.archive.journal import Journal
 from raftq.archive.pruning import is_worth_closing
 from raftq.archive.repository import ArchiveRepository
@@ -285,21 +286,27 @@ class GroupWriter:
         """Begin an interval at the last entry that the cluster's log shares with the archive's.
 
         An entry of the new log is recognized by a term, a log time or an index beyond those of the
-        archive's last entry. If the cluster has compacted the shared entries, its oldest snapshot is used.
+        archive's last entry, or by its hash. It can be older than the archive's entry of that index, as when
+        a restore is undone. If the cluster has compacted the shared entries, its oldest snapshot is used.
 
         Raises: Corrupted if the cluster's own hash chain is broken.
         """
         current = self._archived.current
         end = current.end
-        shared_starts = [
-            start for start in extent.starts if start.index <= end.index and start.log_time <= end.log_time
-        ]
-        position = shared_starts[-1] if shared_starts else extent.starts[0]
+        hashes = ArchivedHashes(self._repository, self._archived.intervals)
+        position = extent.starts[0]
+        for start in reversed(extent.starts):
+            is_within = start.index <= end.index and start.log_time <= end.log_time
+            if is_within and not await hashes.contradict(start.index, start.chain):
+                position = start
+                break
         replay = await begin(self._log, self._new_machine(), position)
         async with aclosing(self._log.entries(position, extent.last)) as entries:
             async for entry in entries:
                 has_newer_term = current.term != 0 and entry.term > current.term
                 if has_newer_term or entry.log_time > end.log_time or entry.index > end.index:
+                    break
+                if await hashes.contradict(entry.index, entry.chain):
                     break
                 replay.apply(entry)
                 position = Start(entry.index, entry.log_time, entry.chain)

@@ -367,6 +367,27 @@ def test_another_log_of_the_same_length_is_a_fork(store):
         assert audit(store, since=since, until=until).verdict == "passed"
 
 
+@pytest.mark.parametrize("older_messages", [2, 20])
+def test_an_undone_restore_is_no_violation_and_its_unseen_time_is_not_proven(store, older_messages):
+    with ServerCluster("n1", groups=1) as restored:
+        work(restored, 1, partitions=1)
+        restored.run(50)
+        work(restored, 25, size=40)
+        archive(restored, store)
+    unseen_time = contents(store).until + 1_000_000
+    with ServerCluster("n1", groups=1) as original:
+        work(original, 1, partitions=1)
+        work(original, older_messages, size=80)
+        original.run(100)
+        work(original, 1)
+        archive(original, store)
+    report = audit(store)
+    assert report.verdict == "incomplete"
+    assert not any(since <= unseen_time <= until for since, until in report.proven)
+    for since, until in report.proven:
+        assert audit(store, since=since, until=until).verdict == "passed"
+
+
 def test_one_bad_transfer_is_no_damage(world, store):
     runs(world, store, 2)
     garbled = set()

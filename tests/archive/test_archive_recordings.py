@@ -2,22 +2,26 @@
 
 import asyncio
 import json
+from unittest.mock import Mock
 
 import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 import pyarrow.dataset
+import pyarrow.parquet as pq
 from support.archive_workload import counted, read, record, save_both, write_store
-from support.archive_world import archive, catch_up, contents, following, intervals, work
+from support.archive_world import archive, catch_up, contents, finish, following, intervals, work
 from support.recordings import played, run_backwards
 from support.server_world import ServerCluster
 from support.small_segments import SMALL
 from typer.testing import CliRunner
 
+from raftq.archive.source import Archive
 from raftq.archive.writer import IntervalSizes
 from raftq.cli.main import app
-from raftq.errors import Corrupted, InvalidArgument, OffsetOutOfRange
+from raftq.errors import Corrupted, InvalidArgument, MomentOutOfRange, OffsetOutOfRange
+from raftq.past.states import queue_at
 from raftq.sim.backups.store import MemoryStore
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.recordings import export_files
@@ -244,6 +248,58 @@ def test_an_export_does_not_pass_over_the_messages_that_reuse_its_offsets_after_
     report = export(source, root, allow_gaps=True, **bounds)
     assert (report.messages, len(report.warnings)) == (2, 1)
     assert export(source, root, **bounds).warnings == []
+
+
+@pytest.mark.parametrize("change", ["cold storage", "no permission", "no body", "no last row", "no rows", "reordered"])
+def test_an_export_continues_with_a_warning_after_a_file_that_cannot_be_compared(tmp_path, monkeypatch, change):
+    store = MemoryStore()
+    root = tmp_path / "export"
+    with ServerCluster("n1", groups=1) as world:
+        work(world, 3, partitions=1)
+        archive(world, store)
+        export(write_store(store, tmp_path / "before"), root)
+        work(world, 2)
+        archive(world, store)
+    [file] = root.rglob("*.parquet")
+    rows = pq.ParquetFile(file).read()
+    refusals = {"cold storage": InvalidArgument("restore the object"), "no permission": PermissionError(13, "denied")}
+    rewritten = {
+        "no body": rows.drop_columns("body"),
+        "no last row": rows[:-1],
+        "no rows": rows[:0],
+        "reordered": rows.take([2, 1, 0]),
+    }
+    if change in refusals:
+        monkeypatch.setattr(pq, "ParquetFile", Mock(side_effect=refusals[change]))
+    else:
+        pq.write_table(rewritten[change], file)
+    report = export(write_store(store, tmp_path / "after"), root)
+    [warning] = report.warnings
+    assert report.messages == 2
+    assert warning.startswith("queue 'jobs' was not checked for a restore")
+
+
+def test_an_archive_parts_from_a_log_whose_other_entries_are_older_than_its_own(tmp_path):
+    store = MemoryStore()
+    with ServerCluster("n1", groups=1) as restored:
+        work(restored, 1, partitions=1)
+        restored.run(50)
+        work(restored, 5, size=40)
+        archive(restored, store)
+    unseen_time = contents(store).until // 1_000 / 1_000 + 1
+    # The same seed gives a cluster with the same id, like the original that is put back to undo a restore.
+    with ServerCluster("n1", groups=1) as original:
+        work(original, 1, partitions=1)
+        work(original, 2, size=80)
+        original.run(100)
+        work(original, 1)
+        archive(original, store)
+        source, directories, _ = save_both(original, store, tmp_path)
+        with pytest.raises(MomentOutOfRange, match="another log"):
+            finish(original, queue_at(Archive(store), "jobs", time=unseen_time))
+    assert export(source, tmp_path / "export", allow_gaps=True).messages == 4
+    export(directories, tmp_path / "reference")
+    assert exported(tmp_path / "export") == exported(tmp_path / "reference")
 
 
 def test_the_former_name_of_export_files_still_imports():

@@ -13,6 +13,7 @@ and a *fork* if the cluster went on with another log, as after a restore. Interv
 without such a note are reported too, or rewritten metadata could hide a gap by leaving it unmentioned.
 """
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from raftq.archive.contents import GroupLog
@@ -57,7 +58,7 @@ def lay_out(log: GroupLog) -> ArchivedLogLayout:
     reached: int = log.since if log.since != 0 else log.until
     for position, interval in enumerate(intervals):
         previous = intervals[position - 1] if position else None
-        discontinuity = _discontinuity(previous, interval, log.first)
+        discontinuity = _discontinuity(previous, intervals, position, log.first)
         if discontinuity is not None:
             layout.discontinuities.append(discontinuity)
             resumes_at = discontinuity.span.until if discontinuity.span else interval.since
@@ -91,32 +92,39 @@ def _complete_until(interval: ArchivedInterval, following: ArchivedInterval) -> 
 
 
 def _discontinuity(
-    previous: ArchivedInterval | None, interval: ArchivedInterval, first_number: int
+    previous: ArchivedInterval | None, intervals: Sequence[ArchivedInterval], position: int, first_number: int
 ) -> Discontinuity | None:
-    """Describe how `interval` fails to join `previous`, or return None if it joins.
+    """Describe how the interval at `position` fails to join `previous`, or return None if it joins.
 
     Pruning explains only the missing intervals whose numbers are below `first_number`.
     """
+    interval = intervals[position]
     if previous is None and interval.number > first_number:
         text = (
             f"group {interval.group}: the intervals before {utc(interval.since)} are missing, and no prune explains it"
         )
         return Discontinuity(text, since=0, until=interval.since)
     if interval.after is not None:
-        return _recorded_break(previous, interval, interval.after)
+        return _recorded_break(previous, intervals[position:], interval.after)
     if previous is None or previous.end == interval.start:
         return None
     return _unrecorded_break(previous, interval)
 
 
-def _recorded_break(previous: ArchivedInterval | None, interval: ArchivedInterval, after: LogBreak) -> Discontinuity:
+def _recorded_break(
+    previous: ArchivedInterval | None, resumed: Sequence[ArchivedInterval], after: LogBreak
+) -> Discontinuity:
+    interval = resumed[0]
     last_seen_at = _complete_until(previous, interval) if previous else after.log_time
     if after.kind == "gap":
         resumes_at = max(last_seen_at, interval.since)
         span = Span(interval.group, "gap", since=last_seen_at, until=resumes_at)
     else:
-        # The old log may have grown, unseen, until the first entry of the new one.
-        resumes_at = max(last_seen_at, interval.since, interval.first_time)
+        # The old log may have grown, unseen, until the first entry of the new one. If a restore was undone, the
+        # new one begins with older entries, so the first later time that the records name counts.
+        times = (time for each in resumed for time in (each.since, each.first_time, each.end.log_time))
+        first_later = next((time for time in times if time > last_seen_at), last_seen_at)
+        resumes_at = max(first_later, interval.first_time)
         span = Span(interval.group, "lost", since=last_seen_at, until=resumes_at)
     return Discontinuity(
         text=describe_break(interval, after),
