@@ -21,6 +21,7 @@ from raftq.client import tracing
 from raftq.client.options import ManyOptions, MessageOptions
 from raftq.client.producing.encoding import Envelope, as_bytes, encode_many, envelope_of
 from raftq.client.producing.failures import SubmitFailures
+from raftq.client.producing.limit_lookups import LimitLookups
 from raftq.client.producing.producer import BUFFER_BYTES, too_large_error
 from raftq.client.transport.retry import final_error
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
@@ -75,6 +76,7 @@ class FederatedProducer:
         self._max_bytes: int | None = None
         """The queue's `max_message_bytes`; None if no part has responded."""
         self._limit_lookups = SingleFlight[None]()
+        self._turns = LimitLookups()
         self._outage: RaftqError | None = None
         """The error of the last list, if it timed out."""
         self._window = window
@@ -121,10 +123,14 @@ class FederatedProducer:
         self._max_bytes = max(limits, default=None)
 
     async def _check_size(self, size: int) -> None:
-        await self._learn_limit()  # It may have been raised.
+        """Wait for the earlier calls, and look the limit up if the size exceeds it: it may have been raised."""
+        await self._turns.wait_turn(self._learn_limit if self._seems_too_large(size) else None)
         self._check_open()
         if self._max_bytes is not None and size > self._max_bytes:
             raise too_large_error(self.queue, size, self._max_bytes)
+
+    def _seems_too_large(self, size: int) -> bool:
+        return self._max_bytes is not None and size > self._max_bytes
 
     async def __aenter__(self) -> Self:
         return await self.open()
@@ -192,6 +198,8 @@ class FederatedProducer:
     async def _send_now(self, messages: EncodedMessages) -> FederatedReceipts:
         self._check_open()
         until = self._registry.now() + self._registry.timeout
+        if self._turns.waiting:
+            await self._turns.wait_turn(None)
         await self.drain()
         return await self._finish(SendCall(self.queue, messages, self._window), until)
 
@@ -226,7 +234,7 @@ class FederatedProducer:
         """Buffer a message as soon as there is space."""
         if self._is_closed or self._task is None or thread_id() != self._thread:
             self._check_open()
-        if self._max_bytes is not None and len(body) > self._max_bytes:
+        if self._turns.waiting or self._seems_too_large(len(body)):
             await self._check_size(len(body))
         until = self._registry.now() + self._registry.timeout
         if self._bytes < BUFFER_BYTES and not self._waiting:

@@ -127,7 +127,7 @@ def test_concurrent_first_calls_share_their_openings():
                 submits = [producer.submit(bytes(3000)) for _ in range(50)]
                 errors = await asyncio.gather(*submits, return_exceptions=True)
         assert set(map(type, errors)) == {raftq.MessageTooLarge}
-        assert lookups.call_count == 2
+        assert lookups.call_count == 4  # In both clusters: for the first call, and for all behind it.
 
     simulate(scenario, members="ab")
 
