@@ -111,7 +111,7 @@ def test_messages_are_selected_by_queue_name(cluster, tmp_path):
     assert Counter(names) == {"orders": 5, "bills": 4}
     with pytest.raises(QueueNotFound, match="they have: bills, orders"):
         rows(cluster.data, "messages", queue="order")
-    copy = shutil.copytree(cluster.data, tmp_path / "copy", ignore=shutil.ignore_patterns("group-1"))
+    copy = shutil.copytree(cluster.data, tmp_path / "copy", ignore=shutil.ignore_patterns("group-1", "durable-*"))
     with pytest.raises(Corrupted, match="no replica of group 1"):
         rows(copy, "messages", queue="orders")
 

@@ -43,6 +43,13 @@ def stored_entries(disk, directory="group-1"):
             yield path, found.position, found.entry
 
 
+def lose_durable_end(disk, directory="group-1"):
+    """Delete the record of how far a log is synced, so that the loss of its end looks like a power cut's."""
+    for name in disk.names(directory):
+        if name.startswith("durable-"):
+            disk.lose_file(f"{directory}/{name}")
+
+
 def find_body(disk, body):
     """The only file of group 1 that has these bytes, and their position."""
     paths = [path for path in disk.paths() if path.startswith("group-1/")]

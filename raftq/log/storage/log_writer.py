@@ -21,6 +21,8 @@ Rules
     (`resets.py`). An idle log begins the next segment with two marks, so that packing need not wait for a write.
 7.  If a file cannot be opened or measured, nothing is lost, so writes wait as under rule 5. Otherwise a passing
     read error would stop the node. The log fails once that has lasted for `UNREADABLE_EXIT_MICROS`.
+8.  The durable end is recorded (`durable_end.py`) after a mark, once a second, and at the close. That is done
+    just after a sync has returned, because a stalled disk would block the call.
 """
 
 import errno
@@ -41,8 +43,9 @@ from raftq.base.limits import (
 )
 from raftq.log.raft.entry import Buffer, Entry
 from raftq.log.raft.ready import Write
-from raftq.log.storage import closed_end, index_file
+from raftq.log.storage import index_file
 from raftq.log.storage.append import AppendedState, state_after
+from raftq.log.storage.durable_end import DurableEnd
 from raftq.log.storage.index_file import TailDiscard
 from raftq.log.storage.reading import LogFiles, is_read_error
 from raftq.log.storage.recovery import RecoveredLog
@@ -54,6 +57,9 @@ from raftq.log.storage.unit import MARK, SHUTDOWN, UNIT_HEADER_BYTES, encode_res
 
 SPACE_CHECK_MICROS = 100_000
 """The interval between checks of free space, each one cheap system call."""
+
+RECORD_END_MICROS = SECOND
+"""How often a log that is never idle records its durable end."""
 
 FAST_BYTES_PER_SECOND = 16 * MIB
 """Above this write rate, the next segment is only allocated, not filled with zeros."""
@@ -141,6 +147,8 @@ class LogWriter:
         """The unit number, write sequence, byte count and `_marked` that the sync in flight covers."""
         self._sync_started = Micros(0)
         self._last_sync = self._segment_began = clock.monotonic()
+        self._durable_end = DurableEnd(disk, directory, appender.incarnation)
+        self._end_recorded_at = self._last_sync
         self._large_bytes = 0
         """Bytes of large units since `_segment_began`."""
         self.next_space_check = Micros(0)
@@ -376,8 +384,18 @@ class LogWriter:
         self.on_sync(self._last_sync - self._sync_started)
         self._save_index()
         self.on_persisted(seq)
-        if not self._closed:
-            self._flush()
+        if self._closed:
+            return
+        is_idle = number > self._last_write_number
+        if is_idle or self._last_sync - self._end_recorded_at >= RECORD_END_MICROS:
+            self._record_end()
+        self._flush()
+
+    def _record_end(self) -> None:
+        self._end_recorded_at = self._last_sync
+        last_synced = min(self._last_write_number, self._synced_number)
+        if not self._failed and last_synced > 1:  # The first unit only repeats the file `members`.
+            self._durable_end.record(segment=self._appender.sequence, unit=last_synced)
 
     @property
     def has_failed(self) -> bool:
@@ -571,9 +589,7 @@ class LogWriter:
         self._spare.close()
         if not self._failed and self._syncing is None and self.shortage is None:
             self._write_end()
-        last_synced = min(self._last_write_number, self._synced_number)
-        if not self._failed and last_synced > 1:  # The first unit only repeats the file `members`.
-            closed_end.record(self._disk, self._directory, segment=self._appender.sequence, unit=last_synced)
+        self._record_end()
 
     def _write_end(self) -> None:
         appender = self._appender

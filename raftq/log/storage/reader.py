@@ -25,7 +25,7 @@ from raftq.base.ids import Index, ReplicaId, Term
 from raftq.errors import Corrupted
 from raftq.log.raft.entry import GENESIS, Entry, parse, verify
 from raftq.log.raft.ready import SnapshotMeta
-from raftq.log.storage import closed_end, small_file
+from raftq.log.storage import small_file
 from raftq.log.storage.file_cache import FileCache
 from raftq.log.storage.horizon import HORIZON, Horizon, Packed, decode
 from raftq.log.storage.index import PATCH
@@ -173,8 +173,7 @@ def plan_scan(names: Sequence[str], open_file: OpenFile) -> ScanPlan:
             by_sequence[sequence] = name
         except OSError as error:
             problems.append(f"{name} cannot be opened: {error}")
-    packed = () if horizon is None else horizon.packed
-    layout = lay_out(files, None, packed, closed_through=closed_end.synced_through(names))
+    layout = lay_out(files, None, () if horizon is None else horizon.packed, names=names)
     # Snapshots come first, because a running node replaces them soonest.
     scans: dict[str, Callable[[OpenFile], FileSummary]] = {
         name: partial(_scan_snapshot, name, index, layout.incarnation)

@@ -33,7 +33,7 @@ from raftq.log.raft.membership import Membership
 from raftq.log.raft.membership import decode as decode_membership
 from raftq.log.raft.membership import encode as encode_membership
 from raftq.log.raft.ready import HardState, SnapshotMeta
-from raftq.log.storage import closed_end, horizon, index_file, small_file
+from raftq.log.storage import durable_end, horizon, index_file, small_file
 from raftq.log.storage.append import EMPTY_STATE, AppendedState, Appender, state_of
 from raftq.log.storage.file_cache import CachedFile, FileCache
 from raftq.log.storage.horizon import Horizon
@@ -108,7 +108,7 @@ def create(
     names = disk.names(directory)
     if any(is_segment(name) for name in names):
         raise FileExistsError(f"{directory} holds a log already")
-    closed_end.forget(disk, directory, names)
+    durable_end.forget(disk, directory, names)
     appender = Appender(incarnation=incarnation, boot=boot)
     meta = NO_BASE._replace(membership=membership)
     # Otherwise the only copy would be in the first unit, which no peer can repair.
@@ -176,7 +176,7 @@ class LogRecovery:
         with FileCache(lambda name: self._disk.open(f"{self._directory}/{name}")) as cache:
             self._open_files(names, cache)
             packed = () if self._horizon is None else self._horizon.packed
-            layout = lay_out(self._files, self._incarnation, packed, closed_through=closed_end.synced_through(names))
+            layout = lay_out(self._files, self._incarnation, packed, names=names)
             replay = self._replay
             self._rewind(layout)
             walk = SegmentWalk(layout, replay, boot=self._boot, indexes=self)
@@ -199,7 +199,7 @@ class LogRecovery:
                 self._drop_rewritten(walk)
             self._drop_blank_spares(walk)
             _drop_temporaries(self._disk, self._directory, names)
-            closed_end.forget(self._disk, self._directory, names)
+            durable_end.forget(self._disk, self._directory, names)
         state = appender.state
         # `amnesia` lists the signs that durable state, such as a vote, is lost. The replica is then AMNESIAC.
         damage = (*walk.amnesia, *walk.problems, *replay.problems, *self._missing)

@@ -6,7 +6,7 @@ Crash recovery and the offline reader use it. A segment consists of *units*, whi
 Segment headers form a linked list from the newest back (`continues`); data outside it is
 superseded. The walk takes the listed units in order, each linked to its predecessor by number and
 checksum. A failed link is a break. Its meaning depends on M, the highest of all valid units'
-`synced_through`, all segment headers' `number`, and the end of a closed log (`closed_end.py`):
+`synced_through`, all segment headers' `number`, and the end that is recorded beside them (`durable_end.py`):
 
     M above the last linked unit   Synced data is missing. If a valid unit follows, it gives term,
                                    vote and log end: the replica is damaged, and the walk resumes
@@ -21,10 +21,11 @@ first unit may be unsynced and lost while a later unit survives. Its units count
 others, but one that repeats a unit number of the log contradicts the log.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from enum import Enum
 from typing import NamedTuple, Protocol
 
+from raftq.log.storage import durable_end
 from raftq.log.storage.horizon import Packed
 from raftq.log.storage.index_file import SealedIndex
 from raftq.log.storage.segment import (
@@ -70,14 +71,21 @@ class SegmentLayout(NamedTuple):
     newest: SegmentHeader | None
     problems: tuple[str, ...]
     incarnation: int
-    closed_through: int = 0
-    """The last unit with a write, if the log was closed; else 0."""
+    recorded_end: int = 0
+    """A unit that is recorded as synced outside the segments, or 0."""
 
 
 def lay_out(
-    files: Mapping[int, Readable], incarnation: int | None, packed: Sequence[Packed] = (), *, closed_through: int = 0
+    files: Mapping[int, Readable],
+    incarnation: int | None,
+    packed: Sequence[Packed] = (),
+    *,
+    names: Collection[str] = (),
 ) -> SegmentLayout:
-    """Link the segments, given by sequence. `incarnation` is the replica's random id; None reads it from them."""
+    """Link the segments, given by sequence. `incarnation` is the replica's random id; None reads it from them.
+
+    `names` are the directory's, listed before any segment was read.
+    """
     gone = {item.sequence: item for item in packed}
 
     def older(than: int) -> int:
@@ -118,7 +126,7 @@ def lay_out(
         newest=headers.get(newest),
         problems=tuple(problems),
         incarnation=incarnation or 0,
-        closed_through=closed_through,
+        recorded_end=durable_end.synced_through(names, incarnation=incarnation or 0, newest_segment=newest),
     )
 
 
@@ -226,7 +234,7 @@ class SegmentWalk:
             self.tail_cut = self.tail_cut or garbage
             if self._last_number > before:
                 self.problems.append(f"the header of segment {segment.sequence} is invalid")
-        self._mark(self.layout.closed_through)
+        self._mark(self.layout.recorded_end)
         self._finish()
 
     def _skip_packed(self, packed: Packed, following: SegmentHeader) -> None:

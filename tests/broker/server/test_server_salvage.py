@@ -7,7 +7,7 @@ import pytest
 from support.kept_files import EVENTS, TUNING, age, check_all_is_there, find
 from support.lost_majority import Offline
 from support.replacing import ask, restore
-from support.stopped_cluster import StoppedCluster, find_body, force, stored_entries
+from support.stopped_cluster import StoppedCluster, find_body, force, lose_durable_end, stored_entries
 
 from raftq.broker.server.replicas import manifest, recover
 from raftq.broker.server.replicas.survivors import SurvivorReport, share_of, survivor
@@ -505,6 +505,7 @@ def test_a_single_server_says_how_to_recover():
 def test_a_tail_that_a_power_cut_takes_after_the_decision_does_not_stop_the_node():
     with backlog().copy() as world:
         offline = Offline(world, "n1")
+        lose_durable_end(offline.disk)
         offline.decide([1])
         path, position = find_body(offline.disk, ORDERS[-1])
         offline.disk.zero(path, position, len(offline.disk.contents(path)))
@@ -634,6 +635,7 @@ def test_a_new_queue_does_not_inherit_the_messages_of_one_that_the_metadata_have
         entries = stored_entries(disk, "group-0")
         path, position, _ = next(row for row in entries if b"orders" in bytes(row[2].vectors[0]))
         disk.truncate(path, position)
+        lose_durable_end(disk, "group-0")
         world.start()
         world.run(2)
         with pytest.raises(RaftqError, match="group 1 has a queue that the metadata do not know"):

@@ -2,13 +2,13 @@
 
 import pytest
 from storage_files import find_unit, units_of
-from storage_world import INCARNATION, MEMBERS, ReplicaStorage
+from storage_world import MEMBERS, ReplicaStorage
 
+from raftq.base.limits import SECOND
 from raftq.errors import Corrupted
 from raftq.log.raft.ready import SnapshotMeta
 from raftq.log.storage.group_log import Condition, Sizes
 from raftq.log.storage.salvage import SalvagedLog
-from raftq.log.storage.segment import read_segment_header, sequence_of
 from raftq.log.storage.unit import UNIT_HEADER_BYTES
 
 SMALL = Sizes(2_048, 4_096, 0)
@@ -70,15 +70,6 @@ TARGETS = [
 ]
 
 
-def marked(world: ReplicaStorage) -> int:
-    """The highest unit that what is still valid says was synced."""
-    known = [unit.synced_through for path in world.segments() for unit in units_of(world, path)]
-    for path in world.segments():
-        header = read_segment_header(world.disk.open(path), sequence=sequence_of(path[8:]), incarnation=INCARNATION)
-        known.append(header.number if header else 0)
-    return max(known)
-
-
 def assert_only_truth_is_served(world: ReplicaStorage) -> int:
     """Every entry is as it was written, or Corrupted; the number of the latter."""
     log, corrupted = world.log, 0
@@ -117,26 +108,17 @@ def judge(world: ReplicaStorage) -> None:
 @pytest.mark.parametrize("damage", KINDS, ids=lambda damage: damage.__name__)
 def test_a_damaged_synced_unit_is_never_cut_and_never_served(damage):
     assert len({path for path, _ in TARGETS}) >= 3
-    found = 0
     for path, unit in TARGETS:
         world = make()
         damage(world, path, unit)
-        is_known = unit.number <= marked(world)
-        found += is_known
         world.boot += 1
         log = world.open()
-        # A unit whose marks went with it cannot be told from one that was never synced.
-        assert bool(log.damage) == is_known, f"unit {unit.number}"
+        assert log.damage, f"unit {unit.number}"
         # The first unit holds no entry, and what it says is also known from elsewhere.
-        assert (log.condition is not Condition.OK) == is_known or unit.last_index == 0
-        if is_known:
-            assert_only_truth_is_served(world)
-            world.kill()
-            judge(world)
-        else:
-            assert log.tail_cut
-            assert log.last_index < world.writer.last_index
-    assert found >= len(TARGETS) - 3
+        assert log.condition is not Condition.OK or unit.last_index == 0
+        assert_only_truth_is_served(world)
+        world.kill()
+        judge(world)
 
 
 @pytest.mark.parametrize("behind", [0, 1, 2, 3])
@@ -360,6 +342,54 @@ def test_a_closed_log_never_loses_its_last_writes_unnoticed(damage, is_syncing):
         for _ in range(2):
             assert world.open().condition is expected, f"unit {unit.number}"
             world.power_loss()
+
+
+def records(world: ReplicaStorage) -> list[str]:
+    return [path for path in world.disk.paths() if "/durable-" in path]
+
+
+def test_a_killed_log_that_was_never_idle_detects_the_loss_of_writes_that_are_a_second_old():
+    world = ReplicaStorage(2)
+    world.create()
+    syncs_per_second = 100
+    world.disk.sync_delay = SECOND // syncs_per_second
+    for _ in range(2 * syncs_per_second + 50):
+        world.write_and_sync(1, 50)
+    world.kill()
+    [path] = world.segments()
+    units = list(units_of(world, path))
+    assert all(unit.body_bytes for unit in units), "the log has had no time for a mark"
+    assert len(records(world)) == 1
+    truncate(world, path, units[-syncs_per_second])
+    assert world.open().condition is Condition.AMNESIAC
+
+
+@pytest.mark.parametrize("origin", ["another replica", "an older segment", "a longer log"])
+def test_a_record_of_the_durable_end_that_is_left_from_other_files_does_no_harm(origin):
+    world = make()
+    [own] = records(world)
+    prefix, incarnation, segment, _ = own.rsplit("-", 3)
+    if origin == "another replica":
+        incarnation = "f" * 16
+    if origin == "an older segment":
+        segment = int(segment) - 1
+    if origin != "a longer log":
+        world.disk.lose_file(own)
+    world.disk.open(f"{prefix}-{incarnation}-{segment}-5000", create=True).close()
+    assert SalvagedLog(world.disk, "group-1").stored.condition is Condition.OK
+    assert world.open().condition is Condition.OK
+    assert records(world) == []
+
+
+def test_a_deleted_record_of_the_durable_end_is_made_again():
+    world = make()
+    world.open()
+    world.idle()
+    world.disk.lose_file(*records(world))
+    for _ in range(2):
+        world.write_and_sync(1, 50)
+        world.idle()
+    assert len(records(world)) == 1
 
 
 @pytest.mark.parametrize("is_damaged", [False, True], ids=["sound", "damaged"])

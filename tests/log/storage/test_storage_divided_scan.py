@@ -147,7 +147,8 @@ def walked(directory):
     plan = plan_scan(directory.names(), directory.open)
     files = {sequence: directory.open(name) for sequence, name in plan.segments.items()}
     replay = UnitReplay(plan.horizon)
-    walk = SegmentWalk(lay_out(files, None, plan.horizon.packed if plan.horizon else ()), replay, boot=None)
+    layout = lay_out(files, None, plan.horizon.packed if plan.horizon else (), names=directory.names())
+    walk = SegmentWalk(layout, replay, boot=None)
     walk.run()
     for segment, header, body in walk.tail:
         replay.accept(segment.sequence, header, body)
