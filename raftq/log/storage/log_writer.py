@@ -384,12 +384,12 @@ class LogWriter:
         self.on_sync(self._last_sync - self._sync_started)
         self._save_index()
         self.on_persisted(seq)
-        if self._closed:
-            return
         is_idle = number > self._last_write_number
-        if is_idle or self._last_sync - self._end_recorded_at >= RECORD_END_MICROS:
-            self._record_end()
-        self._flush()
+        is_due = is_idle or self._last_sync - self._end_recorded_at >= RECORD_END_MICROS
+        if not self._closed:
+            if is_due:
+                self._record_end()
+            self._flush()
 
     def _record_end(self) -> None:
         self._end_recorded_at = self._last_sync
