@@ -55,10 +55,10 @@ def test_a_standby_levels_off_and_is_promoted(sites):
             await asyncio.sleep(5)
 
     disk, sizes = sites.west.machines["w1"].disk, []
-    for _ in range(6):
+    for _ in range(12):
         sites.run(follow)
         sizes.append(sum(len(disk.contents(each)) for each in disk.paths() if "group-1" in each))
-    # The size rises and falls with each compaction, so only its low points show a trend.
+    # The size rises and falls with compaction, for several rounds at a time, so only its low points show a trend.
     assert min(sizes[3:]) < 1.3 * min(sizes[:3])
     assert groups(sites.west)[0].log.kept.stored_bytes
     check_unharmed(sites.west)
