@@ -7,6 +7,7 @@ from typing import Any, Final, TypeVar
 from raftq.base.backoff import Backoff
 from raftq.base.security.permissions import User
 from raftq.client.client import AsyncClient
+from raftq.client.results import QueueDescription
 from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
 from raftq.federation.client import AsyncFederatedClient
 from raftq.federation.leases import FederatedLeaseSource
@@ -42,6 +43,25 @@ class GatewayFederatedClient(AsyncFederatedClient):
 
     def lease_source(self, queue: str, subscription: str) -> FederatedLeaseSource:
         return FederatedLeaseSource(self, self._registry, queue, subscription)
+
+    async def describe_parts(self, queue: str) -> dict[str, QueueDescription]:
+        """Describe the available parts of a queue, by cluster. Raises: RaftqError."""
+        record = await self._registry.lookup(queue)
+        return await self._on_available(sorted(record.layout.parts), lambda member: member.describe_queue(queue))
+
+    async def part_id(self, queue: str, cluster: str) -> int | None:
+        """Return the id that the queue has in this cluster, if it has a part there. Raises: RaftqError."""
+        record = await self._registry.lookup(queue)
+        return record.layout.parts.get(cluster)
+
+    async def is_current(self, queue: str, *, revision: int, cluster: str, part_id: int) -> bool:
+        """Whether this revision of the queue's record fits a part that has just answered. Raises: RaftqError."""
+        record = await self._registry.lookup(queue)
+        # The target of a move can answer before it is a part.
+        if record.layout.move is None and record.layout.parts.get(cluster) != part_id:
+            self._registry.suspect_move(queue)  # The next lookup refreshes the record.
+            return False
+        return record.revision == revision
 
     async def on_cluster_of_key(
         self, queue: str, key: bytes, work: Callable[[AsyncClient], Coroutine[Any, Any, Result]]

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Protocol
 
-from raftq import AsyncClient, Message, QueueClient
+from raftq import AsyncClient, Message, QueueClient, QueueDescription
 from raftq.base.security.permissions import User
 from raftq.client.internal.deliveries import LeaseSource
 from raftq.federation.internal.serving import FederatedLeaseSource, GatewayFederatedClient
@@ -48,7 +48,19 @@ async def original_in(
     return await find(client)
 
 
+async def describe_parts(client: GatewayClient, queue: str) -> dict[str | None, QueueDescription]:
+    """Describe a queue in each available cluster that has a part of it. Without a federation, the cluster is None."""
+    if isinstance(client, GatewayFederatedClient):
+        return dict((await client.describe_parts(queue)).items())
+    return {None: await client.describe_queue(queue)}
+
+
+def cluster_of(item: object) -> str | None:
+    """A message's or receipt's cluster, or None without a federation."""
+    return getattr(item, "cluster", None)
+
+
 def partition_name(item: object, partition: object) -> str:
     """A message's or receipt's partition, made unique within a federation."""
-    cluster = getattr(item, "cluster", None)
+    cluster = cluster_of(item)
     return str(partition) if cluster is None else f"{cluster}/{partition}"

@@ -10,7 +10,7 @@ import raftq
 from raftq.client.producing.outgoing import OutgoingBatch
 from raftq.federation.gateway_client import GatewayFederatedClient
 from raftq.federation.sending import FederatedSender
-from raftq.gateway.sqs import polling
+from raftq.gateway.sqs import moves, polling
 from raftq.gateway.sqs.call import fetch
 from raftq.gateway.sqs.publishing import OutgoingMessage, SqsPublisher
 
@@ -134,3 +134,59 @@ def test_a_gateway_starts_from_a_shard_while_the_home_cluster_is_down(tmp_path):
         for url in urls:
             send(sqs, url, url)
             assert [each["Body"] for each in receive(sqs, url)] == [url]
+
+
+def test_a_federated_move_task_leaves_the_later_messages_of_a_shorter_part(tmp_path, monkeypatch):
+    with (
+        closing(Site(tmp_path / "b")) as b,
+        closing(Site(tmp_path / "a")) as a,
+        raftq.FederatedClient(a.url) as client,
+        raftq.Client(a.url) as on_a,
+        raftq.Client(b.url) as on_b,
+    ):
+        client.add_cluster("a", a.url)
+        client.add_cluster("b", b.url)
+        client.create_queue("dead", clusters=["a", "b"])
+        client.create_queue("q", clusters=["a", "b"], dead_letter_queue="dead")
+        on_a.send_many("dead", [b"old"] * 30)
+        on_b.send_many("dead", [b"old"] * 2)
+        run_task = moves._run
+
+        async def run_after_an_arrival(*arguments):
+            await asyncio.to_thread(on_b.send_many, "dead", [b"late"] * 20)
+            await run_task(*arguments)
+
+        monkeypatch.setattr(moves, "_run", run_after_an_arrival)
+        monkeypatch.setattr(moves, "_BATCH", 4)
+        sqs = a.sqs(a.gateway(federation=True))
+        arn = "arn:aws:sqs:us-east-1:000000000000:"
+        sqs.start_message_move_task(SourceArn=arn + "dead", DestinationArn=arn + "q")
+        until(lambda: sqs.list_message_move_tasks(SourceArn=arn + "dead")["Results"][0]["Status"] == "COMPLETED")
+        moved = [each.body for part in (on_a, on_b) for each in part.receive("q", max_messages=100)]
+        assert moved == [b"old"] * 32
+
+
+def test_a_recreated_federated_queue_has_new_message_ids_in_every_gateway(tmp_path):
+    with closing(Site(tmp_path / "a")) as a, raftq.FederatedClient(a.url) as client:
+        client.add_cluster("a", a.url)
+        sqs, other = (a.sqs(a.gateway(federation=True)) for _ in range(2))
+        url = create(sqs, "q")
+        old = other.send_message(QueueUrl=url, MessageBody="old")["MessageId"]
+        sqs.delete_queue(QueueUrl=url)
+        create(sqs, "q")
+        new = other.send_message(QueueUrl=url, MessageBody="new")["MessageId"]
+        assert new != old
+        assert [each["MessageId"] for each in receive(sqs, url)] == [new]
+
+
+def test_a_dead_letter_of_a_federated_queue_keeps_its_message_id(tmp_path):
+    with closing(Site(tmp_path / "a")) as a, raftq.FederatedClient(a.url) as client:
+        client.add_cluster("a", a.url)
+        sqs = a.sqs(a.gateway(federation=True))
+        dead = create(sqs, "dead")
+        policy = '{"deadLetterTargetArn": "arn:aws:sqs:us-east-1:000000000000:dead", "maxReceiveCount": 1}'
+        url = sqs.create_queue(QueueName="q", Attributes={"RedrivePolicy": policy})["QueueUrl"]
+        sent = sqs.send_message(QueueUrl=url, MessageBody="x")["MessageId"]
+        for _ in range(2):
+            receive(sqs, url, VisibilityTimeout=0)
+        assert [each["MessageId"] for each in receive(sqs, dead, WaitTimeSeconds=20)] == [sent]

@@ -16,6 +16,7 @@ from raftq.base.task_groups import cancel_all
 from raftq.client.encryption import Keyring
 from raftq.errors import NoQuorum
 from raftq.gateway.sqs import moves
+from raftq.jobs.calls.forwarded import DeadLetterOrigin, SubscriptionReturn
 
 pytestmark = pytest.mark.simulation
 
@@ -231,6 +232,45 @@ def test_a_task_fails_if_it_cannot_decrypt_some_dead_letters():
         await bury(client, "qq")
         await start(gateway)
         assert await ended(gateway) == ("FAILED", 2, "AccessDenied")
+
+    run(scenario)
+
+
+def test_a_task_that_reads_the_log_overtakes_no_message_that_it_cannot_decrypt():
+    async def scenario(gateway):
+        client = gateway.admin
+        await client.create_queue("dead", **FIFO, labels={"aws:CreatedTimestamp": "1"})
+        await client.create_queue("q", **FIFO, dead_letter_queue="dead")
+        await client.subscribe("q", "billing", filter={"type": "refund"})
+        unwanted = {"raftq-dead-queue": "q", "raftq-dead-subscription": "billing"}
+        await client.send_many("dead", [b"unwanted"] * 100, keys=b"group", headers=unwanted)
+        sealed = Keyring({"q": bytes(32)}, RealEntropy()).seal_marked("q", b"2")
+        await client.send_many("dead", [b"1", sealed, b"3"], keys=b"group", headers={"raftq-dead-queue": "q"})
+        await start(gateway)
+        status, moved, reason = await ended(gateway)
+        assert await drain(gateway, "q") == ["1"]
+        assert (status, moved) == ("FAILED", 1)
+        assert reason.startswith("LettersNotWanted: AccessDenied stopped the task")
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("obstacle", ["in flight", "encrypted"])
+@pytest.mark.parametrize(("options", "expected"), [(FIFO, ["other"]), (FAIR, ["2", "other"])], ids=["fifo", "fair"])
+def test_the_return_command_keeps_the_order_of_keys_only_in_an_ordered_queue(options, expected, obstacle):
+    async def scenario(gateway):
+        client = gateway.admin
+        await client.create_queue("dead", **options, labels={"aws:CreatedTimestamp": "1"})
+        await client.create_queue("q", **options, dead_letter_queue="dead")
+        headers = {"raftq-dead-queue": "q", "raftq-dead-subscription": "default"}
+        first = b"1" if obstacle == "in flight" else Keyring({"q": bytes(32)}, RealEntropy()).seal_marked("q", b"1")
+        await client.send_many("dead", [first, b"2", b"other"], keys=[b"a", b"a", b"b"], headers=headers)
+        if obstacle == "in flight":
+            assert [each["Body"] for each in await gateway.receive("dead", VisibilityTimeout=60)] == ["1"]
+        returning = SubscriptionReturn(client, DeadLetterOrigin("q", "default"), "dead")
+        await returning.run(lambda _searched, _total: None)
+        assert sorted(await drain(gateway, "q")) == expected
+        assert (returning.returned, returning.kept.total()) == (len(expected), 2 - len(expected))
 
     run(scenario)
 

@@ -122,6 +122,8 @@ class UnreadableMessages(NamedTuple):
     """The message with an empty body, if only its decryption has failed."""
     problem: str = ""
     """Why the decryption has failed."""
+    lacks_key: bool = False
+    """Whether a client with another key may be able to read it."""
 
 
 class WalkStep(NamedTuple):
@@ -131,6 +133,8 @@ class WalkStep(NamedTuple):
     stop: int
     unreadable: int = 0
     """The number of messages that cannot be decrypted or decoded."""
+    locked: tuple[WalkedMessage, ...] = ()
+    """Those among them whose encryption key this client lacks, with empty bodies."""
 
 
 class LazyWalkStep(NamedTuple):
@@ -518,13 +522,16 @@ def _drained(parts: deque[_BatchPart]) -> Iterator[_BatchPart]:
 
 def _collected(step: LazyWalkStep) -> WalkStep:
     found: list[WalkedMessage] = []
+    locked: list[WalkedMessage] = []
     unreadable = 0
     for each in step.messages:
         if isinstance(each, UnreadableMessages):
             unreadable += each.messages
+            if each.lacks_key and each.without_body is not None:
+                locked.append(each.without_body)
         else:
             found.append(each)
-    return WalkStep(found, step.stop, unreadable)
+    return WalkStep(found, step.stop, unreadable, tuple(locked))
 
 
 def _is_tried(detail: MessageStateRange) -> bool:
@@ -537,7 +544,9 @@ def _decrypted(found: WalkedMessage, decrypt: Open | None) -> WalkedMessage | Un
             found.message.body = decrypt(found.message.body)
         except (AccessDenied, ProtocolError) as error:
             found.message.body = b""
-            return UnreadableMessages(1, without_body=found, problem=str(error))
+            return UnreadableMessages(
+                1, without_body=found, problem=str(error), lacks_key=isinstance(error, AccessDenied)
+            )
     return found
 
 

@@ -12,7 +12,7 @@ from typing import Final
 from raftq import AsyncClient
 from raftq.base.limits import MIB
 from raftq.base.text.plurals import counted
-from raftq.client.internal.message_walk import MessageWalker, WalkedMessage
+from raftq.client.internal.message_walk import MessageWalker, WalkStep
 from raftq.client.internal.messages import BaseMessage
 from raftq.errors import RaftqError
 from raftq.gateway.federation import GatewayClient, partition_name
@@ -107,12 +107,10 @@ async def has_ready(client: AsyncClient, queue: str, ends: Mapping[int, int]) ->
     return False
 
 
-async def read_unfinished(
-    client: AsyncClient, queue: str, ends: Mapping[int, int]
-) -> AsyncIterator[list[WalkedMessage]]:
+async def read_unfinished(client: AsyncClient, queue: str, ends: Mapping[int, int]) -> AsyncIterator[WalkStep]:
     """Yield pages of the messages below each partition's end that are ready, delayed or in flight."""
     messages = await MessageWalker.open(client, queue)
     for partition, end in ends.items():
         steps = messages.walk(partition, range(end), tried=None, keeps=lambda each: each.state != "dead")
         async for step in steps:
-            yield step.found
+            yield step

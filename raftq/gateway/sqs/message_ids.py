@@ -2,11 +2,11 @@
 
 from contextlib import suppress
 
-from raftq import AsyncClient
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX
 from raftq.client.internal.messages import BaseMessage
 from raftq.errors import AccessDenied, QueueNotFound
-from raftq.gateway.federation import partition_name
+from raftq.federation.internal.serving import GatewayFederatedClient
+from raftq.gateway.federation import cluster_of, partition_name
 from raftq.gateway.sqs.call import SqsCall, fetch
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 from raftq.jobs.calls.names import sqs_id_at
@@ -17,15 +17,21 @@ def message_id(queue: SqsQueue, partition: object, offset: object) -> str:
     return sqs_id_at(f"{queue.name} {queue.id} {queue.setting('CreatedTimestamp')}", partition, offset)
 
 
-async def storing_queue(call: SqsCall, cached: SqsQueue, queue_id: int | None) -> SqsQueue:
-    """Return the queue that has stored a message, given the id in its receipt or delivery. Raises: RaftqError.
+async def storing_queue(call: SqsCall, cached: SqsQueue, queue_id: int | None, cluster: str | None) -> SqsQueue:
+    """Return the queue that has stored a message, given where its receipt or delivery is from. Raises: RaftqError.
 
     The cache may still have a deleted queue of that name, whose messages had the same positions and so the same ids.
     """
-    has_comparable_ids = isinstance(call.client, AsyncClient)  # Each part of a federated queue has an id of its own.
-    if has_comparable_ids and queue_id not in (None, cached.id):
-        return await fetch(call.client, cached.name)
-    return cached
+    client = call.client
+    if queue_id is None:
+        return cached
+    if not isinstance(client, GatewayFederatedClient):
+        is_current = queue_id == cached.id
+    elif cluster is None:
+        is_current = True
+    else:  # Each part of a federated queue has an id of its own.
+        is_current = await client.is_current(cached.name, revision=cached.id, cluster=cluster, part_id=queue_id)
+    return cached if is_current else await fetch(client, cached.name)
 
 
 def sequence_number(partition: int, offset: int) -> str:
@@ -35,11 +41,15 @@ def sequence_number(partition: int, offset: int) -> str:
 async def original_id(call: SqsCall, queue: SqsQueue, message: BaseMessage) -> str:
     """Return the id to show for a message. A dead letter keeps its first id.
 
-    For a dead letter of a queue that a native client created, that works only while that queue exists.
+    For a dead letter of a federated queue, or of one that a native client created, that works only while that
+    queue exists.
     """
     headers = message.headers
     if len(first := str(headers.get(DEAD_HEADER_PREFIX + "first-position", "")).rsplit(" ", 2)) == 3:
-        return sqs_id_at(first[0], partition_name(message, first[1]), first[2])
+        identity, partition, offset = first
+        if source := await _federated_source(call, identity, cluster_of(message)):
+            return message_id(source, partition_name(message, partition), offset)
+        return sqs_id_at(identity, partition_name(message, partition), offset)
     if DEAD_HEADER_PREFIX + "offset" in headers:
         with suppress(QueueNotFound, AccessDenied):
             source = await call.cache.get(call.client, str(headers.get(DEAD_HEADER_PREFIX + "queue")))
@@ -50,3 +60,20 @@ async def original_id(call: SqsCall, queue: SqsQueue, message: BaseMessage) -> s
                     headers[DEAD_HEADER_PREFIX + "offset"],
                 )
     return message_id(queue, partition_name(message, message.partition), message.offset)
+
+
+async def _federated_source(call: SqsCall, identity: str, cluster: str | None) -> SqsQueue | None:
+    """Return the federated queue that has the part with this identity. Raises: RaftqError.
+
+    A node knows only the id of its part, and message ids are derived from the id of the whole queue.
+    """
+    client = call.client
+    if cluster is None or not isinstance(client, GatewayFederatedClient):
+        return None
+    name, _, rest = identity.partition(" ")
+    part_id, _, _created = rest.partition(" ")
+    with suppress(QueueNotFound, AccessDenied):
+        source = await call.cache.get(client, name)
+        if str(await client.part_id(name, cluster)) == part_id:
+            return source
+    return None

@@ -14,7 +14,8 @@ Rules:
 3. A task that has to leave some dead letters behind moves the others, and then fails, because only a failed task
    has a reason that SQS clients show.
 4. If the messages that stay may block others, as in a FIFO queue, the task reads the rest from the log, and removes
-   each by cancelling it. Reading ignores the order of keys, so it leaves those behind a message that is not ready.
+   each by cancelling it. Reading ignores the order of keys, so it leaves those behind a message that is not ready
+   or that it cannot decrypt.
 5. A later message blocks no earlier one. So it is no reason to read the log, which needs more grants.
 """
 
@@ -28,13 +29,14 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from raftq import AsyncClient, QueueDescription
+from raftq import AsyncClient
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX, SQS_LABEL_PREFIX, SQS_MOVE_LABEL_PREFIX
 from raftq.base.security.permissions import User, names_subscription
 from raftq.base.task_groups import cancel_all, start_task
-from raftq.client.internal.message_walk import WalkedMessage
+from raftq.client.internal.message_walk import WalkedMessage, WalkStep
 from raftq.client.internal.messages import BaseMessage
 from raftq.errors import AccessDenied, AuthenticationFailed, QueueNotFound, RaftqError
+from raftq.gateway.federation import cluster_of, describe_parts
 from raftq.gateway.sqs import subscription_moves
 from raftq.gateway.sqs.call import Json, RequestShape, SqsCall, fetch
 from raftq.gateway.sqs.errors import SqsError, check_range, invalid, translate
@@ -42,7 +44,7 @@ from raftq.gateway.sqs.kept_letters import HeldDeadLetters, UnmovedDeadLetters, 
 from raftq.gateway.sqs.queues import MAX_LABELS
 from raftq.gateway.sqs.returning import return_between
 from raftq.gateway.sqs.sqs_queue import SqsQueue
-from raftq.jobs.calls.forwarded import check_removal, return_from_log
+from raftq.jobs.calls.forwarded import KeyOrder, check_removal, return_from_log
 from raftq.jobs.calls.returns import DeadLetterReturner, Sent
 
 HISTORY: Final = 10
@@ -55,9 +57,11 @@ _ACTIVE: Final = ("RUNNING", "CANCELLING")
 _STOPPED: Final = "GatewayStopped"
 _UNWANTED: Final = "LettersNotWanted"
 _RECORD_LENGTH_MAX: Final = 256
-_BEHIND: Final = "an earlier message of the group is in flight or delayed"
 _IDLE_SECONDS: Final = 2
 """How long a receive waits. It outlasts the delay of a message without a key here, so that one fails the task."""
+
+_Ends = dict[str | None, dict[int, int]]
+"""The next offsets of a queue, by cluster and partition. Without a federation, the cluster is None."""
 
 
 class _MoveRecord(msgspec.Struct, array_like=True, frozen=True):
@@ -129,9 +133,7 @@ async def _resource(call: SqsCall, name: str, parameter: str = "SourceArn") -> S
 class _MoveTaskRunner:
     """Runs one move task: receives the dead letters in batches, republishes them, and records its progress."""
 
-    def __init__(
-        self, call: SqsCall, source: SqsQueue, task: _MoveRecord, origins: list[str], ends: dict[int, int]
-    ) -> None:
+    def __init__(self, call: SqsCall, source: SqsQueue, task: _MoveRecord, origins: list[str], ends: _Ends) -> None:
         self._call = call
         self._source = source
         self._task = task
@@ -250,11 +252,12 @@ class _MoveTaskRunner:
         if not self._held:
             return True
         # The count includes the later messages behind those that this task holds (rule 5).
-        return isinstance(client, AsyncClient) and await has_ready(client, self._source.name, self._ends)
+        return isinstance(client, AsyncClient) and await has_ready(client, self._source.name, self._ends[None])
 
     def _is_from_before(self, message: BaseMessage) -> bool:
-        """Whether the message was in the queue when the task started."""
-        return message.offset < self._ends.get(message.partition, 0)
+        """Whether the message was in the queue when the task started. On a cluster that it has moved to, any may be."""
+        ends = self._ends.get(cluster_of(message))
+        return ends is None or message.offset < ends.get(message.partition, 0)
 
     async def _remove(self, sent: Sent) -> None:
         await self._held.remove(list(sent))
@@ -264,9 +267,11 @@ class _MoveTaskRunner:
         """Move the messages that are blocked behind those which stay, by reading them from the log (rule 4)."""
         await self._held.requeue()
         may_remove = False
-        busy_keys: set[bytes] = set()
-        async for page in read_unfinished(client, self._source.name, self._ends):
-            letters = self._movable(page, busy_keys)
+        lacks_key = False
+        order = KeyOrder(self._source)
+        async for page in read_unfinished(client, self._source.name, self._ends[None]):
+            letters = self._movable(page, order)
+            lacks_key |= any(each.detail.state == "ready" for each in page.locked)
             while size := self._batch_size:
                 if not await self._begin_step():
                     return "CANCELLED"
@@ -279,22 +284,17 @@ class _MoveTaskRunner:
                     way = await self._return_to(name)  # It sends dead letters to that queue.
                     self._kept.count(await return_from_log(client, way, list(group), self._count))
                 del letters[:size]
+        if lacks_key:
+            raise AccessDenied("the gateway lacks the encryption key of some dead letters")
         return "COMPLETED"
 
-    def _movable(self, page: list[WalkedMessage], busy_keys: set[bytes]) -> list[WalkedMessage]:
-        """Return the ready messages that overtake none but those which stay. Adds to `busy_keys` (rule 4)."""
-        letters = []
-        for each in page:
-            message = each.message
-            if message in self._kept:
-                continue
-            if each.detail.state != "ready":
-                if self._source.is_fifo and message.key:
-                    busy_keys.add(message.key)
-            elif message.key in busy_keys:
-                self._kept.count({message: _BEHIND})
-            else:
-                letters.append(each)
+    def _movable(self, page: WalkStep, order: KeyOrder) -> list[WalkedMessage]:
+        """Return the ready messages that overtake none but those which stay, and count the others (rule 4)."""
+        untried = [each for each in page.found if each.message not in self._kept]
+        order.leave(page.locked)
+        order.leave(each for each in untried if each.detail.state != "ready")
+        letters, behind = order.split(each for each in untried if each.detail.state == "ready")
+        self._kept.count(behind)
         return letters
 
     def _count(self, sent: Sent) -> None:
@@ -312,18 +312,10 @@ class _MoveTaskRunner:
         return self._task.destination or (origin if origin in self._origins else None)
 
 
-async def _run(call: SqsCall, source: SqsQueue, task: _MoveRecord, origins: list[str], ends: dict[int, int]) -> None:
+async def _run(call: SqsCall, source: SqsQueue, task: _MoveRecord, origins: list[str], ends: _Ends) -> None:
     opening = call.task_client(source.name) if call.task_client else nullcontext(call.client)
     async with opening as client:
         await _MoveTaskRunner(dataclasses.replace(call, client=client), source, task, origins, ends).run()
-
-
-def _ends_of(queue: QueueDescription) -> dict[int, int]:
-    """Return the end of each partition. The clusters of a federation repeat its number, and the highest end counts."""
-    ends: dict[int, int] = {}
-    for row in queue.partitions:
-        ends[row.partition] = max(row.next_offset, ends.get(row.partition, 0))
-    return ends
 
 
 def _check_permissions(user: User, source: str, destination: str | None, origins: list[str]) -> None:
@@ -366,15 +358,17 @@ async def start_message_move_task(call: SqsCall, request: _StartMoveRequest) -> 
             raise invalid("The destination must be another queue of the same type.")
     if call.user:
         _check_permissions(await call.client.whoami(), source.name, destination, origins)
-    described = await call.client.describe_queue(source.name)
+    parts = await describe_parts(call.client, source.name)
+    ready = sum(part.ready for part in parts.values())
+    ends = {cluster: {row.partition: row.next_offset for row in part.partitions} for cluster, part in parts.items()}
     earlier, now = _tasks(source), time.time()
     number = earlier[0].number + 1 if earlier else 0
-    task = _MoveRecord(number, int(now * 1000), int(now), destination, rate, described.ready)
+    task = _MoveRecord(number, int(now * 1000), int(now), destination, rate, ready)
     if any(each.status in _ACTIVE for each in earlier) or not await _store(call, source, task):
         raise invalid(
             "There is already a task running. Only one active task is allowed for a source queue arn at a given time."
         )
-    call.spawn(_run(call, source, task, origins, _ends_of(described)))
+    call.spawn(_run(call, source, task, origins, ends))
     return {"TaskHandle": task.handle(source)}
 
 

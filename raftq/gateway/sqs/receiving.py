@@ -9,6 +9,7 @@ from raftq import Lease
 from raftq.base.limits import SECOND
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX, SQS_HEADER_PREFIX
 from raftq.errors import InvalidArgument
+from raftq.gateway.federation import cluster_of
 from raftq.gateway.memory import MemoryOwner
 from raftq.gateway.sqs import attributes, content, subscriptions
 from raftq.gateway.sqs.batches import MAX_BATCH
@@ -64,7 +65,8 @@ async def receive_message(call: SqsCall, request: _ReceiveMessageRequest) -> Jso
         raise
     call.messages = len(leases)
     if leases:
-        queue = await storing_queue(call, queue, leases[0].message.source.target.queue_id)
+        first = leases[0].message
+        queue = await storing_queue(call, queue, first.source.target.queue_id, cluster_of(first))
     found = [await _received(call, queue, each, request.message_attribute_names, system) for each in leases]
     return {"Messages": found} if found else {}
 

@@ -15,7 +15,7 @@ from raftq.base.outcomes import own_copy
 from raftq.base.reserved_names import SQS_HEADER_PREFIX
 from raftq.base.task_groups import together
 from raftq.errors import RaftqError
-from raftq.gateway.federation import partition_name
+from raftq.gateway.federation import cluster_of, partition_name
 from raftq.gateway.originals import OriginalPosition
 from raftq.gateway.sqs import attributes, content, scopes
 from raftq.gateway.sqs.batches import Outcome, batch_result, check_batch, single_result
@@ -164,7 +164,7 @@ async def _send(call: SqsCall, queue: SqsQueue, messages: Sequence[_MessageField
             outcomes[position] = translate(outcome)
         else:
             call.is_duplicate = outcome.duplicate
-            queue = await storing_queue(call, queue, outcome.queue_id)
+            queue = await storing_queue(call, queue, outcome.queue_id, cluster_of(outcome))
             outcomes[position] = _sent(queue, messages[position], outcome)
     return [outcomes[position] for position in range(len(messages))]
 

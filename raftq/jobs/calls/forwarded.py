@@ -8,10 +8,11 @@ Rules:
    delivery counts and their order, however many they are.
 2. A pass stops at the offsets at which the queue ended when it began, because copies can die again at once.
 3. A pass keeps no record. What it has not yet returned is still in the queue, where the next pass finds it.
+4. Reading ignores the order of keys. So a pass leaves the dead letters behind one that can return later (`KeyOrder`).
 """
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, NamedTuple
@@ -19,19 +20,20 @@ from typing import Final, NamedTuple
 from raftq import AsyncClient
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX
-from raftq.client.internal.message_walk import MessageWalker, WalkedMessage
+from raftq.client.internal.message_walk import MessageWalker, WalkedMessage, WalkStep
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.state import keyring_of, next_timestamp
 from raftq.errors import InvalidArgument
 from raftq.jobs.calls.names import sqs_id_at
 from raftq.jobs.calls.reading import flows_in
-from raftq.jobs.calls.returns import SHOWN_DEDUP_ID, DeadLetterReturner, Kept, Sent
+from raftq.jobs.calls.returns import SHOWN_DEDUP_ID, DeadLetterReturner, Kept, NamedQueue, Sent
 from raftq.worker.grants import NeededGrant
 
 _RETURNED_TOGETHER: Final = 100
 """A crash between the send and the removal can duplicate this many dead letters."""
 _NO_MESSAGE: Final = (0, 1 << 60)
 """A request for this position checks permissions and the cluster's feature level, and changes no message."""
+_BEHIND: Final = "an earlier message with its key is in flight, is delayed or cannot be decrypted"
 
 
 async def open_return(client: AsyncClient, *, holder: str, queue: str) -> DeadLetterReturner:
@@ -106,6 +108,36 @@ async def return_from_log(
     return await returner.run(list(receipts), remove)
 
 
+class KeyOrder:
+    """Finds the dead letters that would overtake an earlier one of their key, in a queue ordered by key (rule 4)."""
+
+    def __init__(self, holder: NamedQueue) -> None:
+        self._is_ordered = holder.config.get("ordering") == "key"
+        self._first_left: dict[tuple[int, bytes], int] = {}
+        """By partition and key, the lowest offset that the pass has left."""
+
+    def leave(self, letters: Iterable[WalkedMessage]) -> None:
+        """Note dead letters that this pass cannot return, and a later one can."""
+        for each in letters:
+            message = each.message
+            if self._is_ordered and message.key:
+                place = (message.partition, message.key)
+                self._first_left[place] = min(message.offset, self._first_left.get(place, message.offset))
+
+    def split(self, letters: Iterable[WalkedMessage]) -> tuple[list[WalkedMessage], Kept]:
+        """Return the dead letters that may return, and those that must stay behind one that was left."""
+        free: list[WalkedMessage] = []
+        behind: Kept = {}
+        for each in letters:
+            message = each.message
+            first_left = self._first_left.get((message.partition, message.key or b""))
+            if first_left is not None and first_left < message.offset:
+                behind[message] = _BEHIND
+            else:
+                free.append(each)
+        return free, behind
+
+
 class DeadLetterOrigin(NamedTuple):
     """Selects the dead letters that died in one subscription, for one reason or for any."""
 
@@ -148,20 +180,28 @@ class SubscriptionReturn:
         total = sum(row.next_offset - row.first_offset for row in rows)
         if not self.dry_run:
             await check_removal(self.client, self.holder)
+        order = KeyOrder(returner.source)
         searched = 0
         for row in rows:
             offsets = range(row.next_offset)
             steps = messages.walk(row.partition, offsets, tried=None, keeps=lambda each: each.state != "dead")
             async for step in steps:
-                self.unreadable += step.unreadable
-                await self._return(returner, step.found)
+                await self._return(returner, self._returnable(step, order))
                 reached = min(max(step.stop, row.first_offset), row.next_offset)
                 on_progress(searched + reached - row.first_offset, total)
             searched += row.next_offset - row.first_offset
 
-    async def _return(self, returner: DeadLetterReturner, found: list[WalkedMessage]) -> None:
-        waiting = [each for each in found if each.detail.state != "in_flight"]
-        self.in_flight += len(found) - len(waiting)
+    def _returnable(self, step: WalkStep, order: KeyOrder) -> list[WalkedMessage]:
+        """Return the dead letters of a step that this pass can return, and count the others."""
+        in_flight = [each for each in step.found if each.detail.state == "in_flight"]
+        order.leave([*in_flight, *step.locked])
+        free, behind = order.split(each for each in step.found if each.detail.state != "in_flight")
+        self.in_flight += len(in_flight)
+        self.unreadable += step.unreadable
+        self.kept.update(behind.values())
+        return free
+
+    async def _return(self, returner: DeadLetterReturner, waiting: list[WalkedMessage]) -> None:
         for start in range(0, len(waiting), _RETURNED_TOGETHER):
             part = waiting[start : start + _RETURNED_TOGETHER]
             if self.dry_run:
