@@ -206,8 +206,8 @@ def test_a_deleted_queue_is_remembered_for_every_log_that_had_it(single):
     assert [group for group, _ in single.metadata.queue_history[queue.queue].ends] == [1, 2, 3]
 
 
-def recover_from_stale_replicas(stale, last, *, without_source=False):
-    """n3 survives. Its replicas stopped at the steps in `stale`, and the move ran until `last`."""
+def recover_from_stale_replicas(stale, last, *, without=None):
+    """n3 survives, but for the group `without`. Its replicas stopped at `stale`, and the move ran until `last`."""
     with Moving(3) as world:
         groups = {"metadata": 0, "source": world.source, "target": world.target}
         for group in range(4):
@@ -222,9 +222,9 @@ def recover_from_stale_replicas(stale, last, *, without_source=False):
             if step == last:
                 break
         world.lose("n1", "n2")
-        if without_source:
+        if without:
             world.kill("n3")
-            world.wipe("n3", below=f"group-{world.source}/")
+            world.wipe("n3", below=f"group-{getattr(world, without)}/")
         world.held = set()
         world.follow_runbook(["n1", "n2"])
         world.until(lambda: world.metadata.repair is None, 30)
@@ -234,7 +234,8 @@ def recover_from_stale_replicas(stale, last, *, without_source=False):
         world.admin, world.target = world.client.cluster, world.host_of(0) % 3 + 1
         world.move_until(None)
         assert world.last_move.phase == "switched"
-        world.check_works(without=[] if offset == 2 else FIRST)
+        lost_with_target = [b"2"] if without == "target" else []
+        world.check_works(without=lost_with_target + ([] if offset == 2 else FIRST))
         return offset == 2
 
 
@@ -252,7 +253,12 @@ def test_one_group_serves_after_a_recovery_that_lost_steps(stale, last, survives
 
 
 def test_a_partition_is_found_after_the_loss_of_its_move_and_of_its_former_group():
-    assert recover_from_stale_replicas({"metadata": "before"}, None, without_source=True)
+    assert recover_from_stale_replicas({"metadata": "before"}, None, without="source")
+
+
+@pytest.mark.parametrize(("stale", "returns"), [({}, False), ({"metadata": "fenced"}, True)])
+def test_a_target_that_is_abandoned_after_a_recovery_takes_the_partition_if_the_switch_is_known(stale, returns):
+    assert recover_from_stale_replicas(stale, "switched", without="target") == returns
 
 
 @pytest.mark.soak
