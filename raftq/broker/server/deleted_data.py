@@ -14,6 +14,7 @@ from contextlib import suppress
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
+from raftq.base.endings import KEY_DELETED
 from raftq.base.ids import Micros, Offset, QueueId
 from raftq.base.ids import Partition as PartitionNumber
 from raftq.base.wire import operations as ops
@@ -41,6 +42,8 @@ class _DueSince(NamedTuple):
     """The lowest offset that the partition retained at that time."""
     removed: int
     """How many of its messages `keep_last` or `delete_key` had removed."""
+    discarded: int
+    """How many its subscriptions had lost to `delete_key`. Truncation lowers `removed`, but not this."""
 
 
 class ErasureDueTimes:
@@ -63,7 +66,7 @@ class ErasureDueTimes:
         was_trimmed = partition.bounds.floor > due.floor and not has_limit
         # Nothing calls `note_deletion` for a standby, whose deletions arrive in checkpoints.
         is_standby = machine_of(self._group).partition_state(*key) is None
-        has_new_removals = is_standby and partition.bounds.removed.count() != due.removed
+        has_new_removals = is_standby and _has_removed_since(due, partition)
         return None if was_trimmed or has_new_removals else due.since
 
     def note_deletion(self, partition: Partition) -> None:
@@ -86,7 +89,13 @@ class ErasureDueTimes:
 
 
 def _due_since(since: Micros, partition: Partition) -> _DueSince:
-    return _DueSince(since, floor=partition.bounds.floor, removed=partition.bounds.removed.count())
+    discarded = sum(each.discarded.get(KEY_DELETED, 0) for each in partition.subscriptions.values())
+    return _DueSince(since, floor=partition.bounds.floor, removed=partition.bounds.removed.count(), discarded=discarded)
+
+
+def _has_removed_since(due: _DueSince, partition: Partition) -> bool:
+    present = _due_since(due.since, partition)
+    return present.removed != due.removed or present.discarded != due.discarded
 
 
 def _stored_states(machine: QueueMachine) -> Iterator[tuple[Partition, Partition]]:

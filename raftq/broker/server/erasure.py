@@ -294,8 +294,9 @@ class ErasureDriver:
         cutoff = group.raft.log_time()
         lead_micros = group.raft.lead_micros()
         if fields["begins_round"]:
-            await call.read()  # Rule 2.
+            # The round does not erase what becomes due while the leadership is confirmed.
             replica.due_times.note_round(Micros(cutoff - lead_micros))
+            await call.read()  # Rule 2.
         return {"cutoff": cutoff, "lead_us": lead_micros, "last_index": group.raft.last_index, "term": group.raft.term}
 
     def _serve_reports(self, replica: _ErasingReplica) -> None:

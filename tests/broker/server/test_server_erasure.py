@@ -17,6 +17,8 @@ from raftq.base.wire import operations as ops
 from raftq.broker.metadata import partition_moves
 from raftq.broker.metadata.history import MOVES_KEPT
 from raftq.broker.partition_copy import PartitionCopy
+from raftq.broker.server.keys.proposing import KeyRemoval
+from raftq.broker.server.routing.server_call import ServerCall
 from raftq.embedded.metrics import metrics_page
 from raftq.log.storage.segment import segment_name, spare_name
 from raftq.log.storage.sizes import Sizes
@@ -886,3 +888,72 @@ def test_a_standby_reports_each_deletion_until_it_has_erased_it(ending):
             assert wall_seconds(sites.west) < deadline
             sites.east.run(0.25)
         assert holders(sites.west) == []
+
+
+def test_a_standby_reports_a_deleted_key_that_the_primary_has_truncated_between_two_checkpoints():
+    async def delete_first(client):
+        await client.create_queue("q", audit_retention=0, index_keys=True)
+        await client.send_many("q", [b"first", MARKER, b"last"], keys=[b"first", SECRET["key"], b"last"])
+        await client.delete_key("q", b"first")
+
+    with Sites(groups=(1, 1), tuning=ERASING) as sites:
+        sites.east.carry_out(delete_first)
+        sites.east.run(PERIOD)
+        sites.run(sync)
+        sites.east.run(PERIOD)
+        assert reasons(sites.west) == []
+        sites.east.carry_out(lambda client: client.delete_key("q", SECRET["key"]))
+        sites.east.carry_out(lambda client: client.send("q", b"makes the next round truncate the log"))
+        check_erased(sites.east)
+        sites.run(sync)
+        assert holders(sites.west)
+        assert reasons(sites.west) == ["erasure"]
+        sites.start_mirror()
+        deadline = wall_seconds(sites.west) + 3 * PERIOD
+        while reasons(sites.west):
+            assert wall_seconds(sites.west) < deadline
+            sites.east.run(0.25)
+        assert holders(sites.west) == []
+
+
+def test_a_round_does_not_count_for_data_that_became_due_while_its_leader_was_confirmed(single):
+    read = ServerCall.read
+
+    async def read_once_the_retention_has_ended(call):
+        await asyncio.sleep(kept_until + 0.1 - wall_seconds(single))
+        await read(call)
+
+    send_secret(single, **INDEXED, audit_retention=PERIOD)
+    single.carry_out(lambda client: client.delete_key("q", SECRET["key"]))
+    [stored] = describe(single).deleted_data
+    kept_until = stored.until
+    single.run(kept_until - PERIOD / 2 - wall_seconds(single))
+    with patch.object(ServerCall, "read", read_once_the_retention_has_ended):
+        single.run(PERIOD / 2 + 0.1)
+    check_reported_until_erased(single)
+
+
+def test_a_deletion_is_reported_although_its_request_failed_after_the_removal(single):
+    delete = KeyRemoval.delete
+
+    async def delete_key(client):
+        async def delete_and_await_the_update(removal, offsets):
+            removed = await delete(removal, offsets)
+            if removed:
+                is_removed.set()
+                await asyncio.sleep(0.1)
+            return removed
+
+        with patch.object(KeyRemoval, "delete", delete_and_await_the_update):
+            deletion = asyncio.create_task(client.delete_key("q", SECRET["key"]))
+            await is_removed.wait()
+            await client.update_queue("q", keep_last=5)
+            await deletion
+
+    is_removed = asyncio.Event()
+    send_secret(single, **INDEXED)
+    single.carry_out(lambda client: client.delete_key("q", b"other"))
+    single.run(PERIOD)
+    assert reasons(single) == []
+    single.carry_out(delete_key)
+    check_reported_until_erased(single)

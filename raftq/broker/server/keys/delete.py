@@ -73,13 +73,15 @@ class DeleteKeyOperation:
         # This replica has compacted those, so it could not check their keys. Readers no longer get them.
         await removal.withhold_settled(page.compacted_below)
         removed = await removal.delete(page.offsets)
+        if page.offsets:
+            # The steps below can fail, and a retry would not find these messages again.
+            self.note_deletion(call.group, partition)
         leftovers = await removal.run(search.leftovers(searched.start, page.stop))
         if fields.get("dead_letters"):
             await removal.purge_dead(leftovers.offsets)
         await removal.delete([offset for offset in leftovers.offsets if is_spared(partition, offset)])  # Rule 7.
         if leftovers.offsets:
             await removal.cancel(leftovers.offsets)
-        if page.offsets or leftovers.offsets:
             self.note_deletion(call.group, partition)
         left = [offset for offset in leftovers.offsets if not partition.is_gone(offset, offset + 1)]
         dead = sum(has_dead_letter(partition, offset, offset + 1) for offset in left)
