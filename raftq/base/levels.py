@@ -231,5 +231,3 @@ LOST_USER_IDS: Final = Rule(9, "retiring the ids of lost users")
 """The users that a forced recovery of group 0 has lost count as deleted, and no new user gets their ids."""
 ENDED_HOLDS: Final = Rule(9, "ending old holds at a promotion")
 """A promotion deletes the subscriptions that a mirror has made in place of a hold, as a restore does."""
-ANNOUNCED_OPENINGS: Final = Rule(9, "announcing that a moved partition opens")
-"""A move's target tells the metadata before it serves. From then on, abandoning it does not undo the move."""

@@ -731,14 +731,6 @@ class EndMove(_MoveCommand, frozen=True, tag="end_move"):
     reason: Label = ""
 
 
-class MoveOpening(_MoveCommand, frozen=True, tag="move_opening"):
-    """The target of a switched move is about to serve, which makes the switch final."""
-
-    needs = levels.ANNOUNCED_OPENINGS
-
-    move: Version
-
-
 class MoveFollowed(_MoveCommand, frozen=True, tag="move_followed", omit_defaults=True):
     """A group has applied a move's decision."""
 

@@ -22,11 +22,10 @@ def _unfinished(tables: Tables, group: GroupId) -> list[PartitionMove]:
 
 
 def returns_to_source(row: PartitionMove, group: GroupId) -> bool:
-    """Whether abandoning the group undoes a move to it.
-
-    Not once it may have served: the source would use its offsets again, and nobody would learn of the loss.
-    """
-    return row.parts[0].target == group and row.awaits_target and not row.may_have_opened
+    """Whether abandoning the group undoes a move to it. The source keeps its copy until the target serves."""
+    _, _, source, target = row.parts[0]
+    is_waiting = source in row.pending and target in row.pending
+    return row.phase == "switched" and target == group and is_waiting
 
 
 def _end_runs(tables: Tables, group: GroupId, *, is_lost: bool) -> None:

@@ -146,7 +146,6 @@ _HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
     commands.ExportQueue: partition_moves.export,
     commands.ImportQueue: partition_moves.export,
     commands.EndMove: partition_moves.end,
-    commands.MoveOpening: partition_moves.opening,
     commands.MoveFollowed: partition_moves.followed,
 }
 

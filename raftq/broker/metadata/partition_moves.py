@@ -4,8 +4,8 @@
     copying --cancel--> cancelled
 
 After either decision, each group involved reports that it has applied it (`MoveFollowed`). The decision is
-final, unless the target is lost before it announces that it will serve (`MoveOpening`, `lost_moves.py`). This module
-trusts the proposer of a switch to have checked that the target has a complete copy.
+final, unless a group is lost (`lost_moves.py`). This module trusts the proposer of a switch to have checked
+that the target has a complete copy.
 """
 
 from typing import Final
@@ -14,15 +14,7 @@ from msgspec.structs import replace
 
 from raftq.base.ids import GroupId, Index, Partition, QueueId
 from raftq.broker.metadata import backups, departures
-from raftq.broker.metadata.commands import (
-    DeleteQueue,
-    EndMove,
-    ExportQueue,
-    ImportQueue,
-    MoveFollowed,
-    MoveOpening,
-    MovePartition,
-)
+from raftq.broker.metadata.commands import DeleteQueue, EndMove, ExportQueue, ImportQueue, MoveFollowed, MovePartition
 from raftq.broker.metadata.records import OUTSIDE, MovedPart, PartitionMove, Queue, QueueHistory
 from raftq.broker.metadata.replies import MoveReply
 from raftq.broker.metadata.tables import Tables
@@ -248,17 +240,6 @@ def keep_name(tables: Tables, queue: QueueId, groups: tuple[GroupId, ...]) -> No
     row = tables.queue_history.get(queue, QueueHistory(queue))
     ends = dict.fromkeys(groups, Index(0)) | dict(row.ends)
     tables.queue_history[queue] = replace(row, ends=tuple(sorted(ends.items())))
-
-
-def opening(tables: Tables, command: MoveOpening) -> MoveReply:
-    """Let the target of a switched move serve. Raises: InvalidArgument, as when it was abandoned meanwhile."""
-    row = _known(tables, command.move)
-    if row.phase != "switched" or row.parts[0].target not in row.pending:
-        raise InvalidArgument(f"move {row.move} does not wait for its target")
-    if not row.may_have_opened:
-        row = replace(row, may_have_opened=True)
-        tables.put_partition_move(row)
-    return MoveReply(row, tables.version)
 
 
 def followed(tables: Tables, command: MoveFollowed) -> MoveReply:

@@ -295,8 +295,6 @@ class PartitionMove(Struct, frozen=True, array_like=True):
     """The groups that have yet to apply the switch or the cancellation."""
     note: str
     """The reason for a cancellation, or else the other cluster."""
-    may_have_opened: bool = False
-    """The target has announced that it will serve, which needs `levels.ANNOUNCED_OPENINGS`."""
 
     @property
     def is_external(self) -> bool:
@@ -305,12 +303,6 @@ class PartitionMove(Struct, frozen=True, array_like=True):
     @property
     def is_finished(self) -> bool:
         return self.phase != "copying" and not self.pending
-
-    @property
-    def awaits_target(self) -> bool:
-        """Whether it is switched, and the source keeps its copy because the target has yet to follow."""
-        _, _, source, target = self.parts[0]
-        return self.phase == "switched" and source in self.pending and target in self.pending
 
 
 class TransactionUse(Struct, frozen=True, array_like=True):

@@ -62,7 +62,6 @@ COMMANDS = {
     ),
     "import_queue": commands.ImportQueue(queue=7, note="east", at_least=2**50),
     "end_move": commands.EndMove(move=2**50, switch=False, reason="the disk is full"),
-    "move_opening": commands.MoveOpening(move=2**50),
     "move_followed": commands.MoveFollowed(move=2**50, group=2),
     "forget_queues": commands.ForgetQueues(queues=(7, 9)),
     "created": ReplicaCreated(group=1, replica=4, incarnation=2**64 - 1),

@@ -2,7 +2,6 @@
 
 from functools import partial
 from itertools import product
-from unittest.mock import patch
 
 import pytest
 from moving_world import STEPS, Moving
@@ -10,11 +9,8 @@ from support.server_moves import call
 
 from raftq.base.ids import GENERATION_OFFSETS
 from raftq.base.wire import operations as ops
-from raftq.broker.metadata import encode
-from raftq.broker.metadata.commands import MoveOpening
 from raftq.broker.partition_copy import PartitionCopy, copy_partitions
-from raftq.broker.server.routing.calls import NodeCalls
-from raftq.errors import Busy, InvalidArgument, MoveFailed, NoQuorum, QueueNotFound
+from raftq.errors import InvalidArgument, MoveFailed, NoQuorum, QueueNotFound
 
 FIRST = [b"0", b"1"]
 """The bodies in partition 0. Partition 1, in the target, has b"2"."""
@@ -81,52 +77,6 @@ def test_abandoning_the_target_loses_the_partition_only_once_it_serves(single, s
     single.check_one_copy()
     single.run(6)  # Until its next look at the routes, the client skips a group that was dead.
     single.check_works(without=[b"2", *(FIRST if is_lost else [])])
-
-
-@pytest.mark.parametrize("passed", range(3))
-def test_no_offset_is_used_twice_whichever_report_of_an_abandoned_target_was_its_last(single, passed):
-    """Method: the metadata takes only the first `passed` commands about the move after its switch."""
-    single.move_until("switched")
-    propose, reports, offsets = NodeCalls.propose, [], [0, 1]
-
-    async def propose_first(calls, command):
-        if hasattr(command, "move"):
-            if len(reports) == passed:
-                raise Busy("the metadata group has no quorum")
-            reports.append(command)
-        await propose(calls, command)
-
-    with patch.object(NodeCalls, "propose", propose_first):
-        single.held = set()
-        single.run(1)
-        queue = single.metadata.queue_by_name("q").queue
-        has_served = len(single.group(single.leader(single.target), single.target).machine.partitions_of(queue)) == 2
-        if has_served:
-            offsets.append(next_offset(single, b"in the target"))
-        lost = abandon(single, single.target)["partitions"]
-    single.release()
-    assert next_offset(single) > max(offsets)
-    assert sorted(each["partition"] for each in lost) == ([0, 1] if has_served else [1])
-    assert has_served == (passed > 0)
-    single.check_one_copy()
-
-
-def test_an_abandoned_target_may_not_open_a_partition_that_has_returned(single):
-    single.move_until("switched")
-    abandon(single, single.target)
-    reply, _ = single.metadata.draft().attempt(encode(MoveOpening(single.last_move.move)))
-    assert isinstance(reply, InvalidArgument)
-
-
-def test_a_partition_moves_and_returns_below_level_9():
-    with Moving(3, replication_factor=1, max_feature_level=8) as world:
-        world.move_until(None)
-        assert world.host_of(0) == world.target
-        world.source, world.target = world.target, world.source
-        world.move_until("switched")
-        abandon(world, world.target)
-        assert world.release() == "cancelled"
-        assert next_offset(world) == 2
 
 
 @pytest.mark.parametrize("step", STEPS)

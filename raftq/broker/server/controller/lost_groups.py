@@ -16,6 +16,7 @@ from typing import Final
 from raftq.base.ids import GroupId, Partition
 from raftq.base.text.commands import quoted
 from raftq.broker.metadata import Group, MetadataMachine, Queue
+from raftq.broker.metadata.lost_moves import returns_to_source
 from raftq.broker.metadata.recoveries import unpromoted
 from raftq.broker.server.controller.replica_search import FoundReplica, ReplicaFindings
 from raftq.errors import Busy
@@ -41,7 +42,7 @@ def subscription_sources(machine: MetadataMachine, queues: Iterable[Queue]) -> I
         (part.queue, part.partition): part.source
         for row in machine.partition_moves()
         for part in row.parts
-        if row.awaits_target
+        if returns_to_source(row, part.target) and not row.is_external
     }
     # A `founder` is the replica that has yet to start the log of a group that was abandoned.
     started = {group.group: group for group in machine.groups() if group.founder is None}

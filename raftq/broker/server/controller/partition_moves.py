@@ -11,14 +11,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from raftq.base import levels
 from raftq.base.backoff import Backoff
 from raftq.base.ids import GENERATION_EPOCHS, GENERATION_OFFSETS, MAX_GENERATION, GroupId, Micros, Partition, QueueId
 from raftq.base.limits import MAX_REASON_BYTES
 from raftq.base.observability.logs import logger
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import MetadataMachine
-from raftq.broker.metadata.commands import EndMove, MoveFollowed, MoveOpening
+from raftq.broker.metadata.commands import EndMove, MoveFollowed
 from raftq.broker.metadata.records import MovedPart, PartitionMove
 from raftq.broker.partition_copy import PartitionCopy, copy_partitions, is_refusal
 from raftq.broker.queue.commands import move
@@ -114,10 +113,6 @@ class PartitionMover:
     async def _follow(self, group: Group, row: PartitionMove) -> None:
         """Apply the move's switch or cancellation in the group's log, and report that."""
         is_switched = row.phase == "switched"
-        is_opening = row.awaits_target and group.group == row.parts[0].target
-        if is_opening and levels.ANNOUNCED_OPENINGS.at(self._router.metadata().level):
-            # Otherwise abandoning this group could return the partition to its source after it has served here.
-            await self._calls.propose(MoveOpening(row.move))
         commands = []
         for queue, partition, source, target in row.parts:
             step = partial(move.Move, queue=queue, partition=partition, move=row.move)
