@@ -15,11 +15,15 @@ from typing import Self, cast
 import msgspec
 
 from raftq.base import levels
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.partial_effects import after_effect
 from raftq.base.placement.federation import NAME_PATTERN, ClusterRecord, Move, QueueRecord
+from raftq.base.reserved_names import MOVE_GUARD_PREFIX
 from raftq.base.task_groups import cancel_all, together
 from raftq.base.text.commands import raftq_command
 from raftq.base.wire import operations as ops
 from raftq.client.results import require_complete
+from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.url import parse_url
 from raftq.errors import (
     AccessDenied,
@@ -46,9 +50,10 @@ from raftq.federation.clusters.tenancy import check_quotas
 from raftq.federation.member import ClusterClient, MemberClient, log
 from raftq.federation.moves import compat, ending, orphans
 from raftq.federation.moves.checks import check_move
+from raftq.federation.moves.direct_messages import DirectMessages, producer_name
 from raftq.federation.moves.exact import held_messages, move_exactly, obstacle
 from raftq.federation.moves.missing import correct_parts
-from raftq.federation.moves.republishing import Progress, RepublishingMove, is_own_queue
+from raftq.federation.moves.republishing import Progress, RepublishingMove, close_part, is_own_queue
 from raftq.federation.moves.stalled import is_paused
 from raftq.federation.queues import extend_dead_letter_queue, holds_messages
 from raftq.federation.sending import moving_error
@@ -284,6 +289,7 @@ class FederationAdministration:
             Busy: The move is switching, so it can only be finished.
             ConnectionFailed: The source is unreachable. Repeat the call when it is back.
             AccessDenied: The move is exact, and the user is not an administrator of the source.
+            QueueNotEmpty: The move is cancelled, but its copy is kept, as messages were sent to it directly.
         """
         registry = self._registry
         queue = await registry.fetch(name)
@@ -299,9 +305,9 @@ class FederationAdministration:
             ended = await ending.give_up(registry, queue)
             if move.source not in ended.layout.parts:
                 raise Busy(f"queue {name!r} has moved meanwhile; move it back instead")
-            await self._delete_copy(ended, move.target)
+            await self._delete_copy(ended, move)
         else:
-            await self._delete_copy(await registry.update(queue, move=None), move.target)
+            await self._delete_copy(await registry.update(queue, move=None), move)
 
     async def _may_be_exact(self, name: str, move: Move) -> bool:
         """Whether the move may be an exact one. Any other can be cancelled without reaching its source."""
@@ -312,7 +318,8 @@ class FederationAdministration:
                 return copy is None or ending.attempt_of(copy) is not None
         return True
 
-    async def _delete_copy(self, queue: QueueRecord, cluster: str) -> None:
+    async def _delete_copy(self, queue: QueueRecord, move: Move) -> None:
+        cluster = move.target
         if cluster in queue.layout.involved:
             return
         target, name = self._registry.member(cluster), queue.name
@@ -326,10 +333,28 @@ class FederationAdministration:
             with suppress(QueueNotFound):
                 if await is_own_queue(target, copy):
                     return
+                with after_effect():
+                    await self._close_copy(queue, move, copy)
                 await target.update_queue(name, protected=False, dead_letter_queue=None)
                 await target.call(ops.DELETE_QUEUE(name=name, force=True, id=copy.id))
         except ConnectionFailed:
             log.warning("delete the partial copy of %r on cluster %r", name, cluster)
+
+    async def _close_copy(self, queue: QueueRecord, move: Move, copy: QueueInfo) -> None:
+        """Let a copy refuse further messages. Raises: QueueNotEmpty if it has any that its source lacks."""
+        source, target = self._registry.member(move.source), self._registry.member(move.target)
+        direct = DirectMessages(target, copy, producer_name(source.record.id, queue.layout.parts[move.source]))
+        if not await direct.exist():
+            await close_part(target, queue.name, copy.id, source.destination())
+            if not await direct.exist():  # One may have arrived during the first search.
+                return
+            await close_part(target, queue.name, copy.id, None)
+        await target.subscribe(queue.name, DEFAULT_SUBSCRIPTION, start="earliest")
+        await target.unsubscribe(queue.name, MOVE_GUARD_PREFIX)  # Or a rebuild would take it for a mere copy.
+        raise QueueNotEmpty(
+            f"the move of queue {queue.name!r} is cancelled, but its copy on cluster {target.name!r} is kept, because "
+            "messages were sent to it directly; consume and delete it through that cluster's URL"
+        )
 
     async def drain_cluster(
         self, name: str, *, cancel: bool = False, redrive: bool = False, progress: Progress | None = None

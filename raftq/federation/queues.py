@@ -18,7 +18,7 @@ from raftq.base.outcomes import combined
 from raftq.base.partial_effects import after_effect, apply_all
 from raftq.base.placement.federation import Layout, Preference, QueueRecord
 from raftq.base.queue_options import FILTERS_KEY, exported_options
-from raftq.base.task_groups import together
+from raftq.base.task_groups import cancel_all, together
 from raftq.base.text.parsing import Duration, parse_choice
 from raftq.base.wire import operations as ops
 from raftq.client.administration.existing import check_encryption, check_exist_ok, differences, log_differences
@@ -41,6 +41,7 @@ from raftq.errors import (
 from raftq.federation.clusters.health import least_utilized
 from raftq.federation.clusters.registry import REFRESH_SECONDS, Registry
 from raftq.federation.clusters.tenancy import create_part
+from raftq.federation.clusters.unregistered import clusters_with_messages
 from raftq.federation.member import MemberClient, log
 from raftq.federation.sending import moving_error
 from raftq.federation.subscriptions import PartSubscriptions, check_unfiltered, copy_subscriptions, refuse_filter
@@ -195,6 +196,7 @@ class QueueAdministration:
             ConnectionFailed: A cluster is unreachable.
             QueueExists: The queue exists with other clusters or options. With `exist_ok`, only
                 if the queues to adopt differ from each other, or lack the encryption asked for.
+                Without `clusters`, also if another cluster has messages in a queue of this name.
         """
         registry, known = self._registry, None
         options = own_argument(options)
@@ -210,7 +212,17 @@ class QueueAdministration:
             return await self._confirm(known, clusters, prefer, options, exist_ok)
         if clusters is None and (neighbor := options.get("colocate_with")):
             clusters = (await registry.fetch(neighbor)).layout.writable
-        clusters = sorted(clusters or [await least_utilized(registry)])
+        clusters, holders = (clusters, []) if requested else await self._place(name, clusters)
+        clusters = sorted(clusters or ())
+        if not set(holders) <= set(clusters):
+            with suppress(QueueNotFound):  # Another client may have created it meanwhile.
+                known = await registry.fetch(name)
+            if known is not None:
+                return await self._confirm(known, requested, prefer, options, exist_ok)
+            raise QueueExists(
+                f"queue {name!r} is not registered, but has messages on {', '.join(holders)}; name its clusters "
+                "(--cluster) to adopt it, or name others to create a second queue"
+            )
         for record in await together(map(registry.registered, clusters)):
             if record.draining:
                 raise InvalidArgument(f"cluster {record.name!r} is draining; choose another")
@@ -243,6 +255,15 @@ class QueueAdministration:
                 with suppress(QueueNotFound):
                     await member.delete_queue(name)
         return await self._confirm(known, requested, prefer, options, exist_ok)
+
+    async def _place(self, name: str, wanted: Sequence[str] | None) -> tuple[Sequence[str], list[str]]:
+        """Return the clusters for a new queue, and those that have messages under its name already."""
+        # In sequence, both would wait for a cluster that is down.
+        searching = asyncio.create_task(clusters_with_messages(self._registry, name))
+        try:
+            return wanted or [await least_utilized(self._registry)], await searching
+        finally:
+            await cancel_all([searching])
 
     async def _check_adoptable(self, by_cluster: Mapping[str, QueueSummary]) -> None:
         for cluster, queue in by_cluster.items():

@@ -3,10 +3,10 @@
 import asyncio
 
 import pytest
-from federation_interruptions import copy_of_disk, interrupt_move, interrupt_switch, restart
+from federation_interruptions import InterruptedMoveError, copy_of_disk, interrupt_move, interrupt_switch, restart
 from federation_world import bodies, numbered, simulate, take_all
 
-from raftq import InvalidArgument, QueueNotFound
+from raftq import InvalidArgument, QueueExists, QueueNotEmpty, QueueNotFound
 
 LEVELS = pytest.mark.parametrize("level", [{}, {"max_feature_level": 2}], ids=["exact", "republishing"])
 
@@ -171,3 +171,116 @@ def test_a_queue_stays_protected_although_an_interrupted_move_has_lifted_that_on
         assert (await client.get_queue("q")).config["protected"]
 
     simulate(scenario, members="ab", max_feature_level=2)
+
+
+@pytest.mark.parametrize("phase", ["copying", "switching"])
+@pytest.mark.parametrize(
+    ("limit", "lifted", "is_set_again"),
+    [
+        ({"message_ttl": 20}, {"message_ttl": None}, False),
+        ({"message_ttl": 20}, {"message_ttl": 200}, True),
+    ],
+)
+def test_a_merge_stops_before_it_shortens_the_life_of_a_message(limit, lifted, is_set_again, phase):
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a", "b"], **limit)
+        await interrupt_move(client, phase)
+        async with world.direct("a") as a, world.direct("b") as b:
+            await a.update_queue("q", **lifted)
+            await a.send_many("q", numbered(5))
+            if is_set_again:
+                await a.update_queue("q", **limit)
+            with pytest.raises(InvalidArgument, match=f"{min(limit)} .* through the URL of cluster 'b'"):
+                await client.move_queue("q", "b")
+            await b.update_queue("q", **lifted)
+        await client.move_queue("q", "b")
+        await asyncio.sleep(25)
+        assert bodies(await take_all(client)) == numbered(5)
+
+    simulate(scenario, members="ab")
+
+
+@pytest.mark.parametrize("clusters", [["b"], ["a", "b"]])
+@pytest.mark.parametrize("exist_ok", [False, True])
+def test_a_queue_that_a_restored_home_cluster_has_forgotten_is_not_created_elsewhere(clusters, exist_ok):
+    async def scenario(world, client):
+        disk = copy_of_disk(world, "h0")
+        await client.create_queue("q", clusters=clusters)
+        await client.send_many("q", numbered(20), keys=numbered(20))
+        await restart(world, "h0", disk)
+        async with world.client() as admin:
+            with pytest.raises(QueueExists, match=f"has messages on {', '.join(clusters)};"):
+                await admin.create_queue("q", exist_ok=exist_ok)
+            await admin.create_queue("q", clusters=clusters)
+            await assert_works(admin, 20)
+
+    simulate(scenario)
+
+
+@LEVELS
+@pytest.mark.parametrize("is_sent_directly", [False, True])
+def test_a_cancel_deletes_a_copy_only_if_it_has_nothing_but_copies(is_sent_directly, level, monkeypatch):
+    monkeypatch.setattr("raftq.federation.admin.obstacle", never_exact)
+
+    async def interrupt(*_):
+        raise InterruptedMoveError
+
+    monkeypatch.setattr("raftq.federation.moves.republishing.RepublishingMove._switch", interrupt)
+
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a"], partitions=2)
+        await client.send_many("q", numbered(20), keys=numbered(20))
+        with pytest.raises(InterruptedMoveError):
+            await client.move_queue("q", "b")
+        async with world.direct("b") as b:
+            if is_sent_directly:
+                await b.send("q", b"direct")
+                with pytest.raises(QueueNotEmpty, match="is cancelled, but its copy on cluster 'b' is kept"):
+                    await client.cancel_move("q")
+                await b.send("q", b"later")
+                assert {b"direct", b"later"} <= set(bodies(await take_all(b)))
+            else:
+                await client.cancel_move("q")
+                assert list(await b.list_queues()) == []
+        await assert_works(client, 20)
+
+    simulate(scenario, members="ab", **level)
+
+
+@pytest.mark.parametrize("ending", ["finish", "cancel"])
+def test_messages_sent_to_a_copy_before_it_has_subscriptions_are_delivered(ending):
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a"])
+        await client.send_many("q", numbered(5))
+        await interrupt_move(client, "copying")
+        async with world.direct("b") as b:
+            await b.send_many("q", numbered(8, 5))
+            if ending == "finish":
+                await client.move_queue("q", "b")
+            else:
+                with pytest.raises(QueueNotEmpty):
+                    await client.cancel_move("q")
+            assert sorted(bodies(await take_all(client) + await take_all(b))) == numbered(8)
+
+    simulate(scenario, members="ab", max_feature_level=2)
+
+
+@pytest.mark.parametrize(("moves", "level"), [(["ab"], {"max_feature_level": 2}), (["ad", "db"], {})])
+def test_a_part_that_cannot_be_followed_is_not_given_up_while_it_has_messages(moves, level, monkeypatch):
+    monkeypatch.setattr("raftq.federation.admin.obstacle", never_exact)
+
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a", "c"])
+        disk = copy_of_disk(world, "h0")
+        for source, to in moves:
+            await client.move_queue("q", to, source=source)
+        await client.send_many("q", numbered(20), keys=numbered(20))
+        await restart(world, "h0", disk)
+        async with world.client() as admin, world.direct("b") as b:
+            with pytest.raises(QueueNotEmpty, match="may have moved to b,"):
+                await admin.move_queue("q", "c")
+            rescued = await take_all(b)
+            await admin.move_queue("q", "c")
+            assert sorted(map(int, bodies(rescued + await take_all(admin)))) == list(range(20))
+
+    simulate(scenario, members="abcd", **level)

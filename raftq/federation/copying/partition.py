@@ -69,6 +69,8 @@ class RepublishingCopy:
         """Called with offsets that the source no longer stores. They are skipped unless it raises."""
         self.on_skipped: Callable[[int], None] = lambda _position: None
         """Called once the target has stored a position that follows offsets which are not copied."""
+        self.check_expiry: Callable[[list[int] | None, int], None] = lambda _ends, _appended: None
+        """Called with the expiries of some messages and the time of their publish. They are copied unless it raises."""
         # Finds the messages that the source stores, but has discarded as duplicates.
         self.duplicates = DuplicateFinder(*source, partition)
         self.continuity = Continuity(*source, partition)
@@ -304,6 +306,7 @@ class RepublishingCopy:
             gap = stored.base_offset + first - self.position
             self.position += gap
             columns = copied_columns(batch, appended, options, slice(first, last))
+            self.check_expiry(columns.expire, appended)
             is_sqs = config.get("semantics") == self._from.config.get("semantics") == "sqs"
             if is_sqs and options.message_ttl_us:
                 columns = _with_age(columns, batch, appended, slice(first, last))

@@ -121,6 +121,11 @@ def why_unreadable(page: ops.Unsettled, partition: int) -> str | None:
     )
 
 
+def expires_early(ends: list[int] | None, ttl: int, *, copied_at: int) -> bool:
+    """Whether a queue with this `ttl` would end a copy before its message's time in `ends`. 0 and None are never."""
+    return bool(ttl) and (not ends or not all(ends) or max(ends) > copied_at + ttl)
+
+
 def _check_merge(source: Mapping[str, Any], target: Mapping[str, Any]) -> None:
     if any(each.get("retain") == "log" or "overflow" in each for each in (source, target)):
         raise _LossError("merging two parts would redeliver or drop messages; choose another cluster")
@@ -216,7 +221,7 @@ class _PartitionCheck:
                 f"than its message_ttl and would expire early; {advice}"
             )
         ends = self._history.at(base).expiry(batch, appended, part)
-        if ttl and (not ends or not all(ends) or max(ends) > max(now, appended) + ttl):
+        if expires_early(ends, ttl, copied_at=max(now, appended)):
             raise _LossError(
                 f"some messages were sent before it had this message_ttl, and would expire early; {advice}"
             )

@@ -11,8 +11,9 @@ from typing import NamedTuple
 
 from raftq.base.placement.federation import QueueRecord
 from raftq.base.task_groups import together
-from raftq.errors import Busy, ConnectionFailed, InvalidArgument
+from raftq.errors import Busy, ConnectionFailed, InvalidArgument, QueueNotEmpty
 from raftq.federation.clusters.registry import Registry
+from raftq.federation.clusters.unregistered import clusters_with_messages
 from raftq.federation.member import log
 from raftq.federation.moves.ending import find_queue
 
@@ -57,6 +58,8 @@ async def correct_parts(registry: Registry, queue: QueueRecord, sources: Collect
     parts |= {old.cluster: old.queue for old in lost if old.cluster not in heirs}
     if not heirs:
         return {}
+    if any(old.cluster in heirs for old in lost):
+        await _check_nothing_is_left(registry, name, parts)
     try:
         await registry.update(queue, parts=parts, slots=tuple(heirs.get(c, c) for c in layout.slots), move=None)
     except Busy:  # Another client has moved it, and the record was right.
@@ -64,6 +67,15 @@ async def correct_parts(registry: Registry, queue: QueueRecord, sources: Collect
     for old_cluster, heir in heirs.items():
         log.warning("the part of %r on %r was missing; its keys go to the queue on %r", name, old_cluster, heir)
     return heirs
+
+
+async def _check_nothing_is_left(registry: Registry, name: str, parts: Collection[str]) -> None:
+    """Refuse to give up a part that may have moved without a trace. Its messages would never be delivered."""
+    if others := [each for each in await clusters_with_messages(registry, name) if each not in parts]:
+        raise QueueNotEmpty(
+            f"a missing part of queue {name!r} may have moved to {', '.join(others)}, where a queue of that name has "
+            "messages; consume or delete it through that cluster's URL, then repeat the move"
+        )
 
 
 async def _is_missing(registry: Registry, name: str, part: _Part) -> bool:

@@ -14,6 +14,7 @@ It is the fallback if a move with all state (`exact.py`) is impossible. Every st
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -42,8 +43,9 @@ from raftq.federation.copying.cancellations import has_delayed
 from raftq.federation.copying.partition import RepublishingCopy, open_copies
 from raftq.federation.copying.publish_options import OptionHistory, PublishOptions
 from raftq.federation.member import MemberClient
-from raftq.federation.moves.checks import why_unreadable
+from raftq.federation.moves.checks import expires_early, why_unreadable
 from raftq.federation.moves.copy_options import follow_options, loosen_limits
+from raftq.federation.moves.direct_messages import DirectMessages, producer_name
 from raftq.federation.moves.ending import find_queue
 from raftq.federation.subscriptions import check_unfiltered, copy_subscriptions, renew, specs_of
 
@@ -135,6 +137,7 @@ class RepublishingMove:
         self._progress = progress
         self._copied_ids: dict[int, set[bytes]] = {}
         self._loosening = asyncio.Lock()
+        self._direct: DirectMessages | None = None
 
     async def run(self) -> QueueRecord:
         """Start or continue. Returns the new record."""
@@ -241,7 +244,11 @@ class RepublishingMove:
             await loosen_limits(target, name, old.config, present.config)
         if present.partitions < len(old.groups):
             await target.update_queue(name, partitions=len(old.groups))
-        new, producer = (await target.current_queue(name), f"move/{await source.cluster_id()}/{old.id}")
+        new = await target.current_queue(name)
+        producer = producer_name(await source.cluster_id(), old.id)
+        # A merge's target has its subscriptions already, and a log keeps what they have passed.
+        may_skip_direct = not self._is_merge and old.config.get("retain") != "log"
+        self._direct = DirectMessages(target, new, producer) if may_skip_direct else None
         copies = [
             RepublishingCopy((source, old), (target, new), partition, producer, self._count)
             for partition in range(len(old.groups))
@@ -276,6 +283,8 @@ class RepublishingMove:
         if not copy.position:  # Otherwise an earlier run may have copied any id.
             self._copied_ids[copy.partition] = set()
         copy.copied_ids = self._copied_ids.get(copy.partition)
+        if self._is_merge:
+            copy.check_expiry = partial(self._refuse_early_expiry, queue, copy.target_queue)
         copy.dedup_since = self._source.wall_us() - queue.config.get("dedup_window_us", 0)
         of_partition: ops.OfPartition = {"name": self._name, "partition": copy.partition}
         while True:
@@ -319,6 +328,23 @@ class RepublishingMove:
                 present = await self._target.current_queue(self._name)
                 await loosen_limits(self._target, self._name, queue.config | needed._asdict(), present.config)
 
+    def _refuse_early_expiry(self, old: QueueInfo, new: QueueInfo, ends: list[int] | None, appended: int) -> None:
+        """Stop a merge if either part's `message_ttl` has changed since its check, so that copies would expire early.
+
+        The target is not changed, because its options apply to its own messages too.
+        """
+        ttl = PublishOptions.of(new.config).message_ttl_us
+        keeps_age = old.config.get("semantics") == new.config.get("semantics") == "sqs"
+        copied_at = appended if keeps_age else max(self._source.wall_us(), appended)
+        if keeps_age and (source_ttl := PublishOptions.of(old.config).message_ttl_us):
+            ends = [appended + source_ttl]  # The current retention period applies to earlier messages too.
+        if expires_early(ends, ttl, copied_at=copied_at):
+            raise InvalidArgument(
+                f"the merge of queue {self._name!r} has stopped, because messages of cluster {self._source.name!r} "
+                f"would expire early; raise or remove message_ttl for them through the URL of cluster "
+                f"{self._target.name!r}, then repeat the move"
+            )
+
     def _refuse_step_back(self, partition: int) -> None:
         raise InvalidArgument(
             f"partition {partition} of queue {self._name!r} has lost messages that were copied, as after a recovery "
@@ -326,21 +352,32 @@ class RepublishingMove:
             f"cluster {self._source.name!r}, then repeat the move"
         )
 
+    async def _first_direct(self, partition: int, subscription: str) -> int | None:
+        """The offset of the first message that was sent directly to the copy, if the subscription has yet to start."""
+        if self._direct is None:
+            return None
+        page = await self._target.call(ops.UNSETTLED(start=0, name=self._name, partition=partition))
+        return None if subscription in dict(page["starts"]) else await self._direct.first(partition)
+
     async def _subscribe(self, copy: RepublishingCopy, spec: SubscriptionSpec, begin: int) -> None:
-        """Start a subscription on the target at the copy of source offset `begin`."""
+        """Start a subscription on the target at the copy of source offset `begin`, or at an earlier direct message."""
         of_partition: ops.OfPartition = {"name": self._name, "partition": copy.partition}
         name, expires = spec.name, spec.expires_us
         fields = ops.SubscribePartition(
             subscription=name, expires_after=expires, name=self._name, partition=copy.partition
         )
-        if begin >= copy.position:
+        first_direct = await self._first_direct(copy.partition, name)
+        if begin >= copy.position and first_direct is None:
             await self._target.call(ops.SUBSCRIBE_PARTITION(**fields))
             return
         for _ in range(_SUBSCRIBE_ATTEMPTS):  # In a merge, consumers advance `earliest`.
             page = await self._target.call(ops.UNSETTLED(start=0, **of_partition))
             if name in dict(page["starts"]):
                 return
-            start = max([page["earliest"], *await copy.locate([begin])])
+            starts = await copy.locate([begin]) or ([page["earliest"]] if begin < copy.position else [])
+            if first_direct is not None:
+                starts.append(first_direct)
+            start = max(page["earliest"], min(starts))
             with suppress(OffsetOutOfRange):
                 await self._target.call(ops.SUBSCRIBE_PARTITION(**fields | {"start": start}))
                 return
