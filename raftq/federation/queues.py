@@ -212,17 +212,9 @@ class QueueAdministration:
             return await self._confirm(known, clusters, prefer, options, exist_ok)
         if clusters is None and (neighbor := options.get("colocate_with")):
             clusters = (await registry.fetch(neighbor)).layout.writable
-        clusters, holders = (clusters, []) if requested else await self._place(name, clusters)
-        clusters = sorted(clusters or ())
-        if not set(holders) <= set(clusters):
-            with suppress(QueueNotFound):  # Another client may have created it meanwhile.
-                known = await registry.fetch(name)
-            if known is not None:
-                return await self._confirm(known, requested, prefer, options, exist_ok)
-            raise QueueExists(
-                f"queue {name!r} is not registered, but has messages on {', '.join(holders)}; name its clusters "
-                "(--cluster) to adopt it, or name others to create a second queue"
-            )
+        clusters = sorted(requested or await self._place(name, clusters))
+        if not clusters:
+            return await self._confirm(await registry.fetch(name), requested, prefer, options, exist_ok)
         for record in await together(map(registry.registered, clusters)):
             if record.draining:
                 raise InvalidArgument(f"cluster {record.name!r} is draining; choose another")
@@ -256,14 +248,28 @@ class QueueAdministration:
                     await member.delete_queue(name)
         return await self._confirm(known, requested, prefer, options, exist_ok)
 
-    async def _place(self, name: str, wanted: Sequence[str] | None) -> tuple[Sequence[str], list[str]]:
-        """Return the clusters for a new queue, and those that have messages under its name already."""
-        # In sequence, both would wait for a cluster that is down.
-        searching = asyncio.create_task(clusters_with_messages(self._registry, name))
+    async def _place(self, name: str, wanted: Sequence[str] | None) -> Sequence[str]:
+        """Return the clusters for a new queue; none if another client has created it meanwhile.
+
+        Raises: QueueExists if other clusters have messages under its name.
+        """
+        registry = self._registry
+        # In sequence, the search and the choice would each wait for a cluster that is down.
+        searching = asyncio.create_task(clusters_with_messages(registry, name))
         try:
-            return wanted or [await least_utilized(self._registry)], await searching
+            chosen = wanted or [await least_utilized(registry)]
+            holders = await searching
         finally:
             await cancel_all([searching])
+        if set(holders) <= set(chosen):
+            return chosen
+        with suppress(QueueNotFound):
+            await registry.fetch(name)
+            return []
+        raise QueueExists(
+            f"queue {name!r} is not registered, but has messages on {', '.join(holders)}; name its clusters "
+            "(--cluster) to adopt it, or name others to create a second queue"
+        )
 
     async def _check_adoptable(self, by_cluster: Mapping[str, QueueSummary]) -> None:
         for cluster, queue in by_cluster.items():

@@ -374,10 +374,9 @@ class RepublishingMove:
             page = await self._target.call(ops.UNSETTLED(start=0, **of_partition))
             if name in dict(page["starts"]):
                 return
-            starts = await copy.locate([begin]) or ([page["earliest"]] if begin < copy.position else [])
+            start = max([page["earliest"], *await copy.locate([begin])])
             if first_direct is not None:
-                starts.append(first_direct)
-            start = max(page["earliest"], min(starts))
+                start = min(start, first_direct) if begin < copy.position else first_direct
             with suppress(OffsetOutOfRange):
                 await self._target.call(ops.SUBSCRIBE_PARTITION(**fields | {"start": start}))
                 return
