@@ -196,7 +196,6 @@ class QueueAdministration:
             ConnectionFailed: A cluster is unreachable.
             QueueExists: The queue exists with other clusters or options. With `exist_ok`, only
                 if the queues to adopt differ from each other, or lack the encryption asked for.
-                Without `clusters`, also if another cluster has messages in a queue of this name.
         """
         registry, known = self._registry, None
         options = own_argument(options)
@@ -213,8 +212,6 @@ class QueueAdministration:
         if clusters is None and (neighbor := options.get("colocate_with")):
             clusters = (await registry.fetch(neighbor)).layout.writable
         clusters = sorted(requested or await self._place(name, clusters))
-        if not clusters:
-            return await self._confirm(await registry.fetch(name), requested, prefer, options, exist_ok)
         for record in await together(map(registry.registered, clusters)):
             if record.draining:
                 raise InvalidArgument(f"cluster {record.name!r} is draining; choose another")
@@ -249,9 +246,9 @@ class QueueAdministration:
         return await self._confirm(known, requested, prefer, options, exist_ok)
 
     async def _place(self, name: str, wanted: Sequence[str] | None) -> Sequence[str]:
-        """Return the clusters for a new queue; none if another client has created it meanwhile.
+        """Return the clusters for a new queue, and warn if others have messages under its name.
 
-        Raises: QueueExists if other clusters have messages under its name.
+        Those may be a member's own, or a mirror's, so they are no reason to refuse.
         """
         registry = self._registry
         # In sequence, the search and the choice would each wait for a cluster that is down.
@@ -261,15 +258,14 @@ class QueueAdministration:
             holders = await searching
         finally:
             await cancel_all([searching])
-        if set(holders) <= set(chosen):
-            return chosen
-        with suppress(QueueNotFound):
-            await registry.fetch(name)
-            return []
-        raise QueueExists(
-            f"queue {name!r} is not registered, but has messages on {', '.join(holders)}; name its clusters "
-            "(--cluster) to adopt it, or name others to create a second queue"
-        )
+        if others := [cluster for cluster in holders if cluster not in chosen]:
+            log.warning(
+                "the new queue %r leaves out the messages under that name on %s; if the registry has lost "
+                "their queue, as in a restore, consume them through that cluster's URL",
+                name,
+                ", ".join(others),
+            )
+        return chosen
 
     async def _check_adoptable(self, by_cluster: Mapping[str, QueueSummary]) -> None:
         for cluster, queue in by_cluster.items():

@@ -6,7 +6,7 @@ import pytest
 from federation_interruptions import InterruptedMoveError, copy_of_disk, interrupt_move, interrupt_switch, restart
 from federation_world import bodies, numbered, simulate, take_all
 
-from raftq import InvalidArgument, QueueExists, QueueNotEmpty, QueueNotFound
+from raftq import InvalidArgument, QueueNotEmpty, QueueNotFound
 
 LEVELS = pytest.mark.parametrize("level", [{}, {"max_feature_level": 2}], ids=["exact", "republishing"])
 
@@ -201,20 +201,31 @@ def test_a_merge_stops_before_it_shortens_the_life_of_a_message(limit, lifted, i
 
 
 @pytest.mark.parametrize("clusters", [["b"], ["a", "b"]])
-@pytest.mark.parametrize("exist_ok", [False, True])
-def test_a_queue_that_a_restored_home_cluster_has_forgotten_is_not_created_elsewhere(clusters, exist_ok):
+def test_a_queue_that_a_restored_home_cluster_has_forgotten_is_adopted_from_its_clusters(clusters):
     async def scenario(world, client):
         disk = copy_of_disk(world, "h0")
         await client.create_queue("q", clusters=clusters)
         await client.send_many("q", numbered(20), keys=numbered(20))
         await restart(world, "h0", disk)
         async with world.client() as admin:
-            with pytest.raises(QueueExists, match=f"has messages on {', '.join(clusters)};"):
-                await admin.create_queue("q", exist_ok=exist_ok)
             await admin.create_queue("q", clusters=clusters)
             await assert_works(admin, 20)
 
     simulate(scenario)
+
+
+def test_a_new_queue_leaves_a_members_own_queue_of_its_name_alone_and_warns(caplog):
+    async def scenario(world, client):
+        await client.create_queue("neighbor", clusters=["a"])
+        async with world.direct("b") as b:
+            await b.create_queue("q")
+            await b.send("q", b"own")
+            await client.create_queue("q", colocate_with="neighbor")
+            assert await client.receive("q") == []
+            assert [each.body for each in await b.receive("q")] == [b"own"]
+
+    simulate(scenario)
+    assert "the new queue 'q' leaves out the messages under that name on b;" in caplog.text
 
 
 @LEVELS
