@@ -36,6 +36,7 @@ from raftq.sim.delivery_scenario import (
 from raftq.sim.deployment.setup import ClusterSetup
 from raftq.sim.failover import run_failover, run_failover_scenario
 from raftq.sim.faults.mutations import planted
+from raftq.sim.faults.plan import LOSE_END
 from raftq.sim.feature_mix import FeatureMix
 from raftq.sim.fleet.plan import FleetPlan, PlannedJob, Restart, WorkerPlan
 from raftq.sim.fleet.run import run_fleet
@@ -450,6 +451,10 @@ KNOWN_BUGS: Final[dict[str, Bug]] = {
         _plan(scenario=client_repeats_to_deposed_leader), r"\S+ was \w+ at Position.*, where \S+ was before"
     ),
     "no-dedup": Bug(_plan(scenario=responses_are_lost), r"\S+ was \w+ at Position.*, and before at"),
+    "durable-end-ignored": Bug(
+        SimPlan(nodes=3, seconds=8, operations=200, faults=2, kinds=(LOSE_END,)),
+        _REPLICA + " has lost the end of its log, and starts as if whole",
+    ),
     "failed-sync-repeated": Bug(_plan(scenario=sync_fails_before_power), _LOST_IN_CRASH),
     "truncates-what-agrees": Bug(
         _plan(scenario=link_breaks_while_disk_is_slow, message_bytes=100_000, operations=1_500),

@@ -47,6 +47,7 @@ from raftq.sim.faults.nemesis import Nemesis
 from raftq.sim.faults.plan import (
     FURTHER_KINDS,
     JUMP_ALL,
+    LOSE_END,
     QUIET_SHARE,
     ROLLING_LOSS,
     SCALING_KINDS,
@@ -89,7 +90,7 @@ SCENARIO_SECONDS_MAX = 60
 TERMS_MIN = 2
 TERMS_PER_FAULT = 2
 TERMS_PER_COMBINATION = 6
-COMBINED = ("combination", "lose_disk")
+COMBINED = ("combination", "lose_disk", LOSE_END)
 TERMS_PER_SCENARIO = 20
 TERMS_PER_CRASH_SECOND = 3
 """Terms that a run may use: the first and a split vote, then one as each fault begins and ends."""
@@ -499,6 +500,7 @@ class _SimulationRun:
         if _draws_rolling_loss(self.seed, plan):
             rolling = generator(self.seed, "rolling loss")
             faults[-1:] = draw_plan(rolling, self.duration, faults=1, kinds=[ROLLING_LOSS])
+        self.cluster.monitor.amnesia.knows_all_damage = LOSE_END in plan.kinds
         self.nemesis.start(faults)
         if faults and self.old_messages and (not plan.kinds or "rot" in plan.kinds):
             self.kept_faults.begin((self.duration - self.quiet) / MICROS)
@@ -549,6 +551,7 @@ class _SimulationRun:
             "unavailable milliseconds": self.availability.waited // 1_000,
             **count_faults([fault.kind for fault in self.nemesis.begun]),
             **monitor.kept.counters,
+            **monitor.amnesia.counters(),
             **monitor.redundancy.counters,
             "disks lost": self.cluster.disks_lost,
             **(self.cluster.buffer_rules.counters() if self.cluster.buffer_rules else {}),

@@ -26,7 +26,8 @@ def _can_repair(redundancy: Redundancy, group: GroupId, disks: Iterable[SimDisk]
         return False
     images = [ReplicaImage(disk, group, redundancy.clock, scans=True) for disk in disks]
     voters = [image for image in images if membership.is_voter(image.replica)]
-    logs = {each.replica: each.log for each in voters if each.log and not each.log.is_amnesiac}
+    uncut = [image for image in voters if (group, image.replica) not in redundancy.lost_ends]
+    logs = {each.replica: each.log for each in uncut if each.log and not each.log.is_amnesiac}
     committed = max((log.state.commit_index for log in logs.values()), default=Index(0))
     # An entry that is not known to be committed may be on no other disk.
     repairable = {replica: all(hole.last <= committed for hole in log.holes) for replica, log in logs.items()}

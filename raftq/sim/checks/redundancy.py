@@ -73,6 +73,8 @@ class Redundancy:
         """The entry up to which each queue group has decided to give up its log."""
         self.machines: dict[GroupId, Retaining] = {}
         """The most advanced state machine of each queue group. It only limits the faults, and excuses no loss."""
+        self.lost_ends: set[tuple[GroupId, ReplicaId]] = set()
+        """The replicas whose logs a fault has cut. No later fault counts on their votes, whatever their disks say."""
         self.delay_micros = COMPACTION_DELAY_MICROS
         self.next_check = NEVER
         """When `check` has something to do."""
@@ -143,6 +145,10 @@ class Redundancy:
     def has_damage(self) -> bool:
         """Whether a fault has damaged or destroyed any disk."""
         return bool(self._before_faults)
+
+    def was_damaged(self, node: str, group: GroupId) -> bool:
+        """Whether a fault has ever changed the node's files of this group."""
+        return any(damaged == node for damaged, _ in self._before_faults.get(group, ()))
 
     def groups_of(self, path: str) -> list[GroupId]:
         """The group whose directory has this path. The empty path stands for all."""

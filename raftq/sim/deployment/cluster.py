@@ -16,7 +16,7 @@ import contextvars
 import copy
 import errno
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -52,6 +52,7 @@ from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.network import Fabric
 from raftq.sim.faults.clock_jumps import CONFIRM_MICROS
 from raftq.sim.faults.corruption import corrupt, corrupt_state
+from raftq.sim.faults.lost_end import LogEnd
 
 CLIENT_PORT = 7400
 PEER_PORT = 7500
@@ -402,6 +403,9 @@ class SimCluster:
 
         process.spawn(shut_down())
 
+    def is_up(self, node: str) -> bool:
+        return self._machines[node].is_up
+
     def kill(self, node: str) -> None:
         self.servers.pop(node, None)
         if not self._stopped.pop(node, False):
@@ -436,8 +440,11 @@ class SimCluster:
             return True
         if self.disks_lost and not self.operator.is_done:
             return False
+        return self._can_do_without(node, redundancy.memberships)
+
+    def _can_do_without(self, node: str, groups: Iterable[GroupId]) -> bool:
         empty = self._machines[node].disk.copy(is_wanted=lambda _: False, keeps_unsynced=lambda _: False)
-        return leaves_copy(redundancy, node, empty, redundancy.memberships)
+        return leaves_copy(self.monitor.redundancy, node, empty, groups)
 
     def hosts_of(self, group: GroupId) -> list[str]:
         """The nodes of a group's voters, running or not."""
@@ -561,6 +568,28 @@ class SimCluster:
 
     def corrupt_state(self, node: str, choose: random.Random) -> str:
         return self.damage(node, corrupt_state, choose) or LAST_COPY
+
+    def watch_end(self, node: str, choose: random.Random) -> LogEnd | None:
+        groups = [group for group in self.queue_groups() if node in self.replicas(group)]
+        if not groups:
+            return None
+        group, machine = choose.choice(groups), self._machines[node]
+        return LogEnd(machine.disk, machine.clock, group, self.replicas(group)[node].replica)
+
+    def is_running(self, node: str, end: LogEnd) -> bool:
+        running = self.replicas(end.group).get(node)
+        is_sound = not self.has_full_disk(node) and not self.has_failing_reads(node)
+        return is_sound and running is not None and running.replica == end.replica
+
+    def lose_end(self, node: str, end: LogEnd, choose: random.Random) -> str:
+        is_changing = node in self.joining | self.removing
+        if is_changing or not self._can_do_without(node, [end.group]):
+            return "keeps its log's end: the group needs this replica"
+        if (description := end.cut(choose)) is None:
+            return "keeps its log's end: the writes are too new"
+        self.monitor.kept.corrupted.add(node)
+        self.monitor.redundancy.lost_ends.add((end.group, end.replica))
+        return description
 
     def fail_reads(self, node: str, part: str) -> None:
         self.monitor.kept.corrupted.add(node)

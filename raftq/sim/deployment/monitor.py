@@ -22,6 +22,7 @@ from raftq.log.raft import Entry, Message, Ready, Role, Write
 from raftq.log.raft.entry import COMMANDS, MEMBERSHIP, commands
 from raftq.log.raft.messages import AppendReply, SnapshotReply, TimeoutNow, VoteReply, VoteRequest
 from raftq.log.storage.group_log import Condition
+from raftq.sim.checks.amnesia import AmnesiaRules
 from raftq.sim.checks.early_responses import EarlyResponses
 from raftq.sim.checks.kept import KeptRules
 from raftq.sim.checks.log_time import LogTimeRules
@@ -64,6 +65,7 @@ class ReplicaMonitor:
         self.has_queue_models = True
         self.redundancy = Redundancy(SimClock(loop), self.models, self.locations.partitions)
         """Checks that needed messages stay on a majority of disks."""
+        self.amnesia = AmnesiaRules(self.redundancy)
         self.prefetch_limits: dict[object, PrefetchLimit] = {}
         """The consumers that are being checked, by their owners."""
         self.observers: list[Callable[[GroupId, QueueMachine, Sequence[object]], None]] = []
@@ -103,6 +105,7 @@ class ReplicaMonitor:
         self.agreement.restored(node, group.group, group.applied_index)
         is_intact = group.log.condition is Condition.OK
         with self.recording():
+            self.amnesia.restored(node, group)
             self.durability.restored(node, group.group, group.log.last_index, is_intact=is_intact)
 
     def ready(self, group: Group, ready: Ready) -> None:
@@ -110,6 +113,7 @@ class ReplicaMonitor:
             node, raft = _replica_name(group), group.raft
             self.early_responses.nothing_is_owed()
             self.kept.observe(group)
+            self.amnesia.ready(node, group, ready)
             if ready.write is not None:
                 self._wrote(node, group, ready.write)
             self._promised(node, group, ready)

@@ -1,7 +1,7 @@
 """Corrupts a simulated replica's files (`rot`, `rot_state`). The caller makes sure that another copy remains.
 
 A unit is one checksummed write to a log segment. Only interior units are damaged: a later unit is known to
-be synced, so it survives any power loss. Damage at the tail would count as lost durable state.
+be synced, so it survives any power loss. Damage at the tail counts as lost durable state (`lost_end.py`).
 """
 
 import random
@@ -20,7 +20,7 @@ SECTOR = 4 * KIB
 CLASSES = ("flip", "flip", "sector", "zeros", "misdirected", "index", "header", "patch", "file")
 
 
-class _StoredUnit(NamedTuple):
+class StoredUnit(NamedTuple):
     """A unit in a segment file."""
 
     path: str
@@ -52,7 +52,7 @@ def _is_state(path: str) -> bool:
     return name in {HORIZON, MEMBERS} or index_of(name) is not None
 
 
-def _damage(disk: SimDisk, directory: str, unit: _StoredUnit, units: list[_StoredUnit], choose: random.Random) -> str:
+def _damage(disk: SimDisk, directory: str, unit: StoredUnit, units: list[StoredUnit], choose: random.Random) -> str:
     kind = choose.choice(CLASSES)
     path, header = unit.path, unit.header
     if kind in {"index", "patch"}:
@@ -64,7 +64,7 @@ def _damage(disk: SimDisk, directory: str, unit: _StoredUnit, units: list[_Store
             return f"rot: a bit of {path}"
     in_file = [each for each in units if each.path == path]
     newest = max(name for name in disk.paths() if name.startswith(f"{directory}/segment-"))
-    is_all = len(in_file) == len(list(_units(disk, path)))
+    is_all = len(in_file) == len(list(stored_units(disk, path)))
     if kind == "header" and path != newest:
         disk.flip_bit(path, choose.randrange(SEGMENT_HEADER_BYTES - 16))
         return f"rot: the header of {path}"
@@ -74,7 +74,7 @@ def _damage(disk: SimDisk, directory: str, unit: _StoredUnit, units: list[_Store
     if kind in {"sector", "zeros", "misdirected"}:
         start = header.position if kind == "zeros" else header.position // SECTOR * SECTOR
         stop = start + SECTOR
-        touched = [each for each in _units(disk, path) if each.header.position < stop and each.header.end > start]
+        touched = [each for each in stored_units(disk, path) if each.header.position < stop and each.header.end > start]
         if start >= SECTOR and all(each in in_file for each in touched):
             contents = disk.contents(path)
             stop = min(stop, len(contents))
@@ -90,7 +90,7 @@ def _damage(disk: SimDisk, directory: str, unit: _StoredUnit, units: list[_Store
     return f"rot: a bit at {position} of {path}"
 
 
-def _units(disk: SimDisk, path: str) -> Iterator[_StoredUnit]:
+def stored_units(disk: SimDisk, path: str) -> Iterator[StoredUnit]:
     name = path.rpartition("/")[2]
     sequence = sequence_of(name)
     assert sequence is not None
@@ -100,18 +100,18 @@ def _units(disk: SimDisk, path: str) -> Iterator[_StoredUnit]:
         if header is None:
             return
         for found in UnitScanner(file, seed_of(header.incarnation, sequence), start=SEGMENT_HEADER_BYTES, stop=None):
-            yield _StoredUnit(path, found.header)
+            yield StoredUnit(path, found.header)
     finally:
         file.close()
 
 
-def _interior_units(disk: SimDisk, directory: str) -> list[_StoredUnit]:
+def _interior_units(disk: SimDisk, directory: str) -> list[StoredUnit]:
     """The units that an intact unit still follows after all unsynced data is lost."""
     units = [
         unit
         for path in disk.paths()
         if path.startswith(f"{directory}/") and is_segment(path.rpartition("/")[2])
-        for unit in _units(disk, path)
+        for unit in stored_units(disk, path)
     ]
     synced = max((unit.header.synced_through for unit in units), default=0)
     known = max((unit.header.synced_through for unit in units if unit.header.number <= synced), default=0)

@@ -81,7 +81,7 @@ from raftq.log.raft.membership import Membership
 from raftq.log.raft.messages import Append, AppendReply, Heartbeat
 from raftq.log.raft.persistence import DurabilityTracker
 from raftq.log.raft.replica import Replica
-from raftq.log.storage import recovery
+from raftq.log.storage import durable_end, recovery
 from raftq.log.storage.kept import writer as kept_writer
 from raftq.log.storage.kept.lookup import KeptLookup
 from raftq.log.storage.kept.store import KeptStore
@@ -615,6 +615,8 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     ],
     # A segment is deleted before the kept file, to which its live messages are copied, is synced.
     "kept_file_unsynced": [Wrap(kept_writer, "wait_for", _returns(())), _WITHOUT_DISK_CHECK],
+    # Recovery ignores the record of how far the log was synced.
+    "durable_end_ignored": [Wrap(durable_end, "synced_through", _returns(0))],
     # Missing kept files do not count as damage in elections.
     "incomplete_leads": [Wrap(RepairCoordinator, "report_damage", lambda mark, it: it.fetcher.is_open and mark(it))],
     # The messages of a lost kept file are mistaken for settled ones.

@@ -51,6 +51,10 @@ ROLLING_PAUSE_MICROS = (5_000, 50_000, 300_000, 1 * MICROS)
 ROLLING_ROT_ONE_IN = 3
 QUICK_FETCH_ONE_IN = 4
 
+END_POLL_MICROS = 50_000
+END_DOWN_MICROS_MAX = 500_000
+END_RUNNING_MICROS = (250_000, 500_000)
+
 Ending = Callable[[], None]
 """Ends a fault; it is called once."""
 
@@ -264,8 +268,9 @@ class Nemesis:
         return end
 
     def _rolling_loss(self, fault: Fault) -> Ending:
-        steps = self._roll(fault)
+        return self._in_steps(self._roll(fault))
 
+    def _in_steps(self, steps: Generator[int, None, None]) -> Ending:
         def step() -> None:
             if (delay := next(steps, None)) is not None:
                 self._loop.call_after(delay, step)
@@ -315,6 +320,39 @@ class Nemesis:
                 self._cluster.stall_repair(node, longest)
         finally:
             self._restart(node)
+
+    def _lose_end(self, fault: Fault) -> Ending:
+        node = self._victim()
+        self._take(node, fault)
+        return self._in_steps(self._stop_and_cut(node))
+
+    def _stop_and_cut(self, node: str) -> Generator[int, None, None]:
+        """Stop or kill the node once a log has an end to lose, cut that, and restart the node."""
+        cluster, choose = self._cluster, self._choose
+        is_stopped = False
+        try:
+            while (end := cluster.watch_end(node, choose)) is None:
+                yield END_POLL_MICROS
+            # A replica that has only just started has had no time to record anything.
+            yield choose.randint(*END_RUNNING_MICROS)
+            while cluster.is_running(node, end) and not end.observe():
+                yield END_POLL_MICROS
+            if not cluster.is_running(node, end):
+                return
+            is_stopped = True
+            how = choose.choice(("stop", "kill"))
+            self._loop.record(how, node)
+            getattr(cluster, how)(node)
+            while cluster.is_up(node):
+                yield END_POLL_MICROS
+            self._loop.record(cluster.lose_end(node, end, choose), node)
+            yield choose.randint(1, END_DOWN_MICROS_MAX)
+        finally:
+            self._vacate(node, "end of lose_end")
+            if is_stopped:
+                if cluster.is_up(node):
+                    cluster.kill(node)
+                cluster.restart(node)
 
     def _crash_pause(self) -> int:
         return self._choose.randrange(1, CRASH_PAUSE_MICROS_MAX)

@@ -77,6 +77,9 @@ JUMP_ALL = "jump_all"
 ROLLING_LOSS = "rolling_loss"
 """Nodes miss a compaction in turn, and then a disk is lost. It needs most of a full-length run."""
 
+LOSE_END = "lose_end"
+"""A stopped or killed node loses the end of a log (`lost_end.py`). Only a run that names it draws it."""
+
 FURTHER_KINDS = {"read_error": FaultShape(1, 10_000, 4 * MICROS), "rot_state": FaultShape(1, 1, 2)}
 """Only full-length runs draw these, so that the plans of short ones stay as they are."""
 
@@ -86,6 +89,7 @@ ALL_KINDS = (
     | SCALING_KINDS
     | {JUMP_ALL: FaultShape(2, 500_000, BRIEF_MICROS_MAX)}
     | {ROLLING_LOSS: FaultShape(2, 8 * MICROS, 16 * MICROS)}
+    | {LOSE_END: FaultShape(4, 2 * MICROS, 5 * MICROS)}
 )
 
 SINGLE_NODE_KINDS = (*SCALING_KINDS, JUMP_ALL)

@@ -6,6 +6,7 @@ from typing import Protocol
 
 from raftq.base.ids import GroupId, Micros
 from raftq.sim.environment.network import Fabric
+from raftq.sim.faults.lost_end import LogEnd
 
 
 class FaultTarget(Protocol):
@@ -27,6 +28,11 @@ class FaultTarget(Protocol):
 
     def kill(self, node: str) -> None:
         """Kill the node's process, as SIGKILL does. The page cache survives, and the kernel closes its connections."""
+
+    def stop(self, node: str) -> None:
+        """Begin a graceful shutdown, which ends the node's process."""
+
+    def is_up(self, node: str) -> bool: ...
 
     def power_loss(self, node: str) -> None:
         """Stop the machine. Its peers are not notified, and unsynced data may be lost."""
@@ -77,6 +83,15 @@ class FaultTarget(Protocol):
 
     def corrupt_state(self, node: str, choose: random.Random) -> str:
         """Like `corrupt`, for the snapshots and the small files of a replica."""
+
+    def watch_end(self, node: str, choose: random.Random) -> LogEnd | None:
+        """Begin to watch the log of one of the node's running replicas of queue groups, if it has any."""
+
+    def is_running(self, node: str, end: LogEnd) -> bool:
+        """Whether the watched replica runs, on a disk that has room and can be read."""
+
+    def lose_end(self, node: str, end: LogEnd, choose: random.Random) -> str:
+        """Cut the log of a node that is down, if its group can do without it. Return a description for the trace."""
 
     def fail_reads(self, node: str, part: str) -> None:
         """Fail reads with EIO in the files whose paths contain `part`."""
