@@ -70,6 +70,8 @@ RENAMED: Final = {
     "raftq.client.transport.cluster_link": "raftq.embedded.cluster_link",
     "raftq.client.url": "raftq.client.transport.url",
     "raftq.client.users": "raftq.client.administration.users",
+    "raftq.queue.queries": "raftq.broker.queue.administration.queries",
+    "raftq.queue.spans": "raftq.broker.queue.structures.spans",
 }
 """The current path of each module that held a public or pickled name, or that a running release imports late."""
 

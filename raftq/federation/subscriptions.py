@@ -43,7 +43,10 @@ def check_unfiltered(queue: str, filtered: Iterable[str]) -> None:
 
 async def specs_of(member: MemberClient, queue: str, seconds: float) -> dict[str, SubscriptionSpec]:
     """The subscriptions of a part, by name. Raises: RaftqError."""
-    described = await member.call_within(ops.DESCRIBE_QUEUE(name=queue, after=-1), seconds)
+    try:
+        described = await member.call_within(ops.DESCRIBE_QUEUE(name=queue, after=-1), seconds)
+    except InvalidArgument:  # A node of release 0.2.0 has no pages. Any other cause is raised again.
+        described = await member.call_within(ops.DESCRIBE_QUEUE(name=queue), seconds)
     return {
         name: SubscriptionSpec(name, status.get("expires_after_us", 0), status.get("filter", ""))
         for name, status in described["outlooks"].items()

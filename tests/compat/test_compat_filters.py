@@ -32,7 +32,7 @@ with raftq.Client(sys.argv[1], timeout=90) as sender, raftq.Client(sys.argv[2], 
 BEGIN_AUDIT = """
 import sys
 from raftq.spark.pipeline.connection import Connection
-from raftq.spark.logs.remote import remote_nodes
+from raftq.spark.files.remote import remote_nodes
 assert [node.problem for node in remote_nodes(Connection(sys.argv[-1]))] == [""]
 """
 READ_ARCHIVE = "import sys; from raftq.archive.source import Archive; Archive(sys.argv[1])"
@@ -130,8 +130,8 @@ def with_tools(released, tmp_path):
         return {name: output for name, (status, output) in results.items() if status}
 
     with (
-        Node(data=tmp_path / "east", groups=1, admin_password=PASSWORD) as east,
-        Node(data=tmp_path / "west", groups=1) as west,
+        Node(data=tmp_path / "east", groups=1, admin_password=PASSWORD, max_feature_level=AUTOMATIC_LEVEL) as east,
+        Node(data=tmp_path / "west", groups=1, max_feature_level=AUTOMATIC_LEVEL) as west,
     ):
         url = as_user(east.url, "admin")
         with raftq.Client(url, timeout=WAIT_SECONDS) as client:

@@ -9,7 +9,7 @@ from typing import get_type_hints
 
 import pytest
 from compat_pickles import contents
-from compat_processes import CURRENT, HERE, LAST_TWO, RELEASES, run_script, spawn
+from compat_processes import CURRENT, HERE, RELEASES, run_script, spawn
 
 import raftq
 from raftq.compat import NESTED, RENAMED, current_path, released_path
@@ -152,9 +152,7 @@ def classes(value):
             yield from classes(each)
 
 
-@pytest.mark.parametrize(
-    "tree", [pytest.param(each, marks=() if each in LAST_TWO else pytest.mark.soak) for each in RELEASES], indirect=True
-)
+@pytest.mark.parametrize("tree", RELEASES, indirect=True)
 def test_released_pickles_load_with_all_their_fields(tree, tmp_path):
     run_script(tree, "compat_pickles.py", tmp_path / "pickles")
     pairs = pickle.loads((tmp_path / "pickles").read_bytes())
