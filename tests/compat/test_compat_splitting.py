@@ -118,6 +118,7 @@ def test_a_released_standby_and_mirror_survive_a_change_of_leader(released):
 
 
 @pytest.mark.soak
+@pytest.mark.usefixtures("upgraded_clusters")
 def test_released_audits_and_tables_read_replicas_that_differ(released, tmp_path):
     """The whole replica is the first of one group, and the last of the other."""
     pytest.importorskip("pyspark", reason="pyspark is not installed")
