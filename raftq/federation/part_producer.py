@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 
 from raftq.base.batch import read_header, with_queue
 from raftq.base.ids import Partition, QueueId
-from raftq.client.encryption import OVERHEAD_BYTES
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.encoding import Envelope
@@ -105,11 +104,6 @@ class PartProducer(Producer):
             for batch in outbox.batches():
                 if batch.may_be_applied and not batch.is_done:
                     self._unconfirmed[batch] = batch.data
-
-    def seems_too_large(self, bodies: list[bytes]) -> bool:
-        self._follow_metadata()
-        added_bytes = 0 if self._seal_body is None else OVERHEAD_BYTES
-        return max(map(len, bodies)) + added_bytes > self._max_message_bytes
 
     def try_send(self, messages: EncodedMessages, *, is_bounded: bool) -> Callable[[], Awaitable[Results]]:
         """Start to send, and return a function that waits for the results.

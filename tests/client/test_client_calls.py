@@ -543,6 +543,26 @@ async def test_no_call_overtakes_one_that_looks_up_a_raised_limit(client, admin,
 
 
 @simulated
+async def test_lists_that_wait_behind_a_lookup_of_the_limit_start_none_of_their_own(client, admin):
+    await admin.create_queue("q", max_message_bytes=2000)
+    async with client.producer("q") as producer:
+        confirm_limit = producer.confirm_limit
+
+        async def confirm_slowly():
+            await asyncio.sleep(0.1)
+            await confirm_limit()
+
+        with mock.patch.object(producer, "confirm_limit", side_effect=confirm_slowly) as lookups:
+            calls = [asyncio.create_task(producer.send(b"x" * 5000))]
+            for _ in range(20):
+                await asyncio.sleep(0.03)
+                calls.append(asyncio.create_task(producer.send_many([b"small"])))
+            await asyncio.gather(*calls, return_exceptions=True)
+    assert len(await stored(admin)) == 20
+    assert lookups.call_count == 1
+
+
+@simulated
 async def test_a_retried_trim_spares_a_queue_that_was_created_again(client, admin):
     await admin.create_queue("q", retain="log")
     await admin.send_many("q", [b"old"] * 5)

@@ -32,7 +32,7 @@ from raftq.base.limits import PRODUCER_WINDOW
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.text.parsing import Duration, parse_duration, text_bytes
 from raftq.client import tracing
-from raftq.client.encryption import Seal
+from raftq.client.encryption import OVERHEAD_BYTES, Seal
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.open_objects import OpenObjects
 from raftq.client.options import ManyOptions, MessageOptions, SharedOptions
@@ -392,7 +392,8 @@ class Producer:
             with suppress(MessageTooLarge):
                 put = self._put_all(messages)
         if put is None:
-            await self._lookups.wait_turn(self.confirm_limit)
+            needs_lookup = self.seems_too_large(messages.bodies)
+            await self._lookups.wait_turn(self.confirm_limit if needs_lookup else None)
             put = self._put_all(messages)
         return await collect(*put)
 
@@ -673,6 +674,12 @@ class Producer:
             raise InvalidArgument("the producer is not open; use `async with` or `with`")
         if self._is_closed:
             raise InvalidArgument(f"the producer for {self.queue!r} is closed; open another one")
+
+    def seems_too_large(self, bodies: Sequence[bytes]) -> bool:
+        """Internal: whether a body, once it is encrypted, exceeds the cached `max_message_bytes`."""
+        self._follow_metadata()
+        added_bytes = 0 if self._seal_body is None else OVERHEAD_BYTES
+        return max(map(len, bodies), default=0) + added_bytes > self._max_message_bytes
 
     async def confirm_limit(self) -> None:
         """Internal: look `max_message_bytes` up. A refusal here reaches no node, which would reveal a higher one."""
