@@ -260,6 +260,29 @@ def test_waiting_for_room_is_no_failure_of_the_received_messages(limit):
     run(scenario)
 
 
+@pytest.mark.parametrize("visibility_timeout", [0.2, 0.3, 1.0])
+def test_a_transaction_waits_for_room_while_a_consumer_extends_its_message(visibility_timeout):
+    async def scenario(cluster):
+        async with prepare(cluster, max_messages=1) as client:
+            await client.send("in", b"a")
+            await client.send("out", b"in the way")
+
+            async def make_room():
+                await asyncio.sleep(3)
+                await client.ack(await client.receive("out"))
+
+            making_room = asyncio.create_task(make_room())
+            async with client.consumer("in", visibility_timeout=visibility_timeout) as consumer:
+                message = await anext(aiter(consumer))
+                async with client.transaction() as tx:
+                    await tx.send("out", message.body)
+                    await tx.ack(message)
+            await making_room
+            assert cluster.describe("in")["settled"] == 1
+
+    run(scenario)
+
+
 def test_a_queue_that_was_full_for_a_moment_is_not_blamed_for_a_later_abort():
     async def scenario(cluster):
         async with prepare(cluster) as client:

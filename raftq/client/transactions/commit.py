@@ -81,7 +81,7 @@ _CAUSED_BY_ONE: Final = (
 Members use the same partitions as the same user, so any other error would befall each of them alone."""
 
 _REQUEUE_US: Final = 250_000
-"""The time that rule 5 leaves for requeueing."""
+"""The most time that rule 5 leaves for requeueing."""
 
 _Members = Sequence[SharedCall[Any, Any]]
 
@@ -111,7 +111,7 @@ def may_be_one_members_fault(error: RaftqError) -> bool:
 class _CommitDeadline(RetryDeadline):
     """A retry deadline that also backs off after a refusal, stops if `can_move`, and applies rules 2 to 5."""
 
-    __slots__ = ("_acked", "_backoff", "_members", "_sent_at", "_sent_bytes", "can_move", "refusal")
+    __slots__ = ("_acked", "_backoff", "_members", "_requeue_us", "_sent_at", "_sent_bytes", "can_move", "refusal")
 
     def __init__(self, router: Router, seconds: float, members: _Members, acked: Iterable[BaseMessage]) -> None:
         super().__init__(router.outside, seconds, router.explain)
@@ -120,6 +120,8 @@ class _CommitDeadline(RetryDeadline):
         """The error for which the next attempts are probes."""
         self._members = members
         self._acked = acked
+        self._requeue_us: int | None = None
+        """The time that rule 5 leaves for requeueing; None before the first refusal."""
         self._backoff = SendBackoff(router.outside, seconds)
         self._sent_at: int | None = None
         """When the current attempt sent its request; None until it does."""
@@ -176,7 +178,11 @@ class _CommitDeadline(RetryDeadline):
         deadlines = [state.deadline_us for state in states if state is not None and state.deadline_us > now]
         if not deadlines:
             return pause_us
-        left_us = min(deadlines) - _REQUEUE_US - now
+        expires_in_us = min(deadlines) - now
+        if self._requeue_us is None:
+            # With more, it would give up between a consumer's extensions of a short visibility timeout.
+            self._requeue_us = min(_REQUEUE_US, expires_in_us // 4)
+        left_us = expires_in_us - self._requeue_us
         if left_us <= 0:
             text = f"{refusal}. The transaction gave up before its deliveries expired"
             raise type(refusal)(text, outcome="not_applied", retry_after=refusal.retry_after) from refusal
