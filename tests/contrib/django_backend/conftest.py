@@ -1,11 +1,9 @@
-"""Provides the plugin's fixtures even if the checkout's entry point is not installed."""
+"""Closes the clients that the backend shares."""
 
 import gc
 import sys
 
 import pytest
-
-from raftq.contrib.pytest_plugin import raftq_client, raftq_cluster  # noqa: F401
 
 
 @pytest.fixture(scope="module", autouse=True)

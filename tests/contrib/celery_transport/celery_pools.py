@@ -19,7 +19,7 @@ PROCESSES = ("prefork", "spawn")
 CONCURRENT = (*PROCESSES, "threads", "gevent")
 
 _HERE = Path(__file__).parent
-PYTHONPATH = os.pathsep.join(filter(None, [str(_HERE), str(_HERE.parents[1]), os.environ.get("PYTHONPATH")]))
+PYTHONPATH = os.pathsep.join(filter(None, [str(_HERE), str(_HERE.parents[2]), os.environ.get("PYTHONPATH")]))
 """Gives a worker the applications, this checkout, and the release of Celery that the test has."""
 
 
