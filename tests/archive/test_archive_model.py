@@ -18,6 +18,7 @@ from support.small_segments import SMALL
 from raftq.archive.contents import ArchiveContents
 from raftq.archive.format import HEAD, ArchiveRecord, IntervalsPruned, decode, digest_of
 from raftq.archive.journal import JournalPace
+from raftq.past.cluster import parse_entries
 
 KEEP_SECONDS = 40
 BODY_START = b"1391b51f32d9"
@@ -48,10 +49,17 @@ class GuardedStore(DyingStore):
 
     def delete(self, name):
         if name in self.files and name.startswith(("log-", "chain/")):
-            newest = self.newest_entry.get(name, math.inf)
+            newest = self.newest_entry.get(name) or self.newest_unrecorded_entry(name)
             if not self.is_pruning or newest > self.clock.wall() - KEEP_SECONDS * SECOND:
                 self.offences.append(f"{name} was deleted")
         super().delete(name)
+
+    def newest_unrecorded_entry(self, name):
+        """A kill or a copy can leave a log's file without its record. Only its own entries tell its age."""
+        if name.startswith("chain/"):
+            return math.inf
+        entries = parse_entries(self.files[name]) if name.endswith(".entries") else []
+        return max((entry.log_time for entry in entries), default=0)
 
     @property
     def newest_entry(self):
