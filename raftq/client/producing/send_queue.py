@@ -438,6 +438,9 @@ class SendQueue:
         for batch in hopeless:
             self._fail(batch, self._final(batch))
         if self._recovery is None:
+            # An expired batch that awaits its resend would ask again and again, without a pause, until the sweep.
+            self._fail_late()
+            self._drop_expired()
             self._pump()
 
     def _cancel_admission_request(self) -> None:

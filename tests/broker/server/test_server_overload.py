@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from unittest import mock
 
 import pytest
 from overload_world import CAPACITY, OverloadWorld, append, send, send_many, transact
@@ -13,7 +14,7 @@ from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import NotLeader
 from raftq.base.wire.frames import FrameKind
 from raftq.client.client import AsyncClient
-from raftq.errors import Busy, QueueNotFound
+from raftq.errors import Busy, QueueNotFound, RaftqError
 
 SIZE = 256 * KIB
 FOLLOWERS = "the write queue of group 1 is full: it waits for the followers"
@@ -126,6 +127,30 @@ def test_a_node_that_is_briefly_silent_under_overload_keeps_its_connections():
         node = world.nodes["n1"]
         world.carry_out(scenario)
         assert node.listener._registry._next - 1 == 1
+
+
+def test_a_send_that_expires_while_it_awaits_admission_for_a_resend_asks_no_more():
+    """Its deadline is just after a sweep of the send queue, so the next sweep comes late."""
+
+    async def scenario(admin):
+        await admin.create_queue("q")
+        async with AsyncClient(f"raftq://n1:{CLIENT_PORT}", outside=world.client_environment, timeout=3.004) as client:
+            await client.send("q", b"first")
+            world.machines["n1"].disk.stall(10 * SECOND)
+            sending = asyncio.create_task(client.send("q", bytes(SIZE)))
+            await asyncio.sleep(0.1)
+            others = asyncio.gather(*(admin.send("q", bytes(SIZE)) for _ in range(16)))
+            await asyncio.sleep(0.1)
+            with mock.patch.object(client._router.admission, "ask", wraps=client._router.admission.ask) as ask:
+                world.fabric.reset_connections("client", "n1")
+                with pytest.raises(RaftqError) as raised:
+                    await sending
+            await others
+        assert raised.value.outcome == "unknown"
+        assert 0 < ask.call_count < 20
+
+    with ServerCluster("n1", buffer_bytes=2 * MIB) as world:
+        world.carry_out(scenario)
 
 
 # --- The leader's side, over the wire -------------------------------------------------------------
