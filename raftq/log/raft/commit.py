@@ -73,7 +73,9 @@ def advance_commit(leader: Replica) -> None:
     index = leader.electorate.committed(leader.matches)
     if index <= leader.commit_index or index < leader.term_start:
         return
-    leader.commit_to(Index(index))
+    link = leader.log.chain(Index(index))
+    assert link is not None, "the unapplied entries of a leader's term are in memory"
+    leader.commit_to(Index(index), link)
     if index == leader.log.last_index:
         deferred.all_committed(leader)
     membership = leader.log.membership

@@ -82,8 +82,9 @@ def on_append(follower: Replica, message: Append) -> None:
     commit = min(message.commit_index, verified)
     # A damaged entry has no chain hash to commit to. The commit index waits for its repair, or for
     # the leader to commit a later entry.
-    if commit > follower.commit_index and log.chain(commit) is not None:
-        follower.commit_to(commit)
+    link = log.chain(commit) if commit > follower.commit_index else None
+    if link is not None:
+        follower.commit_to(commit, link)
     _acknowledge(follower, message, verified)
 
 
@@ -105,7 +106,8 @@ def _accept(follower: Replica, term: Term, fresh: tuple[Entry, ...]) -> bool:
     log = follower.log
     first = fresh[0].index
     link = log.chain(Index(first - 1))
-    assert link is not None
+    if link is None:
+        return False  # The log cannot end at an unreadable entry. The leader sends these again after its repair.
     expected = first
     for entry in fresh:
         in_order = entry.index == expected and entry.term <= term
@@ -230,7 +232,7 @@ def _compare_commit(follower: Replica, message: Heartbeat) -> None:
         return
     if index > follower.commit_index:
         if own == message.commit_chain:
-            follower.commit_to(index)
+            follower.commit_to(index, own)
     elif own != message.commit_chain:
         follower.diverge(f"the chain at committed index {index} is not the leader's")
 
@@ -243,7 +245,7 @@ def on_snapshot_chunk(follower: Replica, message: SnapshotChunk) -> None:
     index = message.index
     if index > follower.commit_index and follower.log.chain(index) == message.chain:
         # The log goes as far as the snapshot and agrees with it.
-        follower.commit_to(index)
+        follower.commit_to(index, message.chain)
     if index <= follower.commit_index:
         follower.incoming = None
         _installed(follower, message)
@@ -308,7 +310,7 @@ def snapshot_received(follower: Replica, index: Index, *, valid: bool) -> None:
         return
     if index > follower.commit_index and follower.log.has_fresh(index, chunk.chain):
         # Keep the entries that arrived meanwhile: those after the snapshot may be acknowledged.
-        follower.commit_to(index)
+        follower.commit_to(index, chunk.chain)
     if index > follower.commit_index:
         meta = SnapshotMeta(
             index, chunk.snapshot_term, chunk.chain, chunk.log_time, memberships.decode(chunk.membership)

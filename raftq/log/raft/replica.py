@@ -289,11 +289,12 @@ class Replica:
         self.transfer_to = NOBODY
         self.transfer_deadline = NEVER
 
-    def commit_to(self, index: Index) -> None:
-        """Record that everything up to `index` is committed."""
+    def commit_to(self, index: Index, link: bytes) -> None:
+        """Record that everything up to `index` is committed.
+
+        `link` is the log's chain hash there. The caller has read it, and a second read could fail.
+        """
         assert self.commit_index <= index <= self.log.last_index
-        link = self.log.chain(index)
-        assert link is not None
         self.commit_index = index
         self.commit_chain = link
 

@@ -179,7 +179,10 @@ def _keep_outstanding_writes(original: Function, persistence: DurabilityTracker,
 
 def _commit_unchecked(original: Function, replica: Replica, message: Heartbeat) -> None:
     if message.commit_index > replica.commit_index:
-        replica.commit_to(min(message.commit_index, replica.log.last_index))
+        index = min(message.commit_index, replica.log.last_index)
+        link = replica.log.chain(index)
+        assert link is not None
+        replica.commit_to(index, link)
     else:
         original(replica, message)
 
