@@ -14,6 +14,8 @@ Rules:
    follower that holds part of another snapshot reports that, and discards it only when told to (`restart`).
 7. While only a few small entries arrive between heartbeats, they are applied together at the next one
    (`applies_later`). That saves a wake-up for each, and the CPU's caches are warm for all but the first.
+8. An append never waits for the repair of a committed entry. A repair follows the chain backwards from the
+   entry after the damage, so it can wait for ever until a conflicting tail has been replaced.
 """
 
 from typing import Final
@@ -21,6 +23,7 @@ from typing import Final
 from raftq.base.ids import NEVER, NOBODY, Index, Micros, ReplicaId, Term
 from raftq.log.raft import membership as memberships
 from raftq.log.raft.entry import Entry, is_whole, verify
+from raftq.log.raft.log import EntryMetadata
 from raftq.log.raft.messages import (
     Amnesiac,
     Append,
@@ -62,11 +65,10 @@ def on_append(follower: Replica, message: Append) -> None:
         return
     log = follower.log
     previous = message.prev_index
-    if previous == log.last_index and message.prev_chain == log.last_chain:
-        fresh = message.entries
-    else:
-        own = log.chain(previous)
-        if own is None and previous < log.floor:
+    known = 0
+    if previous != log.last_index or message.prev_chain != log.last_chain:
+        own = _own_chain(follower, previous)
+        if own is None and previous < follower.commit_index:
             _acknowledge_commit(follower, message)
             return
         if own != message.prev_chain:
@@ -75,8 +77,8 @@ def on_append(follower: Replica, message: Append) -> None:
             else:
                 _refuse(follower, message, _reject_hint(follower, message))
             return
-        fresh = _new_entries(follower, message.entries)
-    if fresh and not _accept(follower, message.term, fresh):
+        known = _count_known(follower, message.entries)
+    if known < len(message.entries) and not _accept(follower, message, known):
         return
     verified = Index(previous + len(message.entries))
     commit = min(message.commit_index, verified)
@@ -88,29 +90,40 @@ def on_append(follower: Replica, message: Append) -> None:
     _acknowledge(follower, message, verified)
 
 
-def _new_entries(follower: Replica, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
-    """The entries from the first one that is not in this log."""
-    log = follower.log
+def _own_chain(follower: Replica, index: Index) -> bytes | None:
+    """The log's chain hash at `index`. At the commit index it is known even if the entry is unreadable."""
+    return follower.commit_chain if index == follower.commit_index else follower.log.chain(index)
+
+
+def _count_known(follower: Replica, entries: tuple[Entry, ...]) -> int:
+    """The number of entries before the first one that is not in this log."""
     for position, entry in enumerate(entries):
-        own = log.chain(entry.index)
-        if own is None and entry.index <= follower.commit_index:
+        own = _own_chain(follower, entry.index)
+        if own is None and entry.index < follower.commit_index:
             # Committed but unreadable: it can be neither compared nor replaced.
             continue
         if own != entry.chain:
-            return entries[position:]
-    return ()
+            return position
+    return len(entries)
 
 
-def _accept(follower: Replica, term: Term, fresh: tuple[Entry, ...]) -> bool:
-    """Verify, discard the tail on conflict, append. False if no response may be sent."""
+def _accept(follower: Replica, message: Append, known: int) -> bool:
+    """Verify the entries after the `known` ones, discard the tail on conflict, and append them.
+
+    Returns False if no response may be sent.
+    """
     log = follower.log
-    first = fresh[0].index
-    link = log.chain(Index(first - 1))
-    if link is None:
-        return False  # The log cannot end at an unreadable entry. The leader sends these again after its repair.
+    fresh = message.entries[known:]
+    first = Index(message.prev_index + known + 1)
+    if known:
+        kept = message.entries[known - 1]
+        kept_term, kept_chain = kept.term, kept.chain
+    else:
+        kept_term, kept_chain = message.prev_term, message.prev_chain
+    link = kept_chain
     expected = first
     for entry in fresh:
-        in_order = entry.index == expected and entry.term <= term
+        in_order = entry.index == expected and entry.term <= message.term
         if not in_order or not is_whole(entry) or not verify(entry, link):
             follower.corrupt_messages += 1
             return False
@@ -120,7 +133,8 @@ def _accept(follower: Replica, term: Term, fresh: tuple[Entry, ...]) -> bool:
         if first <= follower.commit_index:
             follower.diverge(f"the entry at committed index {first} is not the leader's")
             return False
-        log.truncate(first)
+        # The message lacks the kept entry's time, which does not matter, because entries follow it at once.
+        log.truncate(first, EntryMetadata(Index(first - 1), kept_term, kept_chain, fresh[0].log_time))
         follower.persistence.void_from(first)
     for entry in fresh:
         log.append(entry)
@@ -131,7 +145,7 @@ def _accept(follower: Replica, term: Term, fresh: tuple[Entry, ...]) -> bool:
 
 
 def _acknowledge_commit(follower: Replica, message: Append) -> None:
-    """Respond to an append below this replica's snapshot. Every leader has the committed entries."""
+    """Respond to an append after a committed entry that is compacted or unreadable. Every leader has the committed entries."""
     _acknowledge(follower, message, follower.commit_index)
 
 
@@ -224,10 +238,7 @@ def _is_whole(follower: Replica) -> bool:
 
 def _compare_commit(follower: Replica, message: Heartbeat) -> None:
     index = message.commit_index
-    if index == follower.commit_index:
-        own: bytes | None = follower.commit_chain
-    else:
-        own = follower.log.chain(index)
+    own = _own_chain(follower, index)
     if own is None:
         return
     if index > follower.commit_index:

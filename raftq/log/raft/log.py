@@ -267,12 +267,15 @@ class RaftLog:
         if entry.kind == MEMBERSHIP:
             self._note_membership(entry)
 
-    def truncate(self, index: Index) -> None:
-        """Tail truncation: discard the entries from `index` on."""
+    def truncate(self, index: Index, kept_end: EntryMetadata | None = None) -> None:
+        """Tail truncation: discard the entries from `index` on.
+
+        `kept_end` is the entry before them. Without it, that entry must be readable.
+        """
         assert self.floor < index <= self.last_index
         offset = index - self._start
         # This comes first, so that a failed read leaves the log as it was.
-        base = self._before(index) if offset < 0 else self._base
+        base = (kept_end or self._before(index)) if offset < 0 else self._base
         if index < self.unwritten:
             self.truncate_from = min(self.truncate_from or index, index)
             self.unwritten = index

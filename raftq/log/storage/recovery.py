@@ -430,15 +430,20 @@ class LogRecovery:
         return entry.index == index and verify(entry, previous)
 
     def _commit(self, appender: Appender) -> tuple[Index, bytes]:
-        """The higher of the snapshot's index and the commit mark, if the mark matches the log."""
+        """The higher of the snapshot's index and the commit mark, unless an intact entry contradicts the mark.
+
+        A mark on a lost entry counts. A follower would otherwise discard committed entries to replace the lost
+        ones, and the next recovery would take that truncation for damage beyond repair.
+        """
         contents, newest = self._replay.contents, self._snapshots.newest
         best = (contents.base.index, contents.base.chain)
         if newest is not None and newest.index > best[0]:
             best = (newest.index, newest.chain)
-        mark = (self._replay.commit_index, self._replay.commit_chain)
-        if mark[0] > best[0] and self._chain(appender, mark[0]) == mark[1]:
-            best = mark
-        return best
+        marked, marked_chain = self._replay.commit_index, self._replay.commit_chain
+        if not best[0] < marked <= contents.entries.last_index:
+            return best
+        is_contradicted = self._chain(appender, marked) != marked_chain and self._is_valid(appender, marked)
+        return best if is_contradicted else (marked, marked_chain)
 
     def _chain(self, appender: Appender, index: Index) -> bytes | None:
         contents = self._replay.contents

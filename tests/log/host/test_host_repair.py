@@ -383,6 +383,43 @@ def test_rot_in_the_entry_behind_a_hole_does_not_keep_the_hole_open(world):
     assert world.group(victim).maintenance.repair.fetcher.rejected >= 2
 
 
+@pytest.mark.parametrize("when", ["before its start", "after its start"])
+@pytest.mark.parametrize("lost_commits", [1, 40])
+def test_a_hole_that_reaches_into_a_conflicting_tail_is_closed_with_one_peer(world, lost_commits, when):
+    """No entry of the peer joins that tail, and one peer cannot outvote it. 40 entries exceed an append."""
+    victim = world.led()
+    committed = world.group(victim).raft.commit_index
+    world.isolate(victim)
+    for number in range(6):
+        world.propose(victim, b"uncommitted%d" % number, BODY)
+        world.run(0.01)
+    entries = world.group(victim).log._contents.entries
+    places = [entries.location(index) for index in range(committed - lost_commits + 1, committed + 4)]
+    stop(world, victim)
+    write(world, 10, prefix=b"later")
+    (bystander,) = set(world.nodes) - {victim, world.led()}
+    stop(world, bystander)
+
+    def damage():
+        for place in places:
+            path = f"group-1/segment-{place.segment:08d}.log"
+            world.machines[victim].disk.zero(path, place.position, place.position + place.length)
+
+    if when == "before its start":
+        damage()
+    world.start(victim)
+    world.until(lambda: 1 in world.nodes[victim].host.groups)
+    if when == "after its start":
+        damage()
+    world.fabric.heal()
+    write(world, 1, prefix=b"last")
+    world.until(lambda: len(world.group(victim).machine.commands) == COMMANDS + 11, 60)
+    stop(world, victim)
+    world.start(victim, bystander)
+    world.until(lambda: all(1 in node.host.groups for node in world.nodes.values()))
+    check(world, COMMANDS + 11)
+
+
 class Forgetful(Toy):
     """Needs no message any more once it is applied."""
 

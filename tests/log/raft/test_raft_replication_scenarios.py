@@ -259,37 +259,6 @@ def test_a_follower_whose_sync_stalls_gets_every_entry_once(is_probing):
     assert (progress.match, progress.inflight_bytes, len(sent)) == (last, 0, last - before)
 
 
-def test_a_tail_after_an_unreadable_entry_is_discarded_once_that_is_repaired(monkeypatch):
-    cluster = led()
-    cluster.propose(1, b"committed")
-    cluster.advance(200_000)
-    damaged = cluster.core(1).commit_index
-    deposed_with_tail(cluster)
-    cluster.restart(1)
-    follower, leader = cluster.core(1), cluster.core(2)
-    assert follower.commit_index == damaged
-    previous = Index(damaged - 1)
-    append = Append(
-        sender=leader.replica,
-        to=follower.replica,
-        term=leader.term,
-        prev_index=previous,
-        prev_term=leader.log.term(previous),
-        prev_chain=leader.log.chain(previous),
-        commit_index=leader.commit_index,
-        entries=tuple(leader.log.entries(damaged, Index(leader.last_index + 1), 1_000_000)),
-    )
-    own_end = follower.log.last_chain
-    chain = cluster[1].log.chain
-    with monkeypatch.context() as damage:
-        damage.setattr(cluster[1].log, "chain", lambda index: None if index == damaged else chain(index))
-        follower.step(append)
-    assert (follower.log.last_chain, follower.commit_index) == (own_end, damaged)
-    assert not follower.send_now + follower.send_after, "nothing is acknowledged"
-    cluster.step(append)
-    assert follower.log.last_chain == leader.log.last_chain
-
-
 @pytest.mark.parametrize("good_reads", range(3))
 def test_a_read_error_at_any_point_of_a_commit_only_delays_it(monkeypatch, good_reads):
     cluster = led()
