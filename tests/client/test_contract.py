@@ -34,7 +34,7 @@ INTERNAL = {
     *("batch_done", "other_send_queue", "ended", "is_done", "stop", "is_open"),
     *("when_done", "review", "is_unsettled"),
     *("has_unsettled", "is_idle", "may_store_more", "discard", "lend"),
-    *("start", "drain", "log_failures", "send_encoded", "send_columns", "confirm_limit"),
+    *("start", "drain", "log_failures", "send_encoded", "send_columns", "confirm_limit", "seems_too_large"),
 }
 """Calls between the parts of the library."""
 ASYNC_ONLY = {"open", "cancel_if_lost"}

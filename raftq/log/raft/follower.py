@@ -145,7 +145,7 @@ def _accept(follower: Replica, message: Append, known: int) -> bool:
 
 
 def _acknowledge_commit(follower: Replica, message: Append) -> None:
-    """Respond to an append after a committed entry that is compacted or unreadable. Every leader has the committed entries."""
+    """Respond to an append after a compacted or unreadable committed entry. Every leader has those entries."""
     _acknowledge(follower, message, follower.commit_index)
 
 

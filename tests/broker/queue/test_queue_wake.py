@@ -217,7 +217,11 @@ class RandomRun:
         partition = partition_of(self.world)
         ready = [each for each in states.values() if each.state == "ready"]
         told = sorted(chain(*behind_their_keys(partition, partition.subscriptions[name], ready)))
-        assert told == [each for each in self.behind(states) if states[each].state == "ready"]
+        # Messages of a key that were delivered together return together, so a later one's backoff blocks too.
+        retries = [each for each in states.values() if each.state == "delayed" and each.delivery_count]
+        backing_off = {self.keys[each.start] for each in retries} if self.is_ordered else set()
+        behind = self.behind(states)
+        assert told == [each.start for each in ready if each.start in behind or self.keys[each.start] in backing_off]
 
     def drain(self):
         self.world.now += 100 * SECOND
