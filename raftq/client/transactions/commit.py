@@ -276,7 +276,13 @@ class TransactionCommit:
                     raise deadline.refusal from None
                 raise older_nodes.too_old("conditional appends need raftq 0.5") from error
             except TransactionAborted as error:
-                if len({each.partition for each in self.acked}) > 1:
+                if not self.acked:
+                    # A move has separated the chosen partitions, and the abort has fenced every attempt.
+                    deadline.unknown, deadline.refusal = False, None
+                    await self.locations.refresh()
+                    if self.locations.placements() != planned_with:
+                        continue
+                elif len({each.partition for each in self.acked}) > 1:
                     await self.locations.refresh()
                 self._check_not_separated(error)
                 raise
@@ -363,6 +369,8 @@ class TransactionCommit:
                 deadline.refusal = None
                 await deadline.after(refusal)
             except TransactionAborted as error:
+                if not runs:
+                    raise
                 raise _aborted(runs, error.failed or all_ranges, deadline.full) from error
         stored = [
             requests.Published(

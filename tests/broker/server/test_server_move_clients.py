@@ -1,6 +1,7 @@
 """Current clients follow a partition that moves, whatever their caches hold."""
 
 import asyncio
+from contextlib import nullcontext
 
 import pytest
 from support.damaged_world import FIVE, Damaged
@@ -191,6 +192,40 @@ def test_a_transaction_that_only_sends_follows_its_partition(world):
                     await transaction.send(names[1], b"x", key=key)
         assert [sum(await ready(client, name)) for name in names] == [3, 3]
 
+    world.carry_out(scenario)
+
+
+@pytest.mark.parametrize(
+    ("key", "outage", "error"),
+    [(None, 0, None), (KEYS[0], 0, CrossGroupTransaction), (None, 1_000, TransactionAborted)],
+    ids=["follows", "keyed", "uninformed"],
+)
+def test_a_move_separates_the_partitions_of_a_transaction_that_only_sends(world, key, outage, error):
+    async def transact(client, other, group):
+        async with other.transaction() as transaction:
+            await transaction.send(wide, b"x", key=key)
+            await transaction.send(narrow, b"x")
+            # The commit is to be the first that hears of the move.
+            await transaction._commit.locations.align()
+            other._router.refresh_soon = lambda _: None
+            await move(client, narrow, group=group)
+            if outage:
+                delay_metadata_leader(other, outage)
+
+    async def scenario(client):
+        await client.create_queue(wide, partitions=2)
+        await client.create_queue(narrow, partitions=1)
+        for name, partition, group in (wide, 0, 1), (wide, 1, 2), (narrow, 0, 1):
+            if (await groups_of(client, name))[partition] != group:
+                await move(client, name, partition, group)
+        async with connect(world) as other:
+            with pytest.raises(error) if error else nullcontext() as raised:
+                await transact(client, other, group=2)
+        assert not error or raised.value.outcome == "not_applied"
+        stored = await ready(client, wide), await ready(client, narrow)
+        assert stored == (([0, 0], [0]) if error else ([0, 1], [1]))
+
+    wide, narrow = (f"{name}-{bool(key)}-{outage}" for name in ("wide", "narrow"))
     world.carry_out(scenario)
 
 
