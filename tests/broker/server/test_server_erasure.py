@@ -933,6 +933,15 @@ def test_a_round_does_not_count_for_data_that_became_due_while_its_leader_was_co
     check_reported_until_erased(single)
 
 
+def await_end_of_round(world):
+    def erased_before():
+        return [each.erased_before for each in world.nodes["n1"].erasure.replicas() if each.group == group]
+
+    group = describe(world).partitions[0].group
+    earlier = erased_before()
+    world.until(lambda: erased_before() != earlier)
+
+
 def test_a_deletion_is_reported_although_its_request_failed_after_the_removal(single):
     delete = KeyRemoval.delete
 
@@ -955,5 +964,8 @@ def test_a_deletion_is_reported_although_its_request_failed_after_the_removal(si
     single.carry_out(lambda client: client.delete_key("q", b"other"))
     single.run(PERIOD)
     assert reasons(single) == []
+    # A round that began during the deletion would erase the message, and rightly end the report.
+    await_end_of_round(single)
     single.carry_out(delete_key)
+    assert holders(single)
     check_reported_until_erased(single)
