@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from support.recovery_world import Disaster
 from support.server_world import ServerCluster
+from support.waiting import until_async
 
 from raftq.base.limits import LOG_LEVEL
 from raftq.base.queue_options import FILTERS_KEY
@@ -139,13 +140,23 @@ def test_of_concurrent_filters_one_wins_in_every_partition(world):
 
 
 def test_a_receive_or_growth_during_the_creation_keeps_the_filter(world):
+    def has_begun():
+        queues = (queue for node in world.nodes.values() for queue in node.metadata.machine.queues())
+        return any(FILTERS_KEY in queue.config for queue in queues)
+
+    async def receive(client, delay):
+        # A receive that comes before the creation's first step makes the subscription itself, and `subscribe` fails.
+        await until_async(has_begun, every=0.000_5)
+        return await after(delay, client.receive("q", subscription="billing"))
+
     async def scenario(client):
         for step in range(8):
             await client.create_queue("q", partitions=3)
             await send_mixed(client)
+            await until_async(lambda: not has_begun())  # Some node may still have the previous queue.
             _, received, _ = await asyncio.gather(
                 client.subscribe("q", "billing", filter=PAID),
-                after(0.004 * (step + 1), client.receive("q", subscription="billing")),
+                receive(client, 0.004 * step),
                 after(0.004 * step, client.update_queue("q", partitions=5)),
                 return_exceptions=True,
             )
