@@ -1,6 +1,7 @@
 """One flipped bit in any file costs at most the batch that it is in, with one node or with three."""
 
 from functools import cache, partial
+from itertools import product
 
 import pytest
 from support.kept_files import EVENTS, TUNING, age, check_all_is_there, find
@@ -40,13 +41,31 @@ def stopped(size, *, is_packed=False):
     names = ("n1", "n2", "n3")[:size]
     if is_packed:
         return StoppedCluster(names, age, tuning=TUNING, max_feature_level=4)
+    # Timing decides whether a truncation passes OLD, and whether a spare is ready. The copies run with seed 2.
+    for seed in range(1, 100, 2):
+        if has_every_place(cluster := filled(names, seed)):
+            return cluster
+    pytest.fail("no seed leaves every place on every disk")
+
+
+def filled(names, seed):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(index, "TAIL_ROWS", 270)
-        cluster = StoppedCluster(names, fill, tuning=TUNING)
+        cluster = StoppedCluster(names, fill, tuning=TUNING, seed=seed)
     for files in cluster.files.values():
         files["master-keys"] = small_file.encode(cbor.encode({"print": b"k" * 32}))
         files["log-leases"] = small_file.encode(cbor.encode({"leases": [[0, 1, "archiver", 1]]}))
     return cluster
+
+
+def has_every_place(cluster):
+    with cluster.copy() as world:
+        try:
+            for name, place in product(world.names, PLACES.values()):
+                place(world.machines[name].disk)
+        except (LookupError, ValueError):
+            return False
+    return True
 
 
 def named(part, position, disk, *, choose=max):
@@ -64,7 +83,7 @@ def in_entry(body, offset, disk, directory="group-1"):
     for path, position, entry in stored_entries(disk, directory):
         if (at := bytes(entry.vectors[0]).find(body)) >= 0:
             return path, position + (at if offset is None else offset)
-    pytest.fail(f"no entry has {body}")
+    raise LookupError(f"no entry has {body}")
 
 
 def in_kept_file(position, disk):
