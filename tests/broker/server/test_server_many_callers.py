@@ -5,7 +5,7 @@ import threading
 from random import Random
 
 import pytest
-from support.server_world import ServerCluster
+from support.server_world import SECOND, ServerCluster
 
 from raftq.base.task_groups import cancel_all
 from raftq.base.wire import connection as wire
@@ -13,6 +13,7 @@ from raftq.client.consuming import receive
 from raftq.client.internal.waiting import MessageWaits
 from raftq.client.transport import credit, overflow, stream_quotas
 from raftq.client.transport.connection import Connection
+from raftq.client.transport.pool import LEADERLESS_US
 from raftq.client.transport.wait_queue import TimedSemaphore, WaitQueue
 from raftq.errors import Busy, InvalidArgument, RaftqError
 
@@ -188,9 +189,18 @@ def test_closing_during_a_handshake_ends_every_call(world, connections, monkeypa
     world.carry_out(scenario, seconds=10)
 
 
+async def create_jobs(client):
+    """Create the queue "jobs", and wait until calls are sent in their first step.
+
+    They are not while the client avoids the node, which may have had no leader for the first attempt.
+    """
+    await client.create_queue("jobs")
+    await asyncio.sleep(LEADERLESS_US / SECOND)
+
+
 def test_calls_in_flight_at_the_close_have_unknown_outcomes(world):
     async def scenario(client):
-        await client.create_queue("jobs")
+        await create_jobs(client)
         await client.send("jobs", b"x")
         calls = [client.ack(await client.receive("jobs")), client.create_queue("other")]
         outcomes = asyncio.gather(*calls, return_exceptions=True)
@@ -203,7 +213,7 @@ def test_calls_in_flight_at_the_close_have_unknown_outcomes(world):
 
 def test_requests_beyond_the_streams_are_sent_once(world, connections, monkeypatch):
     async def scenario(client):
-        await client.create_queue("jobs")
+        await create_jobs(client)
         sends = calls_of(monkeypatch, Connection, "send")
         calls = [asyncio.create_task(client.describe_queue("jobs")) for _ in range(200)]
         await asyncio.sleep(0)
