@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 from support.server_world import SHORT_LOGS
+from support.waiting import until_async
 
 from raftq.cli.cluster.commands import waiting_replacements
 from raftq.embedded.readiness import not_ready
@@ -199,7 +200,9 @@ def test_a_raised_replication_factor_is_reported_until_it_is_in_effect():
         site.start("n2", "n3")
         await ready(site)
         await roll(site, "n1")
-        [warning] = (await status_of(site, "n1"))["warnings"]
+        # A node compares its settings once a quorum has confirmed its metadata, which it tries every second.
+        status = await until_async(lambda: status_of(site, "n1"), seconds=3, holds=lambda found: found["warnings"])
+        [warning] = status["warnings"]
         assert warning.endswith("raftq cluster configure --replication-factor 3")
         await site.call("the factor", lambda client: client.cluster.configure(replication_factor=3))
         metadata = site.servers["n1"].metadata
