@@ -258,10 +258,11 @@ def verify(entry: Entry, previous_chain: bytes) -> bool:
     except Corrupted:
         return False
     parts = [_DIGESTED.pack(*fields[1:4], 0, *fields[5:10])]
-    if not fields[4] & NOT_WHOLE:
-        # The top bit of a header's length says that the body was replaced by its digest.
-        if max(lengths, default=0) >= BODY_IS_DIGEST:
-            return False
+    # The top bit of a header's length says that the body was replaced by its digest.
+    has_digests = max(lengths, default=0) >= BODY_IS_DIGEST
+    if has_digests != bool(fields[4] & NOT_WHOLE):  # The chain does not cover that flag.
+        return False
+    if not has_digests:
         # No Python statement runs for each command.
         parts += map(xxh3_128_digest, map(add, headers, map(xxh3_128_digest, bodies)))
     else:

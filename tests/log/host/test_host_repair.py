@@ -244,6 +244,17 @@ def test_rot_is_found_when_a_peer_is_given_entries(world):
     assert any(world.group(name).log.patches.repaired_entries for name in world.names)
 
 
+def test_a_flipped_flag_of_an_entry_is_repaired(world):
+    victim = world.led()
+    place = world.group(victim).log._contents.entries.location(5)
+    stop(world, victim)
+    flip(world, victim, f"group-1/segment-{place.segment:08d}.log", place.position + 7)
+    world.start(victim)
+    world.until(lambda: 1 in world.nodes[victim].host.groups)
+    check(world, COMMANDS)
+    assert world.group(victim).log.patches.repaired_entries
+
+
 def test_a_long_range_is_repaired_in_few_files(world, monkeypatch):
     """Each may be a quarter of what was repaired before it, within bounds."""
     entry = 4 * len(BODY)

@@ -82,6 +82,14 @@ def test_any_flipped_bit_is_found(items, position, bit):
     assert not verify(read, GENESIS) or read[:4] == entry[:4]
 
 
+@pytest.mark.parametrize("items", [[], [Command(b"\x01a", b"body one " * 3)]])
+def test_a_whole_entry_that_claims_a_replaced_body_does_not_verify(items):
+    """The chain does not cover the flag, and such an entry could be neither applied nor replicated."""
+    flipped = bytearray(b"".join(make(items).vectors))
+    flipped[7] ^= 1
+    assert not verify(parse(memoryview(flipped)), GENESIS)
+
+
 def test_replaced_body_still_verifies():
     """A body may give way to its digest; the chain does not change."""
     one, two = b"body one " * 3, b"body two"
