@@ -13,7 +13,7 @@ records the commit index at its time, the *commit mark*. A spare is a preallocat
  8. Copy the units after M to a new segment (temporary name, sync, rename, directory sync), and
     delete unfinished and unused files.
  9. Only now may the caller vote, acknowledge or report a last index.
-10. The commit index is the higher of the snapshot and the commit mark, if the mark's chain matches.
+10. The commit index is the higher of the snapshot and the commit mark, unless an intact entry contradicts the mark.
 
 A crash at any point leaves either the old files untouched or the new segment durable. Only files
 that provably hold no data are deleted: temporary files, blank spares, and segments whose units have
@@ -440,7 +440,8 @@ class LogRecovery:
         if newest is not None and newest.index > best[0]:
             best = (newest.index, newest.chain)
         marked, marked_chain = self._replay.commit_index, self._replay.commit_chain
-        if not best[0] < marked <= contents.entries.last_index:
+        has_chain = marked_chain != GENESIS  # A writer that lacks the hash records zeros.
+        if not has_chain or not best[0] < marked <= contents.entries.last_index:
             return best
         is_contradicted = self._chain(appender, marked) != marked_chain and self._is_valid(appender, marked)
         return best if is_contradicted else (marked, marked_chain)

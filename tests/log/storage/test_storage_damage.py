@@ -313,6 +313,24 @@ def test_a_truncation_below_the_commit_mark_is_damage():
     assert "truncates from 2" in log.damage[0]
 
 
+@pytest.mark.parametrize("has_chain", [True, False])
+def test_a_commit_mark_on_a_lost_entry_counts_only_with_its_chain(has_chain):
+    """0.8.0 records zeros if it cannot read that entry. They would look like a divergence from the leader."""
+    world = ReplicaStorage(2)
+    world.create()
+    world.write_and_sync(4, 100)
+    place = world.log._contents.entries.location(3)
+    chain = world.writer.chain_at(3)
+    world.log.set_commit(3, chain if has_chain else bytes(16))
+    world.write_and_sync(1, 100)
+    world.idle()
+    world.kill()
+    world.disk.zero(f"group-1/segment-{place.segment:08d}.log", place.position, place.position + place.length)
+    log = world.open()
+    assert log.chain(3) is None
+    assert (log.commit_index, log.commit_chain) == ((3, chain) if has_chain else (0, bytes(16)))
+
+
 def zero_to_the_end(world: ReplicaStorage, path, unit) -> None:
     world.disk.zero(path, unit.position, len(world.disk.contents(path)))
 
