@@ -523,3 +523,32 @@ def test_a_snapshot_replaces_damaged_entries_that_the_others_have_released(monke
         world.run(0.2)  # The leader hears that it is whole.
         world.group(leader).transfer(victim)
         world.until(lambda: world.leaders() == [victim])
+
+
+def test_an_idle_replica_compacts_past_a_hole_that_ends_at_its_older_snapshot(monkeypatch):
+    """The peers have released those entries, and the chain hash at that snapshot is lost with its entry."""
+    monkeypatch.setattr(host_world, "Toy", Forgetful)
+    with HostCluster() as world:
+        world.start()
+        write(world, 40)
+        leader = world.led()
+        victim = next(name for name in world.names if name != leader)
+        take_snapshot(world, victim)
+        log = world.group(victim).log
+        lost = log.snapshot.index
+        place = log._contents.entries.location(lost)
+        world.run(0.3)
+        stop(world, victim)
+        others = sorted(world.nodes, key=lambda name: name != leader)
+        for number in range(3):
+            write(world, 1, prefix=b"later%d-" % number)
+            for name in others:
+                take_snapshot(world, name)
+            world.run(0.3)
+        world.until(lambda: all(world.group(name).log.compaction.base.index > lost for name in others))
+        drop_indexes(world, victim)
+        flip(world, victim, f"group-1/segment-{place.segment:08d}.log", place.position + place.length - 1)
+        world.start(victim)
+        world.until(lambda: 1 in world.nodes[victim].host.groups)
+        assert world.group(victim).log.holes[-1].last == lost
+        world.until(lambda: is_healed(world), 60)

@@ -198,8 +198,8 @@ class RepairCoordinator:
         """
         log = self._group.log
         applied_holes = [hole for hole in log.holes if hole.last <= self._group.applied_index]
-        # The bound is the index up to which the snapshots allow compaction.
-        if any(hole.last > log.compaction.bound for hole in applied_holes):
+        # The bound is the index up to which the snapshots allow compaction. That needs its entry's chain hash.
+        if any(hole.last >= log.compaction.bound for hole in applied_holes):
             self._snapshot_soon()
         machine = self._group.machine
         is_self_contained = isinstance(machine, SelfContained) and machine.is_self_contained
