@@ -40,7 +40,7 @@ def commit_one(world, header):
     """Propose until a leader has applied the command, which it does only once."""
     for _ in range(20):
         heard = world.propose(world.led(90), header, BODY)
-        world.until(lambda: heard, 90)
+        world.until(lambda heard=heard: heard, 90)
         if not isinstance(heard[0][0], Exception):
             return
     raise AssertionError(heard)
