@@ -16,6 +16,9 @@ Rules:
    (`applies_later`). That saves a wake-up for each, and the CPU's caches are warm for all but the first.
 8. An append never waits for the repair of a committed entry. A repair follows the chain backwards from the
    entry after the damage, so it can wait for ever until a conflicting tail has been replaced.
+9. An unreadable entry above the commit index is no conflict: it may be committed, and only the end of this
+   log keeps the replica from voting for a candidate without it. So an append that would shorten the log
+   there is *held*, and joined with the following ones until they replace all that may be committed.
 """
 
 from typing import Final
@@ -63,6 +66,9 @@ def on_append(follower: Replica, message: Append) -> None:
         if follower.diverged is None:
             _refuse(follower, message, Index(0))
         return
+    if follower.held_append is not None:
+        message = _joined(follower.held_append, message)
+        follower.held_append = None
     log = follower.log
     previous = message.prev_index
     known = 0
@@ -78,6 +84,10 @@ def on_append(follower: Replica, message: Append) -> None:
                 _refuse(follower, message, _reject_hint(follower, message))
             return
         known = _count_known(follower, message.entries)
+        if _may_discard_committed(follower, message.entries[known:]):
+            follower.held_append = message
+            _acknowledge(follower, message, Index(previous + known))  # The leader then sends without waiting.
+            return
     if known < len(message.entries) and not _accept(follower, message, known):
         return
     verified = Index(previous + len(message.entries))
@@ -105,6 +115,21 @@ def _count_known(follower: Replica, entries: tuple[Entry, ...]) -> int:
         if own != entry.chain:
             return position
     return len(entries)
+
+
+def _may_discard_committed(follower: Replica, fresh: tuple[Entry, ...]) -> bool:
+    """Whether replacing the tail with these entries would drop some that are not known to conflict (rule 9)."""
+    log = follower.log
+    if not fresh or fresh[-1].index >= log.last_index or fresh[-1].term > log.last_term:
+        return False
+    return all(log.chain(entry.index) in {None, entry.chain} for entry in fresh)
+
+
+def _joined(held: Append, message: Append) -> Append:
+    """The two appends as one, or only `message` if it does not continue `held`."""
+    if message.term != held.term or message.prev_index != held.entries[-1].index:
+        return message
+    return held._replace(commit_index=message.commit_index, entries=held.entries + message.entries)
 
 
 def _accept(follower: Replica, message: Append, known: int) -> bool:

@@ -13,7 +13,7 @@ from raftq.log.raft.clock import LogClock, VoterClocks
 from raftq.log.raft.entry import GENESIS
 from raftq.log.raft.log import RaftLog
 from raftq.log.raft.membership import Membership
-from raftq.log.raft.messages import Message, SnapshotChunk
+from raftq.log.raft.messages import Append, Message, SnapshotChunk
 from raftq.log.raft.persistence import DurabilityTracker
 from raftq.log.raft.progress import FollowerProgress
 from raftq.log.raft.ready import CatchUpAllowance, HardState, LogReader, SnapshotMeta, SnapshotRequest
@@ -121,9 +121,11 @@ class Replica:
         self.bytes_since_heartbeat = 0
         """The size of the entries accepted since then."""
 
-        # Followers (follower.py): the incoming snapshot.
+        # Followers (follower.py).
+        self.held_append: Append | None = None
+        """Entries that cannot replace a damaged tail yet. The leader's window bounds their size."""
         self.incoming: SnapshotChunk | None = None
-        """Its latest chunk. The next one must match it, and its sender gets the result."""
+        """The latest chunk of the incoming snapshot. The next one must match it, and its sender gets the result."""
         self.incoming_bytes = 0
         self.incoming_complete = False
 

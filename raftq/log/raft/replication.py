@@ -44,6 +44,7 @@ def become_leader(leader: Replica) -> None:
     leader.leader = leader.replica
     leader.votes = {}
     leader.election_deadline = leader.fast_deadline = NEVER
+    leader.held_append = None
     leader.incoming = None
     leader.reads_requested = []
     leader.reads_waiting.clear()

@@ -13,6 +13,7 @@ from raftq.log.host.repair import fetch as repair
 from raftq.log.host.repair import serve as answers
 from raftq.log.machine import Applied
 from raftq.log.raft import Role, Write
+from raftq.log.raft.entry import Command
 from raftq.log.storage.group_log import Condition, GroupLog
 
 BODY = bytes(range(256)) * 40
@@ -429,6 +430,60 @@ def test_a_hole_that_reaches_into_a_conflicting_tail_is_closed_with_one_peer(wor
     world.start(victim, bystander)
     world.until(lambda: all(1 in node.host.groups for node in world.nodes.values()))
     check(world, COMMANDS + 11)
+
+
+def append_entries(world, name, headers, body):
+    """Give a leader one synced entry for each header, without waiting for commits. Returns the last index."""
+    group = world.group(name)
+    for header in headers:
+        group.raft.propose([Command(header, body)], group.raft.log_time())
+    world.machines[name].process.call(group.wake)
+    world.until(lambda: group.raft.durable_index == group.raft.last_index)
+    return group.raft.last_index
+
+
+@pytest.mark.parametrize("reaches_into_the_tail", [False, True])
+def test_a_replica_never_shortens_its_log_at_unreadable_entries_that_may_be_committed(reaches_into_the_tail):
+    """They lie above its commit mark and fill several appends. With a shorter log it could elect the laggard."""
+    with HostCluster() as world:
+        world.start()
+        write(world, 8)
+        world.run(0.3)
+        victim = world.led()
+        heir, laggard = (name for name in world.names if name != victim)
+        stop(world, laggard)
+        world.run(0.1)
+        first = world.group(victim).raft.commit_index + 1
+        world.machines[heir].disk.stall(250_000)
+        shared_end = append_entries(world, victim, [b"shared%d" % number for number in range(5)], bytes(300_000))
+        world.until(lambda: world.group(heir).raft.last_index == shared_end)
+        world.isolate(victim)
+        for number in range(3):
+            append_entries(world, victim, [b"tail%d" % number], BODY)
+        entries = world.group(victim).log._contents.entries
+        places = [entries.location(index) for index in range(first, shared_end + 1 + reaches_into_the_tail)]
+        stop(world, victim)
+
+        world.start(laggard)
+        world.until(lambda: world.group(heir).raft.role is Role.LEADER, 30)
+        stop(world, laggard)
+        for place in places:
+            flip(world, victim, f"group-1/segment-{place.segment:08d}.log", place.position + 150)
+        drop_indexes(world, victim)
+        world.start(victim)
+        world.until(lambda: 1 in world.nodes[victim].host.groups)
+        assert world.group(victim).raft.commit_index < first
+        world.fabric.heal()
+
+        def has_caught_up():
+            raft = world.group(victim).raft
+            assert raft.last_index >= shared_end
+            return raft.applied_index > shared_end
+
+        world.until(has_caught_up, 60)
+        world.start(laggard)
+        world.until(lambda: 1 in world.nodes[laggard].host.groups)
+        check(world, 13)
 
 
 class Forgetful(Toy):
