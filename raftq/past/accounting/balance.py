@@ -62,12 +62,15 @@ class Balance:
 
 
 def totals(parts: Iterable[Balance]) -> list[Balance]:
-    """Add up the parts of each subscription, such as its partitions. The result is sorted by name."""
+    """Add up the parts of each subscription, such as its partitions.
+
+    The result is sorted by name. Queues that have had the same name are sorted by id.
+    """
     sums: dict[tuple[int, str], Balance] = {}
     for part in parts:
         key = part.queue, part.subscription
         sums[key] = _add(sums[key], part) if key in sums else part
-    return sorted(sums.values(), key=lambda each: (_queue_label(each), each.subscription))
+    return sorted(sums.values(), key=lambda each: (_queue_label(each), each.queue, each.subscription))
 
 
 def _add(first: Balance, second: Balance) -> Balance:

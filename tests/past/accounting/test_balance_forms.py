@@ -28,6 +28,11 @@ def test_partitions_add_up_to_their_subscription():
     }
 
 
+def test_queues_that_have_had_the_same_name_are_sorted_by_id():
+    ordered = [Balance(queue, name, "mail") for queue in (2, 3) for name in ("audit", "default")]
+    assert totals(ordered) == totals(reversed(ordered)) == ordered
+
+
 def test_the_text_has_rare_columns_only_if_a_row_needs_them():
     assert text_lines([ORDERS]) == [
         "queue   subscription  stored  acknowledged  dead  discarded  waiting",
