@@ -11,7 +11,7 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from raftq.archive.writer import IntervalSizes
-from raftq.errors import StaleReceipt
+from raftq.errors import StaleReceipt, TransactionAborted
 from raftq.sim.backups.store import MemoryStore
 from raftq.spark.source import RaftqDataSource
 from raftq.spark.tables import arrow_schema, columns_of, schema_of
@@ -60,7 +60,7 @@ class Workload:
         steps = common * 7 + rare * 2 + [self.move] * 2
         self.draw.shuffle(steps)
         for step in steps:
-            with suppress(StaleReceipt):
+            with suppress(StaleReceipt, TransactionAborted):  # A held message may have timed out.
                 await step()
 
     def queue(self):
