@@ -215,11 +215,13 @@ def test_restarts_of_the_archiver_while_the_store_is_down_leave_no_gap(world, st
         work(world, 20, size=4_000)
         world.run(10)
     store.files_max = None
-    with following(world, store):
+    with following(world, store) as job:
         assert lease_count(world) == 1
         with pytest.raises(Busy):
             archive(world, store, machine="b", follow=True)
         assert lease_count(world) == 1, "an archiver that is refused keeps nothing"
+        world.run(60)  # The leader still appends entries, which release the settled messages.
+        catch_up(world, job)
     check_whole(world, store)
 
 
