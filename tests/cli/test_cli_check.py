@@ -257,6 +257,8 @@ def test_replicas_that_left_a_failed_host_are_spread_only_once_it_is_back(start)
     site.kill("n4")
     site.run(2)
     site.apply([["cluster", "drain", "n4", "--wait"], ["cluster", "drain", "n4", "--cancel"]])
+    # The check sees the cluster as one node does, which may be a follower that has yet to apply the cancellation.
+    site.until(lambda: len({site.group(name, 0).applied_index for name in ("n1", "n2", "n3")}) == 1)
     [risk] = [each for each in site.check()["risks"] if each["name"] == "shared_host"]
     assert "first start n4" in risk["text"]
 
