@@ -3,7 +3,8 @@
 import random
 
 BATCH = 40
-JOBS = [b"job %03d " % offset + random.Random(offset).randbytes(400) for offset in range(4 * BATCH)]
+JOBS = [b"job %03d " % offset + random.Random(float(offset)).randbytes(400) for offset in range(4 * BATCH)]
+"""The released data has these bytes. A whole float seeds as its integer does, but `--seed-offset` leaves it alone."""
 DEAD = [0, 5, 47, 70, 71, 119, 130]
 """The first batch stays whole, because its first message is live. The others have singles, of which one is
 the last message of its batch. The partition ends with dead messages."""
