@@ -231,13 +231,19 @@ def test_a_standby_measures_its_batches_in_the_log_and_in_kept_files():
     async def scenario(east, west):
         traffic = Traffic()
         await east.create_queue("a")
-        async with following(east, west):
-            for _ in range(14):
+        groups = sites.west.nodes["w1"].host.groups.values()
+
+        def kept_bytes():
+            return sum(each.log.kept.stored_bytes for each in groups)
+
+        async with following(east, west) as mirror:
+            while kept_bytes() <= 0.2 * ROOM_BYTES:
+                assert traffic.sent < 2 * ROOM, "the standby moves no batches to kept files"
                 await traffic.send(east, "a", 0.05)
                 await asyncio.sleep(1)
-            await asyncio.sleep(10)
-        groups = sites.west.nodes["w1"].host.groups.values()
-        assert sum(each.log.kept.stored_bytes for each in groups) > 0.2 * ROOM_BYTES
+            await traffic.send(east, "a", 0.02)
+            await mirror.caught_up()
+        assert kept_bytes() < traffic.sent * BODY_BYTES, "the newest batches are still in the log"
         [row] = await west.cluster.standbys()
 
         async def measure(*ranges):
@@ -252,7 +258,7 @@ def test_a_standby_measures_its_batches_in_the_log_and_in_kept_files():
             with pytest.raises(InvalidArgument):
                 await measure(malformed)
 
-    with small_standby(replace(TUNING, live_batches=8, log_entries=20, snapshot_entries=10)) as sites:
+    with Sites(tuning=replace(TUNING, live_batches=8, log_entries=20, snapshot_entries=10)) as sites:
         sites.run(scenario)
 
 
