@@ -3,8 +3,8 @@
 import random
 
 import pytest
+from host_damage import BODY, check, drop_indexes, scrub, stop, take_snapshot, write
 from host_world import HostCluster
-from test_host_repair import BODY, check, drop_indexes, scrub, stop, take_snapshot, write
 
 
 def start(world, *names):
