@@ -21,6 +21,7 @@ RUN_SECONDS = 900
 TEST_PACKAGES = {
     "cryptography",
     "django",
+    "django-tasks",
     "freezegun",
     "gevent",
     "opentelemetry-sdk",
@@ -28,6 +29,7 @@ TEST_PACKAGES = {
     "pytest-benchmark",
     "pytest-timeout",
     "pytest-xdist",
+    "sentry-sdk",
     "starlette",
     "time-machine",
 }
@@ -44,7 +46,7 @@ TESTS = (
     "tests/worker",
     "tests/jobs",
     "tests/base/security/test_tls.py",
-    "tests/contrib/django_backend/test_django_backend.py",  # Django 6 needs Python 3.12.
+    "tests/contrib/django_backend/test_django_backend.py",
     "tests/contrib/django_backend/test_django_command.py",
     "tests/contrib/django_backend/test_django_outbox.py",
 )
