@@ -352,7 +352,26 @@ class Ring:
         self.me = self
 
 
+def test_the_processes_of_a_run_are_gone_when_the_next_begins():
+    """The loop itself is frozen, so it must let go of them, or a campaign would grow with every seed."""
+
+    async def numbers():
+        yield 1
+
+    async def count():
+        return [each async for each in numbers()]
+
+    with SimLoop() as loop:
+        process = Process(loop, "p")
+        loop.run_until_complete(process.spawn(count()))
+    left = weakref.ref(process.context)
+    del loop, process
+    with SimLoop():
+        assert left() is None
+
+
 def test_what_a_run_leaves_behind_is_gone_when_the_next_begins():
+    """Else it would be frozen again and again, and a process with many runs would grow for ever."""
     with SimLoop():
         left = weakref.ref(Ring())
         assert left() is not None
@@ -402,17 +421,3 @@ def test_seeds_depend_on_seed_and_names_alone():
     assert [SimEntropy(7, "n1").below(1_000) for _ in range(2)] == [SimEntropy(7, "n1").below(1_000)] * 2
     entropy = SimEntropy(7, "n1")
     assert all(0 < entropy.bits(2) < 4 for _ in range(50))
-
-
-def test_what_one_run_leaves_behind_is_gone_when_the_next_begins():
-    """Else it would be frozen again and again, and a process with many runs would grow for ever."""
-
-    class Ring:
-        def __init__(self):
-            self.itself = self
-
-    with SimLoop():
-        left = weakref.ref(Ring())
-        assert left() is not None
-    with SimLoop():
-        assert left() is None

@@ -398,7 +398,9 @@ class SimLoop(asyncio.AbstractEventLoop):
             with contextlib.suppress(Exception):
                 if isinstance(coroutine, Coroutine):
                     coroutine.close()
+        # The loop was frozen when the run began, so whatever it still refers to would outlive the run.
         self._retained.clear()
+        self._generators.clear()
         collector.end(was_on=self._collector_was_on)
 
     def __enter__(self) -> Self:
