@@ -732,6 +732,9 @@ class Group:
             size += entry.size
         last = entries[-1]
         self.applier.finish(last, size)
+        if not self.log.kept.is_complete:
+            # The entry that starts the use of kept files can reveal that they are missing. The replica must not lead.
+            self.maintenance.repair.report_damage()
         if self.leadership.admission is not None:
             self.leadership.admission.applied(last.index)
         if self.leading:

@@ -4,8 +4,9 @@ from dataclasses import replace
 
 import pytest
 from support.kept_files import EVENTS, LOSSES, TUNING, age, check_all_is_there, find
-from support.server_world import NAMES, SECOND, ServerCluster, read_bodies
+from support.server_world import CLIENT_PORT, NAMES, SECOND, ServerCluster, read_bodies
 
+from raftq import AsyncClient
 from raftq.errors import StorageFull
 from raftq.log.storage.kept.format import PlacementKey
 
@@ -50,6 +51,26 @@ def test_a_replica_fetches_what_it_lost_while_stopped(world, loss):
     LOSSES[loss](world.machines["n1"].disk)
     world.start("n1")
     check_as_leader(world, "n1")
+
+
+def test_a_replica_cannot_lead_from_the_moment_that_its_replay_reveals_a_loss():
+    """Its snapshot is older than the first kept file, so only a later entry tells it that the file is missing."""
+    with ServerCluster(groups=1, tuning=TUNING) as world:
+        name = next(each for each in world.names if each != world.leader(1))
+        client = AsyncClient(f"raftq://{world.leader(1)}:{CLIENT_PORT}", outside=world.client_environment)
+        world.client_process.spawn(age(client))
+        group = world.group(name, 1)
+        world.until(lambda: group.machine.passing and group.log.compaction.base.index)
+        world.kill(name)
+        disk = world.machines[name].disk
+        LOSSES["all"](disk)
+        disk.lose_file(max(path for path in disk.paths() if path.startswith("group-1/") and "snap" in path))
+        world.start(name)
+        world.until(lambda: 1 in world.nodes[name].host.groups)
+        group = world.group(name, 1)
+        assert group.log.snapshot.index < world.group(world.leader(1), 1).machine.passing.since
+        world.until(lambda: not group.log.kept.is_complete)
+        assert group.raft.log.damaged
 
 
 def test_a_repair_without_a_leader_resumes_as_soon_as_a_peer_returns(world):
