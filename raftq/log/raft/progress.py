@@ -152,6 +152,13 @@ class FollowerProgress:
                 _, size = inflight.popleft()
                 inflight[0] = (inflight[0][0], inflight[0][1] + size)
 
+    def reopen_window(self) -> None:
+        """Stop counting the appends in flight against the window. They remain unacknowledged."""
+        if self.inflight:
+            last, _ = self.inflight[-1]
+            self._clear_inflight()
+            self.inflight.append((last, 0))
+
     def stop_deferring(self) -> None:
         self.is_deferred = False
         self.deferred_until = Micros(0)

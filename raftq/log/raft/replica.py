@@ -123,7 +123,7 @@ class Replica:
 
         # Followers (follower.py).
         self.held_append: Append | None = None
-        """Entries that cannot replace a damaged tail yet. The leader's window bounds their size."""
+        """Entries that cannot replace a damaged tail yet. They end before this log does."""
         self.incoming: SnapshotChunk | None = None
         """The latest chunk of the incoming snapshot. The next one must match it, and its sender gets the result."""
         self.incoming_bytes = 0

@@ -18,6 +18,8 @@ Rules:
    level 4 an idle group is quiesced instead, as soon as its links confirm it (`quiet.py`).
 8. A follower whose sync stalls still gets one append per heartbeat, up to the window's bytes, also
    during a probe. Its node may lead other groups, which need current metadata.
+9. A damaged follower may hold appends unacknowledged until they can replace its tail (`follower.py`, rule 9).
+   They may exceed the window, so it is reopened after each round without progress while that tail is longer.
 """
 
 from typing import Final
@@ -296,7 +298,14 @@ def _on_late_reply(leader: Replica, progress: FollowerProgress, reply: Heartbeat
     if progress.stage is not ReplicationStage.REPLICATE:
         _resend_if_lost(leader, progress, reply)
     elif progress.inflight:
-        send_empty(leader, progress)
+        _on_no_progress(leader, progress, reply)
+
+
+def _on_no_progress(leader: Replica, progress: FollowerProgress, reply: HeartbeatReply) -> None:
+    """Ask for the response to the appends in flight again, and send more if the follower may hold them (rule 9)."""
+    send_empty(leader, progress)
+    if not reply.whole and reply.last_index >= progress.next:
+        progress.reopen_window()
 
 
 def _knows_of_removal(leader: Replica, progress: FollowerProgress, last_index: Index) -> bool:
@@ -340,7 +349,7 @@ def _resend_if_lost(leader: Replica, progress: FollowerProgress, reply: Heartbea
         progress.begin_probe(Index(max(progress.match, last_index) + 1))
     elif progress.match == progress.sent_match and progress.match < progress.sent_next - 1:
         # All appends arrived, but no response came for a whole round. It may have been lost.
-        send_empty(leader, progress)
+        _on_no_progress(leader, progress, reply)
 
 
 def on_amnesiac(leader: Replica, message: Amnesiac) -> None:

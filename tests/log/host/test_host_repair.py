@@ -20,12 +20,13 @@ from host_damage import (
 )
 from host_world import HostCluster, Toy
 
+from raftq.base.limits import CATCH_UP_INFLIGHT_BYTES
 from raftq.log.host import Member, catch_up
 from raftq.log.host import identity as identities
 from raftq.log.host.repair import fetch as repair
 from raftq.log.host.repair import serve as answers
 from raftq.log.machine import Applied
-from raftq.log.raft import Role, Write
+from raftq.log.raft import Role, Write, progress
 from raftq.log.raft.entry import Command
 from raftq.log.storage.group_log import GroupLog
 
@@ -362,48 +363,82 @@ def append_entries(world, name, headers, body):
     return group.raft.last_index
 
 
+def depose_with_a_tail(world, shared):
+    """Stop the leader when one follower has `shared` large entries above its commit mark, and lacks three more.
+
+    That follower then leads. Returns the former leader, the third node, and where the former leader stores the
+    shared entries and the next one.
+    """
+    write(world, 8)
+    world.run(0.3)
+    victim = world.led()
+    heir, laggard = (name for name in world.names if name != victim)
+    stop(world, laggard)
+    world.run(0.1)
+    first = world.group(victim).raft.commit_index + 1
+    world.machines[heir].disk.stall(250_000)
+    shared_end = append_entries(world, victim, [b"shared%d" % number for number in range(shared)], bytes(300_000))
+    world.until(lambda: world.group(heir).raft.last_index == shared_end)
+    world.isolate(victim)
+    for number in range(3):
+        append_entries(world, victim, [b"tail%d" % number], BODY)
+    entries = world.group(victim).log._contents.entries
+    places = {index: entries.location(index) for index in range(first, shared_end + 2)}
+    stop(world, victim)
+    world.start(laggard)
+    world.until(lambda: world.group(heir).raft.role is Role.LEADER, 30)
+    return victim, laggard, places
+
+
+def catch_up_with_damage(world, victim, places, shared_end):
+    """Start a replica with a flipped bit in each of these entries. Its log must never end before `shared_end`."""
+    for place in places.values():
+        flip(world, victim, f"group-1/segment-{place.segment:08d}.log", place.position + 150)
+    drop_indexes(world, victim)
+    world.start(victim)
+    world.until(lambda: 1 in world.nodes[victim].host.groups)
+    assert world.group(victim).raft.commit_index < min(places)
+    world.fabric.heal()
+
+    def has_caught_up():
+        raft = world.group(victim).raft
+        assert raft.last_index >= shared_end
+        return raft.applied_index > shared_end
+
+    world.until(has_caught_up, 60)
+
+
 @pytest.mark.parametrize("reaches_into_the_tail", [False, True])
 def test_a_replica_never_shortens_its_log_at_unreadable_entries_that_may_be_committed(reaches_into_the_tail):
     """They lie above its commit mark and fill several appends. With a shorter log it could elect the laggard."""
     with HostCluster() as world:
         world.start()
-        write(world, 8)
-        world.run(0.3)
-        victim = world.led()
-        heir, laggard = (name for name in world.names if name != victim)
+        victim, laggard, places = depose_with_a_tail(world, 5)
         stop(world, laggard)
-        world.run(0.1)
-        first = world.group(victim).raft.commit_index + 1
-        world.machines[heir].disk.stall(250_000)
-        shared_end = append_entries(world, victim, [b"shared%d" % number for number in range(5)], bytes(300_000))
-        world.until(lambda: world.group(heir).raft.last_index == shared_end)
-        world.isolate(victim)
-        for number in range(3):
-            append_entries(world, victim, [b"tail%d" % number], BODY)
-        entries = world.group(victim).log._contents.entries
-        places = [entries.location(index) for index in range(first, shared_end + 1 + reaches_into_the_tail)]
-        stop(world, victim)
-
-        world.start(laggard)
-        world.until(lambda: world.group(heir).raft.role is Role.LEADER, 30)
-        stop(world, laggard)
-        for place in places:
-            flip(world, victim, f"group-1/segment-{place.segment:08d}.log", place.position + 150)
-        drop_indexes(world, victim)
-        world.start(victim)
-        world.until(lambda: 1 in world.nodes[victim].host.groups)
-        assert world.group(victim).raft.commit_index < first
-        world.fabric.heal()
-
-        def has_caught_up():
-            raft = world.group(victim).raft
-            assert raft.last_index >= shared_end
-            return raft.applied_index > shared_end
-
-        world.until(has_caught_up, 60)
+        shared_end = max(places) - 1
+        if not reaches_into_the_tail:
+            del places[shared_end + 1]
+        catch_up_with_damage(world, victim, places, shared_end)
         world.start(laggard)
         world.until(lambda: 1 in world.nodes[laggard].host.groups)
         check(world, 13)
+
+
+@pytest.mark.parametrize("is_needed", [False, True])
+def test_unreadable_entries_that_exceed_the_leaders_window_are_replaced(monkeypatch, is_needed):
+    """The window is the small one for catching up, unless the quorum needs the replica. No repair can join."""
+    with HostCluster() as world:
+        world.start()
+        victim, laggard, places = depose_with_a_tail(world, 12)
+        write(world, 1000, prefix=b"later")  # The leader then reads the shared entries from its disk.
+        if is_needed:
+            monkeypatch.setattr(progress, "MAX_INFLIGHT_BYTES", CATCH_UP_INFLIGHT_BYTES)
+            stop(world, laggard)
+        catch_up_with_damage(world, victim, places, max(places) - 1)
+        if is_needed:
+            world.start(laggard)
+            world.until(lambda: 1 in world.nodes[laggard].host.groups)
+        check(world, 1020)
 
 
 class Forgetful(Toy):
