@@ -157,7 +157,7 @@ def test_the_commands_print_all_of_a_large_argument_and_result(cluster, jobs, pr
 def test_a_list_counts_the_calls_that_it_cannot_read_and_shows_the_others(cluster, jobs, client, prefix):
     job = jobs.task(name="echo")(echo).enqueue(1)
     queue = f"{prefix}default"
-    client.send(queue, b'{"task":"echo","args":%s}' % (b"[" * 50_000 + b"]" * 50_000))
+    client.send(queue, b'{"task":"echo","args":%s}' % (b"[" * 500_000 + b"]" * 500_000))
     client.send(queue, b'{"task":"echo","run_after":1e300}')
     client.send(queue, encode(Call(task="echo", id="$(touch x)", args=[nested(600)])))
     result = CliRunner().invoke(command_line, ["job", "list", queue, "--url", cluster.url])
