@@ -6,7 +6,8 @@
 
 Rules:
 
-1. `Invariant: 0 <= match < next`. Within a term `match` falls only if the follower lost durable state.
+1. `Invariant: 0 <= match < next`. Within a term `match` falls only if the follower lost durable state,
+   or can no longer read the entry there.
 2. A successful response never lowers `next`. Only a rejection, a lost link or a heartbeat response
    that shows missing entries does.
 3. `sent_match`, `sent_next` and `sent_commit` are the values when the newest heartbeat was sent. Only

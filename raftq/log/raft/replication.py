@@ -20,6 +20,8 @@ Rules:
    during a probe. Its node may lead other groups, which need current metadata.
 9. A damaged follower may hold appends unacknowledged until they can replace its tail (`follower.py`, rule 9).
    They may exceed the window, so it is reopened after each round without progress while that tail is longer.
+10. Damage may spread to the entry at the match index, and no repair joins a conflicting tail. So the match index is
+    then searched for again, as an exception to rule 2. It was below this term's entries, and has committed nothing.
 """
 
 from typing import Final
@@ -241,6 +243,9 @@ def on_append_reply(leader: Replica, message: AppendReply) -> None:
 def _refused(leader: Replica, progress: FollowerProgress, message: AppendReply) -> None:
     """Probe again from the highest index at which the logs may match."""
     refused = message.refused_index
+    if _is_match_unreadable(leader, progress, message):
+        progress.match = Index(0)
+        leader.matches.pop(progress.replica, None)
     if progress.stage is ReplicationStage.SNAPSHOT or not progress.match < refused < progress.next:
         # Stale: a follower keeps what it has acknowledged.
         return
@@ -249,6 +254,16 @@ def _refused(leader: Replica, progress: FollowerProgress, message: AppendReply) 
     hint = min(message.hint_index, Index(refused - 1))
     agreed = leader.log.last_at_most(hint, message.hint_term)
     progress.begin_probe(Index(max(progress.match, agreed) + 1))
+
+
+def _is_match_unreadable(leader: Replica, progress: FollowerProgress, refusal: AppendReply) -> bool:
+    """Whether a damaged follower refuses a probe at its match index, before a tail that may conflict (rule 10)."""
+    return (
+        progress.stage is ReplicationStage.PROBE
+        and not refusal.whole
+        and refusal.refused_index == progress.match == progress.next - 1
+        and progress.match < min(leader.term_start, refusal.last_index)
+    )
 
 
 def on_heartbeat_reply(leader: Replica, message: HeartbeatReply) -> None:

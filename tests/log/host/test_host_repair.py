@@ -390,16 +390,23 @@ def depose_with_a_tail(world, shared):
     return victim, laggard, places
 
 
+def flip_entry(world, name, place):
+    flip(world, name, f"group-1/segment-{place.segment:08d}.log", place.position + 150)
+
+
 def catch_up_with_damage(world, victim, places, shared_end):
     """Start a replica with a flipped bit in each of these entries. Its log must never end before `shared_end`."""
     for place in places.values():
-        flip(world, victim, f"group-1/segment-{place.segment:08d}.log", place.position + 150)
+        flip_entry(world, victim, place)
     drop_indexes(world, victim)
     world.start(victim)
     world.until(lambda: 1 in world.nodes[victim].host.groups)
     assert world.group(victim).raft.commit_index < min(places)
     world.fabric.heal()
+    wait_for_catch_up(world, victim, shared_end)
 
+
+def wait_for_catch_up(world, victim, shared_end):
     def has_caught_up():
         raft = world.group(victim).raft
         assert raft.last_index >= shared_end
@@ -439,6 +446,32 @@ def test_unreadable_entries_that_exceed_the_leaders_window_are_replaced(monkeypa
             world.start(laggard)
             world.until(lambda: 1 in world.nodes[laggard].host.groups)
         check(world, 1020)
+
+
+def test_a_conflicting_tail_is_replaced_when_damage_spreads_to_the_last_acknowledged_entry():
+    """The replica then refuses an index that the leader knows to match. No repair can join, and the quorum waits."""
+    with HostCluster() as world:
+        world.start()
+        victim, laggard, places = depose_with_a_tail(world, 12)
+        (heir,) = set(world.nodes) - {laggard}
+        stop(world, laggard)
+        first, shared_end = min(places), max(places) - 1
+        world.start(victim)
+        world.until(lambda: 1 in world.nodes[victim].host.groups)
+        group = world.group(victim)
+        for index in range(first + 2, shared_end + 2):
+            flip_entry(world, victim, places[index])
+        world.fabric.heal()
+        world.until(lambda: group.raft.held_append is not None)
+        follower = world.group(heir).raft.progress[group.replica]
+        world.until(lambda: follower.match > group.raft.commit_index)
+        assert group.raft.held_append is not None
+        flip_entry(world, victim, places[follower.match])
+        group.log.record_damage(follower.match, follower.match, "a flipped bit")
+        wait_for_catch_up(world, victim, shared_end)
+        world.start(laggard)
+        world.until(lambda: 1 in world.nodes[laggard].host.groups)
+        check(world, 20)
 
 
 class Forgetful(Toy):
