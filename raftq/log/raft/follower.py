@@ -19,6 +19,8 @@ Rules:
 9. An unreadable entry above the commit index is no conflict: it may be committed, and only the end of this
    log keeps the replica from voting for a candidate without it. So an append that would shorten the log
    there is *held*, and joined with the following ones until they replace all that may be committed.
+10. A snapshot discards the whole log. If it ends at an unreadable entry, those after it may be committed, so the
+    replica becomes amnesiac. Otherwise it could elect a candidate without them.
 """
 
 from typing import Final
@@ -286,6 +288,8 @@ def on_snapshot_chunk(follower: Replica, message: SnapshotChunk) -> None:
         follower.incoming = None
         _installed(follower, message)
         return
+    if _may_overwrite_committed(follower, message):
+        follower.may_vote = False
     present = follower.incoming
     if present is not None and present.index > follower.commit_index and not message.restart:
         if not _is_same_snapshot(present, message):
@@ -304,6 +308,13 @@ def on_snapshot_chunk(follower: Replica, message: SnapshotChunk) -> None:
     # The result of the installation goes to the sender of the latest chunk.
     follower.incoming = message
     _report(follower, message, follower.incoming_bytes)
+
+
+def _may_overwrite_committed(follower: Replica, snapshot: SnapshotChunk) -> bool:
+    """Whether the log has entries after this snapshot that are not known to conflict with it (rule 10)."""
+    log = follower.log
+    is_longer = log.last_index > snapshot.index and log.last_term >= snapshot.snapshot_term
+    return is_longer and log.chain(snapshot.index) is None
 
 
 def _is_same_snapshot(one: SnapshotChunk, other: SnapshotChunk) -> bool:

@@ -52,6 +52,35 @@ def test_first_piece_of_a_snapshot_commits_nothing():
     assert cluster.converged()
 
 
+@pytest.mark.parametrize(
+    ("is_readable", "is_last", "snapshot_term", "may_vote"),
+    [(False, False, 1, False), (True, False, 1, True), (False, True, 1, True), (False, False, 2, True)],
+    ids=["unknown", "conflicting", "nothing after it", "of an older term"],
+)
+def test_a_replica_stops_voting_before_a_snapshot_discards_entries_that_may_be_committed(
+    is_readable, is_last, snapshot_term, may_vote
+):
+    cluster = led()
+    deposed_with_tail(cluster)
+    cluster.compact(2)
+    meta = cluster[2].log.snapshot
+    index = Index(cluster.core(1).last_index - (not is_last))
+    cluster.crash(1)
+    cluster.restart(1)
+    deposed = cluster.core(1)
+    assert deposed.commit_index < index
+    if not is_readable:
+        stored_chain = cluster[1].log.chain
+        cluster[1].log.chain = lambda at: None if at == index else stored_chain(at)
+    cluster.step(
+        SnapshotChunk(
+            ReplicaId(2), ReplicaId(1), cluster.core(2).term, index, Term(snapshot_term), meta.chain,
+            meta.log_time, encode(meta.membership), 0, b"st", done=False,
+        )
+    )  # fmt: skip
+    assert deposed.may_vote == may_vote
+
+
 def test_lost_pieces_are_sent_again():
     cluster = far_behind()
     count = [0]
