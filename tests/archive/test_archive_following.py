@@ -380,6 +380,7 @@ def test_following_goes_on_after_a_forced_recovery_that_reuses_indexes(store):
     with Disaster(3) as world:
         world.send()
         with following(world, store) as job:
+            world.run(1)  # The quorum may have acknowledged that message without n1.
             world.kill("n1")
             for _ in range(4):
                 world.send()

@@ -34,6 +34,11 @@ def fenced_twins(seed=0):
     return twins, transfer
 
 
+def needed_batches(transfer):
+    partition = transfer.export.partition
+    return [each for each in transfer.uncopied() if not partition.is_gone(each[0][0], each[1])]
+
+
 def cancel_and_go_on(twins, transfer):
     assert isinstance(transfer.activate(), Exception)
     transfer.abort()
@@ -62,10 +67,8 @@ def test_a_damaged_or_truncated_state_is_refused_and_the_source_goes_on():
 
 @pytest.mark.parametrize("missing", ["first", "middle", "last", "state"])
 def test_an_incomplete_copy_is_refused_and_the_source_goes_on(missing):
-    twins, transfer = fenced_twins()
-    partition = transfer.export.partition
-    needed = [each for each in transfer.uncopied() if not partition.is_gone(each[0][0], each[1])]
-    assert len(needed) > 2
+    twins, transfer = next(pair for pair in map(fenced_twins, range(50)) if len(needed_batches(pair[1])) > 2)
+    needed = needed_batches(transfer)
     if missing != "state":
         del needed[{"first": 0, "middle": 1, "last": -1}[missing]]
         list(transfer.state_steps(transfer.encoded_state()))

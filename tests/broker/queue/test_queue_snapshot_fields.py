@@ -2,7 +2,7 @@
 
 import pytest
 from queue_random import RandomRun
-from queue_world import all_bytes, copy_of
+from queue_world import Client, all_bytes, copy_of
 
 from raftq.broker.queue.commands import encode_configure, encode_subscribe
 from raftq.broker.queue.commands.activate import encode_activate_level
@@ -19,6 +19,7 @@ def machine():
     random_run.world.operate(encode_subscribe, subscription="some", start="latest", filter='{"a":[1]}')
     for _ in range(60):
         random_run.step()
+    Client(random_run.world)  # The run may have ended every session.
     random_run.world.apply(encode_move(Move(BEGIN, queue=99, partition=0, move=1)))
     standby = {"queue": 98, "partition": 0, "move": 1, "stream": 1}
     random_run.world.apply(encode_configure(98, 0, 1, QueueConfig()))
@@ -35,6 +36,8 @@ def test_every_slot_is_encoded_or_declared_derived(owner, machine, monkeypatch):
         read.add(name)
         return object.__getattribute__(self, name)
 
+    for partition in machine._state.partitions.values():
+        partition.saved = b""  # Otherwise an earlier snapshot's bytes are used again.
     monkeypatch.setattr(owner, "__getattribute__", note)
     all_bytes(machine)
     read -= {"saved"} & DERIVED[owner]  # It stands for the others until they change.

@@ -9,6 +9,7 @@ from raftq.base.wire import cbor, reading
 from raftq.base.wire.frames import FrameKind
 from raftq.errors import InvalidArgument, OffsetOutOfRange, QueueNotFound
 from raftq.log.host.tuning import Tuning
+from raftq.sim.environment.network import Latency
 
 DIFFERENCE = SECOND // 2
 """Clocks of machines differ by less."""
@@ -129,9 +130,12 @@ def test_a_burst_of_requests_on_one_connection_does_not_starve_others(world, cli
     client.control(do="list_queues")  # Waits for the first election.
     busy = world.connect("n2")
     request = cbor.encode({"do": "list_queues"})
+    # Requests take no simulated time, so the other one must arrive in the same instant as the burst.
+    world.fabric.set_latency(Latency(micros_min=100, micros_max=100, spike_micros=0, bytes_per_micro=10**9))
     asked = [busy.ask(FrameKind.CONTROL, request) for _ in range(500)]
     quick = client.ask(FrameKind.CONTROL, request)
     world.until(lambda: quick, 1)
+    world.fabric.set_latency(None)
     assert sum(map(bool, asked)) < 250
     world.until(lambda: all(asked), 10)
     assert {kind for ((kind, _),) in asked} == {FrameKind.CONTROLLED}
