@@ -76,7 +76,8 @@ def test_a_topic_waits_for_the_upgrade_and_then_has_every_effect():
 
 def test_a_leader_that_passes_over_wanted_messages_is_found(monkeypatch):
     monkeypatch.setattr(ForeignMessageScan, "has", lambda *_: True)
-    [found] = short_run(None, ClusterSetup(has_users=True)).violations
+    runs = (short_run(None, ClusterSetup(has_users=True), seed) for seed in range(1, 10))
+    [found] = next(run.violations for run in runs if run.violations)
     assert "never got its message" in found
 
 

@@ -57,9 +57,14 @@ def test_a_node_outlasts_a_full_disk(seed):
 
 def test_read_errors_and_corrupted_state_pass():
     kinds = [*FURTHER_KINDS, "kill"]
-    result = simulate(3, nodes=3, seconds=6, operations=50, faults=8, kinds=kinds)
-    assert result.violations == ()
-    assert [kind for kind in kinds if f"fault {kind}" not in result.counters] == []
+    missing = kinds
+    for seed in range(3, 13):  # A fault needs an opportunity, which a short run may lack.
+        result = simulate(seed, nodes=3, seconds=6, operations=50, faults=8, kinds=kinds)
+        assert result.violations == ()
+        missing = [kind for kind in missing if f"fault {kind}" not in result.counters]
+        if not missing:
+            break
+    assert missing == []
 
 
 @pytest.mark.end_to_end

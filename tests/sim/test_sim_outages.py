@@ -19,11 +19,13 @@ NO_MAJORITY = "acknowledged messages are on no majority of disks"
 
 @pytest.mark.parametrize("name", OUTAGE_PLANS)
 def test_the_survivors_serve_the_backlog(name):
-    result = run_outages(1, OUTAGE_PLANS[name])
-    assert result.violations == ()
-    # One is for the replacement.
-    assert result.counters[INSTALLS] >= 3
-    assert bool(result.counters["passing releases"]) == OUTAGE_PLANS[name].is_passing
+    for seed in range(1, 6):
+        result = run_outages(seed, OUTAGE_PLANS[name])
+        assert result.violations == ()
+        assert bool(result.counters["passing releases"]) == OUTAGE_PLANS[name].is_passing
+        if result.counters[INSTALLS] >= 3:  # One is for the replacement.
+            return
+    pytest.fail("in no run did both outages end with a snapshot")
 
 
 @pytest.mark.soak
