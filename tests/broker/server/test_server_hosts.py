@@ -38,6 +38,8 @@ class SharedHosts(Growing):
         url = "raftq://" + ",".join(str(client_address(name)) for name in names)
         self.client = AsyncClient(url, outside=self.client_environment)
         self.admin = self.client.cluster
+        self.call(self.client.list_queues())
+        self.run(0.5)  # A queue is placed only on the groups that are active by then.
         self.call(self.client.create_queue("q", partitions=6))
         self.call(self.client.send_many("q", BODIES, keys=BODIES))
 
@@ -115,11 +117,14 @@ def test_a_new_cluster_is_safe_without_a_move(names, factor):
         world.check_survives("a")
 
 
-def test_the_first_groups_are_completed_if_their_commands_are_lost(monkeypatch):
-    report = Reconciler._report
+@pytest.mark.parametrize("lost_counts", [0, 4])
+def test_the_first_groups_are_completed_if_their_commands_are_lost(monkeypatch, lost_counts):
+    report, lost = Reconciler._report, []
 
     def lossy(reconciler, key, command):
-        if not isinstance(command, CreateGroup) or command.group < 3:
+        if key == "groups" and len(lost) < lost_counts:
+            lost.append(command)
+        elif not isinstance(command, CreateGroup) or command.group < 3:
             report(reconciler, key, command)
 
     monkeypatch.setattr(Reconciler, "_report", lossy)

@@ -322,14 +322,15 @@ class Reconciler:
             nodes = self._controller.node_states(machine)
             if factor != machine.settings.replication_factor:
                 self._report("factor", ConfigureCluster(replication_factor=factor))
-            elif hosts_matter(nodes):  # Some nodes share a host, but not all.
-                # With this setting, the next leader creates the rest if this one fails halfway.
+            elif not hosts_matter(nodes):
+                self._report("groups", EnsureGroups(count=count, replicas=factor))
+            elif count != machine.settings.groups:
+                # This commits before any group, so that the next leader creates the rest if this one fails halfway.
                 self._report("groups", ConfigureCluster(groups=count))
+            else:  # Some nodes share a host, but not all.
                 first = len(machine.groups())
                 for command in first_groups(nodes, first=first, count=count, factor=factor):
                     self._report(("group", command.group), command)
-            else:
-                self._report("groups", EnsureGroups(count=count, replicas=factor))
 
     # --- The leader of a queue group ----------------------------------------------------------
 
