@@ -130,6 +130,28 @@ def test_a_gateway_that_stops_at_any_moment_repeats_nothing(room):
     run(scenario, seconds=600)
 
 
+def test_a_gateway_that_stops_while_a_task_ends_records_its_outcome(monkeypatch):
+    report_end = moves._MoveTaskRunner._report_end
+
+    async def scenario(gateway):
+        async def slowly(*arguments):
+            is_ending.set()
+            await asyncio.sleep(0.1)
+            await report_end(*arguments)
+
+        is_ending = asyncio.Event()
+        monkeypatch.setattr(moves._MoveTaskRunner, "_report_end", slowly)
+        await gateway.admin.create_queue("dead", semantics="sqs")
+        await gateway.admin.create_queue("q", semantics="sqs", dead_letter_queue="dead")
+        await bury(gateway.admin, "qq")
+        await start(gateway)
+        await is_ending.wait()
+        await cancel_all(gateway.tasks)
+        assert await outcome(gateway) == ("COMPLETED", 2, None)
+
+    run(scenario)
+
+
 @pytest.mark.parametrize("options", [FAIR, FIFO], ids=["fair", "fifo"])
 def test_messages_that_fail_again_take_no_other_dead_letters_place(options):
     async def scenario(gateway):

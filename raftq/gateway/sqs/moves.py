@@ -162,10 +162,17 @@ class _MoveTaskRunner:
             if self._kept:
                 reason = f"{_UNWANTED}: {reason} stopped the task, which {self._kept.summary}"
         finally:
-            await cancel_all([self._reporting, extending])
-            await self._held.requeue()
-            with suppress(RaftqError):
-                await self._report_end(status, reason)
+            ending = start_task(self._end([self._reporting, extending], status, reason))
+            try:
+                await asyncio.shield(ending)
+            finally:  # A gateway that stops just now must not leave the task running, with an outdated count.
+                await ending
+
+    async def _end(self, timers: list[asyncio.Future[None]], status: str, reason: str) -> None:
+        await cancel_all(timers)
+        await self._held.requeue()
+        with suppress(RaftqError):
+            await self._report_end(status, reason)
 
     async def _report_end(self, status: str, reason: str) -> None:
         """Store the outcome, with the gateway's login if need be. Otherwise the task would seem to run on."""
