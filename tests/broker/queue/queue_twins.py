@@ -333,7 +333,8 @@ class Twins:
         def request(site):
             reply = site.send(sweep.encode_sweep(sweep.Sweep(site.queues[queue], 0, *fields, phase)))
             if isinstance(reply, Swept):
-                return reply[:2], [each.ranges for each in reply.redriven]
+                # Adjacent ranges may or may not be joined.
+                return reply[:2], [[at for span in each.ranges for at in range(*span)] for each in reply.redriven]
             return reply
 
         self.both(request)

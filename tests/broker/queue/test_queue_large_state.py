@@ -37,10 +37,10 @@ def loaded(slices):
 
 
 @cache
-def upgraded_log(seed):
+def upgraded_log(seed, last_level=3):
     """Ninety steps at level 2, and as many at level 3."""
     random_run = RandomRun(seed)
-    for level in (2, 3):
+    for level in range(2, last_level + 1):
         random_run.world.apply(encode_activate_level(level))
         for _ in range(90):
             random_run.step()
@@ -79,7 +79,7 @@ def test_replicas_agree_whatever_their_chunks_and_restarts(seed, monkeypatch):
 @pytest.mark.parametrize("level", [2, 3])
 def test_a_damaged_snapshot_is_refused_and_leaves_the_state_alone(level, monkeypatch):
     source, draw = QueueMachine(), Random(level)
-    for line in upgraded_log(1)[: 80 if level == 2 else None]:
+    for line in upgraded_log(1, last_level=level):
         replay(source, *line)
     assert source.level == level
     use_tiny_chunks(monkeypatch)

@@ -77,6 +77,7 @@ def test_abandon_refuses_groups_that_work_or_may_only_be_down(world):
         with pytest.raises(InvalidArgument, match=f"{world.node} may only be down"):
             abandon(world, *groups)
     world.start(world.node)
+    world.run(5)  # The client pauses before it tries that node again.
     world.check_works()
 
 

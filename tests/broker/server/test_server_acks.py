@@ -92,6 +92,7 @@ def test_a_leaders_own_sync_is_waited_for(world):
     # Two followers may have it before: then it is committed, which is more than was asked for.
     index = client.publish(queue, [b"a"], acks=ACKS_LEADER).index
     assert index <= max(group.raft.durable_index, group.raft.commit_index)
+    world.machines[world.leader(1)].disk.stall(100_000)  # Otherwise the sync may end before the response arrives.
     assert client.publish(queue, [b"b"], acks=ACKS_NONE).index > group.raft.durable_index
 
 

@@ -281,7 +281,8 @@ def test_one_large_send_does_not_make_a_copy_take_many_steps_at_once(monkeypatch
         assert not store.files.files
         wire.publish(events, [bytes(250 * 1024)] * 4)
         world.until(lambda: store.files.files)
-    assert 1 < max(copied.values()) <= 5
+    assert sum(copied.values()) > 5
+    assert max(copied.values()) <= 5
 
 
 def test_scans_narrow_among_scattered_dead_letters(monkeypatch):
