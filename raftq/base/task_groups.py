@@ -72,6 +72,20 @@ def start_task(work: Awaitable[Result]) -> asyncio.Future[Result]:
     return task
 
 
+async def shielded(future: asyncio.Future[Result]) -> Result:
+    """Wait for a future that goes on if the caller is cancelled.
+
+    On Python 3.14, `asyncio.shield` then logs the future's error as unhandled, even if another waiter handles it.
+    """
+    try:
+        if not future.done():
+            await asyncio.wait([future])
+    finally:
+        if future.done() and not future.cancelled():
+            future.exception()  # Otherwise asyncio warns of an error that came together with the cancellation.
+    return future.result()
+
+
 async def cancel_all(tasks: Iterable[asyncio.Future[Any]]) -> None:
     """Cancel the tasks and wait for their ends. Their errors are discarded."""
     tasks = list(tasks)

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final
 
 from raftq.base.limits import SECOND
-from raftq.base.task_groups import race
+from raftq.base.task_groups import race, shielded
 from raftq.bench.brokers.ours import Raftq
 from raftq.bench.child import ParentHandle, child
 from raftq.bench.clusters import cluster
@@ -30,7 +30,7 @@ _DAY_SECONDS: Final = 86_400
 
 async def _run_mirror(primary: str, standby: str, parent: ParentHandle) -> int:
     async def stopped() -> None:
-        await asyncio.shield(parent.stopped)
+        await shielded(parent.stopped)
 
     async with AsyncClient(primary) as source, AsyncClient(standby) as target:
         mirror = StandbyMirror(source, target, _QUEUE)

@@ -26,6 +26,7 @@ from raftq.base.limits import BALLAST_BYTES, FEATURE_LEVEL, MAX_NODE_NAME, MIB, 
 from raftq.base.observability.logs import logger
 from raftq.base.security import scram
 from raftq.base.security.pending_connections import small_port_limit
+from raftq.base.task_groups import shielded
 from raftq.base.text.parsing import Duration, Size, parse_path
 from raftq.base.wire import operations as ops
 from raftq.broker.server import Address, Member, NodeConfig, read_buffer_memory, read_tuning
@@ -440,7 +441,7 @@ class LoopRuntime:
 
     async def failed(self) -> BaseException:
         assert self._failed is not None, "the node has not been started"
-        return await asyncio.shield(self._failed)
+        return await shielded(self._failed)
 
     async def stop(self) -> None:
         self._unregister()

@@ -16,7 +16,7 @@ from raftq.base.batch import Headers
 from raftq.base.env.process import thread_id
 from raftq.base.outcomes import own_copy
 from raftq.base.single_flight import SingleFlight
-from raftq.base.task_groups import race
+from raftq.base.task_groups import race, shielded
 from raftq.client import tracing
 from raftq.client.options import ManyOptions, MessageOptions
 from raftq.client.producing.encoding import Envelope, as_bytes, encode_many, envelope_of
@@ -317,7 +317,7 @@ class FederatedProducer:
         """Internal: as `flush`, but keep the failures."""
         while self._buffer:
             task = self._hurry()
-            await asyncio.shield(asyncio.gather(task, return_exceptions=True))
+            await shielded(asyncio.gather(task, return_exceptions=True))
             if not task.cancelled():
                 task.result()
                 return

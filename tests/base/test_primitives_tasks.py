@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftq.base.task_groups import at_most, cancel_all, finish_all, together
+from raftq.base.task_groups import at_most, cancel_all, finish_all, shielded, together
 from raftq.sim.environment.loop import SimLoop
 
 
@@ -108,3 +108,20 @@ def test_cancel_all_waits_and_discards_errors():
 
     simulate(main())
     assert jobs.events[2:] == ["cancel b", "cleaned b"]
+
+
+def test_shielded_work_outlives_a_cancelled_waiter_and_gives_its_error_only_to_the_other():
+    async def scenario():
+        unhandled = []
+        asyncio.get_running_loop().set_exception_handler(lambda _loop, context: unhandled.append(context))
+        work = asyncio.get_running_loop().create_future()
+        cancelled, patient = (asyncio.ensure_future(shielded(work)) for _ in range(2))
+        await asyncio.sleep(0)
+        await cancel_all([cancelled])
+        work.set_exception(KeyError("late"))
+        with pytest.raises(KeyError, match="late"):
+            await patient
+        assert cancelled.cancelled()
+        assert unhandled == []
+
+    asyncio.run(scenario())

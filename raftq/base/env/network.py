@@ -28,6 +28,7 @@ import aiohappyeyeballs
 from raftq.base.addresses import Address
 from raftq.base.env import Listener, ProtocolFactory
 from raftq.base.env.resolver import DnsLookup, HostName
+from raftq.base.task_groups import shielded
 from raftq.errors import InvalidArgument
 
 SILENCE_SECONDS = 10
@@ -161,7 +162,7 @@ async def _open(factory: ProtocolFactory, **target: Any) -> None:
     setup = _SocketSetup(factory, asyncio.Event())
     opening = asyncio.create_task(asyncio.get_running_loop().create_connection(lambda: setup, **target))
     try:
-        await asyncio.shield(opening)
+        await shielded(opening)
     except asyncio.CancelledError:
         setup.cancelled.set()
         if setup.stream is None:

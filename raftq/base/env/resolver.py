@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 from aiohappyeyeballs import AddrInfoType
 
 from raftq.base.env.threads import run_on_thread, unpatched
+from raftq.base.task_groups import shielded
 
 FRESH_ADDRESS_SECONDS: Final = 0.1
 """For how long after the start of a lookup a dial prefers waiting for it to using known addresses."""
@@ -81,7 +82,7 @@ class HostName:
             seconds = lookup.began + FRESH_ADDRESS_SECONDS - asyncio.get_running_loop().time()
             await asyncio.wait([lookup.task], timeout=max(seconds, 0))
             return
-        failure = await asyncio.shield(lookup.task)
+        failure = await shielded(lookup.task)
         if failure is not None and not self.addresses:
             raise failure
 

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
+from raftq.base.task_groups import shielded
 from raftq.bench.load.receiving import subscription_name
 from raftq.bench.load.workload import Workload
 from raftq.client.client import AsyncClient
@@ -93,7 +94,7 @@ async def _for_each(names: Sequence[str], call: Callable[[str], Awaitable[None]]
         group = names[first : first + _CONCURRENT_CALLS]
         calls = asyncio.gather(*map(call, group), return_exceptions=True)
         try:
-            await asyncio.shield(calls)
+            await shielded(calls)
         finally:
             results = await calls
         for result in results:

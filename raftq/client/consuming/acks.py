@@ -17,7 +17,7 @@ from functools import partial
 from typing import Final
 
 from raftq.base.ids import GroupId
-from raftq.base.task_groups import cancel_all, finish_all
+from raftq.base.task_groups import cancel_all, finish_all, shielded
 from raftq.base.wire.requests import ACK
 from raftq.client.consuming.confirmations import SettleAttempt, is_known_lost, receipts_in, warn_of_losses
 from raftq.client.consuming.reconnect import Reconnector
@@ -191,10 +191,10 @@ class GroupAckBuffer:
             if self._requests:
                 self._settling.hurry()
             while len(self._requests) >= REQUESTS_MAX:
-                await asyncio.shield(self._requests[0])
+                await shielded(self._requests[0])
             self._start()
             for request in self._requests.copy():
-                await asyncio.shield(request)
+                await shielded(request)
         finally:
             self._waiters -= 1
 

@@ -18,7 +18,7 @@ from contextlib import contextmanager, suppress
 from typing import Final, Generic
 
 from raftq.base.ids import GroupId
-from raftq.base.task_groups import cancel_all
+from raftq.base.task_groups import cancel_all, shielded
 from raftq.base.text.plurals import counted
 from raftq.client.consuming.confirmations import receipts_in
 from raftq.client.consuming.feed import ConsumerFeed
@@ -162,4 +162,4 @@ async def _wait_briefly(acks: list[asyncio.Task[None]]) -> None:
     with suppress(TimeoutError):
         async with asyncio.timeout(_PATIENCE_SECONDS):
             for ack in acks:
-                await asyncio.shield(ack)
+                await shielded(ack)

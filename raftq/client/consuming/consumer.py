@@ -36,7 +36,7 @@ from raftq.base.failures import OVERDUE
 from raftq.base.ids import GroupId
 from raftq.base.limits import MAX_RECEIVE_MESSAGES, VISIBILITY_MICROS_MAX
 from raftq.base.redaction import printable
-from raftq.base.task_groups import cancel_all, finish_all
+from raftq.base.task_groups import cancel_all, finish_all, shielded
 from raftq.base.text.parsing import Duration, Size, duration_us, parse_size, shown
 from raftq.base.text.plurals import counted
 from raftq.base.wire.requests import NACK
@@ -276,7 +276,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             if self.is_open:
                 await self._shut_down(failure)
             elif self._rest_of_close is not None:
-                await asyncio.shield(asyncio.gather(self._rest_of_close, return_exceptions=True))
+                await shielded(asyncio.gather(self._rest_of_close, return_exceptions=True))
 
     async def _shut_down(self, failure: BaseException | None) -> None:
         self.is_open = False

@@ -32,6 +32,7 @@ from operator import attrgetter
 from typing import Any, Final, Generic
 
 from raftq.base.ids import GroupId, Partition
+from raftq.base.task_groups import shielded
 from raftq.base.wire.errors import WireError
 from raftq.client.consuming.group_turns import FairGroupOrder
 from raftq.client.consuming.watches import ReadinessWatches
@@ -238,7 +239,7 @@ class ReceiveFlow(Generic[AnyMessage]):
         if self._asked:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
-                    await asyncio.shield(asyncio.gather(*self._tasks, return_exceptions=True))
+                    await shielded(asyncio.gather(*self._tasks, return_exceptions=True))
 
     # --- Events ------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Final
 
+from raftq.base.task_groups import shielded
 from raftq.client.transport.connection import Connection
 from raftq.errors import ClusterMismatch
 
@@ -35,7 +36,7 @@ async def check_agreement(
     """
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
-            await asyncio.shield(asyncio.gather(*openings, return_exceptions=True))
+            await shielded(asyncio.gather(*openings, return_exceptions=True))
     finished = [each for each in openings if each.done() and not each.cancelled()]
     for error in filter(None, map(disagreement, finished)):
         raise error

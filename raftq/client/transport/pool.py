@@ -19,6 +19,7 @@ from typing import Final
 from raftq.base.addresses import Address
 from raftq.base.env import Network
 from raftq.base.ids import ClusterId
+from raftq.base.task_groups import shielded
 from raftq.base.wire.handshake import (
     ALERTS,
     CANCELS,
@@ -217,7 +218,7 @@ class ConnectionPool(ABC):
                 grace = min(GRACE_SECONDS + (0 if self._opening else took), seconds / 2)
                 self._agreement = asyncio.get_running_loop().create_task(self._agree(found, grace))
                 self._agreement.add_done_callback(lambda task: task.cancelled() or task.exception())
-            await asyncio.shield(self._agreement)
+            await shielded(self._agreement)
         return found
 
     async def _agree(self, first: Connection, seconds: float) -> None:

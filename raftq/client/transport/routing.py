@@ -21,7 +21,7 @@ from raftq.base.env import Network
 from raftq.base.env.network import is_wildcard
 from raftq.base.ids import GroupId, QueueId
 from raftq.base.single_flight import SingleFlight
-from raftq.base.task_groups import cancel_all, start_task, together
+from raftq.base.task_groups import cancel_all, shielded, start_task, together
 from raftq.base.wire import operations as ops
 from raftq.base.wire.control import check_queue_name
 from raftq.base.wire.errors import Moved, NotLeader, WireError
@@ -488,7 +488,7 @@ class Router(ConnectionPool):
             self._refreshing = asyncio.get_running_loop().create_task(self._fetch_metadata(None))
         try:
             async with asyncio.timeout(seconds):
-                await asyncio.shield(self._refreshing)
+                await shielded(self._refreshing)
         except TimeoutError:
             pass  # Without a cached leader, any node forwards the request.
 

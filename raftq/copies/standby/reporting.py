@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftq.base.limits import SECOND
+from raftq.base.task_groups import shielded
 from raftq.base.wire import operations as ops
 from raftq.copies.backup.cluster import ClusterRequests
 from raftq.errors import RaftqError
@@ -41,7 +42,7 @@ class StandbyReporter:
         if is_news:
             with suppress(TimeoutError, RaftqError):
                 async with asyncio.timeout(_WAIT_SECONDS):
-                    await asyncio.shield(sending)
+                    await shielded(sending)
 
     def _is_news(self, report: ops.StandbyReport) -> bool:
         if self._sent is None:

@@ -22,7 +22,7 @@ from raftq.base.placement.federation import ClusterRecord, Destination, Layout, 
 from raftq.base.placement.shards import ShardMap
 from raftq.base.redaction import printable
 from raftq.base.single_flight import SingleFlight
-from raftq.base.task_groups import cancel_all, together
+from raftq.base.task_groups import cancel_all, shielded, together
 from raftq.base.text.commands import raftq_command
 from raftq.base.wire import operations as ops
 from raftq.client.compat.older_nodes import lacks_field
@@ -358,8 +358,8 @@ class Registry:
                 self._refreshing[key] = asyncio.create_task(refresh(name, key)), self.now()
             task, begun = self._refreshing[key]
             if age > STALE_SECONDS and (left := begun + REFRESH_SECONDS - self.now()) > 0:
-                # A cancelled `shield` searches the callbacks of all waiters, so they share one.
-                wait = partial(asyncio.shield, task)
+                # A cancelled wait searches the callbacks of all waiters, so they share one.
+                wait = partial(shielded, task)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(left):
                         await self._refresh_waits.run(task, wait, seconds=left)

@@ -32,7 +32,7 @@ from msgspec.structs import replace
 from raftq import AsyncClient
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX, SQS_LABEL_PREFIX, SQS_MOVE_LABEL_PREFIX
 from raftq.base.security.permissions import User, names_subscription
-from raftq.base.task_groups import cancel_all, start_task
+from raftq.base.task_groups import cancel_all, shielded, start_task
 from raftq.client.internal.message_walk import WalkedMessage, WalkStep
 from raftq.client.internal.messages import BaseMessage
 from raftq.errors import AccessDenied, AuthenticationFailed, QueueNotFound, RaftqError
@@ -164,7 +164,7 @@ class _MoveTaskRunner:
         finally:
             ending = start_task(self._end([self._reporting, extending], status, reason))
             try:
-                await asyncio.shield(ending)
+                await shielded(ending)
             finally:  # A gateway that stops just now must not leave the task running, with an outdated count.
                 await ending
 

@@ -27,6 +27,7 @@ from raftq import AsyncClient, Message, QueueClient, Receipt
 from raftq.base.endings import FILTERED, SETTLED_BEFORE
 from raftq.base.queue_options import wants_marked_bodies
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX, SQS_HEADER_PREFIX
+from raftq.base.task_groups import shielded
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.settings import OVERHEAD_BYTES, Keyring
 from raftq.errors import InvalidArgument, RaftqError, UnsupportedVersion
@@ -82,7 +83,7 @@ class DeadLetterReturner:
         """Send the copies, `remove` the dead letters that are no longer needed, and return the others."""
         returning = asyncio.ensure_future(self._run(letters, remove))
         try:
-            return await asyncio.shield(returning)
+            return await shielded(returning)
         except asyncio.CancelledError:
             await returning  # Rule 6.
             raise

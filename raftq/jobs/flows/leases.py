@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeVar
 
 from raftq.base.limits import MIB
-from raftq.base.task_groups import cancel_all, start_task
+from raftq.base.task_groups import cancel_all, shielded, start_task
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.errors import RaftqError, StaleReceipt
@@ -144,7 +144,7 @@ class FlowLeases:
         task = start_task(work)
         self._unfinished[task] = None
         task.add_done_callback(self._unfinished.pop)
-        return await asyncio.shield(task)
+        return await shielded(task)
 
     async def confirm(self, lease: FlowLease, *, is_in_doubt: bool) -> None:
         now = self._loop.time()
