@@ -77,10 +77,18 @@ async def shielded(future: asyncio.Future[Result]) -> Result:
 
     On Python 3.14, `asyncio.shield` then logs the future's error as unhandled, even if another waiter handles it.
     """
+    if future.done():
+        return future.result()
+    ended = asyncio.Event()
+
+    def on_end(_future: asyncio.Future[Result]) -> None:
+        ended.set()
+
+    future.add_done_callback(on_end)
     try:
-        if not future.done():
-            await asyncio.wait([future])
+        await ended.wait()
     finally:
+        future.remove_done_callback(on_end)
         if future.done() and not future.cancelled():
             future.exception()  # Otherwise asyncio warns of an error that came together with the cancellation.
     return future.result()
