@@ -1,3 +1,3 @@
 """The version of raftq. A literal, because importing `importlib.metadata` slows every start."""
 
-VERSION = "0.9.0"
+VERSION = "0.10.0"

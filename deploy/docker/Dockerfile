@@ -1,4 +1,4 @@
-# From the root of the source tree: docker build -f deploy/docker/Dockerfile -t raftq:0.9.0 .
+# From the root of the source tree: docker build -f deploy/docker/Dockerfile -t raftq:0.10.0 .
 FROM python:3.13-slim AS build
 WORKDIR /source
 COPY pyproject.toml README.md LICENSE ./

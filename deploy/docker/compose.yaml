@@ -2,7 +2,7 @@
 name: raftq
 
 x-container: &container
-  image: raftq:0.9.0
+  image: raftq:0.10.0
   pull_policy: never
   restart: unless-stopped
   read_only: true
