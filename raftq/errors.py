@@ -8,7 +8,8 @@ Rules:
 2. `outcome` is ``"not_applied"`` if the request had no effect and will have none, or ``"unknown"``
    if it may have had one. Clients decide whether to retry by the instance's value.
 3. A message says what happened, to which queue, and what to do next. Tokens and the passwords of
-   URLs are masked in it, because it may quote a misplaced argument.
+   URLs are masked in it, because it may quote a misplaced argument. Its words are for people:
+   code that must tell two errors of one class apart tests their `reason`.
 4. Where a built-in fits (TimeoutError, ConnectionError, ValueError), the class derives from it too.
 5. A docstring's first line is the default message, so a state machine may store it in a reply.
 
@@ -17,11 +18,38 @@ Rules:
 
 from collections.abc import Mapping
 from types import MappingProxyType
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Final, Literal
 
 from raftq.base.redaction import redact
 
 Outcome = Literal["not_applied", "unknown"]
+
+Reason = Literal[
+    "certificate_dates",
+    "cluster_limit",
+    "missing",
+    "moved",
+    "node_removed",
+    "not_colocated",
+    "not_written_yet",
+    "store_unreachable",
+    "too_slow",
+    "unknown_operation",
+]
+
+REASONS: Final[Mapping[Reason, str]] = {
+    "certificate_dates": "A TLS certificate has expired, or is not valid yet.",
+    "cluster_limit": "The cluster has as many queues, partitions, groups or nodes as it can have.",
+    "missing": "No queue has this name.",
+    "moved": "The queue has moved to another cluster.",
+    "node_removed": "The node was removed from its cluster.",
+    "not_colocated": "The queue exists, but is no longer in the groups of the one that it was created beside.",
+    "not_written_yet": "The offset is beyond the end of the log.",
+    "store_unreachable": "The object store cannot be reached.",
+    "too_slow": "The node has closed a connection whose handshake or frame was not finished in time.",
+    "unknown_operation": "The node has no operation of this name.",
+}
+"""What each reason means. They are sent over the wire, and never changed."""
 
 RETRY_SOON_SECONDS = 0.1
 """The `retry_after` of a call whose work continues in steps."""
@@ -35,11 +63,13 @@ class RaftqError(Exception):
         outcome: "not_applied" if the request had no effect and will have none, or "unknown".
         retry_after: Seconds to wait before a retry; 0.0 if waiting would not help.
         failed: The receipts or positions of the items that failed, in a call with several.
+        reason: A fixed word that tells this case from others of its class, such as "moved"; otherwise None.
     """
 
     code: ClassVar[int] = 1
     retriable: ClassVar[bool] = False
     default_outcome: ClassVar[Outcome] = "not_applied"
+    reason: Reason | None = None
     by_position: Mapping[int, Any] = MappingProxyType({})
     """Internal: after `send_many`, the receipts of stored messages, and the known errors of others."""
 
@@ -50,12 +80,14 @@ class RaftqError(Exception):
         outcome: Outcome | None = None,
         retry_after: float = 0.0,
         failed: tuple[Any, ...] = (),
+        reason: Reason | None = None,
     ) -> None:
         message = message or (type(self).__doc__ or "").partition("\n")[0]
         super().__init__(redact(message) if isinstance(message, str) else message)
         self.outcome: Outcome = outcome or self.default_outcome
         self.retry_after = retry_after
         self.failed = failed
+        self.reason = reason
 
 
 class QueueNotFound(RaftqError):

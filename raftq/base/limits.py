@@ -14,8 +14,10 @@ OFFSET_MAX = (1 << 63) - 1
 """The highest offset that a request may name."""
 FORMAT_VERSION = 1
 """The version byte of a batch, entry, write unit, segment and snapshot."""
-FEATURE_LEVEL = 9
+FEATURE_LEVEL = 10
 """The highest feature level this version supports. Every log starts at level 1."""
+LOWEST_LIVE_LEVEL = 9
+"""The lowest feature level at which a node runs: that of the last release. Lower ones are only replayed."""
 AUTOMATIC_LEVEL = 8
 """The highest feature level that an upgraded cluster takes without being told to."""
 LOG_LEVEL = 3

@@ -1,7 +1,7 @@
 """Encodes and decodes errors on the wire: the body of an ERROR frame.
 
     {code: int, message: text, outcome: "not_applied" | "unknown", retry_after_us: int,
-     failed: list, leader: text}          the last three are omitted if empty
+     failed: list, leader: text, reason: text}          the last four are omitted if empty
 
 The codes are those of `raftq.errors`; an unknown one becomes a plain RaftqError. `NotLeader` and
 `Moved` never reach a user: they redirect a client or a forwarding node, and mean that the request
@@ -9,10 +9,11 @@ was not applied.
 """
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, cast
 
+from raftq.base import last_release
 from raftq.base.wire import cbor
-from raftq.errors import ProtocolError, RaftqError, from_code
+from raftq.errors import ProtocolError, RaftqError, Reason, from_code
 
 NOT_LEADER: Final = 1_001
 MOVED: Final = 1_002
@@ -59,6 +60,8 @@ def encode_error(error: WireError, reword: Callable[[str], str] = str) -> bytes:
             values["retry_after_us"] = min(int(error.retry_after * 1e6), _RETRY_AFTER_US_MAX)
         if error.failed:
             values["failed"] = list(error.failed)
+        if error.reason is not None:
+            values["reason"] = error.reason
     elif error.leader is not None:
         values["leader"] = error.leader
     return cbor.encode(values)
@@ -76,6 +79,7 @@ def decode_error(body: memoryview | bytes) -> WireError:
     retry_after_us = values.get("retry_after_us", 0)
     failed = values.get("failed", [])
     leader = values.get("leader")
+    reason = values.get("reason")
     if (
         type(code) is not int
         or type(message) is not str
@@ -83,6 +87,7 @@ def decode_error(body: memoryview | bytes) -> WireError:
         or type(retry_after_us) is not int
         or type(failed) is not list
         or not isinstance(leader, str | None)
+        or not isinstance(reason, str | None)
     ):
         raise ProtocolError("an ERROR frame has fields of the wrong type")
     if code == NOT_LEADER:
@@ -92,4 +97,5 @@ def decode_error(body: memoryview | bytes) -> WireError:
     retry_after = min(max(retry_after_us, 0), _RETRY_AFTER_US_MAX) / 1e6
     error = from_code(code, message, outcome=outcome, retry_after=retry_after)
     error.failed = tuple(failed)
+    error.reason = cast("Reason | None", reason) or last_release.reason_of(code, message)
     return error

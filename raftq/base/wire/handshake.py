@@ -82,6 +82,9 @@ FILTERS: Final = "filters"
 LEVELS: Final = "levels"
 """The feature of clients whose replays stop at a feature level that they do not know."""
 
+RELEASE: Final = "release-0.10"
+"""The feature of nodes and clients of release 0.10.0 and later."""
+
 LOGIN: Final = "scram-sha-256"
 """The feature of clients that have credentials."""
 

@@ -505,6 +505,7 @@ class ClientConnection(BufferedProtocol):
                 handshake.ROOM,
                 handshake.SPARSE,
                 handshake.ARRIVAL,
+                handshake.RELEASE,
             ),
             cluster=self._context.host.identity.cluster,
             node=self._context.config.name,

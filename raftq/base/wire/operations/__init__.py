@@ -67,11 +67,13 @@ def check_request(request: Mapping[str, Any]) -> AnyOperation:
     name = request.get("do")
     operation = OPERATIONS.get(name) if type(name) is str else None
     if operation is None:
-        raise ProtocolError(f"no operation is called {str(name)[:80]!r}; upgrade the older side")
+        raise ProtocolError(
+            f"no operation is called {str(name)[:80]!r}; upgrade the older side", reason="unknown_operation"
+        )
     operation.check(request)
     return operation
 
 
 def is_unknown_operation(error: RaftqError) -> bool:
     """Whether the error is how a node refuses an operation that its release lacks."""
-    return isinstance(error, ProtocolError) and "no operation is called" in str(error)
+    return error.reason == "unknown_operation"
