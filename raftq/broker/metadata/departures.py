@@ -22,7 +22,8 @@ KEPT_MAX: Final = 1_000
 def moved_error(departure: QueueDeparture) -> QueueNotFound:
     return QueueNotFound(
         f"queue {departure.name!r} has moved to {departure.destination}; connect to that cluster, "
-        "or use a federated client"
+        "or use a federated client",
+        reason="moved",
     )
 
 

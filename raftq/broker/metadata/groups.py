@@ -150,7 +150,7 @@ def lose_replicas_of(tables: Tables, name: str, incarnation: NodeIncarnation) ->
 
 def _check_group_limit(tables: Tables, more: int) -> None:
     if len(tables.groups) - 1 + more > MAX_GROUPS:
-        raise Busy(f"a cluster has at most {MAX_GROUPS} groups")
+        raise Busy(f"a cluster has at most {MAX_GROUPS} groups", reason="cluster_limit")
 
 
 def new_replicas(tables: Tables, nodes: Sequence[str]) -> tuple[Replica, ...]:

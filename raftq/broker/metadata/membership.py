@@ -34,7 +34,7 @@ def join(tables: Tables, command: JoinNode) -> NodeReply:
         if other is not known and (other.peer_host, other.peer_port) == (host, port):
             raise InvalidArgument(f"another node has the peer address {host}:{port}")
     if known is None and len(tables.nodes) >= MAX_NODES:
-        raise Busy(f"a cluster has at most {MAX_NODES} nodes")
+        raise Busy(f"a cluster has at most {MAX_NODES} nodes", reason="cluster_limit")
     node = known or Node(name, command.incarnation, is_founder=False, labels=command.labels)
     addressed = replace(node, peer_host=host, peer_port=port)
     if addressed != known:

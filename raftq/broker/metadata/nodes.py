@@ -23,7 +23,7 @@ def register(tables: Tables, command: RegisterNode) -> NodeReply:
     if known is None:
         membership.check_not_removed(tables, command.name, command.incarnation)
         if len(tables.nodes) >= MAX_NODES:
-            raise Busy(f"a cluster has at most {MAX_NODES} nodes")
+            raise Busy(f"a cluster has at most {MAX_NODES} nodes", reason="cluster_limit")
         known = Node(command.name, command.incarnation, is_founder=False)
     elif known.incarnation != command.incarnation:
         raise ClusterMismatch(

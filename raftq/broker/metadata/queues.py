@@ -252,7 +252,7 @@ def _full(what: str, limit: int, highest: int) -> Busy:
     text = f"a cluster has at most {limit} {what}; delete queues"
     if limit < highest:
         text += f", or upgrade every node: feature level {levels.MANY_QUEUES.level} allows {highest}"
-    return Busy(text, retry_after=_FULL_RETRY_SECONDS)
+    return Busy(text, retry_after=_FULL_RETRY_SECONDS, reason="cluster_limit")
 
 
 def _more_groups(
@@ -502,7 +502,8 @@ def _check_still_colocated(tables: Tables, queue: Queue) -> None:
     if other.groups != queue.groups:
         raise QueueExists(
             f"queue {queue.name!r} exists, but is no longer colocated with {other.name!r}, which was "
-            f"recreated in other groups; delete {queue.name!r} and create it again, or use no transactions across both"
+            f"recreated in other groups; delete {queue.name!r} and create it again, or use no transactions across both",
+            reason="not_colocated",
         )
 
 

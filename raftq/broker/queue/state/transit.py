@@ -124,7 +124,7 @@ class TransitRecord:
         if self.standby:
             return in_standby(self.queue)
         if self.destination:
-            return QueueNotFound(f"queue {self.queue} has moved to {self.destination}")
+            return QueueNotFound(f"queue {self.queue} has moved to {self.destination}", reason="moved")
         return Busy(
             f"partition {self.number} of queue {self.queue} is moving to another group; retry",
             retry_after=MOVING_RETRY_SECONDS,
