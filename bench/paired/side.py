@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from raftq.base.env.loop import run
     from raftq.embedded.launcher.processes import Processes
 else:  # Either side may be a release, and every version has these paths.
-    from raftq.env.loop import run
-    from raftq.launcher.processes import Processes
+    from raftq.base.env.loop import run
+    from raftq.embedded.launcher.processes import Processes
 
 Step = Callable[[], Awaitable[int]]
 """Does a small part of a workload, and returns the number of its messages."""

@@ -16,7 +16,7 @@ Invariants:
     contents    applies the records in order, to compute what the archive holds
     repository  writes the files of intervals, and reads and verifies them
     damage      what is wrong with a record
-    compat      reads an archive of format 1, which has no hash chain
+    legacy      reads an archive of format 1, which has no hash chain
     chain       an archive as it was read, and whether its store has changed since
     reader      reads the records, and reports where they are damaged
     source      an archive as the source for `queue_at` and `history`

@@ -198,7 +198,7 @@ class Archiver:
         return journal
 
     def _read(self, repository: ArchiveRepository, identity: Identity) -> tuple[RecordChain, ArchiveOrigin]:
-        chain = read_chain(repository, holds_last_files=False)
+        chain = read_chain(repository)
         if chain.tip is None and BackupRepository(self._store).backups():
             raise InvalidArgument(f"{self._store} has backups; give the log archive its own DEST")
         with refusals_are_final():

@@ -14,7 +14,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from raftq.archive import compat
 from raftq.archive import format as formats
 from raftq.archive.contents import ArchiveContents, GroupLog
 from raftq.archive.damage import RecordDamage
@@ -110,8 +109,4 @@ def _firsts_after_newest_prune(store: Store, contents: ArchiveContents) -> dict[
         is_later = notice.number > contents.number
         if is_later and notice.origin.is_same_archive(contents.origin):
             return notice.firsts
-    if contents.number == 0:
-        # An archive of format 1 has no records and no notice. Its head says what is pruned.
-        with suppress(Corrupted):
-            return compat.pruned_now(store)
     return {}

@@ -175,7 +175,6 @@ class ArchiveOrigin(Struct, frozen=True, omit_defaults=True):
     """The salt for deriving a key from the passphrase. It is empty if nothing is encrypted."""
     key_check: bytes = b""
     """An empty text, encrypted, by which a wrong passphrase is recognized."""
-    was_version_1: bool = False
     level: int = 0
     """The feature level that replaying the logs needs, or 0 if that is below 7."""
 
@@ -299,7 +298,7 @@ def folder(group: int) -> str:
 def file_name(group: int, number: int, kind: FileKind, digest: str) -> str:
     """The name of a file of interval `number`.
 
-    `digest` must not have 32 digits. An archiver of format 1 would take the file for a leftover, and delete it.
+    `digest` must not have 32 digits, by which `legacy` recognizes a file of format 1.
     """
     return f"{folder(group)}/{number:08}-{digest}.{kind}"
 

@@ -34,7 +34,6 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from raftq.archive import compat
 from raftq.archive import format as formats
 from raftq.archive.chain import ChainTip, RecordChain, is_unchanged
 from raftq.archive.format import (
@@ -188,10 +187,6 @@ class Journal:
         self._head_bytes = sizes.get(formats.HEAD, 0)
         self.undeleted = [name for name in self._recorded.pruned_files if name in sizes]
         await offload(self._delete_drafts, _replaced_drafts(sizes))
-        if self.contents.origin.was_version_1 and compat.BARRIER not in sizes:
-            # An archiver of format 1 deletes files that it does not know, so it must never run here again.
-            await offload(self._check_tip)
-            await offload(compat.bar_old_archivers, self._store)
 
     def require_level(self, level: int) -> None:
         """From the next commit on, tools below this feature level refuse the archive."""
@@ -350,7 +345,9 @@ class Journal:
         self._check_tip()
         try:
             if self._must_rebuild_head:
-                self._write_one_time_files()
+                # Many copying tools list all files first, and fetch them later. If the first prune came in between,
+                # such a copy would lack both the pruned files and the notice. So the notice exists from the start.
+                self._write_prune_notice()
             self._store.write(formats.HEAD, data)
             self._must_rebuild_head = False
         except REFUSALS as error:
@@ -358,15 +355,6 @@ class Journal:
         # A refusal counts too, or every later record would try again and warn again.
         self._last_head_record = self._recorded.number
         self._head_bytes = len(data)
-
-    def _write_one_time_files(self) -> None:
-        """Write what a new or upgraded archive needs once. The head follows, so a kill here repeats this."""
-        if self._recorded.origin.was_version_1:
-            # Otherwise, with the old head put back, an audit of format 1 would pass a part of the archive.
-            compat.retire_catalog(self._store)
-        # Many copying tools list all files first, and fetch them later. If the first prune came in between,
-        # such a copy would lack both the pruned files and the notice. So the notice exists from the start.
-        self._write_prune_notice()
 
     def _delete_drafts(self, names: Sequence[str]) -> None:
         """Delete these drafts, which ascend, and any that an earlier failure has left."""

@@ -21,8 +21,8 @@ from functools import partial
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from raftq.archive import compat
 from raftq.archive import format as formats
+from raftq.archive import legacy
 from raftq.archive.chain import ChainTip, RecordChain
 from raftq.archive.contents import ArchiveContents
 from raftq.archive.damage import RecordDamage
@@ -35,21 +35,17 @@ from raftq.errors import Corrupted
 _THREADS: Final = 16
 
 
-def read_chain(repository: ArchiveRepository, *, holds_last_files: bool = True) -> RecordChain:
+def read_chain(repository: ArchiveRepository) -> RecordChain:
     """Read an archive quickly: start from the head if it fits the chain, and read only the later records.
-
-    `holds_last_files` matters only for format 1; see `compat.read_version_1`.
 
     Raises: UnsupportedVersion, and what the store raises.
     """
-    reader = _ChainReader(repository, anchor_digest=None, uses_head=True)
-    return reader.read(holds_last_files=holds_last_files)
+    return _ChainReader(repository, anchor_digest=None, uses_head=True).read()
 
 
 def verify_chain(repository: ArchiveRepository, anchor_digest: str | None = None) -> RecordChain:
     """Read every record, as an audit must. The head only tells how many there must be at least."""
-    reader = _ChainReader(repository, anchor_digest=anchor_digest, uses_head=False)
-    return reader.read(holds_last_files=True)
+    return _ChainReader(repository, anchor_digest=anchor_digest, uses_head=False).read()
 
 
 class _RecordFile(NamedTuple):
@@ -102,13 +98,13 @@ class _ChainReader:
         self._undated_damage = 0
         """How many items at the end of the chain's `damage` have no `until` yet."""
 
-    def read(self, *, holds_last_files: bool) -> RecordChain:
+    def read(self) -> RecordChain:
         self._read_head()
         listed = {f"archive/{name}" for name in self._store.names("archive")}
         numbers = self._list_records()
         if not numbers and self._head is None:
             if HEAD in listed or VERSION_1_CATALOG in listed:
-                self._read_version_1(holds_last_files=holds_last_files)
+                self._read_version_1()
             return self._chain
         self._drop_foreign_head(numbers)
         if self._uses_head:
@@ -131,14 +127,13 @@ class _ChainReader:
         except Corrupted as error:
             self._chain.head_problem = str(error)
 
-    def _read_version_1(self, *, holds_last_files: bool) -> None:
+    def _read_version_1(self) -> None:
         chain = self._chain
         chain.is_version_1 = True
         # In format 1 the head is no cache, so a problem with it is damage, and is reported below.
         chain.head_problem = ""
         try:
-            draft = compat.read_version_1(self._store, chain.damage, holds_last_files=holds_last_files)
-            chain.drafts.append(draft)
+            chain.drafts.append(legacy.read_version_1(self._store, chain.damage))
         except Corrupted as error:
             chain.damage.append(RecordDamage.of(error))
 

@@ -13,10 +13,10 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from raftq.archive import compat
+from raftq.archive import legacy
 from raftq.archive.contents import ArchiveContents
 from raftq.archive.format import DRAFT_NAME, FILE_NAME, HEAD, NEWEST_PRUNE, RECORD_NAME, digest_of
-from raftq.archive.repository import VERSION_1_CATALOG, ArchiveRepository, read_or_none
+from raftq.archive.repository import ArchiveRepository, read_or_none
 from raftq.base.ids import GroupId
 from raftq.base.text.plurals import abridged
 
@@ -29,7 +29,7 @@ _EXAMPLES: Final = 3
 def find_strays(names: Iterable[str], contents: ArchiveContents) -> list[str]:
     expected = contents.file_names()
     expected.update(contents.pruned_files)
-    expected.update((HEAD, NEWEST_PRUNE, VERSION_1_CATALOG, compat.BARRIER))
+    expected.update((HEAD, NEWEST_PRUNE, *legacy.LEFTOVERS))
     unnamed = (name for name in names if name not in expected)
     return sorted(name for name in unnamed if not _is_bookkeeping(name, contents))
 

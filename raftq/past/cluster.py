@@ -21,13 +21,12 @@ from raftq.base.limits import FEATURE_LEVEL, SNAPSHOT_CHUNK_BYTES
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata.records import PastMove
 from raftq.client.client import DEFAULT_TIMEOUT
-from raftq.client.compat import older_nodes
 from raftq.client.ports import Outside, real_outside
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.client.transport.tls import Trust, network_for
 from raftq.client.transport.url import parse_url
-from raftq.errors import Corrupted, InvalidArgument, MomentOutOfRange, ProtocolError, RaftqError, UnsupportedVersion
+from raftq.errors import Corrupted, MomentOutOfRange, ProtocolError, RaftqError
 from raftq.log.host import identity as identities
 from raftq.log.host.identity import Identity
 from raftq.log.raft.entry import Entry, parse, verify
@@ -98,10 +97,7 @@ class Cluster:
 
     async def moves(self, queue: QueueId) -> Sequence[PastMove]:
         """Internal: the past moves of the queue's partitions."""
-        try:
-            reply = await self._router.call(ops.LOG_MOVES(queue=queue), self._timeout_seconds)
-        except UnsupportedVersion:  # The cluster's release is too old to move partitions.
-            return ()
+        reply = await self._router.call(ops.LOG_MOVES(queue=queue), self._timeout_seconds)
         return [
             PastMove(move=move, partition=partition, source=source, target=target, decided_at=decided_at, note=note)
             for move, partition, source, target, decided_at, note, *_ in reply["moves"]
@@ -109,13 +105,8 @@ class Cluster:
 
     async def identity(self) -> Identity:
         """Internal: the identity of any node, which has the cluster's ids and initial members."""
-        try:
-            # This waits until the cluster has formed. Before that, a node's identity has no cluster id.
-            await self.record(METADATA_GROUP).extent()
-        except InvalidArgument as error:
-            raise UnsupportedVersion(
-                "this cluster's release cannot serve its metadata log to an archive; upgrade every node"
-            ) from error
+        # This waits until the cluster has formed. Before that, a node's identity has no cluster id.
+        await self.record(METADATA_GROUP).extent()
         request = ops.LOG_READ(file=identities.PATH, position=0, length=SNAPSHOT_CHUNK_BYTES)
         reply = await self._router.call(request, self._timeout_seconds, group=METADATA_GROUP)
         return identities.decode(small_file.decode(bytes(reply["data"]), identities.PATH))
@@ -141,12 +132,7 @@ class _LeaderLog:
         return await self._router.call(request, self._timeout_seconds, group=self._group)
 
     async def extent(self) -> ReplayableRange:
-        try:
-            reply = await self._request(ops.LOG_EXTENT(group=self._group, level=FEATURE_LEVEL))
-        except InvalidArgument as error:
-            if not older_nodes.lacks_field(error, "level"):
-                raise
-            reply = await self._request(ops.LOG_EXTENT(group=self._group))
+        reply = await self._request(ops.LOG_EXTENT(group=self._group, level=FEATURE_LEVEL))
         # A replay can begin at the start of the log, or at a snapshot.
         starts = tuple(Start(index=index, log_time=log_time, chain=chain) for index, log_time, chain in reply["starts"])
         return ReplayableRange(
@@ -194,7 +180,7 @@ class _LeaderLog:
             return await self._request(ops.LOG_ENTRIES(group=self._group, first=first)), None
         except MomentOutOfRange:
             for address in self._router.node_addresses():
-                with suppress(RaftqError):  # Also the refusal of a release without this operation.
+                with suppress(RaftqError):
                     return await self._chunk_of_replica(first, address), address
             raise
 

@@ -61,7 +61,7 @@ class ReplayableRange(NamedTuple):
     until: Micros
     """The latest log time that can be replayed. No entry after `last` has an earlier one."""
     level: int = 0
-    """The log's feature level (its format's version) if its leader refuses it to older tools, and otherwise 0."""
+    """The feature level that a reader of the log must know, or 0 if the source does not name one."""
 
     def before(self, index: Index) -> Start:
         """The nearest start for the state after the entry at `index`.
@@ -189,8 +189,3 @@ def utc(moment: int) -> str:
     """Format microseconds since 1970 as ISO 8601, exactly, so that it can be used as input."""
     text = datetime.fromtimestamp(moment / SECOND, UTC).isoformat(timespec="microseconds")
     return text.replace("+00:00", "Z")
-
-
-# Programs written against release 0.3.0 or earlier import these names.
-Extent = ReplayableRange
-Record = RecordedLog

@@ -164,7 +164,8 @@ class MessageTracker:
         if partition_end <= self._offset and not self._is_published:
             raise OffsetOutOfRange(
                 f"offset {self._offset} of {self._info.name!r}/{self._partition} does not exist "
-                f"yet; the partition ends at {partition_end}"
+                f"yet; the partition ends at {partition_end}",
+                reason="not_written_yet",
             )
 
     def events(self, extent: ReplayableRange) -> list[Event]:

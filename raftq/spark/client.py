@@ -51,8 +51,6 @@ class PipelineClient(PartitionClient):
 
         A counter is the sequence number of a producer that never publishes. Everyone opens it with the
         same instance id (`opener`), so nobody is fenced. It starts at 0, and again after 7 idle days.
-
-        Raises: UnsupportedVersion for a `minimum` at feature level 1.
         """
         reply = await self._open(queue, partition, producer_id(name), _COUNTER_OPENER, minimum=minimum)
         return int(reply["last_sequence"]) + 1
@@ -64,7 +62,7 @@ class PipelineClient(PartitionClient):
         reply = await self._open(queue, partition, producer, producer)
         if reply["opened"]:
             return None
-        return ProducerPosition(producer, reply["last_sequence"] + 1, reply.get("last_offset", -1))
+        return ProducerPosition(producer, reply["last_sequence"] + 1, reply["last_offset"])
 
     async def open_producer(
         self, queue: QueueInfo, partition: int, name: str, *, opener: int, epoch: int

@@ -42,7 +42,7 @@ AUDITS: Final = {
     "rules": Question("did deliveries keep key order, due times and limits?", "messages"),
 }
 _NEEDED_FOR_PROOF: Final = AUDITS.keys() - {"balance", "rules"}
-"""A script that names all audits of release 0.8.0 must still get its proof."""
+"""The other two judge the broker's decisions, not whether the archive has its log."""
 
 _COUNTS: Final = ("published", "delivered", "redelivered", "acked", "dead")
 ACTIVITY_COLUMNS: Final = ("queue", "hour", *_COUNTS, "wait p50 ms", "wait p99 ms")

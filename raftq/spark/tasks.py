@@ -11,10 +11,10 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from raftq.base.env.loop import loop_factory
-from raftq.errors import InvalidArgument, RaftqError, from_code
+from raftq.errors import InvalidArgument, RaftqError, Reason, from_code
 from raftq.spark.session import is_local, session
 from raftq.spark.task_errors import outcome_of, results_of
 from raftq.spark.task_errors import task_errors as task_errors  # noqa: PLC0414 - it is exported.
@@ -34,11 +34,13 @@ DEFAULT_MASTER: Final = "local[*,3]"
 
 _CONNECT_SLOTS: Final = 16
 WINDOW_PER_SLOT: Final = 16
-_FAILURE: Final = re.compile(r"^\S*TaskFailed: (\d+) (.*)$", re.MULTILINE)
+_FAILURE: Final = re.compile(
+    r"^\S*TaskFailed: code=(?P<code>\d+) reason=(?P<reason>\w*) (?P<message>.*)$", re.MULTILINE
+)
 
 
 class TaskFailed(Exception):
-    """Carries an error's code and message through Spark, which keeps only text."""
+    """Carries an error's code, reason and message through Spark, which keeps only text."""
 
 
 @dataclass(frozen=True)
@@ -115,7 +117,9 @@ def _collect(results: "RDD[Result]") -> list[Result]:
         return results.collect()
     except Exception as error:
         if found := _FAILURE.search(str(error)):
-            raise from_code(int(found[1]), found[2], outcome="unknown") from None
+            failure = from_code(int(found["code"]), found["message"], outcome="unknown")
+            failure.reason = cast("Reason | None", found["reason"] or None)
+            raise failure from None
         raise
 
 
@@ -124,9 +128,9 @@ def _run(task: Task[Item, Result], item: Item) -> Result:
         with asyncio.Runner(loop_factory=loop_factory()) as runner:
             return runner.run(task(item))
     except RaftqError as error:
-        raise TaskFailed(f"{error.code} {error}") from error
+        raise TaskFailed(f"code={error.code} reason={error.reason or ''} {error}") from error
     except OSError as error:
-        raise TaskFailed(f"{RaftqError.code} on an executor: {error}") from error
+        raise TaskFailed(f"code={RaftqError.code} reason= on an executor: {error}") from error
 
 
 def refuse_connect(spark: "SparkSession | None", master: str, job: str) -> None:

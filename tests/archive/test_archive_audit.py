@@ -63,7 +63,7 @@ def test_each_interval_is_read_once(world, store):
     assert "one copy" in second.coverage.notes[0]
 
 
-def test_naming_the_audits_of_an_earlier_release_still_proves_the_span(store):
+def test_a_proof_needs_all_audits_but_balance_and_rules(store):
     named = [
         *("integrity", "offsets", "replicas", "acknowledged", "duplicates", "order"),
         *("released", "moves", "machine", "deliveries", "settled", "transactions"),

@@ -5,16 +5,13 @@ import pytest
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from archive_audits import audit
-from support.archive_world import archive, catch_up, connector, contents, finish, following
+from support.archive_world import archive, connector, finish
 from support.server_moves import groups_of, move
 from support.server_world import ServerCluster
 
-from raftq.archive import format as formats
 from raftq.archive.source import Archive
 from raftq.archive.writer import IntervalSizes
-from raftq.base import levels
 from raftq.broker.queue.producing import filtering
-from raftq.errors import UnsupportedVersion
 from raftq.past.lives import history
 from raftq.sim.backups.store import MemoryStore
 
@@ -71,22 +68,3 @@ def test_filtered_and_acknowledged_messages_stay_apart_and_none_is_lost(monkeypa
         finish(world, check_histories(Archive(store)))
     report = audit(store)
     assert (report.verdict, report.messages) == ("passed", ROUNDS * BATCH), report.finding_lines()
-
-
-@pytest.mark.usefixtures("upgraded_clusters")
-def test_the_first_filter_closes_a_growing_archive_to_older_tools(monkeypatch):
-    def newest_version():
-        marked = [item for item in store.files.items() if item[1].startswith(b"raftq-archive ")]
-        return max(formats.version_of(*item) for item in marked)
-
-    with ServerCluster("n1", groups=1) as world, following(world, store := MemoryStore()) as job:
-        world.carry_out(lambda client: client.create_queue("orders"))
-        catch_up(world, job)
-        assert newest_version() == 2
-        world.carry_out(lambda client: client.subscribe("orders", "billing", filter={"a": 1}))
-        catch_up(world, job)
-        assert newest_version() == 3
-        assert contents(store).origin.level == levels.FILTERS.level
-    monkeypatch.setattr(formats, "FEATURE_LEVEL", 6)
-    with pytest.raises(UnsupportedVersion, match="needs feature level 7"):
-        Archive(store)

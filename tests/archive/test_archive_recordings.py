@@ -79,7 +79,6 @@ def test_an_interrupted_export_is_completed_only_from_the_archive(saved, tmp_pat
         export(saved.archive, root)
     executors.limit = None
     assert exported(root)
-    # Release 0.5.0 would continue after the last file, but it refuses any format other than 1.
     assert format_of(root) == 2
     with pytest.raises(InvalidArgument, match="did not finish"):
         export(saved.directories, root)

@@ -79,11 +79,9 @@ class LiveCluster:
 
 
 @contextmanager
-def live_cluster(data, nodes=1, max_feature_level=None, **options):
+def live_cluster(data, nodes=1, **options):
     def config(*arguments, **settings):
         settings["tuning"] = replace(DEFAULT_TUNING, expire_micros=50_000)
-        if max_feature_level:
-            settings["max_feature_level"] = max_feature_level
         return NodeConfig(*arguments, **settings)
 
     cluster = Cluster(nodes, data=data, groups=2, **options)

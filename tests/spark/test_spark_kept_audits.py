@@ -18,7 +18,6 @@ from support.server_offline import audited, exported, life, rows, save
 from support.server_world import CLIENT_PORT, ServerCluster
 
 from raftq.base.wire import operations as ops
-from raftq.broker.server.compat import old_audits
 from raftq.copies.backup.create import create
 from raftq.copies.backup.repository import BackupRepository
 from raftq.copies.stores.opening import open_store
@@ -61,7 +60,7 @@ async def move_the_log(client):
 def aged(tmp_path_factory):
     """`early` has the files from before the move and the replacement of a replica."""
     root, early = tmp_path_factory.mktemp("aged"), tmp_path_factory.mktemp("early")
-    with ServerCluster(groups=2, tuning=TUNING, max_feature_level=8) as world:
+    with ServerCluster(groups=2, tuning=TUNING) as world:
         world.carry_out(begin, ledger=root / "ledger")
         save(world, early)
         world.carry_out(move_the_log, ledger=root / "ledger")
@@ -263,14 +262,10 @@ def test_history_recalls_the_publish_from_files_and_from_the_leader(aged):
     aged.world.carry_out(online)
 
 
-def test_a_node_serves_kept_files_and_tells_released_audits_their_level(aged):
+def test_a_node_serves_kept_files(aged):
     async def listed(client):
         names = (await call(client, ops.LOG_FILES(group=2)))["names"]
         assert "kept" in names
-        identity = await call(client, ops.LOG_READ(file="node", position=0, length=10_000))
-        assert b"needs feature level 5" in identity["data"]
         assert any(map(formats.number_of, names))
 
     aged.world.carry_out(listed)
-    assert old_audits.log_level(3, aged.world.group("n1", 2).log) == 5
-    assert old_audits.log_level(3, aged.world.group("n1", 0).log) == 3

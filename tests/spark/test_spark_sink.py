@@ -272,15 +272,6 @@ def test_a_retried_task_does_not_take_the_rows_of_other_tasks(cluster):
     assert results == [WriteResult(2, 0), WriteResult(2, 0), WriteResult(0, 2)]
 
 
-def test_a_write_id_works_at_feature_level_1(tmp_path):
-    with live_cluster(tmp_path, max_feature_level=1) as old:
-        name = old.queue()
-        assert [write(old, name, [rows([1, 2])]) for _ in "12"] == [WriteResult(2, 0), WriteResult(0, 2)]
-        unknown = QueueWriter(old.options(name, writeId="job"), SCHEMA)
-        with pytest.raises(raftq.InvalidArgument, match="queryId"):
-            unknown.write_task(iter([rows([1])]), "job", 0, 0, is_query_unknown=True)
-
-
 def test_a_stalled_attempt_is_fenced_by_its_successor(cluster):
     name = cluster.queue()
 

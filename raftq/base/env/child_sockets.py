@@ -9,8 +9,7 @@ Rules
    there is one child at a time, and a socket file found under the lock is stale.
 2. Only its owner may connect to the socket file, or anyone if the owner is root, because an
    application may drop its privileges. A process trusts only its own user's child and root's.
-3. On Linux the child also listens on the abstract socket of release 0.2.0, so that processes of
-   both versions share one node. That socket also serves where the file cannot be created.
+3. On Linux the child also listens on an abstract socket, which serves where the file cannot be created.
 """
 
 import asyncio
@@ -59,10 +58,7 @@ def _hide_from_forks(stack: ExitStack, descriptor: int) -> int:
 
 
 class Inherited(NamedTuple):
-    """The descriptors that a child inherits.
-
-    The name and the fields must stay: an application from before an upgrade pickles it for its child.
-    """
+    """The descriptors that a child inherits."""
 
     connection: int | None = None
     """A private child's first connection."""

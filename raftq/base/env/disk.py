@@ -59,7 +59,7 @@ DISCARDED_PREFIX = "discarded-"
 """Files in the root that wait to be freed. `names` omits them."""
 
 _TRIAL_NAME = f"{DISCARDED_PREFIX}{0:016x}"
-"""The file of `try_write`. With this prefix, every release removes one that a crash has left in the root."""
+"""The file of `try_write`. With this prefix, a start removes one that a crash has left in the root."""
 _TRIAL_BYTES = 4 * KIB
 
 _ZEROS = bytes(ZEROS_STEP_BYTES)

@@ -72,7 +72,7 @@ def find_bottleneck(nodes: Sequence[NodeStrain], *, generator_share: float, is_g
     if is_generator_limit:
         return _generator(generator_share)
     if not nodes:
-        text = "the cluster or the network; the nodes did not report their usage (new in 0.9.0)"
+        text = "the cluster or the network; the nodes did not report their usage"
         return Bottleneck("unknown", None, text)
     busiest = max(nodes, key=lambda node: node.busy)
     slowest = max(nodes, key=lambda node: node.in_long_syncs)

@@ -151,7 +151,7 @@ class _UsageReadings:
             self._readings.append(asyncio.create_task(self._read()))
 
     async def _read(self) -> dict[str, ops.NodeUsage]:
-        with suppress(RaftqError):  # An older node lacks the operation.
+        with suppress(RaftqError):  # The user may lack the permission, or a node be overloaded.
             reply = await self._client._call(ops.NODE_USAGE())  # noqa: SLF001 - no public call.
             return reply["nodes"]
         return {}

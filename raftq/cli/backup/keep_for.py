@@ -34,7 +34,7 @@ def parse_keep_for(text: str, *, as_json: bool) -> float:
 
 
 def _preview(store: Store, keep_seconds: float) -> PrunePreview:
-    contents = read_chain(ArchiveRepository(store), holds_last_files=False).contents()
+    contents = read_chain(ArchiveRepository(store)).contents()
     return preview(contents, RealClock().wall() - int(keep_seconds * SECOND))
 
 

@@ -16,7 +16,7 @@ dead letter or the analysis ends. Unlike a wait, that includes retries and the t
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from raftq.spark.analysis.queue_limits import LimitsChange
 
@@ -175,10 +175,6 @@ class Totals:
     """One of the errors that consumers reported."""
     tasks: Sequence["Totals"] = ()
     """The same figures by task, beginning with the worst. The `name` of each is that of its task."""
-
-    def __setstate__(self, state: Mapping[str, Any]) -> None:
-        """Give defaults to the fields that the pickle of an earlier release lacks."""
-        vars(self).update(vars(Totals(name="", subscription="")), **state)
 
     @property
     def slo_share(self) -> float | None:

@@ -46,8 +46,6 @@ class Facts:
     change: Change | None = None
     breakdown: Breakdown | None = None
     """In a sum, that of the first part. A subscription without details has none."""
-    is_known: bool = True
-    """False in a report that was pickled before release 0.8.0."""
 
     def __add__(self, other: "Facts") -> "Facts":
         """Add the facts of another subscription or period. `change` is dropped, because it does not add up."""
@@ -72,8 +70,6 @@ class Facts:
         )
 
     def sentences(self) -> list[str]:
-        if not self.is_known:
-            return []
         return [
             self.deliveries_sentence(),
             self._limits_sentence(),

@@ -3,9 +3,9 @@
 A finding is about a period of time, or about the whole analyzed span.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Final
 
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import Bucket, Stretch
@@ -72,10 +72,6 @@ class Problem:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "text", " ".join([*self.facts.sentences(), self.explanation]))
-
-    def __setstate__(self, state: Mapping[str, Any]) -> None:
-        """Load a pickle. One from before release 0.8.0 has no facts, and its text is the explanation."""
-        vars(self).update({"explanation": state["text"], "facts": Facts(is_known=False), **state})
 
     @property
     def replay_command(self) -> str | None:

@@ -201,7 +201,7 @@ def _problem_map(problem: Problem) -> dict[str, Any]:
     """A finding as JSON. It has several `parts` if one incident touched several subscriptions, or recurred."""
     return _part_map(problem) | {
         "text": problem.text,
-        "facts": _facts_map(problem.facts) if problem.facts.is_known else None,
+        "facts": _facts_map(problem.facts),
         "breakdown": _breakdown_map(problem.facts.breakdown),
         "parts": list(map(_part_map, problem.parts or [problem])),
         "replay_command": problem.replay_command,

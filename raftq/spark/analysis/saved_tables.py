@@ -16,10 +16,8 @@ Rules:
 4. Only files that have such a name, with this archive's ARCHIVE, are deleted.
 5. A group's newest interval gets another DIGEST as it grows. Its earlier files are deleted before the new
    ones are written, or a query would count their rows twice.
-6. The tables of earlier releases stay until their interval is saved again. Otherwise a report on one day would
-   take all earlier days away from queries.
-7. Tables that release 0.7.0 has begun are never shared. They were private in any directory, and that release
-   itself created a group-writable one under a umask of 002.
+6. Tables of an earlier version (`legacy`) stay until their interval is saved again. Otherwise a report on one
+   day would take all earlier days away from queries.
 """
 
 import hashlib
@@ -35,7 +33,7 @@ from raftq.copies.stores.directory_store import DirectoryStore
 from raftq.copies.stores.s3_store import S3Store
 from raftq.errors import InvalidArgument
 from raftq.spark import parquet_bytes
-from raftq.spark.analysis import table_files
+from raftq.spark.analysis import legacy, table_files
 from raftq.spark.analysis.columns import integers
 from raftq.spark.analysis.event_tables import EventTables, queue_names
 from raftq.spark.archived_logs.parts import IntervalPart, PartKey
@@ -43,10 +41,7 @@ from raftq.spark.archived_logs.parts import IntervalPart, PartKey
 VERSION: Final = 4
 """Raise it whenever `event_tables` would give other rows or columns for the same entries."""
 
-_FORMER_VERSIONS: Final = (2, 3)
-"""Those of releases 0.7.0 and 0.8.0. Their tables serve queries, but no analysis."""
-_SHAREABLE: Final = b"These tables are shared if their directory is group-writable.\n"
-"""The contents of the marker. That of release 0.7.0 is empty."""
+_MARKER_TEXT: Final = b"These tables are shared if their directory is group-writable.\n"
 
 _CHECKSUMS: Final = "_checksums"
 _ID_DIGITS: Final = 16
@@ -89,7 +84,7 @@ class SavedTables:
         return f"{self._prefix}-{part.group:04}-{interval.number:08}-{digest}"
 
     def _former_stems(self, part: IntervalPart) -> set[str]:
-        return {self._stem_in(version, part) for version in _FORMER_VERSIONS}
+        return {self._stem_in(version, part) for version in legacy.TABLE_VERSIONS}
 
     def prepare(self, parts: Iterable[IntervalPart]) -> None:
         """Create the directory, and delete the tables of all but these parts."""
@@ -106,9 +101,9 @@ class SavedTables:
         self._delete([file.name for file in own_files if file.stem not in kept])
         marker = self._read(self._marker)
         if marker is None:
-            marker = _SHAREABLE
+            marker = _MARKER_TEXT
             self._write(self._marker, marker, may_share=True)
-        if self._directory is not None and marker == _SHAREABLE:
+        if self._directory is not None and not legacy.is_private(marker):
             names = [*_FOLDERS, self._marker, *(file.name for file in own_files)]
             table_files.update_sharing(self._directory, names)
 
@@ -173,7 +168,7 @@ class SavedTables:
                 f"an executor does not see {self.store}; give --tables S3, or a shared directory, which "
                 "must be group-writable if executors run as another user"
             )
-        may_share = marker == _SHAREABLE
+        may_share = not legacy.is_private(marker)
         self._delete_former(part)
         stem = self._stem(part)
         files = []

@@ -74,7 +74,7 @@ class PartReplay(NamedTuple):
         if not self.has_older_parts:
             return
         repository = self.part.repository
-        log = read_chain(repository, holds_last_files=False).contents().logs.get(self.part.interval.group)
+        log = read_chain(repository).contents().logs.get(self.part.interval.group)
         if log is None:
             return
         # A fork of the log, as by a restore, that was archived after the planning must not cut these parts.

@@ -29,7 +29,7 @@ class _StoredNames(Mapping[int, str]):
 
     @cached_property
     def _names(self) -> dict[int, str]:
-        return read_chain(self._repository, holds_last_files=False).contents().names
+        return read_chain(self._repository).contents().names
 
     def __getitem__(self, queue: int) -> str:
         return self._names[queue]

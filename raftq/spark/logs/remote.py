@@ -145,7 +145,7 @@ class _RemoteFile:
         if any(reply["size"] is None for reply in replies):
             raise Busy(
                 f"{self.path} was compacted while it was being read, because the node holds no "
-                "lease: it may have restarted, be short of disk space, or need an upgrade, an "
+                "lease: it may have restarted or be short of disk space, an "
                 "administrator may have ended the log lease, or this user has too many; try again"
             )
         return replies
@@ -177,7 +177,7 @@ def remote_nodes(connection: Connection) -> list[NodeFiles]:
                     directory.lease = lease
                 nodes[name] = read_node(name, directory, running=True)
     if not nodes:
-        raise ConnectionFailed(f"no node serves its log files (release 0.1.0 cannot): {probes[0]}")
+        raise ConnectionFailed(f"no node serves its log files: {probes[0]}")
     for name, address in advertised.items():
         if name not in nodes:
             reason = replies[address] if isinstance(replies[address], str) else "another node responds at its address"

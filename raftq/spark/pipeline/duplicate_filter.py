@@ -26,7 +26,7 @@ class DuplicateFilter:
         self._recorded_from = 0
 
     async def originals(self, stretch: Stretch) -> Stretch:
-        """Mark the unwanted offsets as removed. Raises UnsupportedVersion if the node does not report duplicates."""
+        """Mark the unwanted offsets as removed."""
         if not any(read_header(stored.data).flags & DEDUP for stored in stretch.batches):
             return stretch
         duplicates = self._duplicates

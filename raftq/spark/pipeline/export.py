@@ -204,7 +204,7 @@ def _forget_deleted(
 def _raise_first(failures: Failures, exported: int) -> None:
     if failures:
         (name, error), *others = sorted(failures.items())
-        text = str(error) if repr(name) in str(error) else f"queue {name!r}: {error}"
+        text = f"the export of {name!r} failed: {error}"
         if others:
             text += f". These queues failed too: {', '.join(name for name, _ in others)}"
         error.args = (f"{text}. The other queues were exported" if exported else text,)

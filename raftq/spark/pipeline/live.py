@@ -211,7 +211,7 @@ class _LiveSourceBase:
         try:
             yield
         except QueueNotFound as error:
-            if self._fails or " has moved to " in str(error):
+            if self._fails or error.reason == "moved":
                 raise
             warnings.warn(f"{error}; its unread messages are left out", stacklevel=1)
 

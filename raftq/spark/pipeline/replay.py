@@ -523,7 +523,7 @@ def _verify(
     doubts = [
         f"queue {name!r}, partition {partition} of the source repeats dedup ids, and does not record "
         "which of those messages it delivered; if its dedup_window was ever changed, the target "
-        "may deliver others. Replay from a cluster of release 0.3.0 or later, or a new export of it"
+        "may deliver others. Replay from the running cluster, or a new export of it"
         for each in played
         for name, partition in each.doubts
     ]

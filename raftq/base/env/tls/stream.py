@@ -18,7 +18,7 @@ from typing import Final, cast
 
 from raftq.base.env import Buffer, Listener, NameCache, Network, ProtocolFactory, Transport
 from raftq.base.env.lent_socket import CIPHER, Cipher
-from raftq.errors import TlsError
+from raftq.errors import Reason, TlsError
 
 _CHUNK_BYTES: Final = 256 * 1024
 _RECORD_BYTES: Final = 16 * 1024
@@ -37,6 +37,8 @@ _CLIENT_HELLOS: Final = (b"\x16\x03\x01", b"\x16\x03\x02", b"\x16\x03\x03")
 _NOT_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")
 _UNTRUSTED: Final = (2, 7, 18, 19, 20, 21)
 """OpenSSL's X509_V_ERR codes for an issuer that is not trusted."""
+_OUTSIDE_DATES: Final = (9, 10)
+"""Those for a certificate that is not valid yet, or has expired."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -196,9 +198,12 @@ class _TlsStream(asyncio.BufferedProtocol):
         except ssl.SSLWantReadError:
             pass
         except (ssl.SSLError, TlsError) as error:
-            reason = _explain(error)
-            self._failure = ConnectionError(reason) if self._is_established else TlsError(reason)
-            self._policy.on_failure(self._remote_host(), reason)
+            problem = _explain(error)
+            if self._is_established:
+                self._failure = ConnectionError(problem)
+            else:
+                self._failure = TlsError(problem, reason=_reason_of(error))
+            self._policy.on_failure(self._remote_host(), problem)
             self._flush()  # The alert tells the other side why.
             self._tcp.close()
         self._flush()
@@ -339,7 +344,14 @@ class _TlsStream(asyncio.BufferedProtocol):
         return self._tcp.get_extra_info(name, default)
 
 
+def _reason_of(error: ssl.SSLError | TlsError) -> Reason | None:
+    is_about_dates = isinstance(error, ssl.SSLCertVerificationError) and error.verify_code in _OUTSIDE_DATES
+    return "certificate_dates" if is_about_dates else None
+
+
 def _explain(error: ssl.SSLError | TlsError) -> str:
+    if isinstance(error, TlsError):
+        return str(error)
     if isinstance(error, ssl.SSLCertVerificationError):
         problem = f"certificate verify failed: {error.verify_message.rstrip('.')}"
         if error.verify_code in _UNTRUSTED:

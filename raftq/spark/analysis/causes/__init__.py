@@ -25,7 +25,3 @@ Rules:
 5. A change must exceed chance, and account for a good part of the harm. In a quiet queue, a single
    message would otherwise be a burst.
 """
-
-from raftq.spark.analysis.causes.kinds import Cause
-
-__all__ = ["Cause"]  # The pickled reports of release 0.7.0 name it by this path.

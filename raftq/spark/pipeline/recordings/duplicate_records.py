@@ -24,7 +24,7 @@ from raftq.broker.queue.state.partition import Partition as PartitionState
 from raftq.broker.queue.structures.ranges import union
 from raftq.client.partitions import PartitionClient
 from raftq.client.reading.duplicate_records import DuplicateRecords
-from raftq.errors import AccessDenied, Corrupted, UnsupportedVersion
+from raftq.errors import AccessDenied, Corrupted
 from raftq.spark.logs import machine_replay
 from raftq.spark.logs.plan import PlannedReplica
 
@@ -75,7 +75,7 @@ def _record_of(records: DuplicateRecords, truncated_below: int) -> DuplicateReco
 
 
 async def read_cluster(client: PartitionClient, name: str, partitions: int) -> dict[int, DuplicateRecord]:
-    """Return the records by partition, except where the node is too old or the user may not read them."""
+    """Return the records by partition, except where the user may not read them."""
 
     async def records_of(partition: int) -> DuplicateRecords | None:
         async def page_at(start: int) -> ops.Unsettled:
@@ -85,11 +85,9 @@ async def read_cluster(client: PartitionClient, name: str, partitions: int) -> d
         try:
             await records.fetch(page_at)
             await records.fetch_needed(page_at, records.recorded_from)
-        except (UnsupportedVersion, AccessDenied):
+        except AccessDenied:
             return None
-        # A node of release 0.2.0 does not say why it has discarded a message.
-        has_reasons = all("repeated" in page for page in records.pages)
-        return records if has_reasons else None
+        return records
 
     fetched = dict(enumerate(await together(map(records_of, range(partitions)))))
     # This request must follow the pages, so that it covers whatever the partitions forgot meanwhile.

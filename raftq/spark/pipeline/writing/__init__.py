@@ -6,5 +6,5 @@ fencing.py          stops the tasks of an earlier run
 write_history.py    finds what earlier attempts of a write have stored
 stored_rows.py      matches rows with those messages
 filter_check.py     warns of rows that a subscription's filter rejects only for a header's type
-compat.py           finds the producers of release 0.2.0
+legacy.py           finds what earlier releases stored under other names
 """

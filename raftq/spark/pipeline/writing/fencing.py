@@ -26,33 +26,24 @@ from itertools import product
 from typing import Final
 
 from raftq.base.task_groups import together
-from raftq.client.compat import older_nodes
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.errors import ProducerFenced, ProtocolError, UnsupportedVersion
+from raftq.errors import ProducerFenced
 from raftq.spark.client import PipelineClient
 
 DRIVER: Final = -1
 """The task number under which the driver publishes."""
 
 
-async def take_token(client: PipelineClient, queue: QueueInfo) -> int | None:
-    """A token above those of this user's earlier runs on the queue; None at feature level 1."""
-    try:
-        user = await client.whoami()
-    except ProtocolError as error:
-        if not older_nodes.lacks_operation(error):
-            raise
-        return None
+async def take_token(client: PipelineClient, queue: QueueInfo) -> int:
+    """A token above those of this user's earlier runs on the queue."""
+    user = await client.whoami()
     # A counter belongs to the user who opens it first, so a shared one would lock out all others.
     name = f"spark:tokens/{user.name or ''}"
     # The cluster forgets an idle counter, so tokens follow the time. The counter keeps them rising
     # when one driver's clock is behind another's.
     now_micros = time.time_ns() // 1000
     latest = await client.counter(queue, 0, name)
-    try:
-        return await client.counter(queue, 0, name, max(now_micros, latest + 1))
-    except UnsupportedVersion:
-        return None
+    return await client.counter(queue, 0, name, max(now_micros, latest + 1))
 
 
 def producer_name(prefix: str, task: int) -> str:
@@ -91,8 +82,7 @@ class RunFence:
             For each partition, an offset above all messages of earlier runs of this version, and
             not above any message of this run.
         """
-        if self._token is None:
-            return planned_ends
+        assert self._token is not None, "a write that can run again has a token"
         partitions = range(len(planned_ends))
         last_ready = await self._counter("ready")
         if last_ready < self._token:
@@ -116,8 +106,8 @@ class RunFence:
 
     async def commit(self) -> None:
         """Record that all tasks have ended, which spares the next version the fencing."""
-        if self._token is not None:
-            await self._counter("committed", self._token)
+        assert self._token is not None
+        await self._counter("committed", self._token)
 
     async def _fence_partition(self, partition: int, prefixes: Sequence[str]) -> None:
         """Fence the producer of every task number, and record where their messages end."""

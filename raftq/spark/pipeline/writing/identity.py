@@ -61,21 +61,14 @@ def may_be_in_stream(task: TaskContext) -> bool:
     return all(task.getLocalProperty(name) == "false" for name in _STREAM_SETTINGS)
 
 
-class CheckpointName(NamedTuple):
-    """One spelling for the URLs and paths of a checkpoint, and another that releases up to 0.5.0 used."""
-
-    current: str
-    former: str | None = None
-
-
-def checkpoint_name(location: str) -> CheckpointName:
+def checkpoint_name(location: str) -> str:
     """Normalize a checkpoint's location. Call it on the driver, after Spark has created the checkpoint."""
     path = location.removeprefix("file://").removeprefix("file:")
     if not path or "://" in path:
-        return CheckpointName(path.rstrip("/"))
+        return path.rstrip("/")
     local = Path(path).resolve()
     if Path(path).is_absolute() or (local / "metadata").exists():
-        return CheckpointName(str(local))
+        return str(local)
     # The checkpoint is in another file system, like HDFS, where the driver's working directory has no
     # meaning. That directory changes with each attempt of a YARN application, for example.
-    return CheckpointName(str(Path(path)), former=str(local))
+    return str(Path(path))

@@ -34,7 +34,7 @@ from raftq.spark.client import PipelineClient, ProducerPosition
 from raftq.spark.connection import Connection
 from raftq.spark.options import LIVE, DataSourceOptions
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.writing import identity, stored_rows
+from raftq.spark.pipeline.writing import identity, legacy, stored_rows
 from raftq.spark.pipeline.writing.fencing import DRIVER, take_token
 from raftq.spark.pipeline.writing.filter_check import FilterCheck, filters_of, warn_of_near_misses
 from raftq.spark.pipeline.writing.stored_rows import Runs, StoredRows
@@ -417,6 +417,7 @@ class QueueStreamWriter(_SinkBase, DataSourceStreamArrowWriter):
         parsed = DataSourceOptions(options)
         parsed.warn_unknown((*LIVE, "idempotent", "headersAsText"))
         self._checkpoint = identity.checkpoint_name(parsed.text("checkpointLocation") or "")
+        self._former_checkpoint = legacy.former_checkpoint_name(self._checkpoint)
         super().__init__(parsed, schema, can_rerun=True)
 
     def write(self, iterator: Iterator[pa.RecordBatch]) -> WriteResult:
@@ -429,8 +430,8 @@ class QueueStreamWriter(_SinkBase, DataSourceStreamArrowWriter):
             batch.query_id,
             batch.number,
             task.partitionId(),
-            self._checkpoint.current,
-            former_stream=self._checkpoint.former,
+            self._checkpoint,
+            former_stream=self._former_checkpoint,
         )
 
     def commit(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: N803, ARG002

@@ -28,10 +28,10 @@ from raftq.base.task_groups import together
 from raftq.base.text.plurals import counted
 from raftq.client.reading.absent import united
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.errors import InvalidArgument, OffsetOutOfRange, UnsupportedVersion
+from raftq.errors import InvalidArgument, OffsetOutOfRange
 from raftq.spark.client import PipelineClient, ProducerPosition, producer_id
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.writing.compat import OldProducers
+from raftq.spark.pipeline.writing import legacy
 from raftq.spark.pipeline.writing.fencing import DRIVER, RunFence, producer_name
 from raftq.spark.pipeline.writing.stored_rows import StoredRows
 
@@ -51,8 +51,8 @@ class WriteRun(NamedTuple):
         id: The query id or `writeId`.
         stream: Tells streaming queries with the same `id` apart; None outside a stream.
         ends: Where each partition ended before the run; None if there can be no earlier run.
-        token: The run's fencing token; None if runs are not fenced.
-        former_stream: What earlier releases had as `stream`, if that differs.
+        token: The run's fencing token; None if there can be no other run.
+        former_stream: See `legacy.former_checkpoint_name`.
         is_query_unknown: The write may belong to a stream that Spark does not name.
     """
 
@@ -83,7 +83,7 @@ class WriteHistory:
         self._fence = write.fence(client, queue)
         self._root = write.root(write.stream)
         self._prefix = f"{self._root}/0"
-        self._old = OldProducers(client, queue, write.id, task)  # Those of release 0.2.0.
+        self._old = legacy.OldProducers(client, queue, write.id, task)
         self._earlier_prefixes: list[str] = []
         self._earlier_offsets: list[range] = []
         self._is_superseded = False
@@ -150,7 +150,7 @@ class WriteHistory:
     async def _choose_generation(self, partitions: int) -> tuple[list[int], int]:
         """Choose the producers' generation.
 
-        Returns its mark in each partition, and the last version that release 0.2.0 began or -1.
+        Returns its mark in each partition, and the last version that `legacy.OldProducers` began or -1.
         """
         is_stream = self._write.stream is not None
         generation = await self._generation(0) if is_stream else 0
@@ -169,18 +169,12 @@ class WriteHistory:
             old_version = -1
 
     async def _continue_former_stream(self) -> None:
-        """Repeat a version under the former name if an earlier release began it there."""
-        if self._write.former_stream is None or await self._last_version(self._root) is not None:
+        if self._write.former_stream is None:
             return
         former_root = self._write.root(self._write.former_stream)
-        if await self._last_version(former_root) == self._write.version:
+        mark = await legacy.former_mark(self._client, self._queue, root=self._root, former_root=former_root)
+        if mark is not None and mark // ROWS_PER_VERSION == self._write.version:
             self._root = former_root
-
-    async def _last_version(self, root: str) -> int | None:
-        """The last version that a stream began. A task marks every partition before it publishes."""
-        generation = await self._client.counter(self._queue, 0, f"{root}/generation")
-        mark = await self._client.counter(self._queue, 0, f"{root}/{generation}/start")
-        return mark // ROWS_PER_VERSION if mark else None
 
     async def _generation(self, minimum: int) -> int:
         return await self._client.counter(self._queue, 0, f"{self._root}/generation", minimum)
@@ -193,10 +187,7 @@ class WriteHistory:
         """Where the partition ended before the first run of this version."""
         base = self._write.version * ROWS_PER_VERSION
         if mark <= base:
-            try:
-                mark = await self._mark(partition, base + end % _OFFSET_MODULUS * 2 + 1)
-            except UnsupportedVersion:  # At feature level 1 a task finds only its own messages.
-                return end
+            mark = await self._mark(partition, base + end % _OFFSET_MODULUS * 2 + 1)
         return max(end - (end - mark % ROWS_PER_VERSION // 2) % _OFFSET_MODULUS, 0)
 
     async def own_rows(self, opened: list[ProducerPosition]) -> StoredRows:
@@ -218,9 +209,6 @@ class WriteHistory:
         version, remaining = divmod(sequence, ROWS_PER_VERSION)
         if version != self._write.version or not remaining:
             return
-        if self._write.ends is not None and self._write.token is None:
-            # At feature level 1, an earlier run looks like an earlier attempt of this task.
-            self._check_query_is_known()
         search = self._search(partition, range(last_offset + 1), {producer}, remaining)
         async for block in search:
             found.add(partition, block)

@@ -1,4 +1,4 @@
-"""Compatibility: reads a log archive of format 1, which has no hash chain of records.
+"""Reads a log archive of format 1, which has no hash chain of records.
 
     archive/head      each group's open interval, replaced at every commit
     archive/catalog   the groups and the queues
@@ -8,13 +8,8 @@ An interval is a group's snapshot and the log entries after it. The result has t
 unrecorded list of changes in format 2) that leads from nothing to these contents. Readers use it like any
 other. An archiver stores it as the first record of a chain, and leaves the files in place.
 
-Rules:
-
-1. The head may be an old copy that was put back. So closed intervals beyond it count too, and a file of
-   entries beyond all of those is reported as damage.
-2. An archiver of format 1 may be running, and replace the head and the last files while they are read.
-3. Once the archive has a chain, the tools of format 1 must refuse it. Their archiver would delete the files
-   that it does not know, and their audit would pass a part of the archive as the whole.
+The head may be an old copy that was put back. So closed intervals beyond it count too, and a file of entries
+beyond all of those is reported as damage.
 """
 
 import re
@@ -39,19 +34,15 @@ from raftq.archive.format import (
 )
 from raftq.archive.repository import VERSION_1_CATALOG, read_file
 from raftq.base.ids import GroupId, Micros, QueueId
-from raftq.base.limits import MIB
 from raftq.broker.metadata.history import KnownQueue
 from raftq.broker.metadata.records import Group
 from raftq.copies.backup.store import Store
 from raftq.errors import Corrupted
 
-BARRIER: Final = "locks/archiver-must-be-0.6-or-newer"
-_BARRIER_RENEWED_AT: Final = 2**62
-"""A lock's file holds the time of its last renewal, so one with this time never expires."""
+LEFTOVERS: Final = (VERSION_1_CATALOG, "locks/archiver-must-be-0.6-or-newer")
+"""Files that no record names, and that an archive which began in format 1 may have."""
 _CLOSED: Final = re.compile(r"(?P<number>\d{8,})\.interval")
 _ENTRIES: Final = re.compile(r"(?P<number>\d{8,})-[0-9a-f]{32}\.entries")
-_REPLACED_BYTES: Final = MIB
-"""A running archiver replaces a group's last file of entries with a longer one while it is below this size."""
 
 
 class _GroupHead(Struct):
@@ -78,32 +69,20 @@ class _Catalog(Struct):
     queues: dict[QueueId, KnownQueue]
 
 
-def _head(store: Store) -> _Head:
-    return formats.decode(HEAD, read_file(store, HEAD), _Head)
-
-
-def read_version_1(store: Store, damage: list[RecordDamage], *, holds_last_files: bool) -> ArchiveRecord:
+def read_version_1(store: Store, damage: list[RecordDamage]) -> ArchiveRecord:
     """Return the archive as one draft, and add to `damage` whatever cannot be read.
-
-    With `holds_last_files`, each group's last file of entries is read into memory now. A caller that reads
-    entries needs that, because a running archiver may have replaced the file by then.
 
     Raises: Corrupted if the head cannot be read.
     """
-    head = _head_with_last_files(store) if holds_last_files else _head(store)
+    head = formats.decode(HEAD, read_file(store, HEAD), _Head)
     steps: list[ArchiveStep] = []
     untils = {}
-    files_beyond_head = []
     for group, group_head in sorted(head.groups.items()):
         intervals = _intervals(store, group, group_head, damage)
         steps += map(IntervalBegun, intervals)
         if (name := _file_of_later_interval(store, intervals[-1])) is not None:
-            files_beyond_head.append(name)
-        untils[group] = max(group_head.until, intervals[-1].end.log_time)
-    # If the head has changed since it was read, a running archiver has just written those files.
-    if files_beyond_head and _head(store).listed_at == head.listed_at:
-        for name in files_beyond_head:
             damage.append(RecordDamage(f"{HEAD} is older than {name}", is_missing=True))
+        untils[group] = max(group_head.until, intervals[-1].end.log_time)
     steps.append(IntervalsPruned(_firsts(head)))
     try:
         catalog = formats.decode(VERSION_1_CATALOG, read_file(store, VERSION_1_CATALOG), _Catalog)
@@ -117,7 +96,6 @@ def read_version_1(store: Store, damage: list[RecordDamage], *, holds_last_files
         created_at=head.created_at,
         salt=head.salt,
         key_check=head.key_check,
-        was_version_1=True,
     )
     return ArchiveRecord(
         number=1,
@@ -131,48 +109,8 @@ def read_version_1(store: Store, damage: list[RecordDamage], *, holds_last_files
     )
 
 
-def pruned_now(store: Store) -> dict[GroupId, int]:
-    """Read the head again, and return the oldest interval of each pruned group. Raises: Corrupted."""
-    return _firsts(_head(store))
-
-
-def bar_old_archivers(store: Store) -> None:
-    """Write a lock that never expires. It stops an archiver of format 1 even if the old head is put back."""
-    store.create(BARRIER, b"%d" % _BARRIER_RENEWED_AT)
-
-
-def retire_catalog(store: Store) -> None:
-    """Replace the catalog with a file of format 2, which an old audit refuses even if the old head is put back."""
-    store.write(VERSION_1_CATALOG, formats.encode({}))
-
-
 def _firsts(head: _Head) -> dict[GroupId, int]:
     return {group: group_head.first for group, group_head in head.groups.items() if group_head.first > 1}
-
-
-def _head_with_last_files(store: Store) -> _Head:
-    while True:
-        stored = read_file(store, HEAD)
-        head = formats.decode(HEAD, stored, _Head)
-        are_held = [_hold_last_file(store, group_head) for group_head in head.groups.values()]
-        # If a file is unreadable and the head is unchanged, no archiver has replaced it. It is damaged, which
-        # is reported when its entries are read.
-        if all(are_held) or read_file(store, HEAD) == stored:
-            return head
-
-
-def _hold_last_file(store: Store, group_head: _GroupHead) -> bool:
-    """Keep the group's last file in memory if an archiver may replace it. Returns False if it cannot be read."""
-    chunks = group_head.current.chunks
-    if not chunks or chunks[-1].size >= _REPLACED_BYTES:
-        return True
-    last = chunks[-1]
-    try:
-        held = replace(last, inline=read_file(store, last.name, last.digest))
-    except Corrupted:
-        return False
-    group_head.current = replace(group_head.current, chunks=(*chunks[:-1], held))
-    return True
 
 
 def _intervals(
