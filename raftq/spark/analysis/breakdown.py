@@ -8,6 +8,7 @@ group. A wait counts for the worker and the error of the attempt that followed i
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from raftq.base.text.durations import rounded_number
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import Bucket, CloseUp, Stretch, endings_of
 from raftq.spark.analysis.phases import pick
@@ -27,7 +28,7 @@ class PartLoad(NamedTuple):
 
     def cells(self) -> tuple[str, ...]:
         seconds = figures.duration(self.in_flight_seconds)
-        return f"{self.attempts:,}", f"{self.failed:,}", seconds, figures.number(self.backlog)
+        return f"{self.attempts:,}", f"{self.failed:,}", seconds, rounded_number(self.backlog)
 
 
 class BreakdownRow(NamedTuple):

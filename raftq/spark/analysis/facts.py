@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+from raftq.base.text.durations import rounded_number
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import Activity, CloseUp, Endings, Stretch, Totals, endings_of, hull
 from raftq.spark.analysis.breakdown import Breakdown
@@ -111,10 +112,10 @@ class Facts:
         changes = [
             f"arrivals {rates[0]} to {rates[1]}",
             f"handled {rates[2]} to {rates[3]}",
-            f"in flight {figures.number(before.in_flight)} to {figures.number(during.in_flight)}",
+            f"in flight {rounded_number(before.in_flight)} to {rounded_number(during.in_flight)}",
         ]
         if has_sessions:
-            changes.append(f"consumers at work {figures.number(before.sessions)} to {figures.number(during.sessions)}")
+            changes.append(f"consumers at work {rounded_number(before.sessions)} to {rounded_number(during.sessions)}")
         yield f"From the baseline to the build-up: {', '.join(changes)}."
 
 

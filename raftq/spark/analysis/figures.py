@@ -4,30 +4,16 @@ import math
 from datetime import UTC, datetime
 from typing import Final
 
+from raftq.base.text.durations import rounded_duration, rounded_number
 from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
 
 NOTHING: Final = "-"
 
-_UNITS: Final = (("d", 86_400), ("h", 3_600), ("min", 60))
 _QUOTED_CHARACTERS_MAX: Final = 120
 
 
-def number(value: float) -> str:
-    """Three significant digits, or all digits before the point."""
-    if value >= 100:
-        return f"{value:,.0f}"
-    return f"{value:.3g}" if value >= 1 else f"{round(value, 3):.2g}"
-
-
 def duration(seconds: float | None) -> str:
-    if seconds is None:
-        return NOTHING
-    for unit, length in _UNITS:
-        if seconds >= 2 * length:
-            return f"{number(seconds / length)} {unit}"
-    if 0 < seconds < 1:
-        return f"{number(seconds * 1000)} ms"
-    return f"{number(seconds)} s"
+    return NOTHING if seconds is None else rounded_duration(seconds)
 
 
 def rates(*per_second: float) -> list[str]:
@@ -36,7 +22,7 @@ def rates(*per_second: float) -> list[str]:
     unit, seconds = next(
         ((unit, seconds) for unit, seconds in (("s", 1), ("min", 60)) if highest * seconds >= 1), ("h", 3_600)
     )
-    return [f"{number(rate * seconds)}/{unit}" for rate in per_second]
+    return [f"{rounded_number(rate * seconds)}/{unit}" for rate in per_second]
 
 
 def percentage(share: float | None) -> str:

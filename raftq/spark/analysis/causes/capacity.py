@@ -10,6 +10,7 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
+from raftq.base.text.durations import rounded_number
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import Activity, Bucket, Neighbor, activity_of
 from raftq.spark.analysis.causes.evidence import FACTOR, GOOD_PART, HALF, MOST, SAMPLE_MIN, EpisodeEvidence, total
@@ -80,7 +81,7 @@ def _fewer_consumers(evidence: EpisodeEvidence) -> Cause | None:
         return None
     # SQS-style leases have no session, so each counts as one consumer.
     subject = "Consumers' sessions" if evidence.close_up.lives else "The leases at work"
-    change = f"from {figures.number(normal.sessions)} to {figures.number(sessions)}"
+    change = f"from {rounded_number(normal.sessions)} to {rounded_number(sessions)}"
     return Cause(CONSUMERS_GONE, "consumers went away", f"{subject} fell {change}. {_rates(evidence)}")
 
 
@@ -92,7 +93,7 @@ def _fewer_slots(evidence: EpisodeEvidence) -> Cause | None:
     has_backlog = total(evidence.timeline, evidence.phases.strain, "backlog") > 0
     if not has_backlog or not _handles_less_than_it_can(evidence) or _is_mostly_gated(evidence):
         return None
-    change = f"from {figures.number(normal.in_flight)} to {figures.number(in_flight)}"
+    change = f"from {rounded_number(normal.in_flight)} to {rounded_number(in_flight)}"
     text = (
         f"Despite the backlog, the number in flight fell {change}. {_rates(evidence)} "
         "Their concurrency may have been lowered, or other queues may have kept them busy."
@@ -229,8 +230,8 @@ def busy_elsewhere(evidence: EpisodeEvidence) -> Cause | None:
         return None
     name = figures.label(busiest.name, busiest.subscription)
     text = (
-        f"The same consumers held {figures.number(during)} messages of {name} on average, against "
-        f"{figures.number(before)} before, and {figures.number(level(own, 'during'))} of this subscription."
+        f"The same consumers held {rounded_number(during)} messages of {name} on average, against "
+        f"{rounded_number(before)} before, and {rounded_number(level(own, 'during'))} of this subscription."
     )
     return Cause(CONSUMERS_BUSY, f"consumers were busy with {name}", text, may_be_elsewhere=True)
 

@@ -6,6 +6,7 @@ SLO. The rules compare the normal time before it with the time in which the back
 
 from collections.abc import Mapping, Sequence
 
+from raftq.base.text.durations import rounded_number
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import Bucket, endings_of
 from raftq.spark.analysis.causes import halts
@@ -68,6 +69,6 @@ def overload(evidence: EpisodeEvidence) -> Cause | None:
     due, handled = figures.rates(due_rate, evidence.strain.handling_rate)
     text = (
         f"Messages became due at {due} for {figures.duration(evidence.growth.seconds)}, and were handled at {handled}. "
-        f"While they waited, consumers were at work on {figures.number(in_flight)} at a time."
+        f"While they waited, consumers were at work on {rounded_number(in_flight)} at a time."
     )
     return Cause(OVERLOADED, "consumers did not keep up", text)
