@@ -15,11 +15,10 @@ registry, in the metadata of the home cluster, stores each queue's layout: its p
 - `moves/`: moves a part to another cluster.
 - `mirrors/`: keeps a continuous copy of a queue on another cluster.
 - `copying/`: copies a partition by publishing its messages again, for mirrors and for some moves.
-- `clusters/`: the registry of member clusters, and their health. `health` is a released import path.
+- `clusters/`: the registry of member clusters, and their health.
 - `member`: the connection to one cluster. `part_producer` follows a part to its new cluster.
 - `following`: settles messages whose queue has moved since they were received.
-
-A module that defines a public class stays where it is, because pickles name it.
+- `live_level`: refuses a cluster whose feature level is too low for a copy or a move.
 """
 
 from raftq.base.installation import require_own_client

@@ -14,7 +14,6 @@ from typing import Self, cast
 
 import msgspec
 
-from raftq.base import levels
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.partial_effects import after_effect
 from raftq.base.placement.federation import NAME_PATTERN, ClusterRecord, Move, QueueRecord
@@ -47,12 +46,14 @@ from raftq.federation.clusters.health import (
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.clusters.shards import ATTEMPT_SECONDS
 from raftq.federation.clusters.tenancy import check_quotas
+from raftq.federation.live_level import require_live_level
 from raftq.federation.member import ClusterClient, MemberClient, log
-from raftq.federation.moves import compat, ending, orphans
+from raftq.federation.moves import ending, orphans
 from raftq.federation.moves.checks import check_move
 from raftq.federation.moves.direct_messages import DirectMessages, producer_name
 from raftq.federation.moves.exact import held_messages, move_exactly, obstacle
 from raftq.federation.moves.missing import correct_parts
+from raftq.federation.moves.reopening import reopen_source
 from raftq.federation.moves.republishing import Progress, RepublishingMove, close_part, is_own_queue
 from raftq.federation.moves.stalled import is_paused
 from raftq.federation.queues import extend_dead_letter_queue, holds_messages
@@ -131,13 +132,12 @@ class FederationAdministration:
         client = ClusterClient(public, **options)
         try:
             await client.call(ops.METADATA(fresh=True))
+            await require_live_level(client)
             status = await client.status()
         except RaftqError as error:
             raise type(error)(f"cannot add cluster {name!r}: {error}") from error
         finally:
             await client.close()
-        if not levels.FEDERATION.at(status.get("feature_level") or 1):
-            raise InvalidArgument(f"cluster {name!r} needs feature level 2; upgrade every node")
         known = (await registry.list_clusters()).get(name)
         record = ClusterRecord(name, status["cluster"], public, bool(known and known.draining))
         await self._put(record)
@@ -206,9 +206,9 @@ class FederationAdministration:
     ) -> MovedMessages:
         """Move a live queue, or finish an interrupted move. Returns the number of messages copied.
 
-        A part moves with all its state if both clusters are at feature level 3, the user is an
-        administrator of both, and the target has no part yet. Such a move cancels itself after an
-        error. Otherwise the messages are published again, and the result's `is_exact` is false.
+        A part moves with all its state if the user is an administrator of both clusters, and the
+        target has no part yet. Such a move cancels itself after an error. Otherwise the messages are
+        published again, and the result's `is_exact` is false.
 
         Args:
             name: The name of the queue.
@@ -244,6 +244,7 @@ class FederationAdministration:
         for at, part in enumerate(parts):
             members = registry.member(part), registry.member(to)
             await together(each.reach() for each in members)
+            await together(map(require_live_level, members))
             reason = await _why_not_exact(queue, *members)
             try:
                 if queue.layout.move is None:
@@ -273,6 +274,7 @@ class FederationAdministration:
         """Check all remaining parts, so that none moves if a later one cannot."""
         target, *sources = members = [self._registry.member(each) for each in (to, *parts)]
         await together(member.reach() for member in members)
+        await together(map(require_live_level, sources[1:]))
         await together(ending.clean_source(queue, each) for each in sources)
         await ending.remove_copy(queue, target)
         is_merge = to in queue.layout.parts
@@ -296,7 +298,7 @@ class FederationAdministration:
         if (move := queue.layout.move) is None:
             for member in map(registry.member, queue.layout.parts):
                 with suppress(ConnectionFailed):
-                    await member.run(compat.reopen_source(registry, queue, member))
+                    await member.run(reopen_source(registry, queue, member))
         elif move.phase == "switching":
             raise moving_error(name, queue.layout)
         elif queue.layout.is_cancelling:
@@ -475,4 +477,4 @@ class FederationAdministration:
         move = None if move and cluster in (move.source, move.target) else move
         ended = await registry.update(queue, parts=parts, slots=slots, move=move)
         if move is None and layout.move and layout.move.source in parts:
-            await compat.reopen_source(registry, ended, registry.member(layout.move.source))
+            await reopen_source(registry, ended, registry.member(layout.move.source))

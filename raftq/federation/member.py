@@ -15,7 +15,6 @@ from typing import Any, Final, NamedTuple, TypeVar, Unpack
 
 import msgspec
 
-from raftq.base import levels
 from raftq.base.ids import ClusterId, QueueId
 from raftq.base.placement.federation import ClusterRecord, Destination
 from raftq.base.redaction import printable
@@ -38,7 +37,6 @@ from raftq.errors import (
     AuthenticationFailed,
     ClusterMismatch,
     ConnectionFailed,
-    ProtocolError,
     QueueFull,
     QueueNotFound,
     RaftqError,
@@ -78,10 +76,6 @@ class DepartureStatus(msgspec.Struct, frozen=True):
 
 class ClusterClient(PartitionClient):
     """A client of one cluster, with the operations that federations and mirrors use."""
-
-    async def has(self, rule: levels.Rule) -> bool:
-        """Whether this cluster's feature level includes the feature."""
-        return rule.at((await self.status()).get("feature_level") or 1)
 
     async def current_queue(self, name: str) -> QueueInfo:
         """Look a queue up on the metadata leader. Raises: QueueNotFound."""
@@ -332,10 +326,7 @@ class MemberClient(ClusterClient):
 
     async def departure(self, name: str, queue: int, *, probe: bool = False) -> DepartureStatus:
         """Where the queue with this id is going, or has gone."""
-        try:
-            reply = await self.call(ops.QUEUE_DEPARTURE(name=name, id=QueueId(queue), probe=probe))
-        except ProtocolError:  # Release 0.2.0 lacks the operation.
-            return DepartureStatus()
+        reply = await self.call(ops.QUEUE_DEPARTURE(name=name, id=QueueId(queue), probe=probe))
         return msgspec.convert(reply, DepartureStatus)
 
     async def _before_receiving(self, queue: str, queue_id: QueueId, /) -> None:

@@ -24,7 +24,6 @@ from raftq.base.wire import operations as ops
 from raftq.client.administration.existing import check_encryption, check_exist_ok, differences, log_differences
 from raftq.client.administration.unread import check_read
 from raftq.client.arguments import own_argument
-from raftq.client.compat.pickles import added_fields_of
 from raftq.client.options import QueueOptions, Start, read_queue_options
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import DeadLetter, QueueDescription, QueueSummary, Redriven, SubscriptionUpdate
@@ -49,7 +48,6 @@ from raftq.federation.subscriptions import PartSubscriptions, check_unfiltered, 
 Result = TypeVar("Result")
 
 
-@added_fields_of(QueueSummary)
 @dataclass(frozen=True, slots=True)
 class FederatedQueue(QueueSummary):
     """A `QueueSummary` with its clusters. `partitions` is their total; `id` changes with a move."""
@@ -58,7 +56,6 @@ class FederatedQueue(QueueSummary):
     prefer: Preference
 
 
-@added_fields_of(QueueDescription)
 @dataclass(frozen=True, slots=True)
 class FederatedDescription(QueueDescription):
     """The partitions of all parts, except those on the clusters in `unavailable`."""

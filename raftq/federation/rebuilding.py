@@ -28,7 +28,8 @@ from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, QueueN
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.clusters.slot_markers import SlotMarker, are_complete, noted_layout, read_notes
 from raftq.federation.member import DepartureStatus, MemberClient
-from raftq.federation.moves import compat, ending, orphans
+from raftq.federation.moves import ending, orphans
+from raftq.federation.moves.reopening import reopen_source
 from raftq.federation.moves.republishing import adopt_copy, is_unfinished_copy
 
 _AT_ONCE: Final = 32
@@ -266,7 +267,7 @@ async def end_move(registry: Registry, queue: QueueRecord) -> None:
     queue = await ending.finish_decided(registry, queue)
     for member in map(registry.member, queue.layout.parts):
         with suppress(QueueNotFound):
-            await compat.reopen_source(registry, queue, member)
+            await reopen_source(registry, queue, member)
             await adopt_copy(member, queue.name)
 
 

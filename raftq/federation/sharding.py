@@ -7,18 +7,16 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, get_args
 
-from raftq.base import levels
 from raftq.base.placement.shards import ShardMap
 from raftq.base.task_groups import at_most
 from raftq.base.text.parsing import parse_choice
 from raftq.base.wire import operations as ops
-from raftq.client.compat.older_nodes import lacks_operation, too_old
-from raftq.client.transport.retry import once_activated
 from raftq.client.transport.url import parse_url
-from raftq.errors import ClusterMismatch, ConnectionFailed, ProtocolError, RaftqError, Timeout
+from raftq.errors import ClusterMismatch, ConnectionFailed, RaftqError, Timeout
 from raftq.federation.adopting import Adoption, adopt
 from raftq.federation.clusters.health import ShardRow, probe_shards
 from raftq.federation.clusters.registry import Registry
+from raftq.federation.live_level import require_live_level
 from raftq.federation.moves.republishing import Progress
 from raftq.federation.rebuilding import RebuiltQueue, Unnoted, end_moves, rebuild
 
@@ -33,7 +31,7 @@ def _ignore(_text: str, _done: int, _total: int | None) -> None:
 class ShardAdministration:
     """The shard methods of a federated client.
 
-    They need feature level 4, and the admin permission on the home cluster.
+    They need the admin permission on the home cluster.
     """
 
     _registry: Registry
@@ -59,7 +57,6 @@ class ShardAdministration:
             adopted: As for `add_cluster`.
 
         Raises:
-            UnsupportedVersion: It or the home cluster is below feature level 4.
             InvalidArgument: It is unknown, lacks users, or cannot reach the other shards.
             ConnectionFailed: It is unreachable.
             Timeout: The change has begun, and waits for a cluster.
@@ -70,16 +67,13 @@ class ShardAdministration:
         known = registry.shards
         usual = known.home_url if known and known.shards else registry.home_url
         url = usual if home_url is None else parse_url(home_url).public_url
-
-        async def invite() -> ops.Invitation:
-            if not await member.has(levels.REGISTRY_SHARDS):
-                raise too_old(f"{levels.REGISTRY_SHARDS.requirement} on cluster {name!r}")
-            return await self._call_home(ops.INVITE_SHARD(name=name, home_url=url))
-
-        invitation = await once_activated(invite)  # The shard map and its token, for the member.
+        await require_live_level(member)
+        await require_live_level(registry.client_of(known.home if known else ""))
+        # The shard map and its token, for the member.
+        invitation = await registry.call_home(ops.INVITE_SHARD(name=name, home_url=url))
         if member.record.id != (await self._current_map()).home:
             await member.call(ops.PREPARE_SHARD(**invitation))
-        await self._call_home(ops.ADD_SHARD(name=name))
+        await registry.call_home(ops.ADD_SHARD(name=name))
         shards = await self._await_change(name, progress or _ignore)
         # Registers again the queues that the registry has lost.
         await adopt(registry, name, adopted)
@@ -120,7 +114,6 @@ class ShardAdministration:
             progress: As for `add_shard`.
 
         Raises:
-            UnsupportedVersion: The home cluster is below feature level 4.
             InvalidArgument: The cluster is unknown, the registry has never had a shard, or a
                 rebuild needs a choice of `unnoted`.
             ConnectionFailed: It is unreachable, or a member that a rebuild needs.
@@ -138,10 +131,10 @@ class ShardAdministration:
                 if not force:
                     advice = "if it is lost for good, --force rebuilds its records"
                     raise ConnectionFailed(f"{error}; {advice}") from error
-                await self._call_home(ops.MARK_CLUSTER_LOST(name=name))
+                await registry.call_home(ops.MARK_CLUSTER_LOST(name=name))
         if shards:
             await self._replace_lost(unnoted, rebuilt, progress)
-        await self._call_home(ops.REMOVE_SHARD(name=name))
+        await registry.call_home(ops.REMOVE_SHARD(name=name))
         return await self._await_change(name, progress)
 
     async def _replace_lost(
@@ -158,17 +151,9 @@ class ShardAdministration:
                         rebuilt(row)
                 await self._await_change(lost, _ignore)
             else:
-                await self._call_home(ops.REMOVE_SHARD(name=lost))
+                await registry.call_home(ops.REMOVE_SHARD(name=lost))
         if shards.lost:
             await end_moves(registry, shards)
-
-    async def _call_home(self, request: ops.Call[ops.Reply]) -> ops.Reply:
-        try:
-            return await self._registry.call_home(request)
-        except ProtocolError as error:
-            if lacks_operation(error):
-                raise too_old(levels.REGISTRY_SHARDS.requirement) from error
-            raise
 
     async def _current_map(self) -> ShardMap:
         await self._registry.list_clusters(at_home=True)
@@ -182,7 +167,7 @@ class ShardAdministration:
         """
         registry, seen, deadline = self._registry, None, 0.0
         while True:
-            shards, home = await self._current_map(), await self._call_home(ops.SHARD_STATE())
+            shards, home = await self._current_map(), await registry.call_home(ops.SHARD_STATE())
             rows = await probe_shards(registry)
             # `unconfirmed` lists the clusters that have yet to confirm the new map.
             if not shards.previous and not home["unconfirmed"]:

@@ -22,7 +22,7 @@ from raftq.errors import AccessDenied, RaftqError
 from raftq.federation.member import MemberClient
 
 _CURSORS_MAX: Final = 120
-"""A part with this many cursors gets no more markers, because older nodes never evict them for a reader's."""
+"""A part with this many cursors gets no more markers, so that the remaining ones are left to its readers."""
 
 
 class SubscriptionMarker:
@@ -72,8 +72,7 @@ class SubscriptionMarker:
             except AccessDenied:  # A user who may only manage the queue cannot list its cursors.
                 notes = {self._cursor}
             for cursor in sorted(notes):
-                with suppress(AccessDenied):  # An older node does not let that user drop one.
-                    await member.call(ops.DROP_CURSOR(name=self._queue, cursor=cursor, **scope))
+                await member.call(ops.DROP_CURSOR(name=self._queue, cursor=cursor, **scope))
 
         await together(map(drop_in, members))
 

@@ -27,7 +27,7 @@ _CHECK_SECONDS: Final = 30.0
 
 
 def refuse_filter(filter: Filter | None) -> None:  # noqa: A002
-    """Raise InvalidArgument if a filter is given. Older clients would copy the subscription without it."""
+    """Raise InvalidArgument if a filter is given. A federation cannot copy one to another cluster."""
     if filter is not None:
         raise InvalidArgument("a federated queue cannot have a subscription with a filter; use a queue in one cluster")
 
@@ -43,10 +43,7 @@ def check_unfiltered(queue: str, filtered: Iterable[str]) -> None:
 
 async def specs_of(member: MemberClient, queue: str, seconds: float) -> dict[str, SubscriptionSpec]:
     """The subscriptions of a part, by name. Raises: RaftqError."""
-    try:
-        described = await member.call_within(ops.DESCRIBE_QUEUE(name=queue, after=-1), seconds)
-    except InvalidArgument:  # A node of release 0.2.0 has no pages. Any other cause is raised again.
-        described = await member.call_within(ops.DESCRIBE_QUEUE(name=queue), seconds)
+    described = await member.call_within(ops.DESCRIBE_QUEUE(name=queue, after=-1), seconds)
     return {
         name: SubscriptionSpec(name, status.get("expires_after_us", 0), status.get("filter", ""))
         for name, status in described["outlooks"].items()

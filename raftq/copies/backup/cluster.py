@@ -9,17 +9,14 @@ from typing import Any, Final
 
 import msgspec
 
-from raftq.base import levels
 from raftq.base.limits import MAX_BATCH_BYTES, SECOND
 from raftq.base.wire import operations as ops
 from raftq.broker.partition_copy import FRAGMENT_BYTES
 from raftq.client.client import AsyncClient
-from raftq.client.compat import older_nodes
 from raftq.copies.backup.history import ClusterHistory
 from raftq.errors import (
     Busy,
     InvalidArgument,
-    ProtocolError,
     QueueFull,
     QueueNotFound,
     RaftqError,
@@ -32,7 +29,6 @@ _BYTES_PER_SECOND_MIN: Final = 100_000
 """A link of 1 Mbit/s, less its other traffic. A slower transfer times out."""
 _DOWNLOADS: Final = frozenset(each.name for each in (ops.BACKUP_BATCHES, ops.BACKUP_STATE, ops.BACKUP_USERS))
 _GROWTH: Final = 4
-_AT_LIMIT: Final = "a cluster has at most"
 
 
 Progress = Callable[[str, int, int], None]
@@ -76,8 +72,8 @@ class ClusterRequests:
         try:
             return await self._router.call(request, self.client.timeout, no_retry=(Busy, StorageFull))
         except Busy as error:
-            if str(error).startswith(_AT_LIMIT):
-                raise InvalidArgument(str(error)) from error
+            if error.reason == "cluster_limit":
+                raise InvalidArgument(str(error), reason=error.reason) from error
         return await self.call(request)
 
     def tell_all_nodes(self, request: ops.Call[ops.Reply], seconds: float) -> asyncio.Task[None]:
@@ -113,11 +109,8 @@ class ClusterRequests:
         """Return the cluster's catalog (its queues and settings), and the time when it was read."""
         now = self.outside.clock.monotonic
         asked_at = now()
-        try:
-            data, page = await self._pages(ops.BACKUP_CATALOG(position=0))
-        except ProtocolError as error:
-            raise older_nodes.too_old(levels.BACKUPS.requirement) from error
-        self.history.note(page.get("history"), asked_at=asked_at, now=now(), epoch=self._router.epoch)
+        data, page = await self._pages(ops.BACKUP_CATALOG(position=0))
+        self.history.note(page["history"], asked_at=asked_at, now=now())
         return msgspec.json.decode(data, type=ops.Catalog), page["now"]
 
     async def users(self) -> bytes:
@@ -128,10 +121,7 @@ class ClusterRequests:
         data, digest, read_at = b"", b"", 0
         while True:
             request: ops.Call[ops.CatalogPage] = ops.Call(first, position=len(data))
-            try:
-                page = await self.call(ops.Call(request, digest=digest) if data else request)
-            except InvalidArgument:  # An older node serves only its current version.
-                page = await self.call(request)
+            page = await self.call(ops.Call(request, digest=digest) if data else request)
             if not data:  # Later pages are of the first one's version, and so of its time.
                 read_at = page["now"]
             data = data + page["data"] if not data or page["digest"] == digest else b""

@@ -21,8 +21,6 @@ from raftq.base.task_groups import at_most
 from raftq.base.text.plurals import abridged, counted
 from raftq.base.wire import operations as ops
 from raftq.client.client import AsyncClient
-from raftq.client.compat.older_nodes import lacks_field
-from raftq.client.results import require_complete
 from raftq.copies.backup.cluster import RENEW_SECONDS, ClusterRequests, Progress, no_progress, renewing
 from raftq.copies.backup.credentials import CredentialProtector
 from raftq.copies.backup.cut import ConsistentCut, FreezeTimeout, Key, partitions_by_group
@@ -40,7 +38,8 @@ from raftq.copies.backup.repository import BackupRepository
 from raftq.copies.backup.saving import PartitionSaver
 from raftq.copies.backup.transfers import Uploads
 from raftq.copies.backup.unfinished import backups_of, restore_notes
-from raftq.errors import Busy, ClusterMismatch, Corrupted, InvalidArgument, QueueNotFound, RaftqError, SessionExpired
+from raftq.errors import Busy, ClusterMismatch, Corrupted, QueueNotFound, RaftqError, SessionExpired
+from raftq.federation.live_level import require_live_level
 
 _ATTEMPTS: Final = 10
 _MISSES_MAX: Final = 3
@@ -68,6 +67,7 @@ async def create(
     Raises: RaftqError, OSError.
     """
     cluster, protector = (ClusterRequests(client), CredentialProtector(repository.store, passphrase, with_users))
+    await require_live_level(client)
     catalog, _ = await cluster.catalog()
     protector.choose(has_users=catalog["is_secured"])
     lock = repository.lock("create", cluster.outside.clock.wall, cluster.outside.entropy.bits(64))
@@ -185,16 +185,10 @@ class _BackupRun:
         """Take the lease, and tell the cluster of the damaged files before this backup repairs them."""
         # Long enough for the backup lease of a command that was killed to expire.
         wait_seconds = self._cluster.client.timeout + ops.BACKUP_LEASE_MICROS / SECOND
+        request = self._backup_lease(is_running=True)
         if damaged_files := len(self._uploads.repository.marked):
-            request = ops.BACKUP_LEASE(run=self._number, is_running=True, cut_at=0, damaged_files=damaged_files)
-            try:
-                await self._cluster.call(request, wait_seconds)
-            except InvalidArgument as error:
-                if not lacks_field(error, "damaged_files"):  # Nodes before 0.9.0 lack the metric.
-                    raise
-            else:
-                return
-        await self._cluster.call(self._backup_lease(is_running=True), wait_seconds)
+            request["damaged_files"] = damaged_files
+        await self._cluster.call(request, wait_seconds)
 
     async def under_backup_lease(self, lock: StoreLock, needs: Needs) -> Manifest:
         await self._take_backup_lease()
@@ -246,7 +240,7 @@ class _BackupRun:
             if self._first_new_queue is None:
                 self._first_new_queue = catalog["next_queue"]
             # The obstacle is the reason why a cut may miss a queue now.
-            is_settled = not (catalog["obstacle"] or self._targets(catalog.get("forwarding", ())))
+            is_settled = not (catalog["obstacle"] or self._targets(catalog["forwarding"]))
             if is_settled or now() >= until:
                 return catalog
             await asyncio.sleep(_PAUSE_SECONDS)
@@ -295,7 +289,7 @@ class _BackupRun:
     async def _finish(self, cut: ConsistentCut, catalog: ops.Catalog, time: int) -> Manifest:
         saved: dict[Key, SavedPartition] = {}
         remaining: dict[int, ops.CatalogQueue] = {each["id"]: each for each in catalog["queues"]}
-        forwarding: list[tuple[int, str]] = list(catalog.get("forwarding", ()))
+        forwarding: list[tuple[int, str]] = list(catalog["forwarding"])
 
         async def finish(key: Key) -> None:
             at, queue = cut.partitions[key], remaining.get(key[0])
@@ -314,7 +308,6 @@ class _BackupRun:
         await self._each("saving the cut", steps)
         names = {each["name"] for each in remaining.values()}
         lacking = self._lacking(each for each in forwarding if each[1] in names)
-        creators = await self._creators(catalog)
         queues = [
             SavedQueue(
                 each["id"],
@@ -324,7 +317,7 @@ class _BackupRun:
                 list(each["groups"]),
                 each["family"],  # With "reach": how transactions tie it to other queues.
                 each["reach"],
-                creators.get(each["id"], ""),
+                each["creator"],
             )
             for each in remaining.values()
         ]
@@ -342,14 +335,6 @@ class _BackupRun:
             # The backups from which queues are being restored.
             backups_of(await restore_notes(self._cluster, catalog)),
         )
-
-    async def _creators(self, catalog: ops.Catalog) -> dict[int, str]:
-        """The creator of each queue, by its id. The catalog of a node before release 0.8.0 lacks them."""
-        queues = catalog["queues"]
-        if catalog["is_secured"] and any("creator" not in each for each in queues):
-            listed = require_complete(await self._cluster.client.list_queues())
-            return {each.id: each.creator or "" for each in listed}
-        return {each["id"]: each.get("creator", "") for each in queues}
 
     async def _each(self, phase: str, steps: Sequence[Callable[[], Awaitable[None]]]) -> None:
         async def work(step: Callable[[], Awaitable[None]]) -> None:

@@ -18,9 +18,8 @@ from raftq.base.ids import GroupId, QueueId
 from raftq.base.limits import FEATURE_LEVEL, SECOND
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
-from raftq.client.compat import older_nodes
 from raftq.copies.backup.cluster import ClusterRequests
-from raftq.errors import InvalidArgument, QueueNotFound, SessionExpired
+from raftq.errors import QueueNotFound, SessionExpired
 
 Key = tuple[int, int]
 """A queue's id and a partition's number."""
@@ -28,8 +27,6 @@ Key = tuple[int, int]
 _HOLD_MICROS: Final = SECOND  # The least time for which a cut may freeze the groups.
 _HOLD_MICROS_PER_PARTITION: Final = 1_000
 _HOLD_GROWTH: Final = 3
-_OLDER_HOLD_MICROS_MAX: Final = 10 * SECOND
-"""What nodes of release 0.3.0 accept."""
 _CAPTURES_AT_ONCE: Final = 8
 """Requests to one group. They share a commit, which matters on slow disks."""
 
@@ -40,11 +37,11 @@ class Leadership(NamedTuple):
     group: GroupId
     term: int
     run: int
-    """The process's random id, because a cold restore reuses terms. It is 0 before release 0.9.0."""
+    """The process's random id, because a cold restore reuses terms."""
 
 
 def leadership_of(group: GroupId, reply: ops.BackedUpBatches | ops.CapturedPartitions) -> Leadership:
-    return Leadership(group, reply["term"], reply.get("run", 0))
+    return Leadership(group, reply["term"], reply["run"])
 
 
 @dataclass
@@ -69,18 +66,14 @@ async def read_batches(
 ) -> ops.BackedUpBatches:
     """The first batches in `offsets`, up to the cut; with a `cut` of 0, up to the present end."""
     request = ops.BACKUP_BATCHES(
-        group=group, cut=cut, queue=QueueId(key[0]), partition=key[1], start=offsets.start, stop=offsets.stop
+        group=group,
+        cut=cut,
+        queue=QueueId(key[0]),
+        partition=key[1],
+        start=offsets.start,
+        stop=offsets.stop,
+        level=FEATURE_LEVEL,
     )
-    return await _call_with_level(cluster, request, FEATURE_LEVEL)
-
-
-async def _call_with_level(cluster: ClusterRequests, request: ops.Call[ops.Reply], level: int) -> ops.Reply:
-    """Send the request with a `level` field, or without it to nodes before release 0.6.0, which refuse it."""
-    try:
-        return await cluster.call(ops.Call[ops.Reply](request, level=level))
-    except InvalidArgument as error:
-        if not older_nodes.lacks_field(error, "level"):
-            raise
     return await cluster.call(request)
 
 
@@ -153,7 +146,7 @@ class ConsistentCut:
         self._hold_micros, began = hold.micros(sum(map(len, wanted.values()))), now()
         try:
             catalog, time = await self._hold_all(list(wanted), narrow)
-            self._creating = set(catalog.get("creating", ()))
+            self._creating = set(catalog["creating"])
             await together(self._capture(*each) for each in partitions_by_group(catalog).items())
             await self._resume_groups()
         except SessionExpired:
@@ -198,13 +191,7 @@ class ConsistentCut:
         return whole
 
     async def _hold(self, group: GroupId, micros: int) -> None:
-        try:
-            reply = await self._cluster.call(ops.BACKUP_HOLD(group=group, hold_us=micros))
-        except InvalidArgument:
-            if micros <= _OLDER_HOLD_MICROS_MAX:
-                raise
-            await self._hold(group, _OLDER_HOLD_MICROS_MAX)
-            return
+        reply = await self._cluster.call(ops.BACKUP_HOLD(group=group, hold_us=micros))
         self.numbers[group] = reply["cut"]
         for row in reply["shipments"]:
             self._shipments.setdefault((row[3], row[4]), []).append(row)
@@ -229,11 +216,12 @@ class ConsistentCut:
             cut=self.numbers[group],
             partitions=[list(key) for key in keys],
             producers=[[at, row[5]] for at, row in sent],
+            level=self._level,
         )
         if (known := self._known) is not None:
             request["known"] = [[at, known[key]] for at, key in enumerate(keys) if key in known]
         try:
-            reply = await _call_with_level(self._cluster, request, self._level)
+            reply = await self._cluster.call(request)
         except QueueNotFound:
             if len(keys) > 1:
                 await together(self._capture_some(group, [key]) for key in keys)

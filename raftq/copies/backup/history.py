@@ -14,29 +14,15 @@ class ClusterHistory:
     def __init__(self) -> None:
         self.unbroken_since: int = NEVER
         """At its last report, the cluster still had everything that it had at any time from then on."""
-        self.queue_ids_since: int = NEVER
-        """The same for its queue ids alone. Those go back only while all nodes are stopped, which ends every
-        connection. So a node that reports nothing proves this much by staying connected."""
-        self._last_epoch: object = None
         self._last: ops.NodeHistory | None = None
         self._last_asked_at = 0
 
-    def note(self, report: ops.NodeHistory | None, *, asked_at: int, now: int, epoch: object) -> None:
-        """Take the response to a request from `asked_at`. A node before release 0.9.0 reports None.
-
-        `epoch` is replaced whenever a connection to the cluster breaks.
-        """
-        if report is None:
-            self.unbroken_since = NEVER
-            if epoch is not self._last_epoch:
-                self.queue_ids_since = now
-        else:
-            since = now - report["unbroken_us"]
-            if since <= self._last_asked_at or self._continues_last(report):
-                since = min(since, self.unbroken_since)
-            self.unbroken_since = since
-            self.queue_ids_since = since
-        self._last_epoch = epoch
+    def note(self, report: ops.NodeHistory, *, asked_at: int, now: int) -> None:
+        """Take the response to a request from `asked_at`."""
+        since = now - report["unbroken_us"]
+        if since <= self._last_asked_at or self._continues_last(report):
+            since = min(since, self.unbroken_since)
+        self.unbroken_since = since
         self._last = report
         self._last_asked_at = asked_at
 

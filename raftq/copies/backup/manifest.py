@@ -69,7 +69,7 @@ class SavedQueue(Struct):
     """With `reach`, how transactions tie it to other queues (`raftq.broker.metadata.transactions`); 0 if none do."""
     reach: int = 0
     creator: str | None = None
-    """The user whose quota it counts against; empty if there is none. None in a backup before release 0.8.0."""
+    """The user whose quota it counts against; empty if there is none. None if the backup records no creators."""
 
     @property
     def size(self) -> int:

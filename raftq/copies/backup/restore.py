@@ -14,9 +14,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, cast
 
-from raftq.base import levels
 from raftq.base.env.offload import offload
-from raftq.base.limits import FEATURE_LEVEL, SECOND
+from raftq.base.limits import SECOND
 from raftq.base.queue_options import LINK_OPTIONS, exported_options
 from raftq.base.reserved_names import RESTORE_LABEL
 from raftq.base.task_groups import together
@@ -48,8 +47,8 @@ from raftq.errors import (
     QueueNotFound,
     Throttled,
     Timeout,
-    UnsupportedVersion,
 )
+from raftq.federation.live_level import require_live_level
 
 _QUEUES_AT_ONCE: Final = 500
 """A cluster runs at most 1,000 moves."""
@@ -149,6 +148,7 @@ async def restore(
     _check_saved(manifest, names)
     if len(set(names.values())) < len(names):
         raise InvalidArgument("two queues cannot be restored under one name")
+    await require_live_level(client)
     catalog, now = await cluster.catalog()
     if is_whole and with_users and manifest.is_secured and not catalog["is_secured"]:
         raise InvalidArgument(
@@ -161,8 +161,6 @@ async def restore(
     restores_users = is_whole and with_users
     targets = await run.plan(skip_existing=skip_existing)
     saved_users = await run.verify(targets, passphrase, needs_users=restores_users, accept_loss=accept_loss)
-    if restores_users:
-        await users.check_grants(cluster, saved_users)
     present = {each.name or "" for each in await client.list_users()} if is_secured else set()
     counts = Counter(each.creator for each in manifest.queues if each.creator)
     accounts = users.UserRestore(cluster, saved_users, present, counts, may_create=restores_users)
@@ -189,19 +187,6 @@ async def restore(
         credentials=manifest.credentials,
     )
     return result
-
-
-def _check_features(features: dict[str, levels.Rule], level: int) -> None:
-    """Refuse the queues for which the cluster's feature level is too low.
-
-    Their import would too, but only after all queues exist.
-    """
-    for name, rule in sorted(features.items()):
-        if not rule.at(level):
-            raise UnsupportedVersion(
-                f"queue {name!r} cannot be restored here, because {rule.requirement}; "
-                "upgrade the cluster, or restore only other queues"
-            )
 
 
 def _lacks_only_dead_letters(manifest: Manifest, queue: SavedQueue) -> bool:
@@ -244,7 +229,6 @@ class _RestoreRun:
     ) -> None:
         self._keep_due_times = keep_due_times
         self._verified = SurveyedQueues()
-        self._level = FEATURE_LEVEL
         self._finished: list[SavedQueue] = []
         """The skipped queues that an earlier run has restored from this backup."""
         self._cluster = cluster
@@ -313,9 +297,6 @@ class _RestoreRun:
         report.add(list(self._verified.damage.values()))
         if not accept_loss:
             await offload(report.require_no_loss)
-        if self._verified.features or self._verified.damage:
-            self._level = (await self._cluster.client.status())["feature_level"] or 0
-            _check_features(self._verified.features, self._level)
         return saved_users
 
     async def create(self, targets: list[_RestoredQueue], accounts: users.UserRestore | None) -> None:
@@ -347,7 +328,7 @@ class _RestoreRun:
         if creator == "" or await self._original_of(target.saved):
             return None
         if creator is None:
-            return "the backup is from before release 0.8.0 and records no creators"
+            return "the backup records no creators"
         if not await accounts.ensure_creator(creator):
             return f"the creator {creator!r} is not a user of this cluster"
         try:
@@ -563,7 +544,6 @@ class _RestoreRun:
                 state=self._verified.states.pop((target.saved.id, number), None),
                 target_time=partial(self._log_time, side) if self._keep_due_times else None,
                 damage=self._verified.damage.get((target.saved.id, number)),
-                level=self._level,
             )
             target.copies[number] = PartitionCopy(
                 (source, side), (self._cluster.call, side), self._copied, source.choose_shift

@@ -9,13 +9,12 @@ from collections.abc import Callable, Iterable
 from contextlib import aclosing, suppress
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.batch import Batch, Header, singles_size
 from raftq.base.env.offload import offload
 from raftq.base.ids import GroupId, Offset, Partition, QueueId
 from raftq.base.limits import MAX_COMMANDS
 from raftq.base.wire import operations as ops
-from raftq.broker.queue.moving import backups, pieces, state_stream
+from raftq.broker.queue.moving import backups, pieces
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.backup.comparison import ComparedBatch, ComparisonFailed, CopyDiffers, proven_end
@@ -125,7 +124,7 @@ class PartitionSaver:
         end = _END
         while True:
             reply = await self._read(group, cut, self._stop, end)
-            end, self._audit_from = min(end, reply["end"]), reply.get("audit_from", 0)
+            end, self._audit_from = min(end, reply["end"]), reply["audit_from"]
             leader = leadership_of(group, reply)
             if leader != self._leader and self._pieces:
                 await self._compare(group, cut, reply)
@@ -154,7 +153,7 @@ class PartitionSaver:
         self._pieces = [each for each in self._pieces if each.stop <= proven]
         self._leader = leadership_of(group, now)
 
-    async def _compact(self, earlier: list[SavedPiece], folded: RangeSet, *, splits_first: bool) -> list[SavedPiece]:
+    async def _compact(self, earlier: list[SavedPiece], folded: RangeSet) -> list[SavedPiece]:
         """Drop the pieces whose messages are all folded, and rewrite those in which at least half are.
 
         The last one stays, because the next backup continues after it.
@@ -167,23 +166,21 @@ class PartitionSaver:
                 found.append(piece)
             elif live:
                 with suppress(Corrupted):  # `finish` notices that it is missing, and copies again.
-                    data = await offload(self._without, piece, folded, splits_first)
+                    data = await offload(self._without, piece, folded)
                     digest = await self._uploads.put(data)
                     found.append(SavedPiece(pieces.ranges_of(data, self._number), len(data), digest, live))
         return found + earlier[-1:]
 
-    def _without(self, piece: SavedPiece, folded: RangeSet, splits_first: bool) -> bytes:
+    def _without(self, piece: SavedPiece, folded: RangeSet) -> bytes:
         stored = pieces.decode(self._uploads.repository.get(piece.digest), self._number)
         kept: list[pieces.CopiedBatch] = []
         for batch, header in stored:
             live = list(folded.missing(batch.base_offset, batch.base_offset + header.count))
             if not live:
                 continue
-            # Older tools compare batches that begin at one offset, so a first message must not be split off.
-            may_split = splits_first or folded.first_missing(batch.base_offset) > batch.base_offset
             # A restore imports a piece as one entry, with a command for each batch.
             fits_entry = len(kept) + _count(live) + len(stored) < MAX_COMMANDS
-            kept += _split_if_smaller(batch, header, live) if may_split and fits_entry else [batch]
+            kept += _split_if_smaller(batch, header, live) if fits_entry else [batch]
         return pieces.encode(kept)
 
     async def finish(self, at: CutPartition, cut: int) -> SavedPartition:
@@ -200,9 +197,7 @@ class PartitionSaver:
                 state.append(await self._uploads.put(part))
         needed = [each for each in self._pieces if each.stop > at.released]
         if folded := await offload(backups.folded, list(parts), self._audit_from):
-            # Older tools cannot read such a partition anyway.
-            is_opted_in = levels.REMOVAL.at(state_stream.needed_level(parts))
-            needed = await self._compact(needed, folded, splits_first=is_opted_in)
+            needed = await self._compact(needed, folded)
         saved = SavedPartition(at.log_time, needed, state, sum(map(len, parts)), at.arrived)
         try:
             await offload(importable_parts, list(parts), key, saved)

@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from xxhash import xxh3_64_intdigest
 
-from raftq.base import levels
 from raftq.base.env.offload import offload
 from raftq.base.limits import FEATURE_LEVEL, KIB
 from raftq.base.wire import operations as ops
@@ -69,7 +68,6 @@ class SavedSource:
         state: The importable state, if it is decoded already.
         target_time: Reads the target's log time. With it, the state keeps its due times.
         damage: The damage in the partition's files, if any.
-        level: The target's feature level.
     """
 
     def __init__(
@@ -82,13 +80,11 @@ class SavedSource:
         state: DetachedPartition | None = None,
         target_time: Callable[[], Awaitable[int]] | None = None,
         damage: PartitionDamage | None = None,
-        level: int = FEATURE_LEVEL,
     ) -> None:
         self._repository = repository
         self._queue = queue
         self._number = number
         self._damage = damage
-        self._level = level
         self._importing_level = 0
         """The feature level that the target has reported during the import."""
         self._saved = queue.partitions[number]
@@ -130,10 +126,6 @@ class SavedSource:
             self._subtracted = max(await self._target_time() - self._saved.log_time, 0)
             await offload(run, DueTimeShift(-self._subtracted).partition(state.partition))
         state = compat.for_level(state, self._importing_level)
-        is_target_old = not levels.KEPT_FILES.at(self._level)
-        if self._damage and is_target_old and compat.can_unfold(state.partition):
-            # Such a cluster has no record of lost messages, and needs none for those that are discarded.
-            state = state._replace(partition=compat.unfolded(state.partition))
         return state_stream.encode(state)
 
     def _read_piece(self, piece: SavedPiece) -> bytes:

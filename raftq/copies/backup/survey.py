@@ -9,13 +9,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.env.offload import offload
 from raftq.base.ids import Partition
 from raftq.base.limits import KIB, MIB
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.broker.queue.config import QueueConfig
-from raftq.broker.queue.moving import backups, compat
+from raftq.broker.queue.moving import backups
 from raftq.broker.queue.state.export import DetachedPartition
 from raftq.broker.queue.structures.ranges import union
 from raftq.copies.backup import verify
@@ -38,8 +37,6 @@ _Key = tuple[int, int]
 class SurveyedQueues:
     """What a restore learns from the files before it changes anything."""
 
-    features: dict[str, levels.Rule] = field(default_factory=dict)
-    """The newest feature that a queue needs for its filters or its lost messages."""
     delayed: dict[_Key, int] = field(default_factory=dict)
     """The number of messages that wait for a due time."""
     states: dict[_Key, DetachedPartition] = field(default_factory=dict)
@@ -132,8 +129,6 @@ class _Survey:
             self.found.damage[queue.id, damage.number] = damage
             state = restorable_state(self._repository, queue, damage.number, damage)
             self._note(queue, state)
-            if damage.lost and state.partition.bounds.lost and not compat.can_unfold(state.partition):
-                self._require(queue, levels.KEPT_FILES)
 
     def _find_loss(self, damage: PartitionDamage) -> None:
         key = (damage.queue.id, damage.number)
@@ -161,18 +156,10 @@ class _Survey:
     def _note(self, queue: SavedQueue, state: DetachedPartition) -> None:
         partition = state.partition
         key = (queue.id, partition.number)
-        if partition.has_changed_filter:
-            self._require(queue, levels.FILTER_CHANGES)
-        elif partition.has_filtered:
-            self._require(queue, levels.FILTERS)
         self._subscriptions[key] = [each.spec for each in partition.subscriptions.values()]
         self.found.delayed[key] = backups.delayed_messages(partition)
         if key in self._kept:
             self.found.states[key] = state
-
-    def _require(self, queue: SavedQueue, rule: levels.Rule) -> None:
-        if self.found.features.setdefault(queue.name, rule).level < rule.level:
-            self.found.features[queue.name] = rule
 
 
 def _worth_keeping(queues: Sequence[SavedQueue]) -> Iterator[_Key]:

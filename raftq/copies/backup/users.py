@@ -14,8 +14,6 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import asdict, replace
 
-from raftq.base import levels
-from raftq.base.security.permissions import names_subscription
 from raftq.base.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
 from raftq.base.text.commands import joined
 from raftq.base.wire import operations as ops
@@ -25,7 +23,6 @@ from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.backup.credentials import SavedUsers
 from raftq.copies.backup.manifest import Manifest
 from raftq.copies.backup.next_steps import Credential
-from raftq.errors import UnsupportedVersion
 
 _SETTINGS: Final = ("down_timeout_us", "max_moves", "auto_rebalance")
 """The replication factor and the number of groups depend on a cluster's size."""
@@ -38,26 +35,6 @@ class _SavedUser(msgspec.Struct):
     tokens: list[TokenRow]
     access_keys: list[AccessKeyRow]
     quota: QuotaRow | None
-
-
-async def check_grants(cluster: ClusterRequests, saved: SavedUsers) -> None:
-    """Raise UnsupportedVersion if the cluster is too old for the grants of a user whom it lacks."""
-    rule = levels.SUBSCRIPTION_GRANTS
-    names = {name for name, data in saved.users.items() if _has_subscription_grant(bytes(data))}
-    if not names or rule.at((await cluster.client.status())["feature_level"] or 0):
-        return
-    missing = names - {each.name for each in await cluster.client.list_users()}
-    if missing:
-        raise UnsupportedVersion(
-            f"user {min(missing)!r} cannot be restored here, because {rule.requirement}; "
-            "upgrade the cluster, or restore with --no-users"
-        )
-
-
-def _has_subscription_grant(user: bytes) -> bool:
-    account = msgspec.json.decode(user, type=_SavedUser).account
-    # Such a pattern is QUEUE~SUBSCRIPTION.
-    return any(names_subscription(pattern) for _, pattern in account.grants)
 
 
 class UserRestore:

@@ -17,11 +17,10 @@ from collections.abc import Awaitable, Callable
 from raftq.base import levels
 from raftq.base.ids import GroupId, Partition
 from raftq.base.wire import operations as ops
-from raftq.client.compat import older_nodes
 from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.backup.comparison import BatchReader, ComparedBatch, ComparisonFailed, CopyDiffers, proven_end
 from raftq.copies.backup.cut import Leadership
-from raftq.errors import InvalidArgument, NotInstalled, ProtocolError
+from raftq.errors import NotInstalled, ProtocolError
 
 
 class CannotFollow(Exception):
@@ -61,15 +60,8 @@ class PrimaryHistory:
 
     def continues(self, row: ops.StandbyStatus) -> bool:
         """Whether the primary had not gone back at the last catalog. False without a checkpoint."""
-        return self._has_checkpoint_since(row, self._source.history.unbroken_since)
-
-    def has_same_queue_ids(self, row: ops.StandbyStatus) -> bool:
-        """As `continues`, for the primary's list of queues alone."""
-        return self._has_checkpoint_since(row, self._source.history.queue_ids_since)
-
-    def _has_checkpoint_since(self, row: ops.StandbyStatus, time: int) -> bool:
         cut_at = row["cut_at"] - self.target_clock
-        return row["generation"] > 0 and time <= cut_at
+        return row["generation"] > 0 and self._source.history.unbroken_since <= cut_at
 
     async def continues_under(self, leader: Leadership, row: ops.StandbyStatus) -> bool:
         """As `continues`, for the log of a leader that may be newer than the last catalog."""
@@ -131,20 +123,11 @@ class StandbyMessages:
         if proven < end and proven < await self._needed_end(end):
             raise Unproven(f"partition {partition} of the primary no longer has messages that the standby needs")
 
-    async def _at(self, offset: int) -> ops.FollowedPartition:
-        """Ask about one offset. Raises: ComparisonFailed if the node is older than release 0.6.0."""
-        try:
-            return await self._follow(offset)
-        except InvalidArgument as error:
-            if older_nodes.lacks_field(error, "single_at"):
-                raise ComparisonFailed from error
-            raise
-
     async def _needed_end(self, stop: int) -> int:
-        """The end of the last message below `stop` that it needs. An older node does not say, so it may need any."""
+        """The end of the last message below `stop` that it needs. If it cannot tell, it may need any."""
         try:
-            followed = await self._at(stop - 1)
-        except (ComparisonFailed, NotInstalled, ProtocolError):
+            followed = await self._follow(stop - 1)
+        except (NotInstalled, ProtocolError):  # The node cannot unpack the batch.
             return stop
         return followed.get("needed_end", stop)
 
@@ -162,7 +145,7 @@ class StandbyMessages:
             # Only a partition that has opted in to removal splits off a batch's first message.
             if not levels.REMOVAL.at(self._source_level):
                 raise CopyDiffers
-        single = (await self._at(offset)).get("single")
+        single = (await self._follow(offset)).get("single")
         if single is None:
             return 0
         if single != source.single_checksum(offset):

@@ -12,7 +12,6 @@ from raftq.base.backoff import Backoff
 from raftq.base.limits import SECOND
 from raftq.base.wire import operations as ops
 from raftq.client.client import AsyncClient
-from raftq.client.transport.retry import once_activated
 from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.standby.moves import MovePause
 from raftq.copies.standby.progress import StandbyProgress
@@ -29,6 +28,7 @@ from raftq.errors import (
     SessionExpired,
     StorageFull,
 )
+from raftq.federation.live_level import require_live_level
 
 _BACKOFF_SECONDS: Final = Backoff(first=0.05, limit=1.0)
 _ATTEMPTS_MIN: Final = 3
@@ -61,13 +61,11 @@ class StandbyMirror:
             QueueExists: No queue can be followed; with `once`, some queue cannot.
             QueueNotFound: With `once`, a pattern matches no queue, or an incomplete one.
             ProducerFenced: Another mirror has taken over.
-            UnsupportedVersion: A cluster is below feature level 3.
             RaftqError: Access is denied; with `once`, also a cluster that stays unavailable or full.
         """
         shared, progress = self._shared, self.progress
         for cluster in (shared.source, shared.target):
-            # A new cluster needs a moment to reach its feature level.
-            await once_activated(cluster.client.cluster.standbys)
+            await require_live_level(cluster.client)
         run, pauses = MirrorRun(shared), _BACKOFF_SECONDS.pauses()
         give_up_at, failures, is_repeated = None, 0, False
         while True:

@@ -9,14 +9,12 @@ If the standby is short of space, it reads the state first, and copies only the 
 from contextlib import nullcontext
 from typing import Any, Final
 
-from raftq.base import levels
 from raftq.base.env.offload import offload
 from raftq.base.ids import GENERATION_OFFSETS, GroupId, Partition, QueueId
 from raftq.base.limits import SECOND
 from raftq.base.wire import operations as ops
 from raftq.broker.partition_copy import PartitionCopy
 from raftq.broker.queue.moving import delta, pieces, state_stream
-from raftq.client.compat import older_nodes
 from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.backup.cut import ConsistentCut, Key, Leadership, leadership_of, read_batches, read_state
 from raftq.copies.standby.continuity import CannotFollow, Diverged, PrimaryHistory, StandbyMessages
@@ -129,21 +127,14 @@ class FollowedPartition:
         """Respond to `import_batches` for the `PartitionCopy`. A request without data only asks for the progress."""
         async with self._space.turn(self._room_bytes) if request["data"] else nullcontext():
             reply = await self._send_batches(request)
-        self._room_bytes = reply.get("room_bytes")
-        self._space.note_room(self._room_bytes)
+        self._room_bytes = reply["room_bytes"]
+        self._space.note_room(reply["room_bytes"])
         return reply
 
     async def _send_batches(self, request: ops.Call[Any]) -> ops.StandbyImportProgress:
         call: ops.Call[ops.StandbyImportProgress] = ops.Call(request, do=ops.STANDBY_BATCHES.name)
         if self._space.lacking_bytes is not None:
             call["lacking_bytes"] = self._space.lacking_bytes
-        try:
-            return await self._write(call)
-        except ProducerFenced as error:
-            refusal = error.__cause__
-            if not isinstance(refusal, InvalidArgument) or not older_nodes.lacks_field(refusal, "lacking_bytes"):
-                raise
-        del call["lacking_bytes"]
         return await self._write(call)
 
     async def _write(self, request: ops.Call[ops.Reply]) -> ops.Reply:
@@ -212,9 +203,9 @@ class FollowedPartition:
     def _check_level(self, needed: int) -> None:
         """Raise CannotFollow if the partition needs a feature level that the standby's cluster lacks.
 
-        A queue can opt in to removal or filters at any time. That must not stop the other standbys.
+        A queue can begin to use such a feature at any time. That must not stop the other standbys.
         """
-        if levels.REMOVAL.at(needed) and needed > self._target_level:
+        if needed > self._target_level:
             raise CannotFollow(f"it needs feature level {needed}; upgrade the standby's cluster")
 
     async def _compare(self, leader: Leadership) -> None:

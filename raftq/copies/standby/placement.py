@@ -46,10 +46,10 @@ class StandbyPlacement:
     def lacks_record(self, row: ops.StandbyStatus) -> bool:
         """Whether the standby's cluster has yet to record the queue's transactions, so that no move breaks them."""
         ties = self._related.ties(_saved(self._queues[row["source_queue"]]))
-        if ties is None or not ties["reach"] or "reach" not in row:  # Nodes before 0.9.0 cannot be told.
+        if ties is None or not ties["reach"]:
             return False
         other = self._rows.get(ties["used_with"], row)
-        return row["reach"] < ties["reach"] or row.get("family") != other.get("family")
+        return row["reach"] < ties["reach"] or row["family"] != other["family"]
 
     def next_growth(self, queue: ops.CatalogQueue, present: int) -> ops.QueueTies:
         """The constraints up to the last partition that one request can add to the `present` ones.

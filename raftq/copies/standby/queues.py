@@ -14,7 +14,6 @@ from raftq.base.ids import KEPT_RUN
 from raftq.base.queue_options import LINK_OPTIONS
 from raftq.base.task_groups import at_most
 from raftq.base.wire import operations as ops
-from raftq.client.compat import older_nodes
 from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.standby.continuity import CannotFollow, PrimaryHistory, Unproven
 from raftq.copies.standby.placement import StandbyPlacement
@@ -124,7 +123,7 @@ class StandbyQueues:
             run=self._run,
         )
         try:
-            row = (await self._create_as(queue.get("creator"), request))["standby"]
+            row = (await self._create_as(queue["creator"], request))["standby"]
         except QueueExists as error:
             raise CannotFollow(
                 "the target has a queue of that name, and a mirror overwrites nothing; save its messages and delete it"
@@ -134,14 +133,11 @@ class StandbyQueues:
         placement.add(row)
         return row
 
-    async def _create_as(self, creator: str | None, request: ops.Call[ops.OneStandby]) -> ops.OneStandby:
-        """Record the creator if the target can. A standby without one is better than none."""
+    async def _create_as(self, creator: str, request: ops.Call[ops.OneStandby]) -> ops.OneStandby:
+        """Record the creator unless that user's quota is used up. A standby without one is better than none."""
         if creator:
-            try:
+            with suppress(Throttled):
                 return await self._target.call_unless_full(ops.Call(request, creator=creator))
-            except (Throttled, InvalidArgument) as error:
-                if isinstance(error, InvalidArgument) and not older_nodes.lacks_field(error):
-                    raise
         return await self._target.call_unless_full(request)
 
     async def configure(self, catalog: ops.Catalog, queue: ops.CatalogQueue) -> str | None:
@@ -196,12 +192,7 @@ class StandbyQueues:
         # An interrupted request may have begun to add more partitions.
         partitions = max(partitions, known["config"].get("partitions", 1))
         request = ops.UPDATE_STANDBY(id=known["id"], run=self._run, config=_config(queue, links, partitions))
-        try:
-            reply = await self._target.call_unless_full(ops.Call(request, ties=ties) if ties else request)
-        except InvalidArgument as error:
-            if not older_nodes.lacks_field(error, "ties"):
-                raise
-            reply = await self._target.call_unless_full(request)
+        reply = await self._target.call_unless_full(ops.Call(request, ties=ties) if ties else request)
         self.rows[name] = reply["standby"]
 
     async def report(self, catalog: ops.Catalog, leaving: ops.StandbyStatus | None = None) -> list[str]:
@@ -371,7 +362,7 @@ class StandbyQueues:
 
     def _may_delete(self, row: ops.StandbyStatus) -> bool:
         """Whether a deleted id is proven to be that of the standby's queue, or the standby has no copy to lose."""
-        return not row["generation"] or self._history.has_same_queue_ids(row)
+        return not row["generation"] or self._history.continues(row)
 
     async def _delete(self, row: ops.StandbyStatus) -> None:
         with suppress(QueueNotFound):

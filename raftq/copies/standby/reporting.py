@@ -31,7 +31,7 @@ class StandbyReporter:
         self._repeat_at = 0
 
     async def send(self, report: ops.StandbyReport) -> None:
-        """Send the report if it is news or due again. Nodes that fail, or are too old for it, are passed over."""
+        """Send the report if it is news or due again. Nodes that fail are passed over."""
         now = self._target.outside.clock.monotonic()
         is_news = self._is_news(report)
         if not report["followed"] or not (is_news or now >= self._repeat_at):

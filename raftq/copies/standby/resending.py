@@ -23,7 +23,6 @@ from functools import partial
 from itertools import groupby
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.batch import DEDUP, Batch
 from raftq.base.ids import NEVER
 from raftq.base.limits import PRODUCER_EXPIRES_MICROS
@@ -42,6 +41,7 @@ from raftq.copies.standby.selection import QueueSelection
 from raftq.errors import Busy, InvalidArgument, MessageTooLarge, QueueFull, QueueNotFound, Throttled
 from raftq.federation.copying.partition import LONG_AGO, copied_columns
 from raftq.federation.copying.publish_options import OptionHistory
+from raftq.federation.live_level import require_live_level
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.holds import partition_state
 
@@ -166,6 +166,8 @@ async def resend(
     Raises: QueueNotFound if none matches; RaftqError.
     """
     selection = QueueSelection(patterns, target_queue)
+    for client in (source, target):
+        await require_live_level(client)
     catalog, source_time = await ClusterRequests(source).catalog()
     _, target_time = await ClusterRequests(target).catalog()
     promoted = {row["name"]: row for row in await target.cluster.standbys() if row["state"] == "promoted"}
@@ -267,10 +269,10 @@ class _PartitionResend:
         self._partition = partition
         self._writer = writer
         self._sent = sent
-        self._history = OptionHistory.read(state, job.source.queue.config)
-        next_expiry = state.get("next_expiry", 0)
+        self._history = OptionHistory.read(state)
+        next_expiry = state["next_expiry"]
         self._expired_before = NEVER if next_expiry is None else next_expiry
-        """The source has ended every time to live before this log time. A node before release 0.9.0 does not tell."""
+        """The source has ended every time to live before this log time."""
         self._subscriptions = [name for _, name, *_ in state["subscriptions"] if not name.startswith(HOLD_PREFIX)]
         self._earliest = state["earliest"]
         """A message that waits below this offset was redriven after a log's retention had passed it."""
@@ -279,13 +281,10 @@ class _PartitionResend:
         self._used_ids: set[bytes] = set()
         self._doubtful: set[int] = set()
         """The dead letters whose originals may have been resent."""
-        self._may_declare_gaps = False
-        """Whether a batch can leave out sequence numbers. Otherwise each gap waits for two commits."""
 
     async def run(self, offsets: range) -> None:
         """Send those of the offsets that are still to be delivered, and count them in the result."""
         result = self._job.result
-        self._may_declare_gaps = await self._target.client.has(levels.SEQUENCE_GAPS)
         stretches = self._source.client.stretches(self._source.queue, self._partition, offsets)
         async with aclosing(stretches):
             async for stretch in stretches:
@@ -368,9 +367,6 @@ class _PartitionResend:
         if self._target.queue.config.get("overflow") == "drop_oldest":
             await self._require_room(columns)
         gap = offsets.start - self._position
-        if gap and not self._may_declare_gaps:
-            await self._writer.skip_to(offsets.start)
-            gap = 0
         await self._writer.ready(is_sparse=bool(gap))
         self._writer.write(columns, on_ack=partial(self._count, offsets), gap=gap)
         self._position = offsets.stop

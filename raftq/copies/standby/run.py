@@ -138,7 +138,7 @@ class MirrorRun:
         if page["cluster"] == catalog["cluster"]:
             raise InvalidArgument("the standby and the primary are the same cluster")
         self._history.target_clock = page["now"] - self._now()
-        self._target_level = page.get("level", 0)
+        self._target_level = page["level"]
         # `KEPT_RUN` marks a standby that has messages which its primary has lost. `WAITING` means not promoted.
         changeable = [row for row in rows if row["run"] != KEPT_RUN]
         ours = [r for r in changeable if r["source"] == catalog["cluster"] and r["state"] in WAITING]
@@ -203,7 +203,7 @@ class MirrorRun:
         progress = self._progress.queues[queue["name"]]
         progress.problem = None
         has_creator = "creator" in row["queue"]
-        progress.missing_creator = None if has_creator else queue.get("creator") or None
+        progress.missing_creator = None if has_creator else queue["creator"] or None
 
     async def _configure(
         self, queues: StandbyQueues, catalog: ops.Catalog, each: _FollowedQueue, clocks: dict[GroupId, int]
@@ -272,12 +272,10 @@ class MirrorRun:
         async def read(group: GroupId, keys: list[Key]) -> None:
             for first in range(0, len(keys), _REVISIONS_AT_ONCE):
                 some = keys[first : first + _REVISIONS_AT_ONCE]
-                request = ops.PARTITION_REVISIONS(group=group, partitions=list(map(list, some)))
-                reply: ops.Revisions
-                try:
-                    reply = await self._source.call(ops.Call[ops.Revisions](request, level=self._target_level))
-                except InvalidArgument:  # An older node does not know the field.
-                    reply = await self._source.call(request)
+                request = ops.PARTITION_REVISIONS(
+                    group=group, partitions=list(map(list, some)), level=self._target_level
+                )
+                reply = await self._source.call(request)
                 clocks[group] = reply["log_time"] - self._now()
                 self._revisions.update(zip(some, reply["partitions"], strict=True))
 
@@ -379,7 +377,7 @@ class MirrorRun:
         if taken != [each.source for each in self._followed.values()]:
             await self._align(queues, catalog)
         for each in [each for key, each in self._followed.items() if key not in numbers]:
-            if each.source["id"] not in catalog.get("creating", ()):
+            if each.source["id"] not in catalog["creating"]:
                 raise Busy("a queue can be followed again, and is not in the cut")
             self._drop(each.source)
 

@@ -22,7 +22,7 @@ from raftq.base.limits import MIB, SECOND
 from raftq.base.wire import operations as ops
 from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.standby.progress import StandbyProgress
-from raftq.errors import InvalidArgument, ProtocolError, QueueNotFound
+from raftq.errors import InvalidArgument, QueueNotFound
 
 _ROOM_DIVISOR: Final = 16
 """Batches that no checkpoint needs stay until the next one, so they may take only this share of the room."""
@@ -96,7 +96,7 @@ class StandbySpace:
         self.is_refused = True
         self._progress.is_full = True
 
-    def note_room(self, room_bytes: int | None) -> None:
+    def note_room(self, room_bytes: int) -> None:
         self._last_room_bytes = room_bytes
 
     def turn(self, room_bytes: int | None) -> AbstractAsyncContextManager[None]:
@@ -106,10 +106,7 @@ class StandbySpace:
         return self._one_at_a_time if is_nearly_full else nullcontext()
 
     def spend_unchecked(self, size: int, room_bytes: int | None) -> None:
-        """Count batches that may not be needed. A node before release 0.9.0 reports no room.
-
-        Raises: ShortOfSpace.
-        """
+        """Count batches that may not be needed. Raises: ShortOfSpace."""
         self._unchecked_bytes += size
         if room_bytes is not None and self._unchecked_bytes > unchecked_bytes_max(room_bytes):
             self.is_short = True
@@ -125,8 +122,8 @@ class StandbySpace:
     async def stored_bytes(self, row: ops.StandbyStatus, partition: int, ranges: Sequence[tuple[int, int]]) -> int:
         """The size of a standby partition's batches within these ranges. Raises: RaftqError."""
         total = 0
-        # A node before release 0.9.0 cannot tell, and a standby that is being deleted has nothing to give up.
-        with suppress(ProtocolError, InvalidArgument, QueueNotFound):
+        # A standby that is being deleted has nothing to give up.
+        with suppress(InvalidArgument, QueueNotFound):
             for first in range(0, len(ranges), ops.MEASURED_RANGES_MAX):
                 request = ops.MEASURE_STANDBY(
                     group=row["queue"]["partitions"][partition]["group"],

@@ -9,8 +9,7 @@ from typing import Final
 
 from raftq.base.wire import operations as ops
 from raftq.client.administration.stats import QueueStats, queue_stats_of
-from raftq.client.compat.older_nodes import lacks_field
-from raftq.errors import Busy, RaftqError, UnsupportedVersion
+from raftq.errors import Busy, UnsupportedVersion
 
 _QUEUES_PER_USE: Final = 50
 _REUSE_SECONDS: Final = 30.0
@@ -46,11 +45,11 @@ class LoadEstimate:
         all_queues: Callable[[], Awaitable[list[QueueStats]]],
     ) -> float:
         """Return the cluster's partition count plus its traffic score. `send` must not retry Busy."""
-        counted = status.get("partitions", status["queues"])
-        leaderless = tuple(g["group"] for g in status.get("placement", ()) if not g["leader"])
+        counted = status["partitions"]
+        leaderless = tuple(g["group"] for g in status["placement"] if not g["leader"])
         self._uses_left -= 1
         if self._uses_left < 0 or now() > self._expires or leaderless != self._leaderless:
-            queues = await _in_use(send) if "partitions" in status and not leaderless else None
+            queues = None if leaderless else await _in_use(send)
             if queues is None:
                 queues = await all_queues()
                 self._uncounted = traffic_of(queues) + sum(q.partitions for q in queues) - counted
@@ -69,10 +68,8 @@ async def _in_use(send: Send) -> list[QueueStats] | None:
     while after is not None:
         try:
             reply = await send(ops.QUEUE_STATS(in_use=True, after=after))
-        except RaftqError as error:
-            if isinstance(error, Busy | UnsupportedVersion) or lacks_field(error):
-                return None
-            raise
+        except (Busy, UnsupportedVersion):
+            return None
         found += map(queue_stats_of, reply["queues"])
         after = reply["next"]
     return found

@@ -4,8 +4,8 @@ The registry, stored in the home cluster, lists the clusters and each queue's la
 ordinary queue on each cluster that it uses.
 
 One poll for the registry's changes refreshes every cached record that a `ChangeCursor` follows. Other records
-are read one by one, and followed from then on. A home cluster of release 0.3.0 lists no changes, so none is
-followed. If the registry is sharded over several clusters, each shard in use has a cursor and a poll.
+are read one by one, and followed from then on. If the registry is sharded over several clusters, each shard in use
+has a cursor and a poll.
 
 A stale layout loses nothing: a part is deleted only when it is empty, and producers check its id.
 """
@@ -25,7 +25,6 @@ from raftq.base.single_flight import SingleFlight
 from raftq.base.task_groups import cancel_all, shielded, together
 from raftq.base.text.commands import raftq_command
 from raftq.base.wire import operations as ops
-from raftq.client.compat.older_nodes import lacks_field
 from raftq.client.lifetime import take_over
 from raftq.client.message import BaseMessage, WrapSettler
 from raftq.client.ports import SECOND_US, Outside, real_outside
@@ -396,7 +395,7 @@ class Registry:
         except RaftqError as error:
             cursor.end_poll(self.now(), None)
             if not owner:
-                return not lacks_field(error)
+                return True
             if isinstance(error, AccessDenied | AuthenticationFailed):
                 return False
             return not await self._is_served_otherwise(cursor)

@@ -2,7 +2,7 @@
 
 A federated queue has one part, an ordinary queue, on each of its clusters, and keys hash to slots that are
 assigned to parts. Each part records its own slots, the number of slots and the `prefer` option in the names
-of cursors, because cursors exist at every feature level and are no part of the configuration.
+of cursors, because cursors are no part of the configuration.
 
 Backups, standbys and moves copy cursors too. So a marker's name ends with a hash that matches only the part
 that it was written for.

@@ -6,7 +6,6 @@ Otherwise a move would lift a user's limits. Only an administrator can do this.
 from collections.abc import Mapping
 from typing import Any
 
-from raftq.base import levels
 from raftq.base.ids import QueueId
 from raftq.base.wire import operations as ops
 from raftq.client.administration.users import Quota
@@ -22,7 +21,7 @@ async def _is_admin(member: MemberClient) -> bool:
 
 
 async def _can_record(target: MemberClient, creator: str) -> bool:
-    if not await _is_admin(target) or not await target.has(levels.TENANTS):
+    if not await _is_admin(target):
         return False
     return any(each.name == creator for each in await target.list_users())
 
@@ -42,8 +41,7 @@ async def check_quotas(source: MemberClient, target: MemberClient, name: str) ->
         if creator and is_limited and not await _can_record(target, creator):
             raise InvalidArgument(
                 f"queue {name!r} would no longer count against the quota of user {creator!r}; "
-                f"cluster {target.name!r} needs feature level 3 and that user, and you must be "
-                "its administrator"
+                f"cluster {target.name!r} needs that user, and you must be its administrator"
             )
 
 

@@ -9,5 +9,4 @@ The target assigns its own offsets and delivery state. For a copy that keeps bot
 - `rejoining`: reassembles batches that the source has split into single messages.
 - `continuity`: notices a source that has lost messages, and gives their offsets to others.
 - `origin`: the identity of a source, which survives its move to another cluster.
-- `compat`: the duplicates of a source of release 0.2.0.
 """

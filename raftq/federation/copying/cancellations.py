@@ -16,8 +16,8 @@ async def has_delayed(client: PartitionClient, queue: str) -> bool:
 class Cancellations:
     """The cancellations of one partition. `pending` has the source offsets not yet cancelled on the target.
 
-    Below feature level 3 a queue with retain="log" forgets its cancellations, so it lists its expired messages as
-    cancelled too. That list can be long, and is used only where `may_be_scheduled` is set.
+    Where a log has no record of its old cancellations, it lists its expired messages as cancelled too. That list
+    can be long, and is used only where `may_be_scheduled` is set.
     """
 
     def __init__(self, source: PartitionClient, queue: str, partition: int) -> None:

@@ -25,7 +25,6 @@ from raftq.client.partitions import PartitionClient, StoredBatch
 from raftq.client.reading.absent import NO_OFFSETS, OffsetSet
 from raftq.client.reading.duplicate_records import DuplicateRecords, UnexplainedDiscards
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.federation.copying import compat
 from raftq.federation.copying.publish_options import OptionHistory
 
 
@@ -40,11 +39,8 @@ class DuplicateFinder:
     """Finds the duplicates of one partition. Guesses depend on earlier messages, so it must be read in order."""
 
     def __init__(self, source: PartitionClient, queue: QueueInfo, partition: int) -> None:
-        self.holds: list[str] = []
-        """The subscriptions of the source that settle no message before it is copied."""
         self._source = source
         self._request = ops.UNSETTLED(start=0, name=queue.name, partition=partition)
-        self._drops_on_overflow = "overflow" in queue.config
         self._first_seen: OrderedDict[bytes, int] = OrderedDict()
         """For guessing: the log time at which each id within the window was first used, oldest first."""
 
@@ -57,22 +53,15 @@ class DuplicateFinder:
             return set()
         start = min(with_ids[0].by_offset)
         stop = max(with_ids[-1].by_offset) + 1
-        records = DuplicateRecords(start, stop, unexplained=UnexplainedDiscards.OF_OLD_NODES)
+        records = DuplicateRecords(start, stop, unexplained=UnexplainedDiscards.NONE)
         await records.fetch(self._page_at)
-
-        forgotten = range(0)
-        last_page = records.pages[-1]
-        if last_page.get("recorded_from") is None:
-            # A node of release 0.2.0 does not say where its list is complete, so that is inferred.
-            forgotten = compat.forgotten_discards(last_page, self.holds, drops=self._drops_on_overflow)
-            records.recorded_from = forgotten.start
 
         recorded = records.duplicates_within(start, stop)
         duplicates: set[int] = set()
         guessed: set[int] = set()
         for batch in with_ids:
             for offset, dedup_id in batch.by_offset.items():
-                if offset in recorded or offset in forgotten:
+                if offset in recorded:
                     duplicates.add(offset)
                 elif offset < records.recorded_from:
                     window_us = history.at(offset).dedup_window_us

@@ -8,7 +8,7 @@ earlier copier and says where to continue. Bodies are copied as stored, without 
 
 Messages that the source has removed by key are left out, even if they are still stored. Otherwise a deleted
 key could get an old value on the target. The batch after them declares the gap in its sequence numbers, so
-the copy does not wait there. At any other gap, and for an older target, it flushes and reopens the producer.
+the copy does not wait there. At any other gap, it flushes and reopens the producer.
 """
 
 from bisect import bisect_left
@@ -18,7 +18,6 @@ from contextlib import aclosing
 from functools import partial
 from typing import Final, Self
 
-from raftq.base import levels
 from raftq.base.batch import (
     ALWAYS_REPEATED,
     DEDUP,
@@ -38,13 +37,13 @@ from raftq.client.partitions import Columns, PartitionWriter, StoredBatch, Stret
 from raftq.client.producing.outgoing import full_at
 from raftq.client.reading.absent import NO_OFFSETS, AbsentOffsets
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.errors import Busy, OffsetOutOfRange, UnsupportedVersion
+from raftq.errors import Busy, OffsetOutOfRange
 from raftq.federation.copying.cancellations import Cancellations
 from raftq.federation.copying.continuity import Continuity, CopiedMessage, copy_at
 from raftq.federation.copying.duplicates import DuplicateFinder
 from raftq.federation.copying.publish_options import OptionHistory, PublishOptions
 from raftq.federation.copying.rejoining import rejoined
-from raftq.federation.member import ClusterClient, log
+from raftq.federation.member import ClusterClient
 
 Side = tuple[ClusterClient, QueueInfo]
 
@@ -87,8 +86,6 @@ class RepublishingCopy:
         """The duplicates of each `Stretch` (a range of offsets with its batches) that is not copied yet."""
         self._removed = NO_OFFSETS
         """The source's removed offsets from `position` on, as far as they have been read."""
-        self._target_takes_gaps: bool | None = None
-        """Whether a batch may declare a gap; None until the first removed offsets."""
 
     @property
     def producer(self) -> int:
@@ -190,21 +187,17 @@ class RepublishingCopy:
             batch_end = stored.base_offset + batch.count
             uncopied = range(max(stored.base_offset, offsets.start), min(batch_end, offsets.stop))
             for part in stretch.removed.around(uncopied):
-                if part.start > self.position and not await self._may_declare_gap(part.start):
+                if part.start > self.position and not self._may_declare_gap(part.start):
                     await self._skip_to(part.start)
                 await self._write(stored, batch, part, duplicates)
 
-    async def _may_declare_gap(self, stop: int) -> bool:
+    def _may_declare_gap(self, stop: int) -> bool:
         """Whether the next batch may skip the offsets from `position` up to `stop`.
 
         They must all have been removed by key, because `on_gap` has to hear of a loss before the target
         passes it.
         """
-        if self._removed.first_from(self.position) < stop:
-            return False
-        if self._target_takes_gaps is None:
-            self._target_takes_gaps = await self._target.has(levels.SEQUENCE_GAPS)
-        return self._target_takes_gaps
+        return self._removed.first_from(self.position) >= stop
 
     async def _skip_to(self, offset: int) -> None:
         # `on_gap` must not see a copy whose earlier batches may still fail.
@@ -239,19 +232,10 @@ class RepublishingCopy:
             offsets = await self.locate(sorted(pending))
             copies = [(self.partition, offset) for offset in offsets]
             cancelled = await self._target.cancel(self.target_queue.name, copies)
-            # Cancelling ready copies raises the target's feature level, so that released tools cannot replay
-            # its log. So it is done only when it is needed, and only if the source has done the same.
+            # Cancelling ready copies also takes the permission to receive, so it is done only when needed.
             if cancelled < len(copies) and self._cancellations.may_be_ready:
-                await self._cancel_ready(copies)
+                await self._target.cancel(self.target_queue.name, copies, ready=True)
             pending.clear()
-
-    async def _cancel_ready(self, copies: list[tuple[int, int]]) -> None:
-        name = self.target_queue.name
-        try:
-            await self._target.cancel(name, copies, ready=True)
-        except UnsupportedVersion as error:
-            # Stopping the copy would put all later messages at risk.
-            log.warning("copies of cancelled messages stay ready in queue %r: %s", name, error)
 
     async def locate(self, offsets: list[int]) -> list[int]:
         """Where the target retains copies of these ascending source offsets, in no order.

@@ -62,13 +62,8 @@ class OptionHistory(NamedTuple):
     """A log time that was ahead of the wall clock, and what the wall clock showed then."""
 
     @classmethod
-    def read(cls, page: ops.Unsettled, config: Mapping[str, Any]) -> Self:
-        """Build the history from a response to `unsettled`.
-
-        Release 0.2.0 reports none, so it is then unknown.
-        """
-        if "options" not in page:
-            return cls(PublishOptions.of(config), [(page["end"], None)])
+    def read(cls, page: ops.Unsettled) -> Self:
+        """Build the history from a response to `unsettled`."""
         return cls(
             PublishOptions(*page["options"]),
             [(stop, PublishOptions(*each) if each else None) for stop, each in page["earlier_options"]],

@@ -6,5 +6,5 @@
 - `target_config`: copies changes of the queue's options.
 - `lineage`: refuses a loop of mirrors.
 - `comparison`: audits a target against its source.
-- `compat`: substitutes for retention holds and reports at feature level 2.
+- `legacy`: removes the stored subscriptions that once took the place of a hold.
 """

@@ -20,7 +20,6 @@ from raftq.federation.copying.cancellations import Cancellations
 from raftq.federation.copying.duplicates import DuplicateFinder
 from raftq.federation.copying.paging import PagedRanges
 from raftq.federation.copying.publish_options import OptionHistory
-from raftq.federation.mirrors import compat
 from raftq.federation.mirrors.holds import partition_state
 
 _CLOCK_SKEW_MICROS: Final = 2 * SECOND
@@ -98,14 +97,11 @@ def _has_same_times(original: _ComparedMessage, copy: _ComparedMessage) -> bool:
 
 async def dropped_copies(target: PartitionClient, queue: QueueInfo) -> int:
     """How many messages overflow has discarded, also those that are no longer stored."""
-    # Release 0.2.0 lacks that field, and the operation `undelivered`.
-    if "options" in await partition_state(target, queue.name, 0):
-        pages = await together(
-            target.call(ops.UNDELIVERED(name=queue.name, partition=partition, start=0))
-            for partition in range(len(queue.groups))
-        )
-        return sum(page["dropped"] for page in pages)
-    return await compat.dropped_copies(target, queue)
+    pages = await together(
+        target.call(ops.UNDELIVERED(name=queue.name, partition=partition, start=0))
+        for partition in range(len(queue.groups))
+    )
+    return sum(page["dropped"] for page in pages)
 
 
 class MirrorComparison:
@@ -133,7 +129,7 @@ class MirrorComparison:
         """
         found, runs = Counter[str](), list[CopiedRun]()
         page = await partition_state(self._target, self._copy.name, self._partition)
-        history = OptionHistory.read(page, self._copy.config)
+        history = OptionHistory.read(page)
         async with aclosing(self._target.stretches(self._copy, self._partition, offsets)) as stretches:
             async for stretch in stretches:  # A range of offsets, with its batches and deletions.
                 copies: dict[int, _ComparedMessage] = {}
@@ -153,18 +149,13 @@ class MirrorComparison:
                         run = CopiedRun(source=range(first, first + len(part)), target=part)
                         runs.append(_joined(runs, run))
                 if copies:
-                    ended = await self._undelivered(copies, is_reported="options" in page)
+                    ended = await self._undelivered(copies)
                     found += await self._look_up(copies, ended, page.get("folded_below", 0))
         return found, runs
 
-    async def _undelivered(self, copies: dict[int, _ComparedMessage], *, is_reported: bool) -> _Undelivered:
+    async def _undelivered(self, copies: dict[int, _ComparedMessage]) -> _Undelivered:
         offsets = [each.offset for each in copies.values()]
         start, stop = min(offsets), max(offsets) + 1
-        if not is_reported:
-            target, copy, partition = self._target, self._copy, self._partition
-            page = await partition_state(target, copy.name, partition)
-            certain = await compat.undelivered(target, copy, partition, range(start, stop), page)
-            return _Undelivered(certain=certain, uncertain=set(), unreceived=set())
         request = ops.UNDELIVERED(start=start, name=self._copy.name, partition=self._partition)
         listed = await PagedRanges(itemgetter("ranges"), start, stop).fetch(self._target, request)
         certain = set[int]().union(*listed.ranges)
@@ -193,7 +184,7 @@ class MirrorComparison:
         source, queue, partition = self._source, self._original, self._partition
         found, offsets = Counter[str](), range(min(copies), max(copies) + 1)
         page = await partition_state(source, queue.name, partition)
-        history = OptionHistory.read(page, queue.config)
+        history = OptionHistory.read(page)
         source_folded_below = page.get("folded_below", 0)
         cancellations = Cancellations(source, queue.name, partition)
         await cancellations.find(offsets.start, offsets.stop)

@@ -1,7 +1,6 @@
 """Manages a mirror's retention hold, which makes the source keep the messages that are not copied yet.
 
-A hold keeps stored data and has no effect on consumers. On a source below `levels.MIRROR_HOLDS`, the mirror
-uses subscriptions instead (`compat`), until the source is upgraded.
+A hold keeps stored data and has no effect on consumers.
 """
 
 from collections.abc import Mapping
@@ -14,8 +13,9 @@ from raftq.base.reserved_names import HOLD_PREFIX
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
 from raftq.client.partitions import PartitionClient
-from raftq.errors import AccessDenied, UnsupportedVersion
-from raftq.federation.mirrors import compat
+from raftq.errors import AccessDenied
+from raftq.federation.live_level import require_live_level
+from raftq.federation.mirrors import legacy
 
 _TARGET_BYTES_MAX: Final = 255
 
@@ -28,7 +28,7 @@ class HoldStatus:
         name: Identifies the hold.
         target: The target's queue and URL; empty for a subscription.
         messages: How many it keeps.
-        is_subscription: It was made below feature level 3, and is not converted yet.
+        is_subscription: It is a stored subscription, which the mirror has yet to replace by a hold.
     """
 
     name: str
@@ -56,10 +56,8 @@ async def list_holds(source: PartitionClient, queue: str) -> list[HoldStatus]:
     partitions = range((await source.get_queue(queue)).partitions)
     found: dict[str, HoldStatus] = {}
     for page in await together(partition_state(source, queue, each) for each in partitions):
-        rows = {name: (offset, target) for name, offset, target in page.get("holds") or ()}
-        for offset, name, *_ in sorted(page["subscriptions"], reverse=True):
-            if name.startswith(HOLD_PREFIX) and name.endswith(("-0", "-1")):
-                rows[name[:-2]] = (offset, "")
+        rows = {name: (offset, target) for name, offset, target in page["holds"] or ()}
+        rows |= {name: (offset, "") for name, offset in legacy.subscription_offsets(page).items()}
         for name, (offset, target) in rows.items():
             messages = page["end"] - offset + (found[name].messages if name in found else 0)
             found[name] = HoldStatus(name, target, messages, not target)
@@ -68,10 +66,9 @@ async def list_holds(source: PartitionClient, queue: str) -> list[HoldStatus]:
 
 async def remove_hold(source: PartitionClient, queue: str, name: str) -> None:
     """Stop keeping messages under the hold `name`, in either form."""
-    for subscription in compat.subscription_names(name):
-        await source.unsubscribe(queue, subscription)
-    if (await partition_state(source, queue, 0)).get("holds") is not None:
-        await source.call(ops.REMOVE_HOLD(name=queue, hold=name))
+    await require_live_level(source)
+    await legacy.remove_subscriptions(source, queue, name)
+    await source.call(ops.REMOVE_HOLD(name=queue, hold=name))
 
 
 class RetentionHold:
@@ -79,55 +76,39 @@ class RetentionHold:
 
     def __init__(self, source: PartitionClient, queue: str, name: str, target: str) -> None:
         self.name = name
-        self.subscriptions = compat.SubscriptionHold(source, queue, name)
         self.is_denied = False
         """Whether the source is a log on which the user may not set a hold."""
         self._source = source
         self._queue = queue
         self._target = target
-        self._is_set = False
-        self._positions: list[int] = []
-
-    async def check(self, config: Mapping[str, Any]) -> None:
-        """Raise UnsupportedVersion if the source has no holds, and a subscription would change its behavior."""
-        await self.subscriptions.check(config, self._state)
+        self._positions: list[int] | None = None
+        """Where the hold is; None until it is set."""
+        self._has_no_subscription = False
 
     async def secure(self, config: Mapping[str, Any], positions: list[int]) -> None:
         """Keep the messages from `positions` on. Call it before reading the ends to copy up to."""
-        if self._is_set:
+        if self._positions is not None:
             return
-        page = await self._state()
-        if self.subscriptions.can_give_way(page):
-            try:
-                await self._set(positions)
-                await self.subscriptions.remove()
-            except UnsupportedVersion:
-                pass  # Another partition's group may be a step behind in activating the feature level.
-            except AccessDenied:
-                # A log keeps its messages without a hold, so permission to receive is enough to mirror it.
-                if config.get("retain") != "log":
-                    raise
-                self.is_denied = True
-            else:
-                self._is_set = True
-                self.is_denied = False
-                return
-        await self.subscriptions.secure(config, page, positions)
+        try:
+            await self._set(positions)
+        except AccessDenied:
+            # A log keeps its messages without a hold, so permission to receive is enough to mirror it.
+            if config.get("retain") != "log":
+                raise
+            self.is_denied = True
+        else:
+            self.is_denied = False
 
     async def advance(self, positions: list[int]) -> None:
-        """Move the hold up to `positions`.
-
-        Everything up to the ends read after `secure` must be on the target.
-        """
-        if not self._is_set:
-            await self.subscriptions.advance(positions)
-        elif positions != self._positions:
+        """Move the hold up to `positions`. Everything below them must be on the target."""
+        if self._positions is not None and positions != self._positions:
             await self._set(positions)
 
-    async def _state(self) -> ops.Unsettled:
-        return await partition_state(self._source, self._queue, 0)
-
     async def _set(self, positions: list[int]) -> None:
+        source, queue = self._source, self._queue
         offsets = [list(pair) for pair in enumerate(positions)]
-        await self._source.call(ops.SET_HOLD(name=self._queue, hold=self.name, target=self._target, offsets=offsets))
+        await source.call(ops.SET_HOLD(name=queue, hold=self.name, target=self._target, offsets=offsets))
+        if not self._has_no_subscription:
+            page = await partition_state(source, queue, 0)
+            self._has_no_subscription = await legacy.release_subscriptions(source, queue, self.name, page)
         self._positions = positions

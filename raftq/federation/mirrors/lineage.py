@@ -1,7 +1,7 @@
 """Keeps mirrors, which continuously copy a queue to another cluster, from forming a loop.
 
-A mirror's target records every queue upstream of it, as cursors, because those exist at every
-feature level and are no part of the configuration. A mirror records them before it copies the
+A mirror's target records every queue upstream of it, as cursors, because those are no part of the
+configuration. A mirror records them before it copies the
 messages that they explain. So the records arrive before the messages, and the mirror that would
 close a loop finds its own target among them first, even if all mirrors start at once.
 """

@@ -28,6 +28,7 @@ from raftq.federation.copying.continuity import Continuity
 from raftq.federation.copying.origin import origin
 from raftq.federation.copying.partition import RepublishingCopy, open_copies
 from raftq.federation.copying.publish_options import OptionHistory, PublishOptions
+from raftq.federation.live_level import require_live_level
 from raftq.federation.member import ClusterClient, log
 from raftq.federation.mirrors.first_pass import FirstPass
 from raftq.federation.mirrors.holds import (
@@ -132,7 +133,6 @@ class Mirror:
             OffsetOutOfRange: Retention removed messages that were not copied yet, or the source has lost some
                 that were.
             InvalidArgument: The mirror would close a loop.
-            UnsupportedVersion: The source needs feature level 3 for this queue.
         """
         while True:
             try:
@@ -148,7 +148,7 @@ class Mirror:
 
     async def _explain_missing(self, error: QueueNotFound) -> QueueNotFound:
         """Name the side whose queue went away while it was mirrored."""
-        if " has moved to " in str(error):
+        if error.reason == "moved":
             return error
         sides = ("source", self._source), ("target", self._target)
         for (side, client), queue in zip(sides, self._opened, strict=False):
@@ -308,7 +308,7 @@ class Mirror:
 
         For unknown ones, assume those that lose nothing.
         """
-        history = OptionHistory.read(page, session.queue.config)
+        history = OptionHistory.read(page)
         if partition not in self._starting:
             previous = PublishOptions.of(session.target_queue.config)
             return history.assuming(history.current.admitting(previous))
@@ -360,7 +360,7 @@ class Mirror:
 
         It also lags after a mirror was killed, so it is no reason to stop.
         """
-        holds = (await partition_state(self._source, self._queue, copy.partition)).get("holds") or ()
+        holds = (await partition_state(self._source, self._queue, copy.partition))["holds"]
         for name, offset, _ in holds:
             if name == hold and offset < copy.position:
                 log.warning(
@@ -381,10 +381,11 @@ class Mirror:
 
     async def _open(self) -> _MirrorSession:
         source, target = self._source, self._target
+        if not self._opened:
+            await together(map(require_live_level, (source, target)))
         queue = await source.current_queue(self._queue)
         name = hold_name(await target.cluster_id(), self._target_queue)
         hold = RetentionHold(source, queue.name, name, self._note)
-        await hold.check(queue.config)
         other = await self._prepare(queue)
         lineage = MirrorLineage((source, queue), (target, other))
         first_pass = FirstPass((source, queue), (target, other))
@@ -397,8 +398,6 @@ class Mirror:
             copy = RepublishingCopy((source, queue), (target, other), partition, producer, counter)
             copy.on_gap = partial(self._on_gap, first_pass, partition)
             copy.on_skipped = partial(self._note_stored, partition)
-            # An old source has subscriptions in place of a hold.
-            copy.duplicates.holds = hold.subscriptions.names
             return copy
 
         async def find_position(copy: RepublishingCopy) -> None:
@@ -406,7 +405,7 @@ class Mirror:
             if end := present[partition].stop:
                 await copy.start_at(await self._recover(copy, other, end))
                 return
-            holds = (await partition_state(source, queue.name, partition)).get("holds") or ()
+            holds = (await partition_state(source, queue.name, partition))["holds"]
             # A hold at offset 0 means that the mirror ran before there was any message.
             if not any(hold == name and not offset for hold, offset, _ in holds):
                 self._starting.add(partition)
@@ -432,7 +431,7 @@ class Mirror:
     async def _closes_loop(self, lineage: MirrorLineage) -> bool:
         """Whether the target is mirrored into the source.
 
-        A mirror of release 0.2.0 records no lineage, but its subscription names its target.
+        A stored mirror may have recorded no lineage, but its hold names its target.
         """
         reverse = hold_name(await self._source.cluster_id(), self._queue)
         holds = await list_holds(self._target, self._target_queue)

@@ -1,19 +1,17 @@
 """Keeps the configuration of a mirror's target equal to that of its source."""
 
 from collections.abc import Mapping
-from functools import lru_cache
 from typing import Any, Final
 
-from raftq.base import levels
 from raftq.base.queue_options import FILTERS_KEY, OPTIONS, exported_options, filter_bits
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.federation.member import ClusterClient, log
+from raftq.federation.member import ClusterClient
 
 _NOT_MIRRORED: Final = tuple(name for name, each in OPTIONS.items() if each.mirror == "never")
 _FIXED: Final = tuple(name for name, each in OPTIONS.items() if each.mirror == "at creation")
 _PARTITIONING: Final = ("partitions", "min_partitions", "max_partitions", "partition_size")
 _NEEDING_INDEX: Final = ("keep_last", "forget_keys")
-"""A target without `index_keys`, or below their feature level, would refuse these, and the mirror would stop."""
+"""A target without `index_keys` would refuse these, and the mirror would stop."""
 RESETS: Final = {
     name: each.default
     for name, each in OPTIONS.items()
@@ -32,29 +30,7 @@ def target_options(config: Mapping[str, Any]) -> dict[str, Any]:
 
 async def create(target: ClusterClient, name: str, config: Mapping[str, Any]) -> None:
     """Create the target of a source with this `config`."""
-    options = await _within_level(target, name, target_options(config))
-    await target.create_queue(name, **options)
-
-
-async def _within_level(target: ClusterClient, name: str, options: dict[str, Any]) -> dict[str, Any]:
-    """Leave out the options that the target's feature level lacks. `follow` adds them once it is upgraded."""
-    if options.keys().isdisjoint(_NEEDING_INDEX) or await target.has(levels.REMOVAL):
-        return options
-    _warn_of_level(name)
-    return _without_removal(options)
-
-
-def _without_removal(options: dict[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in options.items() if name not in _NEEDING_INDEX}
-
-
-@lru_cache(256)
-def _warn_of_level(queue: str) -> None:
-    log.warning(
-        "the copy %r gets keep_last and forget_keys only once its cluster has feature level %d",
-        queue,
-        levels.REMOVAL.level,
-    )
+    await target.create_queue(name, **target_options(config))
 
 
 def _changeable(config: Mapping[str, Any]) -> dict[str, Any]:
@@ -92,8 +68,7 @@ async def follow(target: ClusterClient, queue: QueueInfo, config: Mapping[str, A
     wanted, present = _changeable(config), _changeable(queue.config)
     changes: dict[str, Any] = {n: wanted.get(n) for n in wanted | present if wanted.get(n) != present.get(n)}
     if not queue.config.get("index_keys"):
-        changes = _without_removal(changes)
-    changes = await _within_level(target, queue.name, changes)
+        changes = {name: value for name, value in changes.items() if name not in _NEEDING_INDEX}
     partitioning = _partitioning(config)
     is_as_large = len(queue.groups) == partitioning["max_partitions"]
     if is_as_large and partitioning != _partitioning(queue.config):

@@ -7,5 +7,5 @@
 - `direct_messages`: finds messages that were sent to an unfinished copy, so that they are kept.
 - `missing`: corrects a layout whose part has moved or was deleted without the registry's knowledge.
 - `orphans`: keeps or deletes a copy whose source is lost.
-- `compat`: completes a cancellation by a client of release 0.2.0.
+- `reopening`: puts a source back into service after its move has ended without it.
 """

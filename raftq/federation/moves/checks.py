@@ -102,8 +102,8 @@ async def _check_dependents(source: MemberClient, name: str) -> None:
 def _check_queue(queue: QueueDescription, *, redrive: bool) -> None:
     if queue.config.get("index_keys"):
         raise _LossError(
-            "it has index_keys, and only an exact move keeps the versions of its keys; choose a "
-            "cluster at feature level 5"
+            "it has index_keys, and only an exact move keeps the versions of its keys; move it as an "
+            "administrator of both clusters, to one that has no part of it"
         )
     if queue.config.get("ordering") == "timestamp":
         raise _LossError("it is ordered by timestamp, so the copies would arrive too late")
@@ -158,13 +158,11 @@ class _PartitionCheck:
         needed, page = await self._needed()
         if reason := why_unreadable(page, self._partition):
             raise _LossError(reason)
-        self._history = OptionHistory.read(page, self._queue.config)
+        self._history = OptionHistory.read(page)
         copied, unsettled_from = needed, needed[0].start if needed else page["end"]
         if self._is_log:
             first = (await self._source.bounds(self._queue))[self._partition].start
             copied = [range(first, page["end"])]
-            if has_dead and unsettled_from < first:  # Before release 0.9.0, a node does not name them.
-                raise _LossError("retention has removed some of its dead letters; purge them")
         async with aclosing(self._batches(copied)) as batches:
             async for stored, batch, part in batches:
                 base, appended = stored.base_offset, self._history.wall_time(stored.log_time)
@@ -217,7 +215,7 @@ class _PartitionCheck:
         advice = "wait until they are gone, or remove message_ttl for the move"
         if options is None and ttl:
             raise _LossError(
-                "its options may have changed below feature level 3, so some messages may be older "
+                "its earlier options are not recorded, so some messages may be older "
                 f"than its message_ttl and would expire early; {advice}"
             )
         ends = self._history.at(base).expiry(batch, appended, part)

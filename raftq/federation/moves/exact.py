@@ -5,9 +5,7 @@ any step.
 
 The queue's layout in the registry records the progress:
 
-1. The layout says "preparing". Its revision identifies this attempt. Clients of release 0.2.0 cannot
-   settle a message in another cluster. If the queue has such receivers, the layout says "copying"
-   instead, which stops them from receiving, and the move waits for the messages in flight.
+1. The layout says "preparing". Its revision identifies this attempt.
 2. The target queue is created, with that revision in a label, and the partitions are copied and paused (fenced).
 3. A compare-and-swap from that revision decides: the target replaces the source in the layout.
    Any other change of the layout makes that swap fail, and so aborts the attempt.
@@ -22,16 +20,13 @@ from typing import Any, Final
 
 import msgspec
 
-from raftq.base import levels
 from raftq.base.backoff import Backoff
-from raftq.base.ids import QueueId
 from raftq.base.placement.federation import Move, QueueRecord
 from raftq.base.queue_options import exported_options
 from raftq.base.redaction import printable
 from raftq.base.wire import operations as ops
 from raftq.broker.partition_copy import PartitionCopy, copy_partitions
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.client.transport.retry import once_activated
 from raftq.errors import Busy, InvalidArgument, QueueExists, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.clusters.tenancy import create_part
@@ -40,7 +35,7 @@ from raftq.federation.member import MemberClient, log
 from raftq.federation.mirrors.holds import list_holds
 from raftq.federation.moves import ending
 from raftq.federation.moves.ending import attempt_of, copy_config, import_of, marked
-from raftq.federation.moves.republishing import Progress, wait_for_consumers
+from raftq.federation.moves.republishing import Progress
 from raftq.federation.queues import extend_dead_letter_queue
 
 _FENCED_SECONDS: Final = 10.0
@@ -51,8 +46,6 @@ _RESTART_SECONDS: Final = Backoff(first=0.05, limit=51.2)
 async def obstacle(source: MemberClient, target: MemberClient) -> str | None:
     """Why a part cannot move exactly between these clusters; None if it can."""
     for member in (source, target):
-        if not await member.has(levels.PARTITION_MOVES):
-            return f"cluster {member.name!r} is below feature level {levels.PARTITION_MOVES.level}"
         if not (await member.whoami()).may("admin"):
             return f"the user lacks the admin permission on cluster {member.name!r}"
     return None
@@ -62,42 +55,21 @@ async def move_exactly(
     registry: Registry, queue: QueueRecord, source: str, target: str, progress: Progress | None
 ) -> QueueRecord:
     """Begin or continue a move. Returns the new record."""
-    move = queue.layout.move
-    if move is None:
-        is_paused = await _has_old_receivers(registry.member(source), queue)
-        move = Move(source, target, "copying" if is_paused else "preparing")
-    while True:
-        queue = await registry.update(queue, move=move)
-        attempt = ExactMove(registry, queue, progress)
-        try:
-            return await attempt.run()
-        except Busy:
-            if not attempt.needs_pause:
-                raise
-            before, queue = queue, await registry.fetch(queue.name)
-            if queue.layout.move or queue.layout.parts != before.layout.parts:
-                raise
-            move = Move(source, target, "copying")
-
-
-async def _has_old_receivers(source: MemberClient, queue: QueueRecord) -> bool:
-    request = ops.OLD_RECEIVERS(id=QueueId(queue.layout.parts[source.name]))
-    return bool((await source.call(request))["count"])
+    move = queue.layout.move or Move(source, target, "preparing")
+    queue = await registry.update(queue, move=move)
+    return await ExactMove(registry, queue, progress).run()
 
 
 class ExactMove:
-    """One run of a move whose layout says "preparing" or "copying"."""
+    """One run of a move that is not decided yet."""
 
     def __init__(self, registry: Registry, queue: QueueRecord, progress: Progress | None) -> None:
         assert queue.layout.move is not None
-        self.needs_pause = False
-        """The move has cancelled itself, because an old client began to receive during the copy."""
         self._registry = registry
         self._queue = queue
         self._name = queue.name
         self._source = registry.member(queue.layout.move.source)
         self._target = registry.member(queue.layout.move.target)
-        self._pauses_delivery = queue.layout.move.phase == "copying"
         self._progress = progress
         self._copies: list[PartitionCopy] = []
         self._has_copy = False
@@ -183,12 +155,6 @@ class ExactMove:
             await record_origin(source, old)  # So that its mirrors recognize the moved queue.
         new = await self._create_target(old)
         self._has_copy = True
-        if self._pauses_delivery and not has_export:
-            log.warning(
-                "pausing the delivery of %r for its move, because clients of an older release receive from it", name
-            )
-            self._report("waiting for consumers")
-            await wait_for_consumers(self._registry, source, name)
         destination = target.destination(new.id, self._queue.revision)
         note = ending.note_of(target.name)
         # The export is the source's side of the move, and the import the target's.
@@ -213,21 +179,12 @@ class ExactMove:
             for out, into in zip(export["parts"], imported["parts"], strict=True)
         ]
         self._report("copying")
-        await copy_partitions(self._copies, self._check_receivers)
+        await copy_partitions(self._copies)
         config = (await source.run(source.current_queue(name))).config
         # `marked` adds the attempt's label.
         if marked(config, self._queue.revision) != dict(new.config):
             await self._follow_config(new, config)
         return new
-
-    async def _check_receivers(self) -> None:
-        source, name = self._source, self._name
-        if self._pauses_delivery or not await _has_old_receivers(source, self._queue):
-            return
-        found = await source.departure(name, self._queue.layout.parts[source.name], probe=True)
-        if not (found.is_fenced or found.has_left):
-            self.needs_pause = True
-            raise Busy(f"a client of an older release has begun to receive from {name!r}; repeat the move")
 
     async def _follow_config(self, new: QueueInfo, config: ops.StoredConfig) -> None:
         """Copy a changed configuration while an error can still cancel the move. `ending.finish` copies it again."""
@@ -249,10 +206,6 @@ class ExactMove:
         self._is_fencing |= request["do"] == ops.FENCE_PARTITION.name
         if request["do"] == ops.EXPORT_STATE.name and not request["stream"]:
             await self._yield_to_others(request["partition"])
-        # A new cluster needs a moment to activate its feature level.
-        return await once_activated(lambda: self._send(member, request))
-
-    async def _send(self, member: MemberClient, request: ops.Call[Any]) -> Any:
         if not self._is_fencing:
             return await member.call_group(request, member.timeout)
         return await member.run(member.call_group(request, min(member.timeout, member.allow(_FENCED_SECONDS))))

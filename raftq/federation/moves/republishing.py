@@ -8,7 +8,7 @@ It is the fallback if a move with all state (`exact.py`) is impossible. Every st
    everything before the guard is copied; the older subscriptions are removed; the source is deleted
    without force. A message that a client with a stale layout sent meanwhile is kept by the guard,
    so the deletion fails and the step is repeated. Safety therefore depends on no timing.
-   From feature level 3 the source also refuses publishes, so that such a client cannot prolong this.
+   The source also refuses publishes, so that such a client cannot prolong this.
 """
 
 import asyncio
@@ -32,7 +32,6 @@ from raftq.errors import (
     ConnectionFailed,
     InvalidArgument,
     OffsetOutOfRange,
-    ProtocolError,
     QueueExists,
     QueueNotEmpty,
     QueueNotFound,
@@ -103,22 +102,10 @@ async def remove_guards(registry: Registry, queue: QueueRecord, source: MemberCl
 
 
 async def close_part(source: MemberClient, name: str, queue: int, destination: Destination | None) -> None:
-    """Redirect direct senders to `destination`, or with None accept them again. Needs feature level 3."""
+    """Redirect direct senders to `destination`, or with None accept them again."""
     request = ops.CLOSE_QUEUE(name=name, id=QueueId(queue), destination=msgspec.to_builtins(destination))
-    with suppress(ProtocolError, QueueNotFound):
+    with suppress(QueueNotFound):
         await source.call(request)
-
-
-async def wait_for_consumers(registry: Registry, source: MemberClient, name: str) -> None:
-    """Wait, for a limited time, until no message is in flight. The layout must already say "copying"."""
-    await asyncio.sleep(STALE_SECONDS + 2 * _POLL_SECONDS)  # Clients cache the layout that long.
-    visibility = (await source.current_queue(name)).visibility_us / SECOND_US
-    deadline = registry.now() + min(visibility, _SETTLE_SECONDS_MAX)
-    while registry.now() < deadline:
-        queue = await source.describe_queue(name)
-        if not any(each.in_flight for each in queue.subscriptions.values()):
-            return
-        await asyncio.sleep(_POLL_SECONDS)
 
 
 class RepublishingMove:
@@ -195,7 +182,14 @@ class RepublishingMove:
 
     async def _wait_for_consumers(self) -> None:
         """Wait for the messages in flight. Those that are still being handled afterwards are delivered again."""
-        await wait_for_consumers(self._registry, self._source, self._name)
+        await asyncio.sleep(STALE_SECONDS + 2 * _POLL_SECONDS)  # Clients cache the layout that long.
+        visibility = (await self._source.current_queue(self._name)).visibility_us / SECOND_US
+        deadline = self._registry.now() + min(visibility, _SETTLE_SECONDS_MAX)
+        while self._registry.now() < deadline:
+            queue = await self._source.describe_queue(self._name)
+            if not any(each.in_flight for each in queue.subscriptions.values()):
+                return
+            await asyncio.sleep(_POLL_SECONDS)
 
     async def _switch(self) -> None:
         source, name = self._source, self._name
@@ -295,7 +289,7 @@ class RepublishingMove:
                     f"the move of queue {self._name!r} has stopped: {reason}, through the URL of cluster "
                     f"{self._source.name!r}, then repeat the move"
                 )
-            copy.history = OptionHistory.read(page, queue.config)
+            copy.history = OptionHistory.read(page)
             copy.note_source_state(page)
             ranges, more = page["ranges"], page["more"]
             has_unsettled = any(begin < page["end"] for begin, *_ in page["subscriptions"])

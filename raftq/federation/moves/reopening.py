@@ -1,7 +1,4 @@
-"""Compatibility: completes the cancellation of a queue's move between clusters by a client of release 0.2.0.
-
-It can go when no supported client is of that release.
-"""
+"""Puts the source of a move back into service, if the registry has ended that move without telling it."""
 
 from contextlib import suppress
 
@@ -14,10 +11,7 @@ from raftq.federation.moves.republishing import close_part, remove_guards
 
 
 async def reopen_source(registry: Registry, queue: QueueRecord, member: MemberClient) -> None:
-    """Put a move's source queue back into service.
-
-    The old client ends the move in the registry without telling a source that is fenced or closed.
-    """
+    """Undo the fence, the guards and the redirection that either kind of move has left on this part."""
     await ending.clean_source(queue, member)
     part = queue.layout.parts[member.name]
     found = await member.departure(queue.name, part)
