@@ -13,7 +13,7 @@
 - `losses`, `loss_scope`: whether a received message is lost, and cancelling its handler then.
 - `encryption`, `tracing`, `ledger`, `hybrid_clock`: optional features and message timestamps.
 - `partitions`: batch-level access for connectors. `ports`: the clock, network and randomness.
-- `compat/`: what serves only earlier releases. `scaling`: the public path of `ClusterAdmin`.
+- `legacy`, `receipts`: load the receipts that earlier releases pickled. `scaling`: the public path of `ClusterAdmin`.
 
 Rules:
 

@@ -342,7 +342,7 @@ class BaseClient(Administration, DirectSettler, Leasing, UserAdministration, Man
         other, keyring = self._dead_letter_queue, self._router.keyring
         if missing.outcome != "not_applied":
             raise missing  # The deleted queue may have stored the message and dead-lettered it.
-        if " has moved to " in str(missing):
+        if missing.reason == "moved":
             raise missing  # The queue exists, in another cluster.
         if other is None or other == queue or (keyring.has(queue) and not keyring.has(other)):
             raise missing

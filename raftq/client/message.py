@@ -50,10 +50,7 @@ class DeliveryReceipt(NamedTuple):
 
 
 class Target(NamedTuple):
-    """The subscription and session of a receive, shared by all its messages.
-
-    The name and the fields must stay: a worker from before an upgrade pickles it for its handler processes.
-    """
+    """The subscription and session of a receive, shared by all its messages."""
 
     queue: str
     queue_id: QueueId

@@ -7,7 +7,6 @@ from typing import Any, Final, Literal, TypeVar
 from raftq.base.batch import HeaderValue
 from raftq.base.filters import FilterValue
 from raftq.base.wire.operations import Freshness, StoredConfig
-from raftq.client.compat.pickles import added_fields
 from raftq.client.options import QueueOptions, public_options
 from raftq.client.ports import SECOND_US
 from raftq.errors import NoQuorum
@@ -22,22 +21,16 @@ _Items = TypeVar("_Items", bound=Iterable[object])
 
 
 class Listing(list[_Item]):
-    """A list from the cluster's metadata. A copy or pickle of a complete one is a plain list.
+    """A list from the cluster's metadata.
 
     Attributes:
         possibly_incomplete: No node could confirm that its metadata is current, so the list may lack
-            new items and have deleted ones. Nodes up to release 0.8.0 never report this.
+            new items and have deleted ones.
     """
 
     def __init__(self, items: Iterable[_Item] = (), *, possibly_incomplete: bool = False) -> None:
         super().__init__(items)
         self.possibly_incomplete = possibly_incomplete
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle or copy a complete listing as a plain list, which earlier releases can load."""
-        if self.possibly_incomplete:
-            return Listing, (list(self),), vars(self)
-        return list, (list(self),)
 
     def add_page(self, items: Iterable[_Item], page: Freshness) -> None:
         """Internal: append the items of a node's response."""
@@ -138,7 +131,6 @@ class DeletedData:
     until: float | None
 
 
-@added_fields("history_since", "keys", "removed", "erase_within", "erased_before", "erasure_blocker", "deleted_data")
 @dataclass(frozen=True, slots=True)
 class PartitionDescription:
     """The location and offsets of one partition.
@@ -180,7 +172,6 @@ class PartitionDescription:
     deleted_data: tuple[DeletedData, ...] | None = field(default=None, kw_only=True, compare=False)
 
 
-@added_fields("restoring_from", "is_standby", "standby_lag", "filters", "unmatched")
 @dataclass(frozen=True, slots=True)
 class QueueDescription:
     """The result of `AsyncClient.describe_queue`.
@@ -285,7 +276,6 @@ class QueueDescription:
         return self.counts.depth
 
 
-@added_fields("creator", "standby_lag")
 @dataclass(frozen=True, slots=True)
 class QueueSummary:
     """A queue's name, configuration and partition count, without message counts.

@@ -1,4 +1,4 @@
-"""Keeps the import path that earlier releases gave `ClusterAdmin`. It is a file so that type checkers find it."""
+"""The public path of `ClusterAdmin`."""
 
 from raftq.client.administration.cluster import ClusterAdmin
 

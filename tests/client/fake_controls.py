@@ -172,6 +172,9 @@ class Controls:
             rows.append([partition, offset, not offset or found != held])
         return {"offsets": rows}
 
+    def do_wait_for_room(self, _wanted):
+        return {"granted": True, "full": None, "needed": 0}
+
     def do_skipped_offsets(self, _wanted):
         return {"ranges": []}
 

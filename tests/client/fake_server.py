@@ -13,7 +13,7 @@ from fake_controls import PORT, SECOND, Controls
 from fake_group import FakeGroup, FakeQueue
 
 from raftq.base import batch
-from raftq.base.wire import cbor, errors, handshake, reading, requests
+from raftq.base.wire import arrival, cbor, errors, handshake, reading, requests
 from raftq.base.wire import operations as ops
 from raftq.base.wire.connection import PONG, ServerConnection
 from raftq.base.wire.frames import FrameKind, encode_frame
@@ -42,6 +42,7 @@ class FakeNode:
         """0: it is gone."""
         self.connections = []
         self.heard = []
+        self.features = (handshake.ARRIVAL, handshake.RELEASE)
         self.silent = False
         """Hear everything, say nothing."""
         self.redirects = False
@@ -133,7 +134,7 @@ class FakeConnection(Controls, asyncio.BufferedProtocol):
         hello = handshake.decode_hello(frame.body)
         handshake.choose_version(hello.versions)
         self.wire.welcomed()
-        welcome = handshake.Welcome(1, (handshake.PREFETCH,), 7, self.node.name, dict(handshake.LIMITS))
+        welcome = handshake.Welcome(1, self.node.features, 7, self.node.name, dict(handshake.LIMITS))
         self.write(self.wire.reply(K.WELCOME, frame.stream, handshake.encode_welcome(welcome)))
 
     def write(self, vectors):
@@ -284,6 +285,7 @@ class FakeConnection(Controls, asyncio.BufferedProtocol):
 
     def _control(self, body, stream, answer):
         wanted = cbor.decode(body)
+        wanted.pop(arrival.ARRIVE_BY, None)
         ops.check_request(wanted)
         self.cluster.controls.append(wanted)
         reply = getattr(self, f"do_{wanted['do']}")(wanted)

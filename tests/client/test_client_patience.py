@@ -53,7 +53,7 @@ def test_an_upload_reaches_nodes_that_report_no_progress():
 
 def connected(patience, now):
     patience.round_trip(now, "n1:7400", 0.001)
-    return Watchdog(patience, Stopwatch(), "n1:7400", "n1", reports_progress=True)
+    return Watchdog(patience, Stopwatch(), "n1:7400", "n1")
 
 
 def seconds_until_dead(patience, now, *, alert_after=None):
@@ -109,7 +109,7 @@ def test_a_malformed_progress_report_is_refused(fields):
 
 def test_a_replaced_leader_is_waited_for_only_if_it_keeps_returning():
     patience = AdaptiveTimeouts()
-    silences = patience.silences("n1", reports_progress=True)
+    silences = patience.silences("n1")
     for now in (1, 2, 3):
         silences.add(now, 0.75, was_given_up=False)
     patience.replaced("n1")
@@ -124,9 +124,9 @@ def test_a_replaced_leader_is_waited_for_only_if_it_keeps_returning():
 )
 def test_only_a_login_that_stays_slow_earns_its_node_patience(steps, allowed):
     patience = AdaptiveTimeouts()
-    Watchdog(patience, Stopwatch(), "n1:7400", "n1", reports_progress=True).greeted(10.0, steps)
+    Watchdog(patience, Stopwatch(), "n1:7400", "n1").greeted(10.0, steps)
     patience.alerted(11.0)
-    silences = patience.silences("n1", reports_progress=True)
+    silences = patience.silences("n1")
     assert patience.silence_allowed(12.0, "n1:7400", silences) == allowed
 
 

@@ -72,7 +72,7 @@ def with_client(servers: ServerOptions, work: Callable[[AsyncClient], Awaitable[
                 return await work(client)
             except QueueNotFound as error:
                 if text := await suggestion(client, error):
-                    raise QueueNotFound(text, outcome=error.outcome) from error
+                    raise QueueNotFound(text, outcome=error.outcome, reason=error.reason) from error
                 raise
 
     with advised():
@@ -122,6 +122,7 @@ def advised() -> Iterator[None]:
         raise ConnectionFailed(
             f"{problem}; start a cluster with `raftq dev`, or point to a running one with --url or RAFTQ_URL",
             outcome=error.outcome,
+            reason=error.reason,
         ) from error
     except AccessDenied as error:
         advice = f"{KEYS_VARIABLE}='QUEUE=64 hex digits'"

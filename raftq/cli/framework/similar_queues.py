@@ -8,15 +8,15 @@ from raftq.base.wire import operations as ops
 from raftq.client.client import AsyncClient
 from raftq.errors import QueueNotFound, RaftqError
 
-_MISSING: Final = re.compile(r"queue '([^']+)' does not exist; create it")
+_QUOTED_NAME: Final = re.compile(r"'([^']+)'")
 _SUGGESTED_MAX: Final = 3
 _SIMILARITY_MIN: Final = 0.8
 
 
 async def suggestion(client: AsyncClient, error: QueueNotFound) -> str | None:
     """A better text for the error, if the first page of the user's queues has similar names."""
-    missing = _MISSING.match(str(error))
-    if missing is None:
+    missing = _QUOTED_NAME.search(str(error))
+    if error.reason != "missing" or missing is None:
         return None
     request = ops.QUEUE_NAMES(prefix="", after="", limit=ops.NAMES_MAX)
     try:

@@ -123,7 +123,7 @@ def _size(message: JsonMessage) -> int:
 
 
 def _reworded(error: RaftqError, text: str) -> RaftqError:
-    return type(error)(text, outcome=error.outcome, retry_after=error.retry_after)
+    return type(error)(text, outcome=error.outcome, retry_after=error.retry_after, reason=error.reason)
 
 
 def _ranges(numbers: list[int]) -> str:

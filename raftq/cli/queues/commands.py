@@ -90,7 +90,8 @@ def create(
         problem = str(error).partition(";")[0]
         raise QueueExists(
             f"{problem}; accept it with --exist-ok, see `{queue_command('describe', name)}`, "
-            f"or change it with `{queue_command('update', name)}`"
+            f"or change it with `{queue_command('update', name)}`",
+            reason=error.reason,
         ) from error
     _show_summary(made, "declared" if options.get("exist_ok") else "created", as_json=as_json)
 

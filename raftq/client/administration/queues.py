@@ -145,7 +145,7 @@ class Administration:
             return None
         check_encryption(queue, config)
         # No option shows that the queue it was colocated with has been recreated in other Raft groups.
-        is_apart = "no longer colocated" in str(refusal)
+        is_apart = refusal.reason == "not_colocated"
         log_differences(name, [str(refusal)] if is_apart else list(differences(queue, config)))
         return queue
 

@@ -7,11 +7,9 @@ from raftq.base.batch import HeaderValue
 from raftq.base.filters import decode_filter
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.wire import operations as ops
-from raftq.client.compat.pickles import added_fields
 from raftq.client.ports import SECOND_US
 
 
-@added_fields("held_by", "is_unused", "retrying", "is_failing", "filter")
 @dataclass(frozen=True, slots=True)
 class SubscriptionStats:
     """One subscription's messages by state. Rates are messages per second over about 5 seconds."""
@@ -44,19 +42,6 @@ class SubscriptionStats:
     """The values that it accepts for each header; None if it gets every message."""
 
 
-@added_fields(
-    "id",
-    "dead_letter_queue",
-    "dead_letter_queue_depth",
-    "dead_letter_sources",
-    "restoring_from",
-    "is_standby",
-    "standby_lag",
-    "retained_messages",
-    "retained_bytes",
-    "cursor_lag",
-    "unmatched",
-)
 @dataclass(frozen=True, slots=True)
 class QueueStats:
     """One queue and its subscriptions."""

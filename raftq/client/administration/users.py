@@ -14,7 +14,6 @@ from raftq.base.security.permissions import PERMISSIONS, Grant, User, make_grant
 from raftq.base.text.parsing import Duration, Size, parse_choice, parse_duration, parse_size
 from raftq.base.wire import operations as ops
 from raftq.client.compat import older_nodes
-from raftq.client.compat.pickles import added_fields
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
@@ -50,7 +49,6 @@ class SigningKey:
     key: bytes = field(repr=False)
 
 
-@added_fields("queues", "stored_bytes", "producers", "sessions")
 @dataclass(frozen=True, slots=True)
 class Quota:
     """The limits of one user or one queue; None means that none is set."""

@@ -54,8 +54,7 @@ _AHEAD_CREDIT_US: Final = 250_000
 FLOW_SECONDS: Final = 60.0
 """A flow ends after this long at most, which bounds the delay if a watch is lost."""
 
-OLD_NODE_FLOW_SECONDS: Final = 20.0
-"""Nodes that take no credit may not report that a queue was deleted."""
+_CONNECT_SECONDS: Final = 20.0
 
 _WATCH_US: Final = 2 * int(FLOW_SECONDS) * SECOND_US
 
@@ -180,8 +179,6 @@ class ReceiveFlow(Generic[AnyMessage]):
         """Whether the consumer was last busy for longer than the grace period."""
         self._grace: asyncio.TimerHandle | None = None
         self._bulk_until = 0
-        self._is_old = False
-        """Whether a node is too old to pass notifications on, so that a busy consumer must not get any."""
         self._jitter = 1 - self._entropy.below(250) / 1000
         """Shortens the timers, so that workers that started together do not renew together."""
         self._tasks: dict[asyncio.Task[None], None] = {}
@@ -200,14 +197,12 @@ class ReceiveFlow(Generic[AnyMessage]):
         timers = [] if seconds is None else [self._loop.call_later(seconds, self.end)]
         try:
             try:
-                await self._watches.connect(list(self._groups), seconds or OLD_NODE_FLOW_SECONDS)
+                await self._watches.connect(list(self._groups), seconds or _CONNECT_SECONDS)
             except RaftqError as error:
                 self._watch_failed(error)
             if not self._ended.is_set():
                 self._is_running = True
-                self._is_old = not all(map(self._watches.takes_credit, self._groups))
-                longest = OLD_NODE_FLOW_SECONDS if self._is_old else FLOW_SECONDS
-                timers.append(self._loop.call_later(longest * self._jitter, self.end))
+                timers.append(self._loop.call_later(FLOW_SECONDS * self._jitter, self.end))
                 self.wake()
             await self._ended.wait()
             await self.wait_for_receives(None)
@@ -291,7 +286,7 @@ class ReceiveFlow(Generic[AnyMessage]):
 
         A slow handler may block the event loop, so there may be no later chance.
         """
-        if self._is_slow or self._is_old or busy_us >= GRACE_US:
+        if self._is_slow or busy_us >= GRACE_US:
             self._revoke()
             if watches:
                 self._watches.cancel()
@@ -402,7 +397,7 @@ class ReceiveFlow(Generic[AnyMessage]):
             messages = min(share + (position < extra), wanted - self._asked)
             if state.asked or state.offer or not messages:
                 continue
-            if self._watches.takes_credit(state.session.group) and self._add_credit(state):
+            if self._add_credit(state):
                 self._ask(state, messages)
                 given.append(state)
         return given

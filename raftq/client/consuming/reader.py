@@ -236,9 +236,8 @@ class Reader(Generic[AnyMessage]):
             """One read replaces a log entry for each partition that has not moved."""
             stored = await reads.cursor(cursor)
             behind = [each for each in idle if stored.offsets.get(each, -1) < positions[each]]
-            # A commit to partition 0 records that this reader reads all, if its leader can.
-            lacks_record = not stored.reads_all and not reads.has_older_leader(Partition(0))
-            if lacks_record and 0 in idle and 0 not in behind:
+            # A commit to partition 0 records that this reader reads all.
+            if not stored.reads_all and 0 in idle and 0 not in behind:
                 behind.append(0)
             await finish_all(map(store, behind))
 

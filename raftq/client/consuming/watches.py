@@ -14,7 +14,6 @@ from raftq.base.ids import GroupId, Partition, SessionId
 from raftq.base.wire import requests
 from raftq.base.wire.errors import WireError
 from raftq.base.wire.frames import Frame, FrameKind
-from raftq.base.wire.handshake import CREDIT, PREFETCH
 from raftq.client.transport.connection import HANDSHAKE_SECONDS, Connection
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
@@ -59,10 +58,6 @@ class ReadinessWatches:
         for group in groups:
             self._connections[group] = await self._router.to_leader(group, seconds)
 
-    def takes_credit(self, group: GroupId) -> bool:
-        """Whether the group's node is new enough to serve long-poll receives (credit) before watches."""
-        return CREDIT in self._connections[group].features
-
     def send(self, group: GroupId, wait_us: int, *, session: int = 0, messages: int = 1, workers: int = 0) -> None:
         """Watch the group for a consumer that could take this many messages. Raises: RaftqError.
 
@@ -73,9 +68,8 @@ class ReadinessWatches:
         watch = self._request(group, session, messages, wait_us)
         if workers:
             watch = watch._replace(number=workers)
-        if PREFETCH in connection.features:
-            # The node responds with Moved once the queue has more partitions than this.
-            watch = watch._replace(prefetch=True, wanted=len(self._info.groups))
+        # The node responds with Moved once the queue has more partitions than this.
+        watch = watch._replace(prefetch=True, wanted=len(self._info.groups))
         identity = object()
         if connection.takes_long_poll or not connection.is_open:
             self._send_on(connection, watch, identity)
@@ -116,10 +110,9 @@ class ReadinessWatches:
 
     def pass_on(self, group: GroupId) -> None:
         """Let the group notify another watch in place of this one."""
-        if self.takes_credit(group):
-            parts = requests.encode_receive(self._request(group, 0, 0, 0))
-            with suppress(RaftqError):
-                self._connections[group].send(FrameKind.RECEIVE, parts, lambda _: None)
+        parts = requests.encode_receive(self._request(group, 0, 0, 0))
+        with suppress(RaftqError):
+            self._connections[group].send(FrameKind.RECEIVE, parts, lambda _: None)
 
     def _request(self, group: GroupId, session: int, messages: int, wait_us: int) -> requests.Receive:
         return requests.Receive(

@@ -485,7 +485,9 @@ class Producer:
         # Its deadline would become that of the later messages in its batch.
         is_late = until - self._clock.monotonic() < self._seconds_us // 2
         if is_late and failure is not None and failure.retriable:
-            raise type(failure)(str(failure), outcome="not_applied", retry_after=failure.retry_after)
+            raise type(failure)(
+                str(failure), outcome="not_applied", retry_after=failure.retry_after, reason=failure.reason
+            )
         batch, position = self._add(message.body, message.envelope, is_awaited=True)
         batch.until = min(batch.until, until)
         return batch, position
@@ -669,7 +671,7 @@ class Producer:
     def _check_open(self) -> None:
         self._router.check_loop()
         if self._ended is not None:
-            raise type(self._ended)(str(self._ended), outcome="not_applied") from self._ended
+            raise type(self._ended)(str(self._ended), outcome="not_applied", reason=self._ended.reason) from self._ended
         if not self._send_queues:
             raise InvalidArgument("the producer is not open; use `async with` or `with`")
         if self._is_closed:

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, Self, cast, overload
 from raftq.base.batch import key_hash
 from raftq.base.ids import GroupId, Index, Offset, Partition, Term
 from raftq.base.wire.requests import ACKS_NAMES, NO_OFFSET, Published
+from raftq.client import legacy
 from raftq.client.producing.outgoing import OutgoingBatch, SentBatch
 
 
@@ -141,11 +142,8 @@ class Receipts(Sequence[Receipt]):
         return cls([batch.result()], None, [batch.sent])
 
     def __setstate__(self, state: tuple[None, dict[str, Any]]) -> None:
-        # The pickles of older releases have no `sent_batches` and no `_versions`.
         _, slots = state
-        self._versions = None
-        self.sent_batches = [None] * len(slots["_batches"])
-        for name, value in slots.items():
+        for name, value in legacy.with_added_slots(slots).items():
             setattr(self, name, value)
 
     def set_versions(self, keys: Sequence[bytes | None]) -> None:

@@ -386,7 +386,7 @@ class SendQueue:
             return False
         if isinstance(backoff_reason, QueueFull) and self._may_be_one_calls_fault(batch, backoff_reason):
             return False  # It would never be admitted, and `_refused` ends it.
-        if not admission.must_request(self._group, connection, batch.size, backoff_reason=backoff_reason):
+        if not admission.must_request(self._group, batch.size, backoff_reason=backoff_reason):
             return False
         request = self._request_admission(connection, self._write_of(batch))
         self._admission_request = asyncio.get_running_loop().create_task(request)
@@ -626,7 +626,7 @@ class SendQueue:
     def _fail(self, batch: OutgoingBatch, error: RaftqError) -> None:
         if error.outcome == "not_applied" and batch.may_be_applied:
             # The latest attempt was not applied, but an earlier one may have been.
-            error = type(error)(str(error), outcome="unknown", retry_after=error.retry_after)
+            error = type(error)(str(error), outcome="unknown", retry_after=error.retry_after, reason=error.reason)
         error.failed = ()  # A node's are positions in a batch, which no caller knows.
         batch.fail(error)
         if self._admission_request is not None and self.is_idle:

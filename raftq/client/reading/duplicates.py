@@ -13,9 +13,7 @@ Rules:
 2. A message that was discarded for an unknown reason counts as a duplicate only if neither its queue nor
    its batch has a delay or an expiry. Otherwise it may have expired or been cancelled, and a reader that
    skips duplicates would lose it.
-3. If a node is too old to report any discards, a reader that skips duplicates fails, because it would
-   silently yield them. Any other reader goes on, and marks none.
-4. The record of a message that retention by key (`keep_last`) or `delete_key` has removed can go without
+3. The record of a message that retention by key (`keep_last`) or `delete_key` has removed can go without
    notice. That may happen after its batch was fetched, so the removed offsets are listed again after the records.
 """
 
@@ -25,11 +23,9 @@ from typing import Final
 from raftq.base.batch import DUE, EXPIRE, Header
 from raftq.base.ids import Partition
 from raftq.base.wire.reading import LATEST
-from raftq.client.compat import older_nodes
 from raftq.client.reading.absent import NOTHING_ABSENT
 from raftq.client.reading.duplicate_records import DuplicateRecords, ListedOffsets, UnexplainedDiscards
 from raftq.client.reading.requests import QueueReads
-from raftq.errors import ProtocolError, UnsupportedVersion
 
 _DISCARDING_OPTIONS: Final = ("message_ttl_us", "delay_us")
 """With one of these queue options, any message can expire or be cancelled."""
@@ -38,15 +34,14 @@ _DISCARDING_OPTIONS: Final = ("message_ttl_us", "delay_us")
 class ReaderDuplicates:
     """The records for the part of one partition that a reader has reached."""
 
-    def __init__(self, reads: QueueReads, partition: Partition, *, are_skipped: bool) -> None:
+    def __init__(self, reads: QueueReads, partition: Partition, *, are_skipped: bool = False) -> None:  # noqa: ARG002
         self.known_until = 0
         """A batch with dedup ids that ends after this offset needs a call of `learn` first."""
         self.folded = ListedOffsets()
         """The offsets of the folded messages. The reader reports them as a gap (rule 1)."""
         self.absent = NOTHING_ABSENT
-        """The offsets that were removed by key when the records were collected (rule 4)."""
+        """The offsets that were removed by key when the records were collected (rule 3)."""
         self._records = DuplicateRecords()
-        self._are_skipped = are_skipped
         self._reads = reads
         self._partition = partition
 
@@ -59,18 +54,12 @@ class ReaderDuplicates:
         # This chooses which unexplained discards count as duplicates (rule 2).
         unexplained = UnexplainedDiscards.NONE if may_discard_others else UnexplainedDiscards.ALL
         records = DuplicateRecords(start, stop, unexplained=unexplained, lists_folded=True)
-        try:
-            await records.fetch(partial(self._reads.unsettled, self._partition))
-        except (ProtocolError, UnsupportedVersion) as error:
-            if isinstance(error, ProtocolError) and not older_nodes.lacks_operation(error):
-                raise  # This is a real fault, not a node that is too old.
-            if self._are_skipped:  # See rule 3.
-                raise older_nodes.too_old("this node does not report duplicates") from error
+        await records.fetch(partial(self._reads.unsettled, self._partition))
         # This request must follow the pages. It then covers whatever retention has removed meanwhile,
         # and fails if the pages came from a new queue of the same name.
         bounds = await self._reads.raw_read(self._partition, LATEST)
         absent = NOTHING_ABSENT
-        if bounds.removed is not None:  # See rule 4.
+        if bounds.removed is not None:  # See rule 3.
             recorded = range(start, max(stop, records.folded.end))
             absent = await self._reads.removed(self._partition, recorded)
             # Offsets that retention has taken during that request are no longer listed as removed.

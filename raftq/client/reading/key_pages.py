@@ -7,7 +7,6 @@ Rules:
 3. After a response with few pages, the others are sent one by one. Their pages are large, or one of them
    fails, and sharing would make them wait for each other.
 4. A read of only a key's version is sent by itself, because the others may have to wait for the key index.
-5. Nodes before 0.8.0 lack `read_keys`. After such a refusal, reads go by themselves for a while.
 """
 
 from collections.abc import Sequence
@@ -17,16 +16,10 @@ from raftq.base.env import Clock
 from raftq.base.ids import Partition
 from raftq.base.sharing import MEMBERS_MAX, RequestCoalescer, Resend, SharedCall
 from raftq.base.wire import operations as ops
-from raftq.client.compat import older_nodes
-from raftq.client.ports import SECOND_US
 from raftq.client.reading.requests import QueueReads
-from raftq.errors import ProtocolError
 
 _FEW_PAGES: Final = 8
 """In a full response with fewer pages, each has over 100 KiB, so a request for each costs little (rule 3)."""
-
-_OLDER_NODE_US: Final = 30 * SECOND_US
-"""How long reads go by themselves (rule 5). The client then tries again, since the node may be upgraded."""
 
 assert MEMBERS_MAX <= ops.KEY_READS_MAX
 
@@ -42,15 +35,6 @@ class _UnlimitedCapacity:
 
 
 class _KeyReadSender:
-    def __init__(self, clock: Clock) -> None:
-        self._clock = clock
-        self._refused_at: int | None = None
-
-    @property
-    def was_refused_lately(self) -> bool:
-        refused_at = self._refused_at
-        return refused_at is not None and self._clock.monotonic() < refused_at + _OLDER_NODE_US
-
     def new_capacity(self) -> _UnlimitedCapacity:
         return _UnlimitedCapacity()
 
@@ -66,13 +50,7 @@ class _KeyReadSender:
             partition=first["partition"],
             reads=ops.pack_key_reads([member.item.fields for member in members]),
         )
-        try:
-            reply = await queue.key_page(Partition(first["partition"]), request)
-        except ProtocolError as error:
-            if not older_nodes.lacks_operation(error):
-                raise
-            self._refused_at = self._clock.monotonic()
-            return Resend.ALONE
+        reply = await queue.key_page(Partition(first["partition"]), request)
         for member, page in zip(members, reply["pages"], strict=False):
             member.succeed(page)
         return Resend.ALONE if len(reply["pages"]) < _FEW_PAGES else Resend.TOGETHER
@@ -82,12 +60,12 @@ class KeyPages:
     """Coalesces the key reads of one client."""
 
     def __init__(self, clock: Clock) -> None:
-        self._reads = _KeyReadSender(clock)
+        self._reads = _KeyReadSender()
         self._sharing = RequestCoalescer(self._reads, clock)
 
     async def read(self, queue: QueueReads, fields: ops.ReadKey) -> ops.KeyPage:
         """Fetch one page of a key's messages, in a shared request if possible. Raises: RaftqError."""
         read = _KeyPageRequest(queue, fields)
-        if not fields["limit"] or self._reads.was_refused_lately:
+        if not fields["limit"]:
             return await self._reads.send_alone(read, 0)
         return await self._sharing.call((fields["id"], fields["partition"]), read)

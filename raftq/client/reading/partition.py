@@ -109,7 +109,7 @@ class PartitionReader(Generic[AnyMessage]):
         self._unpacking = unpacking
         self._name = f"{reads.info.name!r}/{number}"
         self._target = reader_target(reads.info, number)
-        self._duplicates = ReaderDuplicates(reads, number, are_skipped=unpacking.skips_duplicates)
+        self._duplicates = ReaderDuplicates(reads, number)
         self._absent = NOTHING_ABSENT
         """The absent offsets up to the end of `_batches`."""
         self._decrypt: Open | None = None
@@ -265,7 +265,9 @@ class PartitionReader(Generic[AnyMessage]):
 
     def _check_exists(self, offset: int, end: int) -> None:
         if offset > end:
-            raise OffsetOutOfRange(f"offset {offset} of {self._name} does not exist yet; the log ends at {end}")
+            raise OffsetOutOfRange(
+                f"offset {offset} of {self._name} does not exist yet; the log ends at {end}", reason="not_written_yet"
+            )
 
     def _note_retained(self, first: int) -> None:
         if self._seeks_earliest:  # What is gone before the reader begins is no gap.

@@ -10,8 +10,7 @@ Rules:
 2. QueueNotFound is believed only once the metadata confirms it, because a node also reports a new partition
    as missing until it has opened it. A reader would otherwise fail whenever partitions are added.
 3. Readers leave out *absent* offsets (`absent.py`): those *removed* by key, and those *skipped* when a standby
-   copy was promoted. Only a node's real response about skipped offsets is cached. If an older node's silence
-   were cached as "none", the client would go on yielding skipped messages after the node's upgrade.
+   copy was promoted.
 """
 
 import asyncio
@@ -21,11 +20,10 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from raftq.base.ids import GroupId, Offset, Partition
 from raftq.base.limits import OFFSET_MAX
-from raftq.base.wire import frames, handshake, reading
+from raftq.base.wire import frames, reading
 from raftq.base.wire import operations as ops
 from raftq.base.wire.frames import FrameKind
 from raftq.base.wire.reading import LATEST, BatchesReply, ReadRequest, StoredBatch
-from raftq.client.compat import older_nodes
 from raftq.client.encryption import Open
 from raftq.client.ports import SECOND_US
 from raftq.client.reading.absent import NO_OFFSETS, NOTHING_ABSENT, AbsentOffsets, OffsetSet, may_remove, united
@@ -34,7 +32,7 @@ from raftq.client.transport.paging import fetch_pages
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
-from raftq.errors import Busy, InvalidArgument, ProtocolError, QueueNotFound
+from raftq.errors import Busy, QueueNotFound
 
 Result = TypeVar("Result")
 
@@ -115,7 +113,7 @@ class QueueReads:
         info = self.info
         group = self._group_of(partition)
         max_bytes = min(self.read_bytes if max_bytes is None else max_bytes, _BUFFER_BYTES // share)
-        may_have_removed = may_remove(info.config)
+        omits = omits_removed and may_remove(info.config)
 
         async def attempt(deadline: RetryDeadline) -> BatchesReply:
             main = await router.to_leader(group, deadline.left())
@@ -124,8 +122,6 @@ class QueueReads:
             if leader is not main:
                 poll_us = min(_OVERFLOW_WAIT_US, int(deadline.left() / 2 * SECOND_US))
                 poll_us -= router.outside.entropy.below(poll_us // 2 + 1)  # Spreads the renewals.
-            # Nodes with the feature SPARSE can leave removed messages out.
-            omits = omits_removed and may_have_removed and handshake.SPARSE in leader.features
             parts = reading.encode_read(ReadRequest(info.id, partition, offset, max_bytes, poll_us, omits))
             # `is_patient` starts the timeout again while the download advances.
             frame = await leader.request(
@@ -197,7 +193,7 @@ class QueueReads:
     async def removed(self, partition: Partition, offsets: range) -> AbsentOffsets:
         """Return the whole removed ranges that have any of `offsets`. A READ lists those that it spans.
 
-        They include every removal that was done before this call. An older node has none.
+        They include every removal that was done before this call.
         """
         if not offsets or not may_remove(self.info.config):
             return NOTHING_ABSENT
@@ -207,12 +203,7 @@ class QueueReads:
             request = ops.REMOVED_OFFSETS(
                 name=self.info.name, id=self.info.id, partition=partition, start=start, stop=offsets.stop
             )
-            try:
-                page = await self._call_leader(partition, request)
-            except ProtocolError as error:
-                if not older_nodes.lacks_operation(error):
-                    raise
-                return NOTHING_ABSENT
+            page = await self._call_leader(partition, request)
             ranges += reading.decode_ranges(page["ranges"])
             if page["next"] is None:
                 # A removal between two pages can make their ranges overlap.
@@ -220,10 +211,10 @@ class QueueReads:
             start = page["next"]
 
     async def skipped(self, partition: Partition) -> OffsetSet:
-        """Return the offsets that promotions have skipped. An older node reports none.
+        """Return the offsets that promotions have skipped.
 
-        Call this after each READ, since that node may be upgraded (rule 3). It is cheap: a client asks
-        once for each partition, and not at all if a READ has said that nothing is skipped.
+        Call this after each READ, since the queue may have been promoted meanwhile. It is cheap: a client
+        asks once for each partition, and not at all if a READ has said that nothing is skipped.
         """
         ranges = self._cached_skipped().get(partition)
         if ranges is None:
@@ -231,26 +222,11 @@ class QueueReads:
         return OffsetSet(ranges) if ranges else NO_OFFSETS
 
     async def _ask_skipped(self, partition: Partition) -> list[tuple[int, int]]:
-        if self.has_older_leader(partition):
-            return []
         request = ops.SKIPPED_OFFSETS(name=self.info.name, id=self.info.id, partition=partition)
-        try:
-            reply = await self._call_leader(partition, request)
-        except ProtocolError as error:
-            if not older_nodes.lacks_operation(error):
-                raise
-            return []
+        reply = await self._call_leader(partition, request)
         ranges = [(start, stop) for start, stop in reply["ranges"]]
         self._cached_skipped()[partition] = ranges
         return ranges
-
-    def has_older_leader(self, partition: Partition) -> bool:
-        """Return whether the leader is known to lack `skipped_offsets` and `reads_all`.
-
-        Both came in the same release, so one feature of the handshake stands for them.
-        """
-        leader = self._router.open_to(self._group_of(partition))
-        return leader is not None and handshake.SKIPPED not in leader.features
 
     def _cached_skipped(self) -> dict[int, list[tuple[int, int]]]:
         """Return this queue's skipped ranges by partition, from the cache that a client's readers share."""
@@ -286,10 +262,7 @@ class QueueReads:
     async def _states(
         self, subscription: str, partition: Partition, start: int, *, skipping: bool
     ) -> ops.MessageStates:
-        """Request one page of message states.
-
-        Raises: InvalidArgument or ProtocolError if the node is too old for `skipping`.
-        """
+        """Request one page of message states."""
         request = ops.MESSAGE_STATES(
             name=self.info.name, subscription=subscription, partition=partition, start=start, skipping=skipping
         )
@@ -317,17 +290,11 @@ class QueueReads:
     async def commit(self, cursor: str, partition: Partition, offset: int, *, reads_all: bool = False) -> None:
         """Store an offset in a cursor.
 
-        With `reads_all`, partition 0 also records that the reader reads every partition. An older node
-        refuses that field, so it gets the commit without it.
+        With `reads_all`, partition 0 also records that the reader reads every partition.
         """
         request = ops.COMMIT_CURSOR(name=self.info.name, partition=partition, cursor=cursor, offset=offset)
-        if reads_all and not self.has_older_leader(partition):
-            try:
-                await self._pinned(ops.Call[ops.Empty](request, reads_all=True))
-                return
-            except InvalidArgument as error:
-                if not older_nodes.lacks_field(error, "reads_all"):
-                    raise
+        if reads_all:
+            request["reads_all"] = True
         await self._pinned(request)
 
     # --- Sending -----------------------------------------------------------------------------
@@ -344,20 +311,9 @@ class QueueReads:
         return await self._once_open(partial(self._router.call, request, self._seconds, group=group))
 
     async def _pinned(self, request: ops.Call[ops.Reply]) -> ops.Reply:
-        """Send a request with the queue's id and number of partitions, the fields of `ops.KnownQueue`.
-
-        An older node refuses those fields. The client then checks the id itself, and sends the request by name.
-        """
+        """Send a request with the queue's id and number of partitions, the fields of `ops.KnownQueue`."""
         pinned = ops.Call[ops.Reply](request, id=self.info.id, partitions=len(self.info.groups))
-        try:
-            return await self._once_open(lambda: self._call(pinned))
-        except InvalidArgument as error:
-            # A refusal of `reads_all` is left to `commit`. Dropping the pin would not cure it, and the
-            # refresh would make the commit wait for the metadata group.
-            if not older_nodes.lacks_field(error) or older_nodes.lacks_field(error, "reads_all"):
-                raise
-        await self.refresh()
-        return await self._call(request)
+        return await self._once_open(partial(self._call, pinned))
 
     async def _once_open(self, request: Callable[[], Awaitable[Result]]) -> Result:
         """Repeat a request while the node reports the queue as missing, but the metadata has it (rule 2)."""
@@ -367,7 +323,7 @@ class QueueReads:
                 return await request()
             except QueueNotFound as error:
                 self._router.forget(self.info.name)
-                if " has moved to " in str(error):
+                if error.reason == "moved":
                     raise  # It is in another cluster, so waiting is useless.
                 await self.refresh()
                 await deadline.after(Busy(str(error)))

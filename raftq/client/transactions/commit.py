@@ -185,7 +185,9 @@ class _CommitDeadline(RetryDeadline):
         left_us = expires_in_us - self._requeue_us
         if left_us <= 0:
             text = f"{refusal}. The transaction gave up before its deliveries expired"
-            raise type(refusal)(text, outcome="not_applied", retry_after=refusal.retry_after) from refusal
+            raise type(refusal)(
+                text, outcome="not_applied", retry_after=refusal.retry_after, reason=refusal.reason
+            ) from refusal
         return min(pause_us, left_us)
 
 

@@ -8,8 +8,7 @@ operation `wait_for_room`, in two cases:
 - The sender is backing off after a refusal (`send_backoff.py`). The request tells it whether there is a
   leader, and whether a limit or quota would refuse the write.
 
-The request is only advice. It stores nothing, so its failure never makes a write's outcome unknown, and a
-write goes ahead without it if a node is too old to know it.
+The request is only advice. It stores nothing, so its failure never makes a write's outcome unknown.
 """
 
 import asyncio
@@ -19,12 +18,11 @@ from typing import Final, NamedTuple
 from raftq.base.env import Clock
 from raftq.base.ids import GroupId, Partition, QueueId
 from raftq.base.limits import KIB, MAX_FRAME_BYTES, ROOM_WAIT_MICROS_MAX
-from raftq.base.wire import cbor, handshake
+from raftq.base.wire import cbor
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WireError
 from raftq.base.wire.frames import Frame, FrameKind
 from raftq.base.wire.planned import PlannedBatch, encode_planned
-from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.connection import ATTEMPT_SECONDS, Connection, resolve
 from raftq.errors import Busy, QueueFull, RaftqError, StorageFull, Throttled, Timeout
@@ -105,12 +103,8 @@ class AdmissionRequester:
             return None
         return None if overload is None else overload.reason
 
-    def must_request(
-        self, group: GroupId, connection: Connection, size: int, *, backoff_reason: WireError | None = None
-    ) -> bool:
+    def must_request(self, group: GroupId, size: int, *, backoff_reason: WireError | None = None) -> bool:
         """Return whether a write needs an admission request. `backoff_reason` is its sender's last refusal."""
-        if handshake.ROOM not in connection.features:  # The node lacks `wait_for_room`.
-            return False
         if backoff_reason is not None and is_over_limit(backoff_reason):
             return size > UNASKED_OVER_LIMIT_BYTES_MAX
         return size > UNASKED_BYTES_MAX and (backoff_reason is not None or self.reason(group) is not None)
@@ -135,7 +129,6 @@ class AdmissionRequester:
         )
         if write.batches:
             request["batches"] = encode_planned(write.batches)
-        asked_at = self._clock.monotonic()
         response: asyncio.Future[Frame] = asyncio.get_running_loop().create_future()
         try:
             # `Connection.control` would take this deliberate wait for a sign of a slow cluster.
@@ -145,12 +138,11 @@ class AdmissionRequester:
         except RaftqError as error:
             if is_over_limit(error):
                 return AdmissionResult(refusal=error)
-            if write.batches and older_nodes.lacks_field(error, "batches"):
-                left_us = max(asked_at + left_us - self._clock.monotonic(), 0)
-                return await self.ask(group, connection, write._replace(batches=()), left_us)
             if error.retriable:
-                raise type(error)(str(error), outcome="not_applied", retry_after=error.retry_after) from error
-            # The leader is too old for this request, or the write will get the same error.
+                raise type(error)(
+                    str(error), outcome="not_applied", retry_after=error.retry_after, reason=error.reason
+                ) from error
+            # The write will get the same error.
             return AdmissionResult()
         except TimeoutError:
             return AdmissionResult(refusal=earlier_reason)

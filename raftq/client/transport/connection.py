@@ -27,6 +27,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final, TypeVar, cast, get_args
 
+from raftq.base import last_release
 from raftq.base.addresses import Address
 from raftq.base.env import Buffer, Network, Transport
 from raftq.base.env.entropy import secure_bytes
@@ -48,7 +49,7 @@ from raftq.client.transport.stream_quotas import CLASS_OF_KIND, RequestClass, St
 from raftq.client.transport.timely_changes import TimelyChanges
 from raftq.client.transport.timeouts import FACTOR, AdaptiveTimeouts
 from raftq.client.transport.watchdog import Stopwatch, Watchdog
-from raftq.errors import ConnectionFailed, ProtocolError, RaftqError, Timeout, TlsError
+from raftq.errors import ConnectionFailed, ProtocolError, RaftqError, Timeout, TlsError, UnsupportedVersion
 
 Result = TypeVar("Result")
 
@@ -119,7 +120,7 @@ async def open_connection(
     `verify` gets the node's cluster id before any request is sent, and raises to refuse the node.
     `secret` is the password of `hello.user`, or a token.
 
-    Raises: ConnectionFailed (not_applied), or the node's handshake error.
+    Raises: ConnectionFailed (not_applied), UnsupportedVersion if the node is too old, or the node's handshake error.
     """
     connection = Connection(address, closed, timeouts or AdaptiveTimeouts())
     try:
@@ -155,9 +156,9 @@ class Connection(asyncio.BufferedProtocol):
         self.watchdog: Watchdog
         """Set by the handshake."""
         self._loop = asyncio.get_running_loop()
-        self.features: tuple[str, ...] = ()
-        self._changes: TimelyChanges | None = None
-        """None if the node is too old to refuse a late change."""
+        self._changes: TimelyChanges
+        self.names_release = False
+        """Whether the node is of this release or a later one (`handshake.RELEASE`)."""
         self.node = ""
         self.cluster = ClusterId(0)
         """0 if the node belonged to no cluster at the handshake."""
@@ -339,7 +340,7 @@ class Connection(asyncio.BufferedProtocol):
 
     async def control(self, values: ops.Call[ops.Reply], seconds: float, *, is_patient: bool = False) -> ops.Reply:
         """Run one CONTROL operation. It raises the same errors as `request`."""
-        if self._changes is not None and values["do"] in arrival.CHANGES:
+        if values["do"] in arrival.CHANGES:
 
             def send(body: bytes, left: float) -> Awaitable[Frame]:
                 return self.request(FrameKind.CONTROL, [body], left, is_patient=is_patient, request_class="control")
@@ -375,17 +376,18 @@ class Connection(asyncio.BufferedProtocol):
         welcome = handshake.decode_welcome(reply.body)
         if exchange is not None:
             exchange.verify(welcome.scram or "")
+        if handshake.ARRIVAL not in welcome.features:
+            raise UnsupportedVersion(
+                f"the node at {self.address} is older than raftq {last_release.VERSION}; "
+                "upgrade the cluster first, or use a client of the cluster's release"
+            )
         self.node = welcome.node
         self.cluster = welcome.cluster
-        self.features = welcome.features
-        if handshake.ARRIVAL in welcome.features:
-            self._changes = TimelyChanges(self.timeouts)
-        reports_progress = handshake.PROGRESS in welcome.features
-        self.watchdog = Watchdog(
-            self.timeouts, self._stopwatch, str(self.address), self.node, reports_progress=reports_progress
-        )
+        self.names_release = handshake.RELEASE in welcome.features
+        self._changes = TimelyChanges(self.timeouts)
+        self.watchdog = Watchdog(self.timeouts, self._stopwatch, str(self.address), self.node)
         self.timeouts.responses.add(self.watchdog.responses)
-        self._wire.welcomed(takes_reports=reports_progress)
+        self._wire.welcomed(takes_reports=True)
         self.is_open = True
         self.watchdog.greeted(self._loop.time(), self._step_seconds)
         if self._step_seconds[-1] > WAITING_TICK_SECONDS:
@@ -542,7 +544,7 @@ class Connection(asyncio.BufferedProtocol):
         if self.node:
             self.timeouts.responses.discard(self.watchdog.responses)
         if isinstance(exc, TlsError):
-            self._reason = TlsError(f"TLS handshake with {self.address} failed: {exc}")
+            self._reason = TlsError(f"TLS handshake with {self.address} failed: {exc}", reason=exc.reason)
         for quota in self.quotas.values():
             quota.held.clear()
         callbacks, self._callbacks = self._callbacks, {}
@@ -570,7 +572,7 @@ class Connection(asyncio.BufferedProtocol):
                 # Before the callback, which may send here again.
                 self._is_spare |= isinstance(error, NotLeader) and len(self._callbacks) == 1
                 self._end_stream(stream)(error)
-            elif isinstance(error, ProtocolError) and "not finished in time" in str(error):
+            elif isinstance(error, RaftqError) and error.reason == "too_slow":
                 # This process was paused, or its link was. Another connection may work.
                 self._reason = ConnectionFailed(f"{self.address} closed the connection: {error}")
             elif isinstance(error, RaftqError):
@@ -586,7 +588,7 @@ class Connection(asyncio.BufferedProtocol):
     def _ping(self) -> None:
         now = self._loop.time()
         self.watchdog.pinged(now)
-        seconds = self.timeouts.slow_round_trip(now) if handshake.PROGRESS in self.features else 0
+        seconds = self.timeouts.slow_round_trip(now)
         self._write([ping_frame(int(min(seconds, 60) * 1_000)) if seconds else PING])
 
     def _write_soon(self, vectors: list[Buffer]) -> None:

@@ -139,7 +139,7 @@ class RetryDeadline:
                 is_refusal = isinstance(error, _REFUSALS) or type(error) is InvalidArgument
                 if self.unknown and is_refusal:
                     # Such a refusal says nothing about the attempts before it.
-                    raise type(error)(str(error), outcome="unknown") from error
+                    raise type(error)(str(error), outcome="unknown", reason=error.reason) from error
                 raise error
         self.full = error if isinstance(error, QueueFull) else None
         pause = self._backoff_us(error)
@@ -210,6 +210,7 @@ def final_error(error: WireError | None, seconds: float, *, unknown: bool, slow:
             outcome=outcome,
             retry_after=error.retry_after,
             failed=error.failed,
+            reason=error.reason,
         )
     found.__cause__ = error
     return found

@@ -215,7 +215,7 @@ class Router(ConnectionPool):
         """As `note_failure`, for a write of `size` bytes that was sent over `connection`."""
         if connection is not None and isinstance(error, RaftqError) and is_overload(error):
             self.admission.refused(group, connection, error)
-            if self.admission.must_request(group, connection, size):
+            if self.admission.must_request(group, size):
                 # Forgetting a busy leader would send the next bodies through a follower. If the node
                 # has another reason for its refusal, the admission request fails too.
                 return
@@ -534,4 +534,4 @@ def _queue_in(reply: ops.Routes, name: str) -> QueueInfo:
                 return queue_info(queue)
     except (KeyError, TypeError) as error:
         raise ProtocolError(f"malformed metadata: {error}") from error
-    raise QueueNotFound(f"queue {name!r} does not exist; create it first")
+    raise QueueNotFound(f"queue {name!r} does not exist; create it first", reason="missing")

@@ -48,7 +48,6 @@ from raftq.base.wire import operations as ops
 from raftq.base.wire import requests
 from raftq.base.wire.errors import Moved, NotLeader, WireError
 from raftq.base.wire.frames import Frame, FrameKind
-from raftq.base.wire.handshake import FAILURES, PREFETCH
 from raftq.base.wire.requests import Delivered, Settle, SettleItem
 from raftq.client.losses import DeliveryOwner
 from raftq.client.ports import SECOND_US
@@ -181,11 +180,6 @@ class GroupSession:
             nonlocal session
             session = header.session
             request = wanted(header)
-            features = () if self._connection is None else self._connection.features
-            if PREFETCH not in features:  # An older node lacks these two flags.
-                request = request._replace(prefetch=False)
-            if FAILURES not in features:
-                request = request._replace(failures=False)
             if header.number not in self._in_transit:
                 micros = request.visibility_us or visibility_us
                 self._in_transit[header.number] = ReceiveInTransit(request.queue, request.subscription, micros)
@@ -386,7 +380,7 @@ class GroupSession:
         """Like `_attached`, and request admission if necessary. It raises the refusal, if there is one."""
         connection = await self._attached(deadline)
         admission = self._router.admission
-        if not admission.must_request(self.group, connection, write.size, backoff_reason=deadline.backoff_reason):
+        if not admission.must_request(self.group, write.size, backoff_reason=deadline.backoff_reason):
             return connection
         if deadline.unknown:
             write = write._replace(batches=())

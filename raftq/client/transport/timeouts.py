@@ -113,9 +113,8 @@ class AdaptiveTimeouts:
 
     # --- Measurements ------------------------------------------------------------------------
 
-    def silences(self, node: str, *, reports_progress: bool) -> SilenceHistory:
-        """Return a node's history. Nodes that report no progress share one, because an upload silences any."""
-        return self._silences.setdefault(node if reports_progress else "", SilenceHistory())
+    def silences(self, node: str) -> SilenceHistory:
+        return self._silences.setdefault(node, SilenceHistory())
 
     def alerted(self, now: float) -> None:
         """Note that a node has reported a silent peer. That peer was down, so the latest silences do not count."""

@@ -59,9 +59,7 @@ class Stopwatch:
 class Watchdog:
     """Measures one open connection, and decides when its node counts as dead."""
 
-    def __init__(
-        self, timeouts: AdaptiveTimeouts, stopwatch: Stopwatch, address: str, node: str, *, reports_progress: bool
-    ) -> None:
+    def __init__(self, timeouts: AdaptiveTimeouts, stopwatch: Stopwatch, address: str, node: str) -> None:
         self.silent_ticks = 0
         self.transferred_at = NEVER
         """When data that responses may be queued behind was last seen to advance."""
@@ -76,7 +74,7 @@ class Watchdog:
         self._stopwatch = stopwatch
         self._address = address
         self._node = node
-        self._silences = timeouts.silences(node, reports_progress=reports_progress)
+        self._silences = timeouts.silences(node)
         self._unanswered = self._allowed = self._late = self._ticked = 0.0
         self._pings: deque[float] = deque()
         self._pinged_at = self._answered_at = NEVER
