@@ -4,11 +4,15 @@ Nothing here reads stored data, so the next release deletes this module, and wit
 """
 
 import re
+from collections.abc import Collection
 from typing import Final
 
-from raftq.errors import Busy, ClusterMismatch, ProtocolError, QueueExists, QueueNotFound, Reason
+from raftq.errors import Busy, ClusterMismatch, ProtocolError, QueueExists, QueueNotFound, Reason, UnsupportedVersion
+from raftq.version import RELEASE_FEATURE
 
 VERSION: Final = "0.9.0"
+
+_CLIENT: Final = "raftq-python"
 
 _SENTENCES: Final[tuple[tuple[int, re.Pattern[str], Reason], ...]] = (
     (QueueNotFound.code, re.compile(" has moved to "), "moved"),
@@ -28,3 +32,19 @@ def reason_of(code: int, message: str) -> Reason | None:
         if its_code == code and sentence.search(message):
             return reason
     return None
+
+
+def is_in(features: Collection[str]) -> bool:
+    """Whether a node with these features in its handshake is of 0.9.0, or of an earlier release."""
+    return RELEASE_FEATURE not in features
+
+
+def is_client(client: str, features: Collection[str]) -> bool:
+    """Whether a HELLO is from 0.9.0, or from an earlier release. Other people's clients belong to no release."""
+    return client == _CLIENT and is_in(features)
+
+
+def check_client(client: str, features: Collection[str]) -> None:
+    """Refuse a client that is older than 0.9.0, as far as its HELLO shows that. Raises: UnsupportedVersion."""
+    if is_client(client, features) and "levels" not in features:
+        raise UnsupportedVersion(f"this client is too old for the cluster; upgrade it to raftq {VERSION} or later")

@@ -195,6 +195,8 @@ PREVOTE_GRANTED_PAUSE_MICROS = 50_000
 """Microseconds that a replica does not campaign after granting a pre-vote."""
 CLOCK_STEP_MICROS = 2 * SECOND
 """The largest wall clock jump that a node follows at once, in microseconds."""
+LEVEL_WAIT_MICROS = 3 * 86_400 * SECOND
+"""Microseconds without a program of the last release after which a cluster takes the newest feature level."""
 CLOCK_CONFIRM_MICROS = 30 * SECOND
 """Microseconds that a larger jump must last before it takes effect."""
 LOG_TIME_SLEW = 1_000

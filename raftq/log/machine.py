@@ -19,7 +19,6 @@ proposals in flight. Apply does not reject what admission has validated.
 from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar, runtime_checkable
 
-from raftq.base import levels
 from raftq.base.ids import Index, Micros, Offset, Partition, QueueId, Term
 from raftq.base.limits import FEATURE_LEVEL, LOG_TIME_SLEW
 from raftq.errors import RaftqError, UnsupportedVersion
@@ -410,10 +409,6 @@ class Retaining(Protocol):
         """
         ...
 
-    def activation_command(self, rule: levels.Rule) -> bytes | None:
-        """The header of the command that raises the feature level for `rule`; None if the rule is active."""
-        ...
-
     def release_past_command(self, through: Index, chain: bytes, bounds: tuple[TruncationBound, ...]) -> bytes:
         """Like `release_command`, but the entries may hold needed messages, and there may be no new ones."""
         ...
@@ -428,5 +423,5 @@ class Retaining(Protocol):
         ...
 
     def erasure_command(self, within_us: int) -> bytes:
-        """The header of the command that sets `erase_within_us`. It needs `levels.ERASURE`."""
+        """The header of the command that sets `erase_within_us`."""
         ...

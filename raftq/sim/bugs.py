@@ -17,7 +17,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from raftq.base.ids import METADATA_GROUP, GroupId
-from raftq.base.limits import AUTOMATIC_LEVEL, KIB, SECOND
+from raftq.base.limits import KIB, SECOND
 from raftq.log.host.identity import group_directory
 from raftq.log.host.tuning import Tuning
 from raftq.log.storage.sizes import Sizes
@@ -30,7 +30,6 @@ from raftq.sim.delivery_scenario import (
     key_has_more_than_its_limit,
     leader_changes_with_empty_bucket,
     requeued_message_comes_first,
-    urgent_message_follows_backlog,
     urgent_message_leads_its_key,
 )
 from raftq.sim.deployment.setup import ClusterSetup
@@ -55,8 +54,6 @@ from raftq.sim.workloads.hogs import SLOW, STALLED, UPLOADING, HogLoad
 SMALL_SEGMENTS = Tuning(sizes=Sizes(segment_bytes_first=64 * KIB, segment_bytes_max=64 * KIB))
 QUICK_ERASURE = replace(SMALL_SEGMENTS, erase_within_micros=2 * SECOND)
 QUICK_EXPIRY = replace(QUICK_ERASURE, expire_micros=SECOND // 10)
-ON_DEMAND = ClusterSetup(final_level=AUTOMATIC_LEVEL)
-"""A cluster whose groups raise their feature level when they need it."""
 SHORT_AGEING = AgeingPlan(("jobs",), rounds=16, rounds_max=16)
 QUEUE_CHURN = SHORT_AGEING._replace(kinds=("queues",), has_old_messages=False)
 
@@ -616,8 +613,7 @@ KNOWN_BUGS: Final[dict[str, Bug]] = {
     "grant-covers-others": Bug(_filtering(has_users=True), r"\S+ was allowed to use"),
     "window-stalls-keys": Bug(_deep(), _STALLED),
     "urgent-not-scanned": Bug(_deep(), _OVERTAKEN),
-    "priority-covers-run": Bug(_light(scenario=urgent_message_leads_its_key, nodes=1, setup=ON_DEMAND), _OVERTAKEN),
-    "level-not-raised": Bug(_light(scenario=urgent_message_follows_backlog, nodes=1, setup=ON_DEMAND), _OVERTAKEN),
+    "priority-covers-run": Bug(_light(scenario=urgent_message_leads_its_key, nodes=1), _OVERTAKEN),
     "release-stops-at-oldest": Bug(SHORT_AGEING, _GROWING + "group-1/segment"),
     "columns-not-folded": Bug(SHORT_AGEING, _GROWING + r"MessageColumn\._values"),
     "client-keeps-queues": Bug(QUEUE_CHURN, _GROWING + r"AsyncClient\._producers"),

@@ -73,21 +73,6 @@ async def urgent_message_leads_its_key(driver: ScenarioDriver) -> None:
     await _with_client(driver, steps)
 
 
-async def urgent_message_follows_backlog(driver: ScenarioDriver) -> None:
-    """An urgent message arrives while a consumer slowly works through a backlog of other keys."""
-
-    async def steps(client: AsyncClient) -> None:
-        await client.create_queue(_QUEUE, partitions=1, ordering="key", priorities=2)
-        keys = [b"%d" % number for number in range(200)]
-        await client.send_many(_QUEUE, keys, keys=keys)
-        await client.receive(_QUEUE, max_messages=1)
-        await client.send(_QUEUE, b"urgent", key=b"other", priority=1)
-        while await client.receive(_QUEUE, max_messages=2):
-            await driver.pause(0.05, 0.1)
-
-    await _with_client(driver, steps)
-
-
 async def _with_client(driver: ScenarioDriver, steps: Callable[[AsyncClient], Coroutine[Any, Any, None]]) -> None:
     process, outside = driver.cluster.add_machine("stager").start()
 

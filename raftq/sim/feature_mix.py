@@ -69,9 +69,8 @@ ERASURE_TURNS: Final = (False, True, True)
 FILTER_TURNS: Final = (*(False, True) * 6, False)
 """Whether a run has filters. The other runs test the code that only partitions without filters use."""
 WAKES_ONE_IN: Final = 3
-"""Waking a delayed message raises a group's feature level, so the other runs keep the lower levels tested."""
 FILTER_CHANGE_TURNS: Final = (*(False, True) * 4, *(False,) * 5)
-"""These are some of `FILTER_TURNS`. The others keep filters tested in logs of feature level 7."""
+"""These are some of `FILTER_TURNS`."""
 ERASE_SECONDS: Final = 12
 FOCUSED_ERASE_SECONDS: Final = 4
 """Each round of erasure takes snapshots in every group, so a short period makes a run much slower."""

@@ -9,18 +9,18 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, TypeVar
+from unittest import mock
 
-from raftq.base import levels
-from raftq.base.ids import METADATA_GROUP, GroupId
+from raftq.base.ids import METADATA_GROUP, GroupId, Index
 from raftq.base.limits import KIB, SECOND
 from raftq.broker.metadata import MetadataMachine
 from raftq.client.client import AsyncClient
+from raftq.log.host.snapshots import passing
 from raftq.log.host.tuning import Tuning
 from raftq.log.storage.sizes import Sizes
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.checks.stored import check_stored
 from raftq.sim.deployment.cluster import RESERVE_BYTES, SimCluster
-from raftq.sim.deployment.setup import OPEN, ClusterSetup
 from raftq.sim.environment.entropy import generator
 from raftq.sim.final import has_converged
 from raftq.sim.operators.scaling import retry_change
@@ -154,16 +154,19 @@ class OutagePlan(NamedTuple):
     is_passing: bool = False
     """Whether the log is truncated past the backlog, which then goes to kept files.
 
-    Otherwise the feature level forbids that, and compaction can only pack the log after the backlog's start.
+    Otherwise that is never worthwhile, and compaction can only pack the log after the backlog's start.
     """
     groups: int = 1
 
 
 def run_outages(seed: int, plan: OutagePlan, *, table: bool = False) -> SimResult:
     """Run one seed of a scenario, which varies its order of nodes and its timing."""
-    with simulation(seed, table=table, small_cache=True, short_pins=True) as loop:
-        setup = OPEN if plan.is_passing else ClusterSetup(level=levels.KEPT_FILES.level - 1)
-        cluster = SimCluster(loop, seed, nodes=3, clients=1, groups=plan.groups, tuning=_TUNING, setup=setup)
+    choose = passing.choose if plan.is_passing else lambda *_, **__: Index(0)
+    with (
+        mock.patch.object(passing, "choose", choose),
+        simulation(seed, table=table, small_cache=True, short_pins=True) as loop,
+    ):
+        cluster = SimCluster(loop, seed, nodes=3, clients=1, groups=plan.groups, tuning=_TUNING)
         cluster.monitor.redundancy.delay_micros = 0
         cluster.start()
         stage = OutageStage(cluster, ScenarioDriver(cluster, generator(seed, "stage")))

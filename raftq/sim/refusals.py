@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final
 
 from raftq.base.connection_variables import KEY_BYTES
-from raftq.base.limits import AUTOMATIC_LEVEL, FEATURE_LEVEL
+from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL
 from raftq.base.queue_options import OPTIONS
 from raftq.client.client import AsyncClient
 from raftq.client.encryption import Keyring
@@ -35,8 +35,8 @@ def refused_among(pairs: Iterable[CoveragePair]) -> set[CoveragePair]:
     options_only = [each for each in pairs if each.subject in OPTIONS]
     upgrades = [each for each in options_only if each.action == UPGRADE]
     others = [each for each in options_only if each.action != UPGRADE]
-    # A queue meets an upgrade only if it can exist below the feature level to which every upgrade leads.
-    return _try_at_level(upgrades, AUTOMATIC_LEVEL - 1) | _try_at_level(others, FEATURE_LEVEL)
+    # A queue meets an upgrade only if it can exist at the last release's feature level.
+    return _try_at_level(upgrades, LOWEST_LIVE_LEVEL) | _try_at_level(others, FEATURE_LEVEL)
 
 
 def _try_at_level(pairs: list[CoveragePair], level: int) -> set[CoveragePair]:

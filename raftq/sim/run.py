@@ -18,9 +18,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Self
 from unittest.mock import patch
 
-from raftq.base import levels
 from raftq.base.env import Environment
 from raftq.base.ids import Micros, QueueId
+from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.task_groups import together
 from raftq.client.client import AsyncClient
 from raftq.log.host.tuning import Tuning
@@ -271,15 +271,6 @@ def _draws_all_faults(plan: SimPlan) -> bool:
     return plan.scenario is None and plan.faults > 0 and not plan.kinds
 
 
-def _first_rule(seed: int, plan: SimPlan) -> levels.Rule:
-    """Return what the cluster supports at first. Often that is one feature level less than a workload needs."""
-    if _is_deep(seed, plan) and generator(seed, "first rule if deep").randrange(2):
-        return levels.FILTERS
-    if plan.mix and plan.mix.has_filters and generator(seed, "first rule").randrange(2):
-        return levels.REMOVAL
-    return levels.FAIR_QUEUES if plan.limits else levels.BASE
-
-
 def _has_old_messages(seed: int, plan: SimPlan) -> bool:
     is_drawn = plan.scenario is None and plan.tuning is None and plan.faults > 0
     return plan.old_messages or (is_drawn and has_small_budgets(seed))
@@ -336,7 +327,7 @@ class _SimulationRun:
         has_drawn_moves = moving.randrange(MOVES_ONE_IN) == 0
         self._has_moves = plan.moves or (draws_all and has_drawn_moves)
         has_probes = plan.scenario is None and plan.faults > 0
-        drawn = draw_setup(seed, _first_rule(seed, plan))
+        drawn = draw_setup(seed)
         is_old = _has_old_messages(seed, plan)
         nodes = plan.nodes or choose.choice((3, 3, 3, 5))
         if not plan.nodes and plan.mix and plan.mix.action:
@@ -461,7 +452,7 @@ class _SimulationRun:
         if cluster.monitor.kept.corrupted:
             scrub(cluster)
             self._wait("corrupted files to be repaired", CONVERGE_SECONDS_MAX, lambda: is_scrubbed(cluster))
-        self._wait("the final feature level", CONVERGE_SECONDS_MAX, lambda: cluster.is_upgraded)
+        self._wait("the newest feature level", CONVERGE_SECONDS_MAX, lambda: cluster.is_upgraded)
         self._wait("equal replicas", CONVERGE_SECONDS_MAX, lambda: has_converged(cluster))
         self.scaler.check()
         compare(cluster, workload.ledger, [plan.name for plan in workload.queues])
@@ -481,7 +472,7 @@ class _SimulationRun:
     def _upgrade(self) -> None:
         # If the old node has been removed, the level has risen already, and later messages met no upgrade.
         agreed = [node.host.identity.level for node in self.cluster.servers.values()]
-        if self.mix_runner and self.cluster.setup.final_level not in agreed:
+        if self.mix_runner and FEATURE_LEVEL not in agreed:
             self.mix_runner.history.note_everywhere(coverage.UPGRADE)
         self.cluster.upgrade()
 

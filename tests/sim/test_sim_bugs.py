@@ -29,7 +29,6 @@ SAME_CHECKER_AS = {
     "incomplete-leads": "kept-file-unsynced",
     "key-read-not-confirmed": "conflict-not-confirmed",
     "last-copy-pruned": "prune-needs-space",
-    "level-not-raised": "urgent-not-scanned",
     "older-replies-counted": "answered-before-commit",
     "own-pause-blames-peers": "no-tunnels",
     "slot-not-counted": "refill-on-election",

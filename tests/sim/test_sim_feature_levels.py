@@ -2,22 +2,15 @@
 
 import asyncio
 
-import cbor2
 import pytest
 
-from raftq.base.levels import MANY_QUEUES
-from raftq.base.limits import AUTOMATIC_LEVEL, FEATURE_LEVEL, LOG_LEVEL, SECOND
-from raftq.broker.metadata import queues
+from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL, SECOND
 from raftq.broker.queue.commands.layout import ACTIVATE_LEVEL
 from raftq.broker.queue.machine import QueueMachine
-from raftq.broker.server.compat import old_audits
-from raftq.broker.server.controller.feature_level import active_level
 from raftq.client.client import AsyncClient
-from raftq.errors import Busy, InvalidArgument, SessionExpired
+from raftq.errors import SessionExpired
 from raftq.log.host import identity as identities
-from raftq.log.storage import small_file
 from raftq.sim.deployment.cluster import SimCluster
-from raftq.sim.deployment.setup import ClusterSetup
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.run import simulate
 from raftq.sim.workloads import workload
@@ -27,13 +20,6 @@ from raftq.sim.workloads import workload
 def cluster():
     with SimLoop(seed=1) as loop:
         yield SimCluster(loop, 1, nodes=3, clients=2, groups=1)
-
-
-@pytest.fixture
-def upgraded():
-    """A cluster that nobody tells to rise beyond level 8."""
-    with SimLoop(seed=1) as loop:
-        yield SimCluster(loop, 1, nodes=3, clients=2, groups=1, setup=ClusterSetup(final_level=AUTOMATIC_LEVEL))
 
 
 def run(cluster, work, host="c1"):
@@ -62,7 +48,7 @@ def create(cluster, name="q", **options):
 def levels(cluster, node):
     host = cluster.servers[node].host
     agreed = host.identity.level
-    return {agreed, *(active_level(group.machine.level, agreed) for group in host.groups.values())}
+    return {agreed, *(group.machine.level for group in host.groups.values())}
 
 
 def restart_upgraded(cluster, node):
@@ -87,91 +73,17 @@ def test_activation_is_the_first_command_of_every_new_group(cluster, monkeypatch
     assert at_level_1 == [ACTIVATE_LEVEL] * 6
 
 
-def metadata_levels(cluster):
-    """Of the metadata logs, and of the identity files that audits are given."""
-    found = set()
-    for node in cluster.servers.values():
-        stored = small_file.encode(cbor2.dumps({"level": node.host.identity.level}))
-        served = old_audits.identity_file(stored, [g.machine.level for g in node.host.groups.values()])
-        found |= {node.metadata.machine.level, cbor2.loads(small_file.decode(served, ""))["level"]}
-    return found
-
-
-def outcome(cluster, request):
-    """The result of `request(client)`, or its error."""
-
-    async def work(connect):
-        async with connect() as client:
-            return (await asyncio.gather(request(client), return_exceptions=True))[0]
-
-    result = run(cluster, work)
-    cluster.loop.run_for(SECOND)
-    return result
-
-
-@pytest.fixture(params=[("QUEUES", "queues"), ("ALL_PARTITIONS", "partitions")])
-def limited(request, monkeypatch):
-    """What a cluster has one of at level 3, and three of at level 4."""
-    constant, what = request.param
-    monkeypatch.setattr(queues, f"FORMER_MAX_{constant}", 1)
-    monkeypatch.setattr(queues, f"MAX_{constant}", 3)
-    return what
-
-
-def refusal(cluster, name):
-    """The message of a create's error, which must come without a retry."""
-
-    async def request(client):
-        async with asyncio.timeout(0.5):
-            await client.create_queue(name)
-
-    error = outcome(cluster, request)
-    assert isinstance(error, Busy)
-    return str(error)
-
-
-def test_the_metadata_log_is_raised_by_the_first_command_that_needs_it(upgraded, limited):
-    cluster = upgraded
-    cluster.start()
-    create(cluster)
-    refused = outcome(cluster, lambda client: client.create_queue("r", dead_letter_queue="none"))
-    assert isinstance(refused, InvalidArgument)
-    assert metadata_levels(cluster) == {LOG_LEVEL}
-    created = outcome(cluster, lambda client: asyncio.gather(*map(client.create_queue, "rs")))
-    assert [each.name for each in created] == ["r", "s"]
-    assert metadata_levels(cluster) == {MANY_QUEUES.level}
-    assert {node.host.groups[1].machine.level for node in cluster.servers.values()} == {LOG_LEVEL}
-    assert refusal(cluster, "t") == f"a cluster has at most 3 {limited}; delete queues"
-
-
-def test_the_metadata_log_is_not_raised_before_the_last_node_is_upgraded(upgraded, limited):
-    cluster = upgraded
-    cluster.held_back.add("n3")
-    cluster.held_level = LOG_LEVEL
-    cluster.start()
-    create(cluster)
-    outcome(cluster, lambda client: client.send("q", b"backlog"))
-    assert refusal(cluster, "r") == (
-        f"a cluster has at most 1 {limited}; delete queues, or upgrade every node: feature level 4 allows 3"
-    )
-    assert metadata_levels(cluster) == {LOG_LEVEL}
-    restart_upgraded(cluster, "n3")
-    cluster.loop.run_for(4 * SECOND)
-    create(cluster, "r")
-    for node in cluster.nodes:
-        restart_upgraded(cluster, node)
-    cluster.loop.run_for(4 * SECOND)
-    assert metadata_levels(cluster) == {MANY_QUEUES.level}
-    assert outcome(cluster, lambda client: client.send("q", b"next")).offset == 1
-
-
 def test_a_member_that_is_old_or_down_holds_the_level(cluster):
     cluster.held_back.add("n3")
     cluster.start()
-    assert [node["max_feature_level"] for node in create(cluster)["nodes"]] == [FEATURE_LEVEL, FEATURE_LEVEL, 1]
+    assert [node["max_feature_level"] for node in create(cluster)["nodes"]] == [
+        FEATURE_LEVEL,
+        FEATURE_LEVEL,
+        LOWEST_LIVE_LEVEL,
+    ]
     cluster.kill("n3")
     cluster.loop.run_for(3 * SECOND)
-    assert levels(cluster, "n1") == levels(cluster, "n2") == {1}
+    assert levels(cluster, "n1") == levels(cluster, "n2") == {LOWEST_LIVE_LEVEL}
     cluster.held_back.clear()
     cluster.restart("n3")
     cluster.loop.run_for(4 * SECOND)
@@ -192,7 +104,7 @@ def test_a_node_that_cannot_store_the_level_gets_none_of_its_entries(cluster, mo
     monkeypatch.setattr(identities, "save", fails_on_n2)
     restart_upgraded(cluster, "n3")
     cluster.loop.run_for(4 * SECOND)
-    assert [levels(cluster, node) for node in cluster.nodes] == [{FEATURE_LEVEL}, {1}, {FEATURE_LEVEL}]
+    assert [levels(cluster, node) for node in cluster.nodes] == [{FEATURE_LEVEL}, {LOWEST_LIVE_LEVEL}, {FEATURE_LEVEL}]
     monkeypatch.undo()
     cluster.loop.run_for(3 * SECOND)
     assert levels(cluster, "n2") == {FEATURE_LEVEL}

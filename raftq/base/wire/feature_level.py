@@ -6,11 +6,9 @@ The feature "level-N" names the highest level of replicated behavior that the no
 import re
 from collections.abc import Iterable
 
-from raftq.base import levels
 
-
-def level_features(level: int) -> tuple[str, ...]:
-    return (f"level-{level}",) if levels.NAMED_LEVELS.at(level) else ()
+def level_feature(level: int) -> str:
+    return f"level-{level}"
 
 
 def level_of(features: Iterable[str]) -> int:

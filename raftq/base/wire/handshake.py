@@ -31,6 +31,7 @@ from raftq.base.limits import MAX_FRAME_BYTES, MAX_FRAME_BYTES_BEFORE_AUTH, MAX_
 from raftq.base.wire import cbor
 from raftq.base.wire.frames import PROTOCOL_VERSION
 from raftq.errors import ProtocolError, UnsupportedVersion
+from raftq.version import RELEASE_FEATURE
 
 MAGIC: Final = b"raftq"
 PEER_MAGIC: Final = b"raftq-peer"
@@ -82,7 +83,7 @@ FILTERS: Final = "filters"
 LEVELS: Final = "levels"
 """The feature of clients whose replays stop at a feature level that they do not know."""
 
-RELEASE: Final = "release-0.10"
+RELEASE: Final = RELEASE_FEATURE
 """The feature of nodes and clients of release 0.10.0 and later."""
 
 LOGIN: Final = "scram-sha-256"

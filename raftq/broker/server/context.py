@@ -5,12 +5,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Literal
 
-from raftq.base import levels
+from raftq.base import last_release
 from raftq.base.addresses import Address
 from raftq.base.env import Environment
 from raftq.base.env.network import is_wildcard, own_host
 from raftq.base.ids import Micros
-from raftq.base.limits import FEATURE_LEVEL
+from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL
 from raftq.base.wire.operations import TlsFacts
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.server.buffers import BUFFER_BYTES_DEFAULT, BufferBudget
@@ -56,7 +56,7 @@ class NodeConfig:
     replication_factor: Literal[1, 3, 5] = 3
     """Applies to a new cluster only."""
     max_feature_level: int = FEATURE_LEVEL
-    raise_level_to: int = 1
+    raise_level_to: int = LOWEST_LIVE_LEVEL
     """The node raises its cluster to this feature level once all members support it."""
     tuning: Tuning = DEFAULT_TUNING
     """Election timing, file sizes, and when groups take snapshots and compact."""
@@ -97,6 +97,8 @@ class NodeContext:
     """Workers' notices that they have set a hot key's backlog aside. A purge waits for those."""
     damaged_backup_files: int = 0
     """The sum of the damaged files that backups have reported to this process."""
+    old_clients: dict[int, str] = field(default_factory=dict)
+    """The connected clients of the last release: the host and process of each, by connection."""
     log_leases: LogLeases = field(init=False)
     """The claims with which audits and archivers keep the logs from being compacted."""
     buffers: BufferBudget = field(init=False)
@@ -111,6 +113,11 @@ class NodeContext:
         self.events.closed.listen(self.buffers.responses.stop)
         self.standby_reports = StandbyReports(self.environment.disk)
 
+    def meet_old_client(self) -> None:
+        """Postpone the next feature level for the first of `old_clients`."""
+        who = f"a client or tool of {last_release.VERSION} on node {self.config.name}"
+        self.host.levels.meet(who, next(iter(self.old_clients.values())))
+
     def peer_address(self) -> Address:
         """What the other nodes should dial."""
         config = self.config
@@ -124,7 +131,7 @@ class NodeContext:
         """Whether the node may take its seed's address. One that the others cannot use would cut it off."""
         config, identity = self.config, self.host.identity
         is_usable = config.is_seed_in_certificate and stored != config.pinned_peer_address
-        return levels.SCALING.at(identity.level) and (is_usable or len(identity.members) == 1)
+        return is_usable or len(identity.members) == 1
 
     def peer_listen(self) -> Address:
         """Where the peer port is bound."""

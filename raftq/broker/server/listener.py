@@ -17,6 +17,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, cast
 
+from raftq.base import last_release
 from raftq.base.env import Buffer, Listener, Transport
 from raftq.base.limits import MAX_CONNECTIONS
 from raftq.base.observability.logs import logger
@@ -471,6 +472,7 @@ class ClientConnection(BufferedProtocol):
             raise ProtocolError("unexpected second HELLO frame")
         hello = handshake.decode_hello(frame.body)
         version = handshake.choose_version(hello.versions)
+        last_release.check_client(hello.client, hello.features)
         self.age = ClientAge(hello.features)
         try:
             is_complete, scram = self._guard.greet(hello, confirmed)
@@ -491,6 +493,9 @@ class ClientConnection(BufferedProtocol):
             return
         self._deadline.started_at = None
         self._client = ClientProfile(hello)
+        if last_release.is_client(hello.client, hello.features):
+            self._context.old_clients[self._number] = self.client_name()
+            self._context.meet_old_client()
         if handshake.CANCELS not in hello.features:
             self._waits = WaitsForMemory(self._context.loop)
         welcome = handshake.Welcome(
@@ -672,6 +677,7 @@ class ClientConnection(BufferedProtocol):
         self._writer.transport = None
         self._deadline.close()
         self._registry.connections.pop(self._number, None)
+        self._context.old_clients.pop(self._number, None)
         self._registry.pending.discard(self)
         self._registry.established -= self._is_established
         self._parked.close()

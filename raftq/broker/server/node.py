@@ -16,7 +16,6 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import assert_never
 
-from raftq.base import levels
 from raftq.base.addresses import Address
 from raftq.base.env import Environment
 from raftq.base.ids import METADATA_GROUP
@@ -69,6 +68,7 @@ from raftq.broker.server.context import NodeConfig, NodeContext
 from raftq.broker.server.controller.cleanup import GroupCleanup
 from raftq.broker.server.controller.cluster import ClusterController
 from raftq.broker.server.controller.disk_pressure import DiskPressure
+from raftq.broker.server.controller.feature_level import LastReleaseWatch, activation
 from raftq.broker.server.controller.leader_balance import LeaderBalancer
 from raftq.broker.server.controller.members import MembershipController
 from raftq.broker.server.controller.move_control import MoveControl
@@ -126,11 +126,10 @@ from raftq.broker.server.subscriptions import filter_changes
 from raftq.broker.server.subscriptions.coordinator import SubscriptionCoordinator
 from raftq.broker.server.subscriptions.copies import SubscriptionCopies
 from raftq.broker.server.subscriptions.filter_upkeep import FilterUpkeep
-from raftq.errors import ClusterMismatch
 from raftq.log.host import Group, Host, Identity
 from raftq.log.host import identity as identities
 from raftq.log.host.copies import rival
-from raftq.log.host.roster import removal_text
+from raftq.log.host.roster import removal
 from raftq.log.host.steady_clock import SteadyClock
 from raftq.log.host.transport.link import Link
 
@@ -179,6 +178,7 @@ class Node:
         self.loop: AbstractEventLoop = asyncio.get_running_loop()
         self.failure: BaseException | None = None
         self._on_failure = on_failure
+        identities.check_pin(config.max_feature_level)
         environment.disk.lock()
         try:
             correct_small_files(environment.disk)
@@ -195,9 +195,7 @@ class Node:
             identities.check_supported(self.identity.level, config.max_feature_level)
             # The incarnation is the random id of this data directory.
             if self.identity.incarnation in self.identity.removed:
-                raise ClusterMismatch(removal_text(config.name))
-            if not levels.SCALING.at(self.identity.level):
-                config = self.config = replace(config, new_peer_address=None)
+                raise removal(config.name)
         except BaseException:
             environment.disk.unlock()
             raise
@@ -327,6 +325,7 @@ class Node:
         add(ScalingOperations(controller, health, moves))
         add(StopNotices(calls))
         add(LevelRequests(calls))
+        self._last_release = add(LastReleaseWatch(context, self.disk_pressure.has_room))
         add(TrialOperations(context, calls))
         add(AbandonOperation(controller, search))
         self.join = add(JoinOperation(context, router, members))
@@ -438,7 +437,7 @@ class Node:
         _log.warning("node was removed from the cluster", node=self.config.name)
         await self.stop()
         if self._on_failure is not None:
-            self._on_failure(ClusterMismatch(removal_text(self.config.name)))
+            self._on_failure(removal(self.config.name))
 
     def _forwarded(self, link: Link, stream: int, body: memoryview) -> None:
         self.router.from_peer(link, stream, body)
@@ -450,6 +449,7 @@ class Node:
         """Transfer leaderships, redirect clients and close every log cleanly."""
         if self.stopped:
             return
+        self._last_release.stop()
         await self.shutdown.run()
         await self.access.flush()
         self.close()
@@ -465,6 +465,9 @@ class Node:
         self.environment.disk.unlock()
 
     # --- Group events (host.GroupObserver) -----------------------------------------------------------
+
+    def activation(self, group: Group) -> bytes | None:
+        return activation(group, self.host.identity.level)
 
     def led(self, group: Group) -> None:
         self.events.led.emit(group)

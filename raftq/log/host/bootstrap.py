@@ -29,13 +29,14 @@ from typing import Any
 
 from raftq.base.addresses import Address
 from raftq.base.ids import ClusterId, NodeIncarnation
+from raftq.base.limits import LOWEST_LIVE_LEVEL
 from raftq.base.observability.logs import logger
 from raftq.base.process_names import further_processes
 from raftq.base.text.commands import raftq_command
 from raftq.base.text.plurals import counted
 from raftq.base.wire import cbor
 from raftq.errors import ClusterMismatch, ProtocolError
-from raftq.log.host.identity import Identity, Member, advanced, decode_relocation
+from raftq.log.host.identity import Identity, Member, advanced, decode_relocation, too_old_for_rolling
 from raftq.log.host.roster import adoption
 
 _log = logger("raftq.host")
@@ -256,10 +257,12 @@ class Bootstrap:
             self._send(node, cbor.encode(fields))
 
     def accept_adoption(self, fields: dict[str, Any]) -> None:
-        """Become an active member of an existing cluster. Raises: OSError, ProtocolError."""
+        """Become an active member of an existing cluster. Raises: OSError, ProtocolError, UnsupportedVersion."""
         identity = self.identity
         if identity.state != "empty" or fields["incarnation"] != identity.incarnation:
             return  # A duplicate, or meant for this node's previous data directory.
+        if fields["level"] < LOWEST_LIVE_LEVEL:
+            raise too_old_for_rolling(f"the cluster is at level {fields['level']}")
         adopted = replace(
             identity,
             state="active",
@@ -271,7 +274,7 @@ class Bootstrap:
             founders=tuple((name, incarnation) for name, incarnation in fields["founders"]),
             replicas=tuple((replica, name) for replica, name in fields["replicas"]),
             replica=fields["replica"],
-            level=fields.get("level", 1),
+            level=fields["level"],
             roster_version=fields.get("roster_version", 0),
             removed=tuple(fields.get("removed", ())),
             relocation=decode_relocation(fields.get("relocation")),

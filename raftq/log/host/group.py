@@ -66,6 +66,10 @@ Effect_contra = TypeVar("Effect_contra", contravariant=True)
 class GroupObserver(Protocol[Effect_contra]):
     """Receives a group's events, such as leadership changes and applied entries. The server implements it."""
 
+    def activation(self, group: "Group") -> bytes | None:
+        """Return the command that takes the log to the nodes' feature level; None if it is there."""
+        ...
+
     def led(self, group: "Group") -> None:
         """Called when this replica has become the leader and may propose."""
         ...
@@ -746,7 +750,7 @@ class Group:
 
     def _watch_role(self) -> None:
         can_propose = self.raft.can_propose()
-        if can_propose and not self.leading:
+        if can_propose and not self.leading and self._reach_level():
             self.leading = True
             self.leadership.begin()
             _log.info("leading", group=self.group, term=self.raft.term)
@@ -761,6 +765,21 @@ class Group:
             self._reported_leader = self.raft.leader
             if self._reported_leader not in {NOBODY, self.replica}:
                 self._observer.follows(self)
+
+    def _reach_level(self) -> bool:
+        """Return whether the log is at the nodes' feature level, and otherwise propose that.
+
+        The replica serves nothing as the leader until then, so no request meets the rules of an old log.
+        """
+        activation = self._observer.activation(self)
+        if activation is None:
+            return True
+        if self.applied_index == self.raft.last_index:  # Otherwise the activation may be in flight.
+            if self.snapshotter.has_commands:
+                self.snapshotter.take_soon()  # So that the next start need not replay under the old rules.
+            self.raft.propose([Command(activation, b"")], self.raft.log_time())
+            self._drain()
+        return False
 
     def _fail_waiting(self) -> None:
         """Fail all waiting proposals and reads. Those already in the log may still commit."""

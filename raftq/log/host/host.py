@@ -11,12 +11,12 @@ from collections.abc import Callable, Mapping, Sequence
 
 from raftq.base.env import Environment
 from raftq.base.ids import METADATA_GROUP, ClusterId, GroupId, Micros, ReplicaId
-from raftq.base.limits import FEATURE_LEVEL, SLOW_MICROS
+from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL, SLOW_MICROS
 from raftq.base.observability.logs import logger
 from raftq.base.wire import cbor
 from raftq.base.wire.frames import FrameKind
 from raftq.base.wire.handshake import DirectoryLineage
-from raftq.errors import ClusterMismatch, ProtocolError, RaftqError
+from raftq.errors import ClusterMismatch, ProtocolError, RaftqError, UnsupportedVersion
 from raftq.log.host import identity as identities
 from raftq.log.host.background import BackgroundAllowance
 from raftq.log.host.bootstrap import Bootstrap
@@ -25,11 +25,11 @@ from raftq.log.host.copies import rival, tracker
 from raftq.log.host.copies.guard import CopyGuard
 from raftq.log.host.copies.store import GenerationStore
 from raftq.log.host.delays import slowness
+from raftq.log.host.encounters import Encounters
 from raftq.log.host.feature_level import ANNOUNCEMENT, LevelAgreement
 from raftq.log.host.group import Effect, Group, GroupHooks, GroupObserver
 from raftq.log.host.identity import Identity
 from raftq.log.host.quiet import QuietGroups
-from raftq.log.host.roster import is_removal
 from raftq.log.host.snapshots.kept_files import CopyLock
 from raftq.log.host.transport.link import Link
 from raftq.log.host.transport.links import Links
@@ -76,13 +76,13 @@ class Host:
         loop: AbstractEventLoop,
         activating: Callable[[Identity], None],
         activated: Callable[[Identity], None],
-        failed: Callable[[OSError | ClusterMismatch], None],
+        failed: Callable[[OSError | RaftqError], None],
         forwarded: Forwarded,
         presence: Presence,
         on_link_lost: Callable[[str], None],
         has_queues: Callable[[], bool] = lambda: True,
         supported_level: int = FEATURE_LEVEL,
-        requested_level: int = 1,
+        requested_level: int = LOWEST_LIVE_LEVEL,
         tuning: Tuning = DEFAULT_TUNING,
         hooks: GroupHooks | None = None,
     ) -> None:
@@ -127,12 +127,19 @@ class Host:
             activating=activating,
             activated=activated,
         )
-        # Agrees with the peers on the feature level.
-        self.levels = LevelAgreement(self.links, self.bootstrap_state.store, requested_level)
         # The generation counts writes to the data directory. With it, the guard detects outdated copies.
         store, run = GenerationStore(environment.disk), environment.entropy.bits(64) or 1
         self._generations = tracker.GenerationTracker(store, self.links, loop, run=run, failed=failed)
         self.guard = CopyGuard(store, self.links, environment, run=run, on_refused=failed, has_queues=has_queues)
+        # Agrees with the peers on the feature level.
+        self.levels = LevelAgreement(
+            self.links,
+            self.bootstrap_state.store,
+            Encounters(environment, run=run),
+            environment.clock,
+            wait_micros=tuning.level_wait_micros,
+            requested_level=requested_level,
+        )
         self.is_claimed = False
         """Whether an existing cluster has dialled this node while it was empty."""
 
@@ -152,14 +159,18 @@ class Host:
 
         Returns the port's address.
 
-        Raises: ClusterMismatch, Corrupted, OSError.
+        Raises: ClusterMismatch, Corrupted, OSError, UnsupportedVersion.
         """
         address = await self.links.listen(host, port)
         await self.guard.verify()
+        if not self._stopped:
+            self.levels.migrate(self.guard.responded.values())
         return address
 
     def start(self) -> None:
         """Open the replicas if the node is active, and then the links. Call it after `verify`."""
+        history = self.guard.own_history
+        self.levels.start(last_run=history[-1].run if history else 0)
         if self.identity.state == "active":
             self._activated(self.identity)
         if self.guard.has_enough_responses():
@@ -399,8 +410,9 @@ class Host:
     def refused(self, reason: str) -> None:
         self.last_refusal = self.environment.clock.monotonic(), reason
         self.bootstrap_state.refused(reason)
-        if is_removal(self.identity.name, reason):
-            self.on_removed()
+
+    def removed(self) -> None:
+        self.on_removed()
 
     def lineage(self, node: str, *, is_probe: bool = False) -> DirectoryLineage | None:
         return self.guard.lineage(node, is_probe=is_probe)
@@ -433,6 +445,10 @@ class Host:
             self.bootstrap_state.refused(str(error))
             _log.warning("read failed, reading again", group=METADATA_GROUP, reason=str(error))
             self.loop.call_later(_ACTIVATION_RETRY_SECONDS, self._reconnect_if_inactive, node)
+        except UnsupportedVersion as error:
+            if self.identity.state != "empty":
+                raise ProtocolError(str(error)) from error
+            self._failed(error)  # It cannot run at its cluster's level.
         except OSError as error:
             # The step may be half done and no peer will repeat it. The next start resumes it.
             self._failed(error)

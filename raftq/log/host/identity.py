@@ -30,10 +30,10 @@ from typing import Any, Literal, NamedTuple
 
 import cbor2
 
-from raftq.base import levels
+from raftq.base import last_release, levels
 from raftq.base.env import Disk, Environment
 from raftq.base.ids import NOBODY, ClusterId, GroupId, NodeIncarnation, ReplicaId
-from raftq.base.limits import FEATURE_LEVEL, FORMAT_VERSION
+from raftq.base.limits import FEATURE_LEVEL, FORMAT_VERSION, LOWEST_LIVE_LEVEL
 from raftq.errors import ClusterMismatch, Corrupted, UnsupportedVersion
 from raftq.log.storage import small_file
 
@@ -232,6 +232,24 @@ def check_supported(level: int, supported: int) -> None:
         remedy = "upgrade raftq" if level > FEATURE_LEVEL else "raise or remove --max-feature-level"
         raise UnsupportedVersion(
             f"the data directory needs feature level {level} and this node supports up to level {supported}; {remedy}"
+        )
+
+
+def too_old_for_rolling(finding: str) -> UnsupportedVersion:
+    """Return the error for a node that would have to run below the lowest live level."""
+    return UnsupportedVersion(
+        f"a rolling upgrade starts at feature level {LOWEST_LIVE_LEVEL}, but {finding}; first run raftq "
+        f"{last_release.VERSION} on every node, without --max-feature-level, and raise the level with "
+        f"`raftq cluster raise-level {LOWEST_LIVE_LEVEL}`, or stop all nodes and then upgrade them"
+    )
+
+
+def check_pin(max_feature_level: int) -> None:
+    """Raise UnsupportedVersion if a node cannot be held at this level."""
+    if max_feature_level < LOWEST_LIVE_LEVEL:
+        raise UnsupportedVersion(
+            f"this release cannot run at feature level {max_feature_level}; remove --max-feature-level, or set it to "
+            f"{LOWEST_LIVE_LEVEL} to keep the way back to raftq {last_release.VERSION}"
         )
 
 

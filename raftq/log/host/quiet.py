@@ -1,4 +1,4 @@
-"""Quiesces idle groups: one heartbeat per link replaces those of all idle groups on it (feature level 4).
+"""Quiesces idle groups: one heartbeat per link replaces those of all idle groups on it.
 
 A quiesced replica is called *quiet*, and the shared heartbeat, a QUIET frame, is a *beat*. It lists, with
 their terms, the groups for which the sender needs no heartbeats or responses from the receiver, and says
@@ -20,7 +20,6 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Final, NamedTuple
 
-from raftq.base import levels
 from raftq.base.env import Clock
 from raftq.base.ids import GroupId, Micros, ReplicaId, Term
 from raftq.base.limits import SECOND
@@ -111,8 +110,6 @@ class QuietGroups:
 
     def _beat(self) -> None:
         self.start()
-        if not levels.QUIET_GROUPS.at(self._peers.identity.level):
-            return
         now, wall = self._clock.monotonic(), self._clock.wall()
         self._expire(now)
         for group in self._groups.values():

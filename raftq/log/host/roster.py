@@ -10,14 +10,16 @@ from dataclasses import replace
 from typing import Any
 
 from raftq.base.wire import operations as ops
+from raftq.errors import ClusterMismatch
 from raftq.log.host.identity import Identity, Member
 
 
-def removal_text(name: str) -> str:
-    """Return the refusal for a removed node, which recognizes it by its first clause. Never change that."""
-    return (
+def removal(name: str) -> ClusterMismatch:
+    """Return the refusal for a node that was removed from its cluster."""
+    return ClusterMismatch(
         f"node {name!r} was removed from the cluster; its data directory is no longer used. To add "
-        "the machine again, start it with an empty --data, and --join or --seeds"
+        "the machine again, start it with an empty --data, and --join or --seeds",
+        reason="node_removed",
     )
 
 

@@ -11,6 +11,7 @@ from raftq.base.limits import (
     CHECKPOINT_ENTRIES,
     CLOCK_CONFIRM_MICROS,
     EXPIRE_EVERY_MICROS,
+    LEVEL_WAIT_MICROS,
     LOG_ENTRIES,
     LOG_LIVE_BATCHES,
     MIB,
@@ -54,6 +55,9 @@ class Tuning:
 
     clock_confirm_micros: int = CLOCK_CONFIRM_MICROS
     """How long a jump of the wall clock must last to take effect."""
+
+    level_wait_micros: int = LEVEL_WAIT_MICROS
+    """How long the cluster must have met nothing of the last release before it takes the newest feature level."""
 
     sizes: Sizes = DEFAULT_SIZES
 

@@ -29,13 +29,12 @@ from raftq.base.wire import operations as ops
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.server import Address, Node, NodeConfig
 from raftq.broker.server.buffers import BUFFER_BYTES_DEFAULT
-from raftq.broker.server.controller.feature_level import active_level, applied_level
+from raftq.broker.server.controller.feature_level import applied_level
 from raftq.broker.server.routing.request import Request
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError, UnsupportedVersion
 from raftq.log.host import Group, Member
 from raftq.log.host.changes import advance
-from raftq.log.host.roster import is_removal
 from raftq.log.host.tuning import DEFAULT_TUNING, Tuning
 from raftq.log.raft import Role
 from raftq.log.storage.sizes import Sizes
@@ -167,7 +166,7 @@ class SimCluster:
         self.loop = loop
         self.fabric = Fabric(loop, seed=seed)  # The simulated network.
         # Reports what each replica does to the checkers.
-        self.monitor = ReplicaMonitor(loop, is_level_held=self.is_level_held)
+        self.monitor = ReplicaMonitor(loop)
         self.nodes: Sequence[str] = tuple(f"{prefix}{number + 1}" for number in range(nodes))
         self.clients: Sequence[str] = tuple(f"c{number + 1}" for number in range(clients))
         self.servers: dict[str, Node] = {}
@@ -178,18 +177,15 @@ class SimCluster:
             self.fabric.watcher = self.buffer_rules
             self.monitor.on_commit.append(self.buffer_rules.count_waits)
         self._buffer_bytes = buffer_bytes or BUFFER_BYTES_DEFAULT
-        is_only_node_old = nodes == 1 and setup.needs_upgrade
-        self.erase_within_micros = 0 if is_only_node_old else tuning.erase_within_micros
-        """The time within which the upgraded cluster must erase finished messages from its files, or 0."""
+        self.erase_within_micros = tuning.erase_within_micros
+        """The time within which the cluster must erase finished messages from its files, or 0."""
         self.had_full_disk = False
         self.disks_lost = 0
         self.is_copied = False
         """Whether a backup or a mirror may have begun."""
-        self.held_level = 1
         self.held_back: set[str] = set()
-        """Nodes that support only the feature level `held_level`, until `upgrade` is called."""
+        """Nodes that support only the last release's feature level, until `upgrade` is called."""
         if setup.needs_upgrade:
-            self.held_level = setup.level
             self.held_back.add(generator(seed, "held back").choice(self.nodes))
         self.joining: set[str] = set()
         self.removing: set[str] = set()
@@ -260,7 +256,7 @@ class SimCluster:
         try:
             await self._start(name, environment)
         except RaftqError as error:
-            if not is_removal(name, str(error)):
+            if error.reason != "node_removed":
                 raise
             self._failed(name, error)
 
@@ -279,15 +275,10 @@ class SimCluster:
             tuning=self._tuning,
             buffer_bytes=self._buffer_bytes,
             hooks=self.monitor,
-            raise_level_to=self.setup.final_level,
             admin_verifier=None if joins else self.setup.admin_verifier,
         )
         while True:
-            level = self.held_level if name in self.held_back else self.setup.final_level
-            tuning = self._tuning
-            if name in self.held_back:  # Older releases have no erasure.
-                tuning = replace(tuning, erase_within_micros=0)
-            config = replace(config, max_feature_level=level, tuning=tuning)
+            config = self.setup.with_levels(config, is_pinned=name in self.held_back)
             try:
                 node = Node(environment, config, on_failure=partial(self._failed, name))
             except OSError:
@@ -315,7 +306,7 @@ class SimCluster:
 
     def _failed(self, name: str, error: BaseException) -> None:
         """Handle a node that stops itself. Raise `error` unless a removal or a disk fault explains it."""
-        if is_removal(name, str(error)) and name in self.removing:
+        if isinstance(error, RaftqError) and error.reason == "node_removed" and name in self.removing:
             self.removed.add(name)
             self.servers.pop(name, None)
             return
@@ -371,16 +362,11 @@ class SimCluster:
         if len(self.servers) < len(self.nodes) - len(self.removed) or not self.is_upgraded:
             self.loop.call_after(START_PAUSE_MICROS, self._spread_level)
 
-    def is_level_held(self) -> bool:
-        """Whether some node may not know yet that the cluster has its final feature level."""
-        agreed = (node.host.identity.level for node in self.servers.values())
-        return bool(self.held_back) or min(agreed, default=0) < self.setup.final_level
-
     @property
     def is_upgraded(self) -> bool:
-        """Whether every running replica is at the final feature level."""
+        """Whether every running replica is at the newest feature level."""
         return all(
-            active_level(applied_level(group), node.host.identity.level) >= self.setup.final_level
+            applied_level(group) >= FEATURE_LEVEL
             for node in self.servers.values()
             for group in node.host.groups.values()
         )

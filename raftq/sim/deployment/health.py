@@ -6,7 +6,6 @@
 import itertools
 from typing import Final
 
-from raftq.base import levels
 from raftq.log.host.copies.guard import STRAGGLER_SECONDS
 from raftq.sim.checks.majority import ClusterSituation, Hosts
 from raftq.sim.deployment.cluster import SimCluster
@@ -41,10 +40,7 @@ class HealthSampler:
         faults |= {Hosts([node]) for node in nodes if not self._is_healthy(node)}
         if self._are_acks_deferred() or not self._runs(client):
             faults.add(Hosts([client]))
-        situation = ClusterSituation(Hosts(nodes), client, self._voters(), frozenset(faults))
-        if situation.has_partial_cut and not self._has_tunnels():
-            return situation._replace(faults=situation.faults | {Hosts([each]) for each in nodes})
-        return situation
+        return ClusterSituation(Hosts(nodes), client, self._voters(), frozenset(faults))
 
     def _are_acks_deferred(self) -> bool:
         cluster, now = self._cluster, self._cluster.loop.time()
@@ -53,10 +49,6 @@ class HealthSampler:
         if not any(each.leading and each.proposals.deferred.owners for each in replicas):
             self._undeferred_at = now
         return now - self._undeferred_at > HOLD_SECONDS
-
-    def _has_tunnels(self) -> bool:
-        servers = self._cluster.servers.values()
-        return all(levels.TUNNELS.at(server.host.identity.level) for server in servers)
 
     def _voters(self) -> frozenset[Hosts]:
         """Return each group's voters, by its most advanced replica. One whose data is lost has no node's name."""

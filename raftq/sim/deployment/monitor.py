@@ -46,9 +46,9 @@ DIGEST_EVERY = 64
 
 
 class ReplicaMonitor:
-    """The `GroupHooks` of all groups of one simulated cluster. `is_level_held` is for `QueueModel`."""
+    """The `GroupHooks` of all groups of one simulated cluster."""
 
-    def __init__(self, loop: SimLoop, *, is_level_held: Callable[[], bool] = lambda: True) -> None:
+    def __init__(self, loop: SimLoop) -> None:
         self.elections = ElectionSafety()
         self.agreement = LogAgreement()
         self.completeness = LeaderCompleteness()
@@ -82,7 +82,6 @@ class ReplicaMonitor:
         self.handed_over: dict[tuple[GroupId, Term], bool] = {}
         """The terms whose leaders began a leadership transfer."""
         self._loop = loop
-        self._is_level_held = is_level_held
         self._recorder = _ViolationRecorder(self)
         self._led: dict[tuple[str, GroupId], Term] = {}
         self._discarding: dict[Group, list[tuple[WriteSeq, str]]] = {}
@@ -183,7 +182,7 @@ class ReplicaMonitor:
         machine = group.machine
         assert isinstance(machine, QueueMachine)
         if (model := self.models.get(group.group)) is None:
-            model = QueueModel(self.locations, is_level_held=self._is_level_held)
+            model = QueueModel(self.locations, is_level_held=lambda: False)
             self.models[group.group] = model
         if entry.kind == COMMANDS:
             meta = Meta(entry.index, entry.term, entry.log_time, 0)

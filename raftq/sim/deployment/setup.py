@@ -1,14 +1,18 @@
-"""Draws how a simulated cluster is deployed: with or without users, and at which feature level.
+"""Draws how a simulated cluster is deployed: with or without users, and new or about to be upgraded.
 
 Every mode of the simulator uses it.
 """
 
+from dataclasses import replace
 from typing import Final, NamedTuple
 
-from raftq.base import levels
-from raftq.base.limits import AUTOMATIC_LEVEL, FEATURE_LEVEL
+from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL, SECOND
+from raftq.broker.server import NodeConfig
 from raftq.sim.deployment import users
 from raftq.sim.environment.entropy import generator
+
+LEVEL_WAIT_MICROS: Final = 2 * SECOND
+"""Stands for the three days after which a cluster rises by itself."""
 
 
 class ClusterSetup(NamedTuple):
@@ -16,8 +20,8 @@ class ClusterSetup(NamedTuple):
 
     has_users: bool = False
     level: int = FEATURE_LEVEL
-    final_level: int = FEATURE_LEVEL
-    """The level after the upgrade. At `AUTOMATIC_LEVEL`, nobody tells the cluster to go higher."""
+    rises_by_itself: bool = False
+    """Nobody tells the upgraded cluster to raise its level."""
 
     @property
     def needs_upgrade(self) -> bool:
@@ -31,6 +35,15 @@ class ClusterSetup(NamedTuple):
         """What precedes the hosts in that user's URL."""
         return f"{user}:{users.PASSWORD}@" if self.has_users else ""
 
+    def with_levels(self, config: NodeConfig, *, is_pinned: bool) -> NodeConfig:
+        """Return a node's configuration with the settings that concern the feature level."""
+        return replace(
+            config,
+            max_feature_level=LOWEST_LIVE_LEVEL if is_pinned else FEATURE_LEVEL,
+            raise_level_to=LOWEST_LIVE_LEVEL if self.rises_by_itself else FEATURE_LEVEL,
+            tuning=replace(config.tuning, level_wait_micros=LEVEL_WAIT_MICROS),
+        )
+
     def counters(self) -> dict[str, int]:
         return {"secured": int(self.has_users), "upgrades": int(self.needs_upgrade)}
 
@@ -38,17 +51,10 @@ class ClusterSetup(NamedTuple):
 OPEN: Final = ClusterSetup()
 
 
-def draw_setup(seed: int, needs: levels.Rule = levels.BASE) -> ClusterSetup:
-    """Return a seed's setup. Any four successive seeds are with and without users, both old and new.
-
-    The cluster supports `needs` from the start. Unless that forbids it, an old cluster starts below
-    `levels.REMOVAL`, because only some workloads use a later level. Half of the old clusters end at
-    `AUTOMATIC_LEVEL`, where groups raise their logs on demand.
-    """
-    has_users, is_old = seed % 2 == 0, seed % 4 >= 2
-    lowest = max(needs.level, (levels.USERS if has_users else levels.BASE).level)
-    level = generator(seed, "level").choice((lowest, *range(lowest, levels.REMOVAL.level)))
-    if not is_old:
+def draw_setup(seed: int) -> ClusterSetup:
+    """Return a seed's setup. Any four successive seeds are with and without users, both old and new."""
+    has_users = seed % 2 == 0
+    if seed % 4 < 2:
         return ClusterSetup(has_users)
-    final_level = generator(seed, "final level").choice((max(lowest, AUTOMATIC_LEVEL), FEATURE_LEVEL))
-    return ClusterSetup(has_users, level, final_level)
+    rises_by_itself = generator(seed, "level").random() < 0.5
+    return ClusterSetup(has_users, LOWEST_LIVE_LEVEL, rises_by_itself)

@@ -23,7 +23,6 @@ from raftq.broker.metadata.records import PartitionMove
 from raftq.broker.partition_copy import PartitionCopy
 from raftq.broker.queue.administration import retention, tick
 from raftq.broker.queue.commands.move import UNFENCE, Move, encode_move
-from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.moving import loading
 from raftq.broker.queue.ordering import per_key
 from raftq.broker.queue.ordering.fair import FairQueue
@@ -666,8 +665,6 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     ],
     # The ordinary messages that directly follow an urgent one of their key are delivered with it.
     "priority_covers_run": [Wrap(PerKeyQueue, "_deliverable_part", _ignore_change_of_priority)],
-    # No leader raises the feature level for a queue that needs it.
-    "level_not_raised": [Wrap(QueueMachine, "needed_rule", _returns(None))],
     # Log truncation also drops messages that are still needed.
     "truncation_unchecked": [Wrap(retention, "_refused", _returns(None))],
 }

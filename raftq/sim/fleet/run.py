@@ -13,7 +13,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.ids import QueueId
 from raftq.client.client import AsyncClient
 from raftq.sim.checks.replication import ViolationError
@@ -80,9 +79,7 @@ class _Fleet:
 
     def __init__(self, loop: SimLoop, seed: int, plan: FleetPlan, buffer_bytes: int | None) -> None:
         self._loop, self._seed, self._plan = loop, seed, plan
-        self._testbed = SimTestbed(
-            loop, seed, plan.conditions, draw_setup(seed, levels.FAIR_QUEUES), buffer_bytes=buffer_bytes
-        )
+        self._testbed = SimTestbed(loop, seed, plan.conditions, draw_setup(seed), buffer_bytes=buffer_bytes)
         self.cluster = self._testbed.cluster
         self._fetch = plan.conditions.need(FETCH)  # In seconds, on this run's hardware.
         self.rules = SchedulingRules(self.cluster.monitor.locations, loop.time, loop.record, self._fetch)

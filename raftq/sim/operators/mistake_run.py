@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.ids import Micros
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import has_small_budgets, tuning_of
@@ -33,7 +32,7 @@ class MistakeRun:
         self._choose = choose = generator(seed, "mistakes")
         self.initial_nodes = nodes or choose.choice(NODES)
         tuning = tuning_of(seed, small_budgets=has_small_budgets(seed))
-        self._site = SimSite(loop, seed, tuning, draw_setup(seed, levels.LINEAGE))
+        self._site = SimSite(loop, seed, tuning, draw_setup(seed))
         """A cluster without the Raft checkers, whose rules the mistakes break on purpose."""
         self._load = SiteLoad(self._site)
         self._mistakes = OperatorMistakes(self._site, self._load, choose)

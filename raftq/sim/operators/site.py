@@ -88,10 +88,9 @@ class SimSite:
                 groups=groups,
                 is_joining=host in joiners,
                 tuning=self._tuning,
-                max_feature_level=self.setup.level if host == hosts[0] else FEATURE_LEVEL,
-                raise_level_to=self.setup.final_level,
                 admin_verifier=None if host in joiners else self.setup.admin_verifier,
             )
+            config = self.setup.with_levels(config, is_pinned=self.setup.needs_upgrade and host == hosts[0])
             self.commands[host] = CommandLine(config, self.url_of(hosts) if host in joiners else None)
 
     def list_seeds(self, hosts: Sequence[str], *, replication_factor: Literal[1, 3, 5] | None = None) -> None:
@@ -203,7 +202,7 @@ class SimSite:
         self.kill(host)
 
     async def upgrade(self) -> None:
-        """Restart the node that pins the feature level, and wait until all have the final one."""
+        """Restart the node that pins the feature level, and wait until all have the newest one."""
         for host in self.nodes:
             line = self.commands[host]
             if line.config.max_feature_level < FEATURE_LEVEL:
@@ -213,9 +212,9 @@ class SimSite:
                 self.start(host)
 
         def is_upgraded(host: str) -> bool:
-            return host in self.servers and self.servers[host].host.identity.level >= self.setup.final_level
+            return host in self.servers and self.servers[host].host.identity.level >= FEATURE_LEVEL
 
-        await self.until("the final feature level", lambda: all(map(is_upgraded, self.nodes)))
+        await self.until("the newest feature level", lambda: all(map(is_upgraded, self.nodes)))
 
     def jump_wall(self, node: str, by: Micros) -> None:
         self.machine(node).clock.jump_wall(by)

@@ -14,7 +14,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
-from raftq.base import levels
 from raftq.base.ids import GroupId, Micros
 from raftq.base.limits import MAX_MESSAGE_BYTES, MIB
 from raftq.base.wire import operations as ops
@@ -77,7 +76,7 @@ class _BackupRun:
         self._conditions = conditions
         self._is_busy = is_busy
         self._choose = choose = generator(seed, "backups")
-        self._testbed = SimTestbed(loop, seed, conditions, draw_setup(seed, levels.BACKUPS))
+        self._testbed = SimTestbed(loop, seed, conditions, draw_setup(seed))
         self.primary = primary = self._testbed.cluster
         # `need` gives the seconds that some work takes on this hardware; here, one plain call.
         self._pace = max(1.0, 4 * conditions.need(Cost()))

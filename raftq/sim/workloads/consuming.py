@@ -158,10 +158,7 @@ class TemporarySubscriber(ReceivingWorker):
         subscribing = self.client.subscribe(
             plan.name, name, start=self.choose.choice(starts), expires_after=EXPIRES_SECONDS
         )
-        refusals = plan.refusals
-        if self.workload.cluster.is_level_held():
-            refusals += (InvalidArgument,)  # Older feature levels refuse a fragmented backlog.
-        if not await self.call_ok("subscribe", subscribing, refusals):
+        if not await self.call_ok("subscribe", subscribing, plan.refusals):
             return
         receiving = self.client.receive(plan.name, subscription=name, max_messages=20, wait=0.5)
         try:

@@ -3,7 +3,7 @@
 A reminder is a message that is delayed by a year. `DeliveryProgress` checks each delivery, and `CopyCheck`
 the backlog that is left. This module adds the rules that only a client can check:
 
-1. A new subscription is refused only while the cluster is pinned to an old feature level.
+1. A new subscription is never refused.
 2. After the faults, a receive that is already waiting gets a message that is sent behind many reminders.
 """
 
@@ -14,7 +14,6 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final
 
-from raftq.base import levels
 from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.errors import InvalidArgument
 from raftq.sim.bounds import BEYOND_BOUNDS
@@ -71,8 +70,7 @@ class DeepLoad(SideLoad):
                 self._spawn(self._process, self._repeat(partial(turn, queue), pause * self._pace))
 
     async def _create(self) -> None:
-        can_be_fair = levels.FAIR_QUEUES.at(self._cluster.setup.level)
-        is_fair = can_be_fair and not self._choose.randrange(_FAIR_ONE_IN)
+        is_fair = not self._choose.randrange(_FAIR_ONE_IN)
         await self._client.create_queue(_JOBS, fair=is_fair, on_expiry="discard", **_OPTIONS)
         await self._client.create_queue(_RANKED, priorities=_PRIORITIES, **_OPTIONS)
 
@@ -148,15 +146,12 @@ class DeepLoad(SideLoad):
         await self._client.redrive(queue, subscription=subscription)
 
     async def _subscribe(self, queue: str) -> None:
-        was_old_level = self._cluster.is_level_held()
         try:
             await self._client.subscribe(queue, _LATE, start="earliest")
         except InvalidArgument as error:
-            if not was_old_level:
-                raise ViolationError(f"a late subscription was refused: {error}") from error
-        else:
-            self._subscriptions[queue].append(_LATE)
-            self.counters["late subscriptions"] += 1
+            raise ViolationError(f"a late subscription was refused: {error}") from error
+        self._subscriptions[queue].append(_LATE)
+        self.counters["late subscriptions"] += 1
 
     # --- The final check -----------------------------------------------------------------------
 

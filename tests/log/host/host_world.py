@@ -139,6 +139,9 @@ class HostNode:
         self.host.start()
 
     # The observer.
+    def activation(self, group):
+        return None
+
     def led(self, group):
         self.events.append(("led", group.group))
 

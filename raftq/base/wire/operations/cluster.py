@@ -2,7 +2,6 @@
 
 from typing import Annotated, Literal, NotRequired, TypedDict
 
-from raftq.base import levels
 from raftq.base.ids import GroupId, NodeIncarnation, ReplicaId
 from raftq.base.limits import MAX_NODE_NAME
 from raftq.base.wire.operations.declaration import (
@@ -209,6 +208,16 @@ class NodeUsage(TypedDict):
     syncs: list[Annotated[tuple[int, int], "duration_us, count"]]
 
 
+class NextLevel(TypedDict):
+    """When a cluster takes the newest feature level by itself. It has no date while it `waits_for` something."""
+
+    level: int
+    due_at_us: int | None
+    waits_for: list[str]
+    last_met: str
+    """What the cluster last met of the last release."""
+
+
 class Status(TypedDict):
     """The cluster as one node sees it.
 
@@ -218,7 +227,8 @@ class Status(TypedDict):
     cluster: str
     node: str
     version: str
-    feature_level: NotRequired[int | None]
+    feature_level: int | None
+    next_level: NotRequired[NextLevel]
     state: str
     warnings: NotRequired[list[str]]
     log_leases: NotRequired[list[LeaseStatus]]
@@ -298,7 +308,7 @@ class Joined(Roster, total=False):
     waiting: bool
 
 
-JOIN_NODE = Operation("join_node", Join, Joined, "admin", "any node", needs=levels.SCALING)
+JOIN_NODE = Operation("join_node", Join, Joined, "admin", "any node")
 """Adds a node to the cluster, and returns what it needs to start. A node with data gets the first four fields.
 An empty data directory also gets the fields from `do` ("adopt") to `relocation`. A wiped member gets only
 `waiting`."""
@@ -336,8 +346,8 @@ class RebalancePlan(Plan, total=False):
     problems: list[str]
 
 
-REBALANCE = Operation("rebalance", Rebalance, RebalancePlan, "admin", "metadata leader", needs=levels.SCALING)
-"""Evens out replicas and leaders and, from feature level 3, partitions. `notes` say what transactions keep
+REBALANCE = Operation("rebalance", Rebalance, RebalancePlan, "admin", "metadata leader")
+"""Evens out replicas, leaders and partitions. `notes` say what transactions keep
 together, which `force` ignores. `problems` say why the groups will stay uneven. After `cancel`, no further
 partition move starts."""
 
@@ -349,9 +359,9 @@ class DrainNode(ChangeNode, total=False):
 
 
 NodePlan = TypedDict("NodePlan", {"node": str, "steps": list[PlannedStep]})
-DRAIN_NODE = Operation("drain_node", DrainNode, NodePlan, "admin", "metadata leader", needs=levels.SCALING)
+DRAIN_NODE = Operation("drain_node", DrainNode, NodePlan, "admin", "metadata leader")
 """Moves all replicas off a node, or with `cancel` lets it host replicas again."""
-REMOVE_NODE = Operation("remove_node", ChangeNode, NodePlan, "admin", "metadata leader", needs=levels.SCALING)
+REMOVE_NODE = Operation("remove_node", ChangeNode, NodePlan, "admin", "metadata leader")
 """Drains a node, then removes it permanently."""
 
 
@@ -374,9 +384,7 @@ class ClusterSettings(TypedDict):
 
 
 NewSettings = TypedDict("NewSettings", {"settings": ClusterSettings, "steps": list[PlannedStep]})
-CONFIGURE_CLUSTER = Operation(
-    "configure_cluster", Configure, NewSettings, "admin", "metadata leader", needs=levels.SCALING
-)
+CONFIGURE_CLUSTER = Operation("configure_cluster", Configure, NewSettings, "admin", "metadata leader")
 """Changes the given settings and returns all of them."""
 
 
@@ -393,7 +401,6 @@ CLUSTER_PROGRESS = Operation(
     ClusterProgress,
     "admin",
     "metadata leader",
-    needs=levels.SCALING,
     linearizable=True,
     audit="denials",
 )
@@ -420,14 +427,12 @@ class Impact(TypedDict):
 
 
 WhatIf = TypedDict("WhatIf", {"names": Annotated[str, Field(low=1, high=65_535)]})
-WHAT_IF = Operation("what_if", WhatIf, Impact, "admin", "metadata leader", needs=levels.SCALING)
+WHAT_IF = Operation("what_if", WhatIf, Impact, "admin", "metadata leader")
 """The groups and queues that would lose quorum if the comma-separated nodes failed."""
 
 AnnounceStop = TypedDict("AnnounceStop", {"name": NodeName, "is_leaving": bool})
 Stops = TypedDict("Stops", {"announced": list[str], "leaving": list[str]})
-ANNOUNCE_STOP = Operation(
-    "announce_stop", AnnounceStop, Stops, "admin", "metadata leader", needs=levels.STOP_NOTICES, audit="denials"
-)
+ANNOUNCE_STOP = Operation("announce_stop", AnnounceStop, Stops, "admin", "metadata leader", audit="denials")
 """Says that a node waits to be stopped, or with `is_leaving` that it may stop at any moment. The notice lasts
 for 60 s or until it restarts. Returns the nodes with either notice, and those that may stop at any moment."""
 
@@ -436,6 +441,9 @@ RaiseLevel = TypedDict("RaiseLevel", {"level": Positive})
 RaisedLevel = TypedDict("RaisedLevel", {"feature_level": int})
 RAISE_LEVEL = Operation("raise_level", RaiseLevel, RaisedLevel, "admin", "metadata leader")
 """Takes the cluster to a feature level, and returns its level. Refused unless every node is up and supports it."""
+
+NOTE_OLD_STANDBY = Operation("note_old_standby", Empty, Empty, "admin", audit="first read")
+"""Tells this node that a standby site runs the last release, which postpones the next feature level."""
 
 
 class Abandon(DryRun):
@@ -463,9 +471,7 @@ class Abandoned(TypedDict):
     kept: list[KeptGroup]
 
 
-ABANDON_GROUPS = Operation(
-    "abandon_groups", Abandon, Abandoned, "admin", "metadata leader", needs=levels.ABANDONED_GROUPS
-)
+ABANDON_GROUPS = Operation("abandon_groups", Abandon, Abandoned, "admin", "metadata leader")
 """Gives up groups of which no replica survives. Each row has a group and its next generation, or 0;
 no rows mean every lost group. `lost` names nodes, comma-separated."""
 
@@ -475,5 +481,5 @@ class Transfer(GroupRequest, ChangeNode):
 
 
 Leader = TypedDict("Leader", {"group": GroupId, "leader": str})
-TRANSFER_LEADER = Operation("transfer_leader", Transfer, Leader, "admin", "any node", needs=levels.SCALING)
+TRANSFER_LEADER = Operation("transfer_leader", Transfer, Leader, "admin", "any node")
 """Starts a leadership transfer to the node `name`. `leader` is the leader when the request arrived."""

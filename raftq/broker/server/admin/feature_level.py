@@ -1,8 +1,7 @@
-"""Serves `raise_level`: an operator tells the cluster to use a feature level that it does not take by itself."""
+"""Serves `raise_level`: an operator tells the cluster to use a feature level now, without the wait."""
 
 from dataclasses import dataclass
 
-from raftq.base import levels
 from raftq.base.limits import MIB
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import ActivateLevel
@@ -40,11 +39,10 @@ class LevelRequests:
             host.levels.advance(at_least=level)
         if host.identity.level < level:
             raise StorageFull(f"node {host.identity.name} could not store the feature level; see its log")
-        if levels.EVERY_LOG.at(level):
-            # The reconcilers would do both too. Once it is committed, the level survives the loss of this node.
-            await call.change(ActivateLevel(level=level))
-            # Otherwise the caller's next request could reach a group first, and get the rules of the old level.
-            await self.calls.responding([host.identity.name, *host.links.up()], ops.TAKE_LEVEL(level=level))
+        # The reconcilers would do both too. Once it is committed, the level survives the loss of this node.
+        await call.change(ActivateLevel(level=level))
+        # Otherwise the caller's next request could reach a group first, and get the rules of the old level.
+        await self.calls.responding([host.identity.name, *host.links.up()], ops.TAKE_LEVEL(level=level))
         return {"feature_level": host.identity.level}
 
     @serves(ops.TAKE_LEVEL)

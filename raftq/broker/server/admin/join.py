@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final, cast
 
-from raftq.base import levels
 from raftq.base.ids import METADATA_GROUP
 from raftq.base.observability.logs import logger
 from raftq.base.text.commands import raftq_command
@@ -20,7 +19,7 @@ from raftq.broker.server.routing.router import Router
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument, RaftqError, UnsupportedVersion
 from raftq.log.host.copies import rival
-from raftq.log.host.roster import adoption, encode_roster, removal_text
+from raftq.log.host.roster import adoption, encode_roster, removal
 
 _log = logger("raftq.server")
 
@@ -173,7 +172,7 @@ class JoinOperation:
                 "or correct --join"
             )
         if fields["incarnation"] in identity.removed:
-            raise ClusterMismatch(removal_text(name))
+            raise removal(name)
         if fields["feature_level"] < identity.level:
             raise UnsupportedVersion(
                 f"the cluster needs feature level {identity.level} and node {name!r} supports "
@@ -201,8 +200,7 @@ class JoinOperation:
         known = self._router.metadata().node(name)
         is_running = name == host.identity.name or name in host.links.up()
         return (
-            levels.LINEAGE.at(host.identity.level)
-            and not fields["cluster"]
+            not fields["cluster"]
             and known is not None
             and known.incarnation != fields["incarnation"]
             and (is_same_address or not is_running)
@@ -212,7 +210,7 @@ class JoinOperation:
         name, host = fields["name"], self._context.host
         known = self._router.metadata().node(name)
         if fields["cluster"] and known is None:
-            raise ClusterMismatch(removal_text(name))
+            raise removal(name)
         is_running = name == host.identity.name or name in host.links.up()
         if known is not None and known.incarnation == fields["incarnation"] and is_running:
             raise ClusterMismatch(

@@ -5,10 +5,9 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.env import ProcessInfo
 from raftq.base.ids import METADATA_GROUP, GroupId, Micros
-from raftq.base.limits import MAX_ANSWER_BYTES
+from raftq.base.limits import FEATURE_LEVEL, MAX_ANSWER_BYTES
 from raftq.base.observability.histogram import BOUNDS_MICROS
 from raftq.base.wire import cbor
 from raftq.base.wire import operations as ops
@@ -20,7 +19,7 @@ from raftq.broker.server.admin.queue_names import count_visible
 from raftq.broker.server.admin.queues import shown_queue, visible_after
 from raftq.broker.server.admin.racks import RackedNode, rack_warnings
 from raftq.broker.server.context import NodeContext
-from raftq.broker.server.controller.feature_level import active_level, applied_level
+from raftq.broker.server.controller.feature_level import applied_level
 from raftq.broker.server.replicas.manifest import moved_aside
 from raftq.broker.server.replicas.store import ReplicaStore
 from raftq.broker.server.routing.dispatcher import serves
@@ -34,6 +33,8 @@ from raftq.broker.server.stats.node_stats import NodeStats
 from raftq.errors import Busy, RaftqError
 from raftq.log.host import Group, Member
 from raftq.log.host.alarms import full_text
+from raftq.log.host.encounters import Encounter
+from raftq.log.host.feature_level import LevelOutlook
 from raftq.version import VERSION
 
 _MOVES_MAX: Final = 100
@@ -263,7 +264,7 @@ class StatusOperations:
             "cluster": f"{identity.cluster:032x}" if identity.cluster else "",
             "node": identity.name,
             "version": VERSION,
-            "feature_level": active_level(machine.level, identity.level) if machine else None,
+            "feature_level": machine.level if machine else None,
             "state": identity.state,
             "log_leases": context.log_leases.describe(with_owners=request.principal.may("audit")),
             "warnings": [
@@ -276,9 +277,7 @@ class StatusOperations:
             "slow": self._stats.slowness(),
             "problem": context.host.bootstrap_state.problem or _disk_problem(self._context),
             "nodes": [self._node(each, loads[each.name], supported[each.name]) for each in identity.members],
-            "groups": [
-                group_status(each, identity.level) for each in context.host.groups.values() if each.group in page
-            ],
+            "groups": [group_status(each) for each in context.host.groups.values() if each.group in page],
             "placement": [self._placement(each) for each in records if each.group in page],
             "replication_factor": machine.settings.replication_factor if machine else None,
             "changing": [each for each in (changing(machine) if machine else ()) if each["group"] in page],
@@ -292,13 +291,17 @@ class StatusOperations:
             "busiest": [each for each in busiest if request.principal.sees(each["queue"])],
             "secured": machine is not None and machine.is_secured,
         }
+        if identity.state == "active" and not context.host.levels.is_at_newest:
+            status["next_level"] = _next_level(
+                context.host.levels.outlook(), with_addresses=request.principal.may("audit")
+            )
         if request.is_internal and after is None:
             status["facts"] = self._facts()
         if (process := context.environment.process) is not None:
             status["resident_bytes"] = process.resident_bytes()
             if request.is_internal:
                 status["usage"] = self._usage(process)
-        if machine is not None and levels.PARTITION_MOVES.at(machine.level):
+        if machine is not None:
             status["partition_moves"] = _unfinished_moves(machine, request)
             status["rebalancing"] = machine.settings.rebalancing
         if after is not None:
@@ -317,6 +320,20 @@ class StatusOperations:
         if isinstance(digest := await outcome, Exception):
             raise digest
         return {"applied_index": index, "digest": digest, "chain": chain}
+
+
+def _next_level(outlook: LevelOutlook, *, with_addresses: bool) -> ops.NextLevel:
+    def described(encounter: Encounter) -> str:
+        return f"{encounter.who} ({encounter.address})" if with_addresses and encounter.address else encounter.who
+
+    # An old node is an obstacle already, and all its peers meet it.
+    waits_for = outlook.obstacles or [f"{described(each)} is connected" for each in outlook.ongoing]
+    return {
+        "level": FEATURE_LEVEL,
+        "due_at_us": None if waits_for else outlook.due_at,
+        "waits_for": list(dict.fromkeys(waits_for)),
+        "last_met": described(outlook.encounter),
+    }
 
 
 def _unfinished_moves(machine: MetadataMachine, request: Request) -> list[ops.MoveStatus]:
@@ -360,7 +377,7 @@ def changing(machine: MetadataMachine) -> list[ops.ReplicaChange]:
     return found
 
 
-def group_status(group: Group, agreed_level: int) -> ops.GroupStatus:
+def group_status(group: Group) -> ops.GroupStatus:
     status = group.raft.status()
     followers = {follower.replica: follower for follower in status.followers}
     members = status.membership.members()
@@ -371,7 +388,7 @@ def group_status(group: Group, agreed_level: int) -> ops.GroupStatus:
         "term": group.raft.term,
         "commit_index": group.raft.commit_index,
         "applied_index": group.applied_index,
-        "feature_level": active_level(applied_level(group), agreed_level),
+        "feature_level": applied_level(group),
         "quarantined": group.quarantined,
         "replica": group.replica,
         "may_vote": status.may_vote,

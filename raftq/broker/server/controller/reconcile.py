@@ -145,12 +145,11 @@ class Reconciler:
                 self._activate_level(group)
                 self._reconcile_group(machine, group)
 
-    def _led(self, group: Group) -> None:
+    def _led(self, _group: Group) -> None:
         self.wake()
-        self._activate_level(group)
 
     def _activate_level(self, group: Group) -> None:
-        """Raise a group to the agreed feature level. A new leader does so ahead of any request."""
+        """Raise a group to the agreed feature level, which may have risen during this leader's term."""
         header = activation(group, self._context.host.identity.level)
         if header is not None:
             self._propose(group, ("level", group.group), header, lambda _: None)

@@ -8,15 +8,16 @@ files*, as if the group had truncated its log past them, and the recovery append
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import closing, suppress
-from itertools import groupby
 from typing import Final
 
-from raftq.base import batch, levels
+from raftq.base import batch
 from raftq.base.env import Disk
 from raftq.base.ids import Micros, Offset, Partition, QueueId
+from raftq.base.limits import LOWEST_LIVE_LEVEL
+from raftq.broker.queue.commands.activate import encode_activate_level
 from raftq.broker.queue.commands.losses import DiscardLost, LostRange, encode_discard_lost
 from raftq.broker.queue.machine import QueueMachine
-from raftq.broker.queue.structures.ranges import RangeSet, union
+from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.errors import RaftqError
 from raftq.log.host.history import complement
 from raftq.log.log_replay import AnyMachine, Replay
@@ -137,8 +138,9 @@ class SalvagedBodies:
             headers.append(self._machine.release_past_command(base.index, base.chain, bounds))
         for at in range(0, len(self.lost), _COMMAND_RANGES):
             headers.append(encode_discard_lost(DiscardLost(self.lost[at : at + _COMMAND_RANGES])))
-        activation = self._machine.activation_command(levels.KEPT_FILES)
-        return [activation, *headers] if headers and activation else headers
+        if headers and self._machine.level < LOWEST_LIVE_LEVEL:
+            headers.insert(0, encode_activate_level(LOWEST_LIVE_LEVEL))
+        return headers
 
     def moved(self) -> Iterator[tuple[PlacementKey, StoredBatch]]:
         """Yield each batch that is wanted, and is neither in the unbroken log nor in `kept_files`."""
@@ -164,24 +166,6 @@ class SalvagedBodies:
             if start < stop:
                 ranges.append(LostRange(queue, partition, start, stop))
         return tuple(ranges)
-
-    def lost_with_dedup_ids(self) -> Iterator[LostRange]:
-        """The lost messages whose dedup ids are still in force, so that the queue would drop them if sent again."""
-        if levels.LOST_DEDUP_IDS.at(self._machine.level):
-            return
-        for (queue, partition), rows in groupby(self.lost, lambda row: (row.queue, row.partition)):
-            state = self._machine.partition_state(queue, partition)
-            if state is None:
-                continue
-            lost = union((row.start, row.stop) for row in rows)
-            expired_until = self.replay.log_time - state.config.dedup_window_us
-            in_force = union(
-                (offset, offset + 1)
-                for _, offset, sent_at in state.dedup.entries()
-                if sent_at > expired_until and lost.overlaps(offset, offset + 1)
-            )
-            for start, stop in in_force:
-                yield LostRange(queue, partition, start, stop)
 
     def retained(self) -> Iterator[LostRange]:
         """The offsets from each partition's first needed message to its end."""

@@ -10,10 +10,9 @@ from contextlib import suppress
 from functools import cache, partial
 from typing import Final, NamedTuple
 
-from raftq.base import levels
 from raftq.base.env import Disk, File
 from raftq.base.ids import METADATA_GROUP, NOBODY, GroupId, Index, QueueId, ReplicaId, Term
-from raftq.base.limits import KIB, MIB
+from raftq.base.limits import KIB, LOWEST_LIVE_LEVEL, MIB
 from raftq.broker.metadata import MetadataMachine
 from raftq.broker.queue.commands.losses import LostRange
 from raftq.broker.server.replicas import manifest
@@ -257,21 +256,10 @@ class Inspection:
             )
         if salvaged.bodies is None and loses_users(self._disk, salvaged.log, self._identity):
             yield "all users are lost: the node admits nobody until you start it with --admin-password-file"
-        if salvaged.bodies is not None:
-            yield from self._remembered_ids(salvaged.bodies)
         for partition, offsets in by_partition(forgotten, self._queue_name):
             yield f"lost with their queue if group 0 is recovered here: {partition}: {offsets}"
-        rule = levels.KEPT_FILES
-        if salvaged.bodies and salvaged.bodies.commands() and not rule.at(self._identity.level):
-            yield f"its recovery raises the feature level to {rule.level}, which every node must then support"
-
-    def _remembered_ids(self, bodies: SalvagedBodies) -> Iterator[str]:
-        """Describe the lost messages that cannot be sent again as they were."""
-        for partition, offsets in by_partition(tuple(bodies.lost_with_dedup_ids()), self._queue_name):
-            yield (
-                "send these again under new dedup ids, because their old ones still count as duplicates: "
-                f"{partition}: {offsets}"
-            )
+        if salvaged.bodies and salvaged.bodies.commands() and self._identity.level < LOWEST_LIVE_LEVEL:
+            yield f"its recovery raises the feature level to {LOWEST_LIVE_LEVEL}, which every node must then support"
 
     def _forgotten(self, bodies: SalvagedBodies | None) -> tuple[LostRange, ...]:
         """The messages of queues that this directory's replica of group 0 does not know, or has lost."""

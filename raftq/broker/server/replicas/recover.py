@@ -58,10 +58,9 @@ from typing import Final, NamedTuple
 
 import cbor2
 
-from raftq.base import levels
 from raftq.base.env import Disk, Environment
 from raftq.base.ids import METADATA_GROUP, RECOVERY_TERMS, ClusterId, GroupId, Micros, NodeIncarnation, ReplicaId, Term
-from raftq.base.limits import FORMAT_VERSION, MIB
+from raftq.base.limits import FORMAT_VERSION, LOWEST_LIVE_LEVEL, MIB
 from raftq.base.text.going_back import reused_offsets
 from raftq.broker.metadata import MetadataMachine
 from raftq.broker.queue.machine import QueueMachine
@@ -495,8 +494,8 @@ class _ReplicaRebuild:
         """Append those of the recovery's entries that the log lacks, and return them."""
         log, bodies = salvaged.log, salvaged.bodies
         headers = [] if bodies is None else bodies.commands()
-        if headers and not levels.KEPT_FILES.at(self._identity.level):
-            identities.save(self._disk, replace(self._identity, level=levels.KEPT_FILES.level))
+        if headers and self._identity.level < LOWEST_LIVE_LEVEL:
+            identities.save(self._disk, replace(self._identity, level=LOWEST_LIVE_LEVEL))
         pending = [(COMMANDS, commands) for commands in in_entries(headers)]
         alone = self._alone(log)
         kept = [each for index, each in log.memberships() if index <= log.last.index]

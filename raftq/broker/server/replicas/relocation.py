@@ -11,9 +11,9 @@ from dataclasses import replace
 
 from xxhash import xxh3_128_intdigest
 
-from raftq.base import levels
 from raftq.base.env import Environment
 from raftq.base.ids import ClusterId
+from raftq.base.limits import LOWEST_LIVE_LEVEL
 from raftq.broker.server.replicas import recover
 from raftq.errors import InvalidArgument
 from raftq.log.host import identity as identities
@@ -66,5 +66,5 @@ def relocated(identity: Identity, members: Iterable[Member]) -> Identity:
         cluster=cluster,
         relocation=Relocation(identity.first_cluster, source, cluster),
         members=tuple(Member(m.name, *addresses[m.name], m.incarnation) for m in identity.members),
-        level=max(identity.level, levels.RELOCATION.level),
+        level=max(identity.level, LOWEST_LIVE_LEVEL),
     )

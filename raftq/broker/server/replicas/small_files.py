@@ -22,6 +22,7 @@ _log = logger("raftq.server")
 _OF_NODE: Final = frozenset(
     (
         "access-control",
+        "encounter",
         "log-leases",
         "master-keys",
         "node",

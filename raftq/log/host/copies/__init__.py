@@ -1,4 +1,4 @@
-"""Keeps copies, rolled-back disks and wiped nodes from acting as members (feature level 3).
+"""Keeps copies, rolled-back disks and wiped nodes from acting as members.
 
 A copied directory has forgotten later votes and writes, which would break Raft's guarantees.
 

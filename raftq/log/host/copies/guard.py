@@ -17,7 +17,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from raftq.base import levels
 from raftq.base.env import Environment
 from raftq.base.limits import SECOND
 from raftq.base.text.commands import raftq_command
@@ -75,7 +74,8 @@ class CopyGuard:
         self._has_queues = has_queues
         self._started_at = environment.clock.monotonic()
         self._verdict: ClusterMismatch | None = None
-        self._responded: set[str] = set()
+        self.responded: dict[str, Handshake] = {}
+        """The handshakes of the members that had no objection."""
         self._copies: dict[str, str] = {}
         self.is_unused_rival = False
         """The node stopped as an empty cluster founded by mistake (`rival.py`); it may restart at once."""
@@ -83,8 +83,7 @@ class CopyGuard:
     def lineage(self, node: str, *, is_probe: bool = False) -> DirectoryLineage | None:
         """What this node adds to its handshake with `node`."""
         identity = self._links.identity
-        # The node is in no cluster yet, or the cluster's feature level has no lineages.
-        if identity.state != "active" or not levels.LINEAGE.at(identity.level):
+        if identity.state != "active":
             return None
         member = identity.member(node)
         # An incarnation is the random id that a data directory gets when it is created.
@@ -220,7 +219,7 @@ class CopyGuard:
         others = [member for member in identity.members if member.name != identity.name]
         if earlier is not None and not any(_issued(earlier, member) for member in others):
             raise ClusterMismatch(earlier["reason"])
-        if identity.state != "active" or not levels.LINEAGE.at(identity.level):
+        if identity.state != "active":
             others = [member for member in others if _issued(earlier, member)]
         probes = [self._probe(member, is_needed=_issued(earlier, member)) for member in others]
         responses = await asyncio.gather(*probes)
@@ -236,16 +235,16 @@ class CopyGuard:
     def has_enough_responses(self) -> bool:
         """Whether all other members, or a majority without this node, had no objection."""
         identity = self._links.identity
-        if identity.state != "active" or not levels.LINEAGE.at(identity.level):
+        if identity.state != "active":
             return True
         members = len(identity.members)
-        return len(self._responded) >= min(members - 1, members // 2 + 1)
+        return len(self.responded) >= min(members - 1, members // 2 + 1)
 
     async def await_stragglers(self) -> None:
         """Keep probing for a while: the peer that has the evidence may be the last to start."""
 
         async def keep_probing(member: Member) -> None:
-            while member.name not in self._responded and self._clock.monotonic() < deadline:
+            while member.name not in self.responded and self._clock.monotonic() < deadline:
                 await asyncio.sleep(RETRY_SECONDS)
                 await self._probe(member, is_needed=False)
 
@@ -277,7 +276,8 @@ class CopyGuard:
                     with suppress(ClusterMismatch):
                         self._refuse(_running_text(self._links.identity.name, member.name), None)
             elif not is_needed or (peer is not None and peer.incarnation == member.incarnation):
-                self._responded.update([member.name] if peer else [])
+                if peer is not None:
+                    self.responded[member.name] = peer
                 return True
             elif now - began > CONFIRM_SECONDS * SECOND:
                 break

@@ -13,7 +13,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from raftq.base import levels
 from raftq.base.wire import cbor
 from raftq.base.wire.frames import FrameKind
 from raftq.base.wire.handshake import DirectoryGeneration, decode_generation
@@ -97,7 +96,7 @@ class GenerationTracker:
     def _resume(self) -> None:
         identity = self._links.identity
         is_due = self._is_outdated or self._is_unsynced
-        self._is_busy = is_due and levels.LINEAGE.at(identity.level) and identity.state == "active"
+        self._is_busy = is_due and identity.state == "active"
         if self._is_stopped or not self._is_busy:
             return
         try:

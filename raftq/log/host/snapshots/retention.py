@@ -102,7 +102,7 @@ class ReplicaRetention:
         self._truncator: Truncator | None = None
         if self._machine is not None:
             self._keeper = KeptFileMaintainer(group, self._machine, copy_lock)
-            self._truncator = Truncator(group, self._machine, tuning, self._proposer, node_level)
+            self._truncator = Truncator(group, self._machine, tuning, self._proposer)
         now = clock.monotonic()
         self._deadline = Micros(now) if self._machine is not None else NEVER
         self._next_pass = Micros(now + tuning.retention_micros)

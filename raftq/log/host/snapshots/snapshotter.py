@@ -165,6 +165,11 @@ class Snapshotter:
         """Whether a snapshot is being written."""
         return self._slices is not None
 
+    @property
+    def has_commands(self) -> bool:
+        """Whether the state comes from more than the first entries of a new group."""
+        return self._commands_since > 0 or self._group.log.snapshot.index > 0
+
     def take_soon(self) -> None:
         """Take a snapshot at the next applied entry, to replace a damaged one or to free space."""
         self._is_wanted = True

@@ -18,18 +18,15 @@ Rules:
 
 1. The plan is made while entries are being applied, so it may be stale. Every replica validates each
    command again when it applies it, and refuses one that would drop a needed message.
-2. A passing truncation is proposed only once every node supports it and the group's log has activated
-   its feature level. Other groups stay below that level, so that older audit tools can read them.
-3. Nothing is proposed while the log has a hole, in which batches cannot be located.
-4. A passing truncation goes only as far as a majority of the voters is intact. Otherwise the second copy
+2. Nothing is proposed while the log has a hole, in which batches cannot be located.
+3. A passing truncation goes only as far as a majority of the voters is intact. Otherwise the second copy
    of a message could be among a follower's unconfirmed entries (`log/storage/resets.py`), and the truncation would
    delete the entries that confirm it.
 """
 
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from typing import Final, NamedTuple
 
-from raftq.base import levels
 from raftq.base.ids import Index, Micros
 from raftq.log.host.history import AuditHistory
 from raftq.log.host.snapshots import passing
@@ -63,13 +60,11 @@ class Truncator:
         machine: Retaining,
         tuning: Tuning,
         proposer: RetentionProposer,
-        node_level: Callable[[], int],
     ) -> None:
         self._group = group
         self._machine = machine
         self._tuning = tuning
         self._proposer = proposer
-        self._node_level = node_level
         self._last_weighing: _LastScan | None = None
 
     def propose(
@@ -94,11 +89,10 @@ class Truncator:
         passing_point = Index(0)
         if unneeded_through < compaction_bound:  # Otherwise passing could get no further.
             passing_point = yield from self._passing_point(unneeded_through, audit_limits, history, now)
-        # A group with erasure is above the feature level that passing needs.
         passing_point = max(passing_point, at_least)
         is_passing = passing_point > unneeded_through or self._machine.passing is not None
         through = max(passing_point, unneeded_through)
-        if is_passing:  # Rule 4.
+        if is_passing:  # Rule 3.
             through = min(through, max(self._intact_through(), truncation_point(self._machine)))
         yield from self._propose_through(through, partitions, history, is_passing=is_passing)
 
@@ -117,10 +111,10 @@ class Truncator:
     def _passing_point(
         self, after: Index, audit_limits: set[Index], history: AuditHistory, now: Micros
     ) -> Generator[int, None, Index]:
-        """Return how far to truncate past needed messages, or 0. Activate the feature level for that."""
+        """Return how far to truncate past needed messages, or 0."""
         machine = self._machine
         log = self._group.log
-        if not audit_limits or not levels.KEPT_FILES.at(self._node_level()):
+        if not audit_limits:
             return Index(0)
         if not self._is_weighing_due(now):
             return Index(0)
@@ -129,15 +123,7 @@ class Truncator:
         weights = yield from passing.weigh(
             log, machine, history, after=after, old_for_all=min(audit_limits), old_for_some=max(audit_limits)
         )
-        through = passing.choose(weights, self._tuning, has_room=not log.is_pressed)
-        # `activation_command` returns None once the level is active. It is asked again after the
-        # proposal, which may have been refused.
-        if through > 0:
-            activation = machine.activation_command(levels.KEPT_FILES)
-            if activation is not None:
-                yield from self._proposer.propose_and_wait(activation, "activation")
-        is_activated = machine.activation_command(levels.KEPT_FILES) is None
-        return through if is_activated else Index(0)  # Rule 2.
+        return passing.choose(weights, self._tuning, has_room=not log.is_pressed)
 
     def _is_weighing_due(self, now: Micros) -> bool:
         """Whether to call `passing.weigh` again. It visits every batch, so it waits for much to change."""
@@ -166,7 +152,7 @@ class Truncator:
             self._plan_partition(plan, needs, history, is_passing=is_passing)
             if visited % _PARTITIONS_PER_STEP == 0:
                 yield 0
-                if log.holes:  # Rule 3.
+                if log.holes:  # Rule 2.
                     return
         for last, bounds in plan.commands():
             # A command relies on those before it to have named their partitions. So the plan is invalid

@@ -164,7 +164,10 @@ class PeerConnection(BufferedProtocol):
     def _on_frame(self, frame: Frame) -> None:
         if frame.kind == FrameKind.ERROR and (self._link or self._dialled):
             # The dialling end refuses only after the welcome, when this end is already linked.
-            raise ClusterMismatch(str(errors.decode_error(frame.body)))
+            refusal = errors.decode_error(frame.body)
+            if isinstance(refusal, RaftqError) and refusal.reason == "node_removed":
+                self._peers.events.removed()
+            raise ClusterMismatch(str(refusal))
         if self._link is None:
             self._on_handshake(frame)
             return

@@ -13,7 +13,6 @@ from asyncio import AbstractEventLoop
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 
-from raftq.base import levels
 from raftq.base.backoff import Backoff
 from raftq.base.env import Environment, Listener, NameCache, ProtocolFactory
 from raftq.base.limits import FEATURE_LEVEL, HANDSHAKE_MICROS, SECOND
@@ -122,7 +121,7 @@ class Links(Peers):
     async def try_connect(self, node: str, seconds: float) -> str | None:
         """Connect to a member as a dial would, but leave its link alone. Return why that failed, or None.
 
-        The member may be this node. The cluster's feature level must have lineages, which mark a probe.
+        The member may be this node.
         """
         member = self.identity.member(node)
         if member is None:
@@ -179,10 +178,7 @@ class Links(Peers):
         links = [self.link(each.name) for each in identity.members if each.name < identity.name]
         down = [(link.node, link.epoch) for link in links if not link.is_direct]
         for node, epoch in down:
-            if (node, epoch) in overdue and (
-                # An empty node is in no cluster yet.
-                identity.state == "empty" or levels.REVERSE_DIALS.at(identity.level)
-            ):
+            if (node, epoch) in overdue:
                 self._dial(node)
         self._timers[identity.name] = self.loop.call_later(REVERSE_DIAL_SECONDS, self._dial_back, down)
 

@@ -7,21 +7,21 @@ from asyncio import AbstractEventLoop
 from dataclasses import replace
 from typing import Any, NamedTuple, Protocol
 
-from raftq.base import levels
+from raftq.base import last_release
 from raftq.base.env import Environment
 from raftq.base.ids import GroupId, Micros, NodeIncarnation
-from raftq.base.limits import FEATURE_LEVEL
+from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL
 from raftq.base.observability.logs import logger
 from raftq.base.observability.repeats import LogRateLimiter
 from raftq.base.security.pending_connections import SMALL_PORT_CONNECTIONS, PendingConnections
 from raftq.base.text.commands import raftq_command
 from raftq.base.wire import handshake
-from raftq.base.wire.feature_level import level_features, level_of
+from raftq.base.wire.feature_level import level_feature, level_of
 from raftq.base.wire.frames import FrameKind
 from raftq.errors import ClusterMismatch
 from raftq.log.host.delays.monitor import DelayMonitor
 from raftq.log.host.identity import UNKNOWN, Identity, Member
-from raftq.log.host.roster import removal_text
+from raftq.log.host.roster import removal
 from raftq.log.host.transport.link import Link, LinkConnection
 from raftq.log.host.transport.padding import GreetingSize
 from raftq.log.host.transport.repair_messages import RepairMessage
@@ -72,6 +72,10 @@ class LinkEvents(Protocol):
         """Note that a handshake with a member failed because of a cluster mismatch or TLS."""
         ...
 
+    def removed(self) -> None:
+        """Note that a member has refused this node because it was removed from the cluster."""
+        ...
+
     def lineage(self, node: str, *, is_probe: bool = False) -> handshake.DirectoryLineage | None:
         """This data directory's history, by which `node` can tell it from an outdated copy."""
         ...
@@ -114,6 +118,8 @@ class Peers:
         self.supported_level = supported_level
         self.peer_levels: dict[str, int] = {}
         """The highest feature level that each peer supported at its last handshake."""
+        self.of_last_release: set[str] = set()
+        """The peers whose last handshake was that of the last release."""
         self.events = events
         self.loop = loop
         self._environment = environment
@@ -134,7 +140,7 @@ class Peers:
     def _handshake_fields(self, node: str, *, is_probe: bool = False) -> dict[str, Any]:
         identity = self.identity
         return {
-            "features": level_features(self.supported_level),
+            "features": (level_feature(self.supported_level), handshake.RELEASE),
             "cluster": identity.cluster,
             "node": identity.name,
             "incarnation": identity.incarnation,
@@ -156,8 +162,8 @@ class Peers:
 
     @property
     def sends_padding(self) -> bool:
-        """Whether to pad handshakes. That breaks a link with a wrong MTU, so tunnels must be available."""
-        return self.identity.state == "active" and levels.TUNNELS.at(self.identity.level)
+        """Whether to pad handshakes. That breaks a link with a wrong MTU, which only a formed cluster can bypass."""
+        return self.identity.state == "active"
 
     def direct_hello_size(self, node: str) -> GreetingSize:
         if not self.sends_padding:
@@ -234,7 +240,7 @@ class Peers:
         identity = self.identity
         member = identity.member(hello.node)
         if hello.incarnation in identity.removed:
-            raise ClusterMismatch(removal_text(hello.node))
+            raise removal(hello.node)
         if member is None and is_claim(identity, hello):
             return
         if member is None and hello.cluster and hello.cluster == identity.cluster:
@@ -250,10 +256,11 @@ class Peers:
         if dialled is not None and hello.node != dialled:
             raise ClusterMismatch(other_node_text(dialled, hello.node))
         is_foreign = identity.state == "active" and hello.cluster not in (0, identity.cluster)
-        if not is_foreign and level_of(hello.features) < identity.level:
+        needed = max(identity.level, LOWEST_LIVE_LEVEL)
+        if not is_foreign and level_of(hello.features) < needed:
             raise ClusterMismatch(
-                f"node {hello.node!r} supports feature level {level_of(hello.features)} and the "
-                f"cluster needs feature level {identity.level}; upgrade raftq on that node"
+                f"node {hello.node!r} supports feature level {level_of(hello.features)} and the cluster needs "
+                f"feature level {needed}; upgrade raftq on that node, and start it without --max-feature-level"
             )
         if identity.state != "active":  # It is "empty" or "prepared" until the cluster is formed.
             return  # Bootstrap makes the remaining checks.
@@ -279,6 +286,10 @@ class Peers:
 
     def established(self, hello: Handshake) -> None:
         self.peer_levels[hello.node] = level_of(hello.features)
+        if last_release.is_in(hello.features):
+            self.of_last_release.add(hello.node)
+        else:
+            self.of_last_release.discard(hello.node)
         self._incarnations[hello.node] = hello.incarnation
         via = self.link(hello.node).via
         self.log_event("link up", hello.node, hello.node, **({"via": via} if via else {}))

@@ -9,7 +9,6 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, cast
 
-from raftq.base import levels
 from raftq.base.env import Buffer
 from raftq.base.limits import KIB
 from raftq.base.wire.frames import FrameKind
@@ -127,13 +126,10 @@ class Tunnels:
 
     def _is_allowed(self, node: str) -> bool:
         identity = self._peers.identity
-        is_peer = node != identity.name and identity.member(node) is not None
-        # A forming cluster has no feature level yet, and cannot form unless its first node reaches all.
-        level = identity.level if identity.state == "active" else self._peers.supported_level
-        return is_peer and levels.TUNNELS.at(level)
+        return node != identity.name and identity.member(node) is not None
 
     def _can_carry(self, node: str) -> bool:
-        return self._peers.link(node).is_up and levels.TUNNELS.at(self._peers.peer_levels[node])
+        return self._peers.link(node).is_up
 
     def leads_to(self, node: str) -> bool:
         return any(route.peer == node for route in self._ends)
