@@ -64,6 +64,8 @@ SETTLED_BEFORE: Final = _add(Ending("settled_before", drop="none"))
 """Every other subscription had finished it before this one began."""
 FILTERED: Final = _add(Ending("filtered", drop="none", is_withdrawal=True))
 """Its headers do not match the subscription's filter."""
+FOREIGN: Final = _add(Ending("foreign", drop="none", is_withdrawal=True))
+"""It is a dead letter that has returned to another subscription."""
 PURGED: Final = _add(Ending("purged"))
 """Its queue or its lease was purged."""
 CANCELLED: Final = _add(Ending("cancelled", drop="intended", is_withdrawal=True))

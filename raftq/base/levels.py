@@ -231,3 +231,8 @@ LOST_USER_IDS: Final = Rule(9, "retiring the ids of lost users")
 """The users that a forced recovery of group 0 has lost count as deleted, and no new user gets their ids."""
 ENDED_HOLDS: Final = Rule(9, "ending old holds at a promotion")
 """A promotion deletes the subscriptions that a mirror has made in place of a hold, as a restore does."""
+
+# --- Level 10, release 0.10.0 ------------------------------------------------------------------
+
+FOREIGN_DISCARDS: Final = Rule(10, "returning a dead letter to one subscription")
+"""A returned dead letter is discarded for the other subscriptions as it is published."""

@@ -344,7 +344,8 @@ def unpacked(data: Buffer, header: Header) -> tuple[Buffer, Header]:
 #     | u8=1 | u8      | u16   | u32    | u32        | u32    | u64         | u64          |
 #     +------+---------+-------+--------+------------+--------+-------------+--------------+
 #
-# `flags` and `appended_at` are 0 unless the partition has moved into this group.
+# `flags` and `appended_at` are 0 unless the partition has moved into this group. The version is 2 if the
+# stamp `has_markers`, and otherwise 1.
 
 PUBLISH: Final = 1
 """Kind of the command whose body is a batch and whose header is a stamp."""
@@ -354,6 +355,7 @@ IMPORTED: Final = 1 << 15
 MAX_ARRIVAL: Final = IMPORTED - 1
 """The other bits of `flags`, the `arrival`, count the partition's moves into this group, even cancelled ones."""
 
+_VERSION_WITH_MARKERS: Final = 2
 _STAMP: Final = Struct("<BBHIIIQQ")
 STAMP_BYTES: Final = _STAMP.size
 assert STAMP_BYTES == 32
@@ -369,6 +371,8 @@ class Stamp(NamedTuple):
     flags: int
     appended_at: int = 0
     """For an imported batch, the timestamp of its original publish."""
+    has_markers: bool = False
+    """Whether the leader has found returned dead letters in the batch, which all name its queue (`returned`)."""
 
     @property
     def is_imported(self) -> bool:
@@ -380,10 +384,18 @@ class Stamp(NamedTuple):
 
 
 def encode_stamp(
-    queue: QueueId, partition: Partition, base_offset: Offset, count: int, flags: int = 0, appended_at: int = 0
+    queue: QueueId,
+    partition: Partition,
+    base_offset: Offset,
+    count: int,
+    flags: int = 0,
+    appended_at: int = 0,
+    *,
+    has_markers: bool = False,
 ) -> bytes:
     """The complete header of a PUBLISH command."""
-    return _STAMP.pack(PUBLISH, FORMAT_VERSION, flags, queue, partition, count, base_offset, appended_at)
+    version = _VERSION_WITH_MARKERS if has_markers else FORMAT_VERSION
+    return _STAMP.pack(PUBLISH, version, flags, queue, partition, count, base_offset, appended_at)
 
 
 def read_stamp(command_header: bytes) -> Stamp:
@@ -396,8 +408,9 @@ def read_stamp(command_header: bytes) -> Stamp:
     kind, version, flags, queue, partition, count, base_offset, appended_at = _STAMP.unpack(command_header)
     if kind != PUBLISH or (appended_at and not flags & IMPORTED):
         raise Corrupted(f"a command of kind {kind} is not a publish, or its reserved bytes are set")
-    if version != FORMAT_VERSION:
-        raise UnsupportedVersion(f"stamp format {version} is not known, only {FORMAT_VERSION}")
+    has_markers = version == _VERSION_WITH_MARKERS
+    if version != FORMAT_VERSION and not has_markers:
+        raise UnsupportedVersion(f"stamp format {version} is not known; upgrade raftq")
     if not 1 <= count <= MAX_BATCH_MESSAGES:
         raise Corrupted(f"a stamp names 1 to {MAX_BATCH_MESSAGES} messages, not {count}")
-    return Stamp(queue, partition, base_offset, count, flags, appended_at)
+    return Stamp(queue, partition, base_offset, count, flags, appended_at, has_markers)

@@ -123,6 +123,7 @@ Rules
     (`consuming.leases`), and keys are served one at a time (`ordering.message_groups`).
 18. [3] No delivery exceeds the partition's share of `max_in_flight` or `delivery_rate`, or a key's limits
     (`delivery_limits`, `consuming.limited`). A fair queue serves keys in turn (`ordering.fair`).
+19. [10] A dead letter that returns to one subscription is discarded in the others ("foreign"; `producing.foreign`).
 
 Files
 -----

@@ -49,6 +49,7 @@ from raftq.broker.queue.journal import MessageChange
 from raftq.broker.queue.moving import backups, dispatch, guests, loading, losses, standby, target
 from raftq.broker.queue.producing import apply_budget
 from raftq.broker.queue.producing.admit import QueueAdmission
+from raftq.broker.queue.producing.foreign import QueueNames
 from raftq.broker.queue.producing.publish import publish, publish_plain
 from raftq.broker.queue.replies import Delivery, Received, StoredReply, Ticked
 from raftq.broker.queue.snapshots import encoding
@@ -161,10 +162,12 @@ _WITHOUT_SESSION: Final = frozenset(
 class QueueMachine:
     """One group's partitions, sessions and producers. Implements `raftq.log.machine.Machine`, `Retaining`."""
 
-    __slots__ = ("_state",)
+    __slots__ = ("_queue_names", "_state")
 
-    def __init__(self) -> None:
+    def __init__(self, *, queue_names: QueueNames = lambda _: None) -> None:
+        """Only a leader's admission reads `queue_names`, so no state depends on them."""
         self._state = QueueGroupState()
+        self._queue_names = queue_names
 
     def apply(self, meta: Meta, header: bytes, body: Buffer) -> Result[object]:
         kind = header[0] if header else 0
@@ -255,7 +258,7 @@ class QueueMachine:
         return self._state.journal or ()
 
     def admission(self) -> QueueAdmission:
-        return QueueAdmission(self._state)
+        return QueueAdmission(self._state, self._queue_names)
 
     def next_deadline(self) -> Micros | None:
         first = 0 if self._state.has_pending_scan() else self._state.deadlines.first()

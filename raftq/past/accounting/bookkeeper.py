@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, Final, Literal
 
 from raftq.base import endings
-from raftq.base.batch import PUBLISH, Buffer, read_header
+from raftq.base.batch import PUBLISH, Buffer, read_header, read_stamp
 from raftq.base.ids import GENERATION_OFFSETS
 from raftq.broker.queue.commands import layout, leases, move
 from raftq.broker.queue.commands.core import Configure
@@ -75,7 +75,7 @@ class Bookkeeper:
         step = Step(meta.index, meta.log_time, kind, command, reply, self.violations, self._caught_up, broker.level)
         addressed = None
         if kind == PUBLISH:
-            self._publish(step, body, broker)
+            self._publish(step, header, body, broker)
         elif command is None:
             self._read_reply(step, broker)
         else:
@@ -108,13 +108,14 @@ class Bookkeeper:
 
     # --- Before the changes -------------------------------------------------------------------
 
-    def _publish(self, step: Step, body: Buffer, broker: Broker) -> None:
+    def _publish(self, step: Step, stamp: bytes, body: Buffer, broker: Broker) -> None:
         if not isinstance(step.reply, Published):  # A move's copy of a batch publishes nothing.
             return
         header = read_header(body)
         books = self._in_service((header.queue, header.partition))
         if books is not None:
-            publishing.publish(step, books, StoredBatch(header, body, step.now, self._lead), broker.level)
+            batch = StoredBatch(header, body, step.now, self._lead)
+            publishing.publish(step, books, batch, broker.level, has_markers=read_stamp(stamp).has_markers)
             self.checked[BALANCE] += header.count * len(books.accounts)
 
     def _read_reply(self, step: Step, broker: Broker) -> None:

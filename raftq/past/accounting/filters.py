@@ -1,11 +1,15 @@
-"""Decides whether a subscription's filter wants a message.
+"""Decides whether a subscription's filter wants a message, and which subscription a returned dead letter is for.
 
-It follows the definition word by word. It shares no code with `raftq.base.filters`, and so none of its bugs.
+It follows the definitions word by word. It shares no code with `raftq.base.filters` or `raftq.base.batch.returned`,
+and so none of their bugs.
 """
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
+
+from raftq.base.batch import Batch
+from raftq.base.reserved_names import RETURNED_HEADER
 
 ValuesByHeader = Mapping[str, Sequence[Any]]
 """A filter as a client gives it, or as its stored JSON has it."""
@@ -17,6 +21,22 @@ def wants(values_by_header: ValuesByHeader, headers: Mapping[str, object]) -> bo
         any(_value_matches(value, found) for found in _offered(name, headers) for value in values)
         for name, values in values_by_header.items()
     )
+
+
+def addressees(batch: Batch, subscriptions: Iterable[str]) -> dict[int, str]:
+    """Return, by position, the only one of these subscriptions that each returned dead letter is for.
+
+    The batch's stamp must say that it has markers, because only the leader could check the queue that they name.
+    """
+    names = set(subscriptions)
+    found = {}
+    for position, headers in enumerate(batch.headers()):
+        marker = headers.get(RETURNED_HEADER)
+        words = marker.split(" ") if isinstance(marker, str) else []
+        addressee = " ".join(words[1:-1])
+        if addressee in names and words[-1] == str(batch.times[position]):
+            found[position] = addressee
+    return found
 
 
 def _offered(name: str, headers: Mapping[str, object]) -> list[object]:

@@ -1,18 +1,18 @@
 """Enters a stored batch into the books, and works out which of its messages must end at once.
 
-Deduplication comes first, then the filter, then lateness and expiry. A batch's keys and headers are read only if
-a rule needs them.
+Deduplication comes first, then filters and markers, then lateness and expiry. A batch's keys and headers are read
+only if a rule needs them.
 """
 
 from collections.abc import Iterable, Mapping
 
 from raftq.base import levels
 from raftq.base.batch import DEDUP, HEADERS, Batch, column, decode_headers
-from raftq.base.endings import FILTERED, LATE, REPEATED
+from raftq.base.endings import FILTERED, FOREIGN, LATE, REPEATED
 from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.errors import ProtocolError
 from raftq.past.accounting.books import EXPIRED_ALREADY, Account, PartitionBooks, uses_keys
-from raftq.past.accounting.filters import wants
+from raftq.past.accounting.filters import addressees, wants
 from raftq.past.accounting.limits import NO_KEY
 from raftq.past.accounting.sizes import sized_runs, sizes_in, uses_sizes
 from raftq.past.accounting.step import BALANCE, Duty, Step
@@ -21,11 +21,12 @@ from raftq.past.accounting.times import NEVER, StoredBatch
 _IF_THEY_WAIT = {
     REPEATED: "are duplicates by their dedup id, but were not discarded",
     FILTERED: "do not match the filter, but were not discarded",
+    FOREIGN: "have returned to another subscription, but were not discarded",
     LATE: "missed the reorder window, but did not become dead letters",
 }
 
 
-def publish(step: Step, books: PartitionBooks, batch: StoredBatch, level: int) -> None:
+def publish(step: Step, books: PartitionBooks, batch: StoredBatch, level: int, *, has_markers: bool) -> None:
     config = books.config
     base = books.next_offset
     end = books.next_offset = base + batch.header.count
@@ -39,7 +40,10 @@ def publish(step: Step, books: PartitionBooks, batch: StoredBatch, level: int) -
     has_filters = any(account.filter for account in books.accounts.values())
     by_headers = _positions_by_headers(batch) if has_filters else {}
     groups = [(_decoded(encoded), positions) for encoded, positions in by_headers.items()]
-    for account in books.accounts.values():
+    returned = addressees(Batch(batch.body, batch.header), books.accounts) if has_markers else {}
+    for name, account in books.accounts.items():
+        if foreign := [position for position, addressee in returned.items() if addressee != name]:
+            _must_end(step, books, account, FOREIGN, _offsets(base, foreign))
         if repeated:
             _must_end(step, books, account, REPEATED, _offsets(base, repeated))
         if late:

@@ -183,6 +183,7 @@ _RULES: Final = {
     (_DISCARDED, endings.TTL_EXPIRED): _Rule(_Claim.expired, "they were not due to expire in that way"),
     (_DISCARDED, endings.OVERFLOW): _Rule(_Claim.evicted, "the queue's limits do not call for that"),
     (_DISCARDED, endings.FILTERED): _Rule(_Claim.permitted, "they match the filter"),
+    (_DISCARDED, endings.FOREIGN): _Rule(_Claim.permitted, "they have not returned to another subscription"),
     (_DISCARDED, endings.REPEATED): _Rule(_Claim.permitted, "they are not duplicates"),
     (_DISCARDED, endings.ACKED_LATE): _Rule(_Claim.acked_late, _NO_COMMAND),
     (_DISCARDED, endings.CANCELLED): _Rule(_Claim.cancelled, "no cancel applies to them"),

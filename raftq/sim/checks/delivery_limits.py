@@ -155,7 +155,7 @@ class LimitModel:
         usage.unsettled = {
             each: None
             for each in offsets
-            if each not in usage.subscription.unwanted and (each not in messages or messages[each].ended != "settled")
+            if each not in usage.subscription.withheld and (each not in messages or messages[each].ended != "settled")
         }
         usage.seen = max(usage.seen, end)
         return usage.unsettled

@@ -39,7 +39,7 @@ def check_filtered(machine: QueueMachine, where: PartitionKey, model: PartitionM
             if is_unwanted != (status.reason == "filtered"):
                 kind = "an unwanted" if is_unwanted else "a wanted"
                 raise ViolationError(f"{kind} message has {status} in {counts.name}: offset {offset} of {where}")
-        unwanted = len(expected.unwanted)
+        unwanted = len(expected.withheld)
         unsettled = expected.unsettled(model.next_offset)
         held = counts.ready + counts.in_flight + counts.delayed + counts.dead
         if held > unsettled or counts.discarded < unwanted or counts.settled != expected.settled:

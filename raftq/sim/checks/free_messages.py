@@ -36,7 +36,7 @@ def _has_ended(partition: PartitionModel, subscription: SubscriptionModel, offse
     if message is not None:
         return bool(message.ended)
     return (
-        offset in subscription.unwanted or offset in partition.undeliverable or partition.has_certainly_expired(offset)
+        offset in subscription.withheld or offset in partition.undeliverable or partition.has_certainly_expired(offset)
     )
 
 

@@ -236,7 +236,7 @@ class _MessageOutcomes:
         if subscription is None:
             return
         # Its filter does not match it, or it is a dead letter that was redriven for another subscription.
-        is_passed_over = offset in subscription.unwanted or offset in subscription.foreign
+        is_passed_over = offset in subscription.withheld or offset in subscription.foreign
         if is_passed_over or offset < subscription.start:
             self._unwanted.add(record)
             return

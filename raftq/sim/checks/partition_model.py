@@ -17,10 +17,11 @@ from typing import NamedTuple
 
 from raftq.base import levels
 from raftq.base.batch import Batch, Buffer, column
+from raftq.base.endings import FILTERED, FOREIGN
 from raftq.base.ids import Partition, QueueId
 from raftq.broker.queue.config import BY_KEY, DEFAULT_SUBSCRIPTION, REJECT, QueueConfig
 from raftq.past.accounting.duplicates import DedupWindow
-from raftq.past.accounting.filters import ValuesByHeader, wants
+from raftq.past.accounting.filters import ValuesByHeader, addressees, wants
 from raftq.past.accounting.limits import is_exhausted
 from raftq.past.accounting.times import NEVER, StoredBatch, each_time
 from raftq.sim.checks.cancellations import UncertainCancellations
@@ -101,7 +102,9 @@ class SubscriptionModel:
         self.unwanted: set[int] = set()
         """The offsets that its filter does not match. Deduplication comes first, so none is a duplicate."""
         self.foreign: set[int] = set()
-        """The dead letters that were redriven for another subscription. Clients skip them."""
+        """The dead letters that were redriven for another subscription. Clients skip those not `withheld`."""
+        self.withheld: set[int] = set()
+        """The offsets that are discarded as they are published: the unwanted ones, and foreign ones that are marked."""
         self.redriven: set[int] = set()
         """Its own redriven dead letters, which no earlier expiry or removal ends."""
         self.most_unsettled = 0
@@ -112,18 +115,21 @@ class SubscriptionModel:
         """Whether it may be gone, or be in the process of being emptied, without the model's knowledge."""
         self._settled_end = start
 
+    def reason_withheld(self, offset: int) -> str:
+        return FILTERED if offset in self.unwanted else FOREIGN
+
     def first_unsettled(self) -> int:
         """Return the lowest offset that is wanted, and that no consumer has settled."""
         while True:
             message = self.messages.get(self._settled_end)
             is_settled = message is not None and message.ended == "settled"
-            if not is_settled and self._settled_end not in self.unwanted:
+            if not is_settled and self._settled_end not in self.withheld:
                 return self._settled_end
             self._settled_end += 1
 
     def unsettled(self, next_offset: int) -> int:
         """The number of wanted messages that no consumer has settled."""
-        return next_offset - self.start - len(self.unwanted) - self.settled
+        return next_offset - self.start - len(self.withheld) - self.settled
 
 
 class PartitionModel:
@@ -251,7 +257,7 @@ class PartitionModel:
             message = subscription.messages.get(offset)
             if message is not None and (message.is_unacked or message.ended):
                 return False
-            if offset in subscription.unwanted:
+            if offset in subscription.withheld:
                 continue
             if subscription.expires or self.may_end_unsettled(subscription, offset):
                 return False
@@ -327,12 +333,21 @@ class PartitionModel:
             for name, subscription in self.subscriptions.items():
                 if not wants(subscription.filter, headers):
                     subscription.unwanted.add(offset)
+                    subscription.withheld.add(offset)
                 elif is_foreign(name, headers):
                     subscription.foreign.add(offset)
         for each in self.subscriptions.values():
             each.most_unsettled = max(each.most_unsettled, each.unsettled(self.next_offset))
 
-    def publish(self, stored: StoredBatch, level: int) -> list[tuple[int, int]]:
+    def _withhold_foreign(self, body: Buffer, base: int) -> None:
+        for position, addressee in addressees(Batch(bytes(body)), self.subscriptions).items():
+            if base + position in self.undeliverable:
+                continue
+            for name, subscription in self.subscriptions.items():
+                if name != addressee:
+                    subscription.withheld.add(base + position)
+
+    def publish(self, stored: StoredBatch, level: int, *, has_markers: bool) -> list[tuple[int, int]]:
         """Add a batch. Return each duplicate's index in the batch, with its original's offset."""
         batch, body, now, _ = stored
         base = self.next_offset
@@ -346,6 +361,8 @@ class PartitionModel:
             self.undeliverable[base + position] = "a duplicate"
         if self.has_filters:
             self._match(body, base)
+        if has_markers:
+            self._withhold_foreign(body, base)
         for position in stored.late(self.config):
             for subscription in self.subscriptions.values():
                 subscription.messages[base + position] = late = MessageState(0)
@@ -417,8 +434,8 @@ class PartitionModel:
 
     def problem(self, subscription: SubscriptionModel, offset: int, *, now: int) -> str:
         """Why the message must not be delivered now, or "". The caller checks whether it is in flight."""
-        if offset in subscription.unwanted:
-            return "although its filter does not match it"
+        if offset in subscription.withheld:
+            return f"although it is {subscription.reason_withheld(offset)}"
         message = subscription.messages.get(offset)
         if message is not None and message.ended:
             return f"after it was {message.ended}"
@@ -461,7 +478,7 @@ class PartitionModel:
         if self.config.is_log and not has_left_log:
             return False
         for subscription in self.subscriptions.values():
-            if offset in subscription.unwanted:
+            if offset in subscription.withheld:
                 continue
             message = subscription.messages.get(offset)
             if not (has_left_log if message is None else message.ended == "settled"):
@@ -473,7 +490,7 @@ class PartitionModel:
         message, config = subscription.messages.get(offset), self.config
         return (
             offset in self.undeliverable
-            or offset in subscription.unwanted
+            or offset in subscription.withheld
             or offset in self.maybe_cancelled
             or self.may_have_expired(offset)
             or config.overflow != REJECT

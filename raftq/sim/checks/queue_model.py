@@ -214,12 +214,15 @@ class QueueModel:
 
     def _publish(self, meta: Meta, stamp_header: bytes, body: Buffer, reply: object) -> None:
         assert isinstance(reply, Published), "a publish that is in the log is not refused"
-        where = read_stamp(stamp_header)[:2]
+        stamp = read_stamp(stamp_header)
+        where = (stamp.queue, stamp.partition)
+        if stamp.has_markers and not levels.FOREIGN_DISCARDS.at(self._level):
+            raise ViolationError(f"{where} took a stamp with markers at feature level {self._level}")
         if (partition := self.partitions.get(where)) is None:
             raise ViolationError(f"{where} took a publish in a group where it is not in service")
         base = partition.next_offset
         stored = StoredBatch(read_header(body), body, meta.log_time, self._lead)
-        repeated = partition.publish(stored, self._level)
+        repeated = partition.publish(stored, self._level, has_markers=stamp.has_markers)
         self._locations.limits[where].published(base)
         if partition.has_filters:
             self._filtered_from.setdefault(where, base)

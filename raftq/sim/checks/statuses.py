@@ -73,11 +73,11 @@ def _awaits_requeue(status: StatusFields, model: PartitionModel, subscription: S
 def _is_possible(status: StatusFields, model: PartitionModel, subscription: SubscriptionModel, offset: int) -> bool:
     if offset < subscription.start:
         return status.state == "unknown"
-    if offset in subscription.unwanted:
-        return status.reason == "filtered" or status.state == "unknown"
+    if offset in subscription.withheld:
+        return status.reason == subscription.reason_withheld(offset) or status.state == "unknown"
     if status.reason in _UNMODELED_REASONS:
         return True
-    if status.reason == "filtered":
+    if status.reason in {"filtered", "foreign"}:
         return False
     message = subscription.messages.get(offset)
     if message is not None and message.ended == "settled":

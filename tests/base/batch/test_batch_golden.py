@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from raftq.base.batch import Batch, dedup_hash, encode, encode_stamp, key_hash, verify
+from raftq.base.batch import Batch, dedup_hash, encode, encode_stamp, key_hash, read_stamp, verify
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "batch"
 NOON = 1_760_000_000_000_000
@@ -89,6 +89,13 @@ def test_splitting_gives_the_golden_bytes(name):
 def test_the_stamp_gives_the_golden_bytes():
     stamp = encode_stamp(queue=7, partition=3, base_offset=2**40 + 5, count=630, flags=1)
     same_as_golden("stamp", stamp)
+    assert not read_stamp(stamp).has_markers
+
+
+def test_a_stamp_with_markers_gives_the_golden_bytes():
+    stamp = encode_stamp(queue=7, partition=3, base_offset=2**40 + 5, count=630, flags=1, has_markers=True)
+    same_as_golden("stamp_with_markers", stamp)
+    assert read_stamp(stamp) == (7, 3, 2**40 + 5, 630, 1, 0, True)
 
 
 def test_hashes_are_those_that_other_clients_compute():

@@ -32,7 +32,7 @@ def test_a_stamp_of_another_length_is_refused():
 
 @pytest.mark.parametrize(
     ("position", "value", "error"),
-    [(0, 2, Corrupted), (1, 2, UnsupportedVersion), (31, 1, Corrupted), (12, 0, Corrupted), (14, 2, Corrupted)],
+    [(0, 2, Corrupted), (1, 3, UnsupportedVersion), (31, 1, Corrupted), (12, 0, Corrupted), (14, 2, Corrupted)],
 )
 def test_another_kind_version_or_count_is_refused(position, value, error):
     wrong = bytearray(GOOD)

@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 
-from queue_world import NOON, copy_of, with_ready
+from queue_world import NAMES, NOON, copy_of, with_ready
 
 from raftq.base.batch import PUBLISH, read_stamp
 from raftq.base.limits import FEATURE_LEVEL
@@ -26,7 +26,7 @@ class Group:
 
     def __init__(self, origin=1, clock=None, *, skew=0, index=0, level=FEATURE_LEVEL):
         self.origin, self.clock, self.skew, self.index = origin, clock or Clock(), skew, index
-        self.machine, self.follower = QueueMachine(), QueueMachine()
+        self.machine, self.follower = QueueMachine(queue_names=NAMES.get), QueueMachine()
         self.admission = self.machine.admission()
         self.stored = defaultdict(list)
         """The batches in its log, by queue, partition and arrival."""

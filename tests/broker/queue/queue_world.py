@@ -24,6 +24,7 @@ from raftq.sim.checks.offset_bounds import check_offset_bounds
 NOON = 1_760_000_000_000_000
 SECOND = 1_000_000
 QUEUE = 1
+NAMES = {QUEUE: "orders"}
 DEFAULT = "default"
 
 
@@ -108,7 +109,7 @@ class CheckedQueue:
     """One group. Every command is an entry of its own, applied at once."""
 
     def __init__(self, *, partitions=1, configure=True, **options):
-        self.machine = QueueMachine()
+        self.machine = QueueMachine(queue_names=NAMES.get)
         self.admission = self.machine.admission()
         self.index = 0
         self.now = NOON
@@ -328,7 +329,7 @@ def check_digest(machine):
 
 
 def copy_of(machine):
-    copy = QueueMachine()
+    copy = QueueMachine(queue_names=NAMES.get)
     copy.restore(iter(list(machine.snapshot())))
     return copy
 

@@ -6,7 +6,9 @@ Sessions store their errors as replies. Those texts are therefore snapshot data,
 from collections.abc import Iterator
 from typing import Final
 
-from raftq.base.endings import CANCELLED, FILTERED, SETTLED_BEFORE
+from raftq.base import levels
+from raftq.base.endings import CANCELLED, FILTERED, FOREIGN, SETTLED_BEFORE
+from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.reserved_names import READY_CANCELS_CURSOR
 from raftq.broker.queue.commands.offsets import Cancel
 from raftq.broker.queue.effects import Result
@@ -37,7 +39,7 @@ def cancel(state: QueueGroupState, _: Meta, command: Cancel) -> Result[Purged]:
         for start, stop in list(partition.timers.scheduled.waiting.covered(*part)):
             _discard(state, partition, start, stop)
     if command.ready:  # Without it, only scheduled messages are cancelled.
-        for start, stop in waiting_everywhere(partition, command):
+        for start, stop in waiting_everywhere(partition, command, level=state.level):
             if _discard(state, partition, start, stop):
                 partition.cursors[READY_CANCELS_CURSOR] = _MARKER_OFFSET
     cancelled = RangeSet()
@@ -62,7 +64,7 @@ def _discard(state: QueueGroupState, partition: Partition, start: int, stop: int
     return has_discarded
 
 
-def waiting_everywhere(partition: Partition, command: Cancel) -> list[tuple[int, int]]:
+def waiting_everywhere(partition: Partition, command: Cancel, *, level: int = FEATURE_LEVEL) -> list[tuple[int, int]]:
     """Return the chosen offsets that no subscription has in flight, or has acknowledged or otherwise finished.
 
     A message that one subscription has in flight must stay in all of them. Marking it as undeliverable would
@@ -70,10 +72,12 @@ def waiting_everywhere(partition: Partition, command: Cancel) -> list[tuple[int,
     """
     chosen = union(command.ranges)
     too_late = RangeSet()
+    # A copy can bring foreign messages to a lower level, whose older replicas count them as finished.
+    never_had = (FILTERED, SETTLED_BEFORE, FOREIGN) if levels.FOREIGN_DISCARDS.at(level) else (FILTERED, SETTLED_BEFORE)
     for subscription in partition.subscriptions.values():
         # Since the leader evaluated the filters, a subscription without one may have taken this name.
         wanted = union(command.ranges_for(subscription.name)) if subscription.filter else chosen
-        for start, stop in (*_in_flight(subscription, chosen), *_finished(subscription, wanted)):
+        for start, stop in (*_in_flight(subscription, chosen), *_finished(subscription, wanted, never_had)):
             too_late.include(start, stop)
     return [part for start, stop in chosen for part in too_late.missing(start, stop)]
 
@@ -92,16 +96,17 @@ def _in_flight(subscription: Subscription, chosen: RangeSet) -> Iterator[tuple[i
             yield from stored.ranges(start, stop)
 
 
-def _finished(subscription: Subscription, chosen: RangeSet) -> Iterator[tuple[int, int]]:
-    """Yield the chosen ranges that the subscription has acknowledged, dead-lettered or discarded.
+def _finished(subscription: Subscription, chosen: RangeSet, never_had: tuple[str, ...]) -> list[tuple[int, int]]:
+    """Return the chosen ranges that the subscription has acknowledged, dead-lettered or discarded.
 
-    A new subscription lists its backlog as finished until a sweep has enqueued it, so that does not count.
-    Nor do the messages that its filter rejected.
+    Those with a reason in `never_had` do not count. A new subscription, for example, lists its backlog as finished
+    until a sweep has enqueued it.
     """
-    never_had = subscription.discarded_ranges.get(SETTLED_BEFORE, RangeSet())
-    filtered = subscription.discarded_ranges.get(FILTERED, RangeSet())
+    parts: list[tuple[int, int]] = []
     for start, stop in chosen:
         first = min(max(start, subscription.start), stop)
-        for part in subscription.finished.covered(first, stop):
-            for wanted in filtered.missing(*part):
-                yield from never_had.missing(*wanted)
+        parts += subscription.finished.covered(first, stop)
+    for reason in never_had:
+        if discarded := subscription.discarded_ranges.get(reason):
+            parts = [left for part in parts for left in discarded.missing(*part)]
+    return parts

@@ -10,7 +10,16 @@ from itertools import islice
 from typing import Any, Final
 
 from raftq.base import levels
-from raftq.base.endings import CANCELLED, FAILURES, FILTERED, FORMER_DEAD_LETTERS, OVERFLOW, REPEATED, SETTLED_BEFORE
+from raftq.base.endings import (
+    CANCELLED,
+    FAILURES,
+    FILTERED,
+    FOREIGN,
+    FORMER_DEAD_LETTERS,
+    OVERFLOW,
+    REPEATED,
+    SETTLED_BEFORE,
+)
 from raftq.base.reserved_names import READY_CANCELS_CURSOR
 from raftq.broker.queue.config import BY_KEY, BY_TIME, DEAD_LETTER
 from raftq.broker.queue.state.group import SharedState
@@ -215,7 +224,7 @@ def _lost(partition: Partition, start: int, stop: int) -> RangeSet:
     lost = RangeSet()
     for subscription in partition.subscriptions.values():
         missed = _missed(partition, subscription, start, stop)
-        for reason in FILTERED, SETTLED_BEFORE:
+        for reason in FILTERED, FOREIGN, SETTLED_BEFORE:
             for part in subscription.discarded_ranges.get(reason, RangeSet()).covered(start, stop):
                 missed.take(*part)
         for part in missed.covered(max(start, subscription.start), stop):

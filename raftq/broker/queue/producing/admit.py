@@ -23,6 +23,7 @@ Rules:
    rest on publishes in flight, so its reply waits for them, without deferring other proposals.
 9. With filters, only wanted messages count against limits, and matching is charged to the apply budget
    (`filter_admission`). A retry is recognized first, because its original may be older than a filter.
+10. The stamp says whether apply is to discard returned dead letters for other subscriptions (`foreign`).
 """
 
 from collections import deque
@@ -30,6 +31,7 @@ from collections.abc import Iterable, Sequence
 
 from raftq.base import levels
 from raftq.base.batch import (
+    HEADERS,
     KEEPS_AGE,
     KEYS,
     PUBLISH,
@@ -68,7 +70,7 @@ from raftq.broker.queue.commands.set_filter import SetFilter
 from raftq.broker.queue.commands.sweep import Sweep
 from raftq.broker.queue.config import REJECT
 from raftq.broker.queue.consuming.transactions import Transactions
-from raftq.broker.queue.producing import filter_admission, overflow
+from raftq.broker.queue.producing import filter_admission, foreign, overflow
 from raftq.broker.queue.producing.apply_budget import ApplyBudget, command_micros, publish_micros, takers_micros
 from raftq.broker.queue.producing.conditions import ConditionChecker
 from raftq.broker.queue.producing.delivery_options import check_options
@@ -135,6 +137,7 @@ class QueueAdmission:
         "_in_flight",
         "_log_time",
         "_new_producers",
+        "_queue_names",
         "_state",
         "_state_budget",
         "_tails",
@@ -142,8 +145,9 @@ class QueueAdmission:
         "expiring",
     )
 
-    def __init__(self, state: QueueGroupState) -> None:
+    def __init__(self, state: QueueGroupState, queue_names: foreign.QueueNames) -> None:
         self._state = state
+        self._queue_names = queue_names
         self._tails: dict[_Key, _PartitionTail] = {}
         self._in_flight: deque[_ProposedCommand] = deque()
         self._delivers: deque[tuple[Index, bytes]] = deque()
@@ -154,7 +158,7 @@ class QueueAdmission:
         """For each import, the offset after its last admitted batch."""
         self._budget = ApplyBudget()
         self._filter_steps = 0
-        """The cost of filtering the publish or transaction being admitted, in steps of about a microsecond."""
+        """The cost of the filters and markers of the proposal being admitted, in steps of about a microsecond."""
         self._state_budget = StateBudget(state)
         self._log_time = Micros(0)
         self._new_producers = 0
@@ -413,9 +417,17 @@ class QueueAdmission:
             failed = self._check_size_limit(count, partition, tail, size)
         if failed:
             return failed
+        marker_steps = 0
+        if foreign.may_have_foreign(self._state, partition, batch, body):
+            if (later := self._budget.wait()) is not None:
+                return later
+            name, most = self._queue_names(batch.queue), foreign.MAX_STEPS - self._filter_steps
+            marker_steps = foreign.admitted_steps(partition, batch, body, queue_name=name, most=most)
         if tail is None:
             tail = self._tails[key] = _PartitionTail(partition.next_offset)
-        return Admitted(self._take(batch, key, partition, tail, index, size, batch.count - count))
+        unwanted = batch.count - count
+        self._filter_steps += marker_steps
+        return Admitted(self._take(batch, key, partition, tail, index, size, unwanted, has_markers=marker_steps > 0))
 
     def _check_size_limit(
         self, count: int, partition: Partition, tail: _PartitionTail | None, size: int
@@ -436,7 +448,7 @@ class QueueAdmission:
         """The fast path of `admit`, for an uncompressed batch without option columns: return its stamp.
 
         None means that the caller must use `admit`. That is always so without a producer, or with a size
-        limit or `index_keys`. Only filters need the `body`.
+        limit or `index_keys`. Only a batch with headers, or a filter, needs the `body`.
         """
         key = (batch.queue, batch.partition)
         partition = self._state.partitions.get(key)
@@ -455,6 +467,8 @@ class QueueAdmission:
         if not self._state_budget.has_room(key, batch.count, index):
             return None
         if self._check_producer(batch, b"", partition, tail) is not None:
+            return None
+        if batch.flags & HEADERS and foreign.may_have_foreign(self._state, partition, batch, body):
             return None
         if partition.filters.matcher is not None:
             self._filter_steps = 0
@@ -509,6 +523,8 @@ class QueueAdmission:
         index: Index,
         size: int,
         unwanted: int = 0,
+        *,
+        has_markers: bool = False,
     ) -> bytes:
         """Add the batch to the overlay, and return its stamp."""
         base_offset, count = tail.next_offset, batch.count
@@ -529,7 +545,9 @@ class QueueAdmission:
             else:
                 batches.append(entered)
         self._in_flight.append((index, key, tail, count, unwanted, size, number, entered, is_new))
-        return encode_stamp(batch.queue, batch.partition, base_offset, count, partition.arrival)
+        return encode_stamp(
+            batch.queue, batch.partition, base_offset, count, partition.arrival, has_markers=has_markers
+        )
 
     def _check_key_limit(self, batch: Header, body: Buffer, versions: KeyVersions, index: Index) -> Verdict | None:
         """Enforce the limit on indexed keys. Any message in flight may add one, so near the limit new keys wait."""

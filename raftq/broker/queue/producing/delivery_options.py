@@ -1,7 +1,8 @@
 """Applies a batch's delivery options: delay, time to live, priority, ordering and deduplication.
 
-`publish` calls this if the batch or its queue has any of them, or a filter applies. A batch stores a per-message
-option as a column, which takes one linear pass. The messages are then added to each subscription as ranges.
+`publish` calls this if the batch or its queue has any of them, or if subscriptions may get different messages.
+A batch stores a per-message option as a column, which takes one linear pass. The messages are then added to each
+subscription as ranges.
 """
 
 from collections.abc import Iterable, Sequence
@@ -26,7 +27,7 @@ from raftq.base.limits import DELAY_MICROS_MAX
 from raftq.broker.queue.config import BY_TIME, QueueConfig
 from raftq.broker.queue.consuming.requeueing import dead_letter, expire
 from raftq.broker.queue.effects import Effect
-from raftq.broker.queue.producing import filtering
+from raftq.broker.queue.producing import filtering, foreign
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.structures.ranges import union
@@ -62,7 +63,14 @@ def check_options(header: Header, config: QueueConfig) -> InvalidArgument | None
 
 
 def apply_options(
-    state: QueueGroupState, partition: Partition, header: Header, body: Buffer, base: int, now: int
+    state: QueueGroupState,
+    partition: Partition,
+    header: Header,
+    body: Buffer,
+    base: int,
+    now: int,
+    *,
+    has_markers: bool,
 ) -> tuple[tuple[tuple[int, int], ...], tuple[Effect, ...]]:
     """Enqueue a new batch; return (position, offset of the original) of each duplicate, and the effects."""
     # `lead` is how far the group's log time is ahead of the wall clock.
@@ -98,6 +106,9 @@ def apply_options(
         state.apply_cost += header.count // 2
         masks = filtering.masks_of(partition, header, body)  # Which filters each message matches.
         available = filtering.discard_unwanted(partition, masks, base, dict(repeated), now)
+    if has_markers:
+        state.apply_cost += header.count
+        foreign.discard(partition, header, body, base, duplicates=dict(repeated))
     effects: dict[Effect, None] = {}
     for subscription in partition.subscriptions.values():
         for position, _ in repeated:

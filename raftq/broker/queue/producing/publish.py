@@ -1,7 +1,8 @@
 """Applies PUBLISH, which appends a batch to a partition and enqueues it in each subscription.
 
-It reads the batch's header and columns, but never its bodies. Only a partition with filters also reads the
-messages' headers. The command's own header is its stamp: the partition and offsets that admission assigned.
+It reads the batch's header and columns, but never its bodies. It reads the messages' headers only for
+filters, and if the stamp says that it has returned dead letters. The command's own header is its stamp: the
+partition and offsets that admission assigned.
 
 `check_batch` runs at admission. A batch with an option that its queue does not support (priorities, dedup ids)
 is rejected there, never stored without it.
@@ -96,12 +97,14 @@ def publish(state: QueueGroupState, meta: Meta, stamp_header: bytes, body: Buffe
     queue, number, count = header.queue, header.partition, header.count
     partition = state.partitions.get((queue, number))
     base_offset = Offset(partition.sizes.end_offset if partition else 0)
-    # The state determines the stamp, and encoding it is cheaper than decoding it.
+    has_markers = False
+    # The state determines the usual stamp, and encoding it is cheaper than decoding it.
     if partition is None or stamp_header != encode_stamp(queue, number, base_offset, count, partition.arrival):
         stamp = read_stamp(stamp_header)
         assert partition is not None, f"{stamp} was admitted to an unknown partition"
         assert stamp.base_offset == base_offset, f"{stamp} does not continue {base_offset}"
         assert stamp[:4] == (queue, number, base_offset, count), f"{stamp} is of another batch"
+        has_markers = stamp.has_markers
     state.touch(partition)  # Precedes every change, for snapshots in progress.
     config, now = partition.config, meta.log_time
     if not partition.is_plain:  # Its options affect the order or the time of deliveries.
@@ -119,14 +122,16 @@ def publish(state: QueueGroupState, meta: Meta, stamp_header: bytes, body: Buffe
     effects: tuple[Effect, ...] = partition.available  # These wake waiting receives.
     repeated: tuple[tuple[int, int], ...] = ()
     is_filtered = partition.filters.matcher is not None
-    is_plain = partition.is_plain and not delivery_options.has_options(header)
+    is_plain = partition.is_plain and not (has_markers or delivery_options.has_options(header))
     if is_plain and not is_filtered:
         for subscription in partition.subscriptions.values():
             subscription.ready_queue.publish(base_offset, base_offset + count)
     elif is_plain and count == 1:
         effects = filtering.enqueue_single(partition, header, body, base_offset, now)
     else:
-        repeated, effects = delivery_options.apply_options(state, partition, header, body, base_offset, now)
+        repeated, effects = delivery_options.apply_options(
+            state, partition, header, body, base_offset, now, has_markers=has_markers
+        )
     # `versions` is the key index of `index_keys`.
     if partition.versions is not None and (hashes := column(body, header, "key_hash")):
         partition.versions.publish(hashes, base_offset, dict(repeated))
