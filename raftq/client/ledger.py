@@ -15,7 +15,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftq.base import batch
 from raftq.base.observability.logs import logger
-from raftq.base.text.parsing import detect_encoding, parse_path
+from raftq.base.text.parsing import encoding_of, parse_path
 from raftq.base.wire.requests import ACKS_QUORUM, Published
 from raftq.errors import Corrupted, InvalidArgument
 
@@ -143,10 +143,8 @@ class LedgerReader:
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
         """Yield the file's rows. Raises: Corrupted, OSError."""
-        with Path(self.path).open("rb") as raw:
-            encoding = detect_encoding(raw.peek(4)) or "utf-8"
-            with TextIOWrapper(raw, encoding=encoding, errors="replace") as file:
-                yield from self.rows(enumerate(file, 1), is_start=True)
+        with Path(self.path).open("rb") as raw, TextIOWrapper(raw, encoding_of(raw.peek(4)), "replace") as file:
+            yield from self.rows(enumerate(file, 1), is_start=True)
 
     def rows(self, numbered: Iterable[tuple[int, str]], *, is_start: bool) -> Iterator[dict[str, Any]]:
         """Yield the rows in numbered lines, which may be only a part of the ledger.

@@ -13,7 +13,7 @@ from typing import IO, Any, Final, NamedTuple
 
 from raftq.base.env.lookups import files_below
 from raftq.base.limits import MIB
-from raftq.base.text.parsing import detect_encoding, parse_path
+from raftq.base.text.parsing import encoding_of, parse_path
 from raftq.copies.stores.opening import is_s3, open_s3
 from raftq.copies.stores.s3_store import ObjectReader, S3Store
 
@@ -81,8 +81,8 @@ def find_files(given: str | Path, copies: list[IO[str]]) -> list[LedgerFile]:
         found = LedgerFile(str(path), path, 0)
     with found.open() as file:
         start = file.peek(_HEADER_BYTES)
-        encoding = detect_encoding(start) or "utf-8"
-        if found.is_parquet or (found.size and encoding.startswith("utf-8") and b"\n" in start):
+        encoding = encoding_of(start)
+        if found.is_parquet or (found.size and encoding == "utf-8" and b"\n" in start):
             return [found]
         copy = NamedTemporaryFile("w", encoding="utf-8")  # noqa: SIM115 - the caller closes it.
         copies.append(copy)

@@ -88,6 +88,12 @@ def test_doubtful_input_needs_raw(client, run, data):
     assert bodies(client) == [*data.split(b"\n"), data]
 
 
+@pytest.mark.parametrize("line", [b"\0\1\2\3", b"a\0\0\0", b"\0a", b"caf\xe9", b"\xff"])
+def test_a_line_without_a_byte_order_mark_is_never_converted(client, run, line):
+    assert run("send", "orders", input=line + b"\n").exit_code == 0
+    assert bodies(client) == [line]
+
+
 @pytest.mark.parametrize("options", [(), ("--file", "-")])
 def test_oversized_input_is_refused(client, run, options):
     result = run("send", "orders", *options, input=b"x" * (MAX_MESSAGE_BYTES + 2))

@@ -236,10 +236,3 @@ def test_different_errors_stay_apart():
 @pytest.mark.parametrize(("share", "text"), [(1, "100%"), (0.99999, "99.9%"), (0.29, "29%"), (0, "0%"), (None, "-")])
 def test_only_a_perfect_share_is_written_as_100_percent(share, text):
     assert figures.percentage(share) == text
-
-
-@pytest.mark.parametrize(
-    ("seconds", "text"), [(0, "0 s"), (0.0123, "12.3 ms"), (99.96, "100 s"), (150, "2.5 min"), (30 * 86_400, "30 d")]
-)
-def test_durations_have_a_fitting_unit(seconds, text):
-    assert figures.duration(seconds) == text

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from raftq.base.limits import MIB
-from raftq.base.text.parsing import decode_text, detect_encoding, parse_path
+from raftq.base.text.parsing import decode_text, parse_path
 from raftq.errors import InvalidArgument
 
 _BYTES_MAX: Final = 64 * MIB
@@ -41,6 +41,9 @@ def decode_secret(data: bytes, label: str, kind: str) -> str:
 
 
 def decode_pem(data: bytes) -> bytes:
-    """Normalize PEM to what OpenSSL writes. Anything but ASCII is a comment, or was added by an editor."""
-    text = data.decode(detect_encoding(data) or "ascii", "ignore").replace("\0", "")
-    return b"".join(line.strip() + b"\n" for line in text.encode("ascii", "ignore").splitlines())
+    """Normalize PEM to what OpenSSL writes.
+
+    PEM is ASCII, so its encoding does not matter: zero bytes and those above 127 are padding, marks or comments.
+    """
+    text = data.decode("ascii", "ignore").replace("\0", "")
+    return b"".join(line.strip() + b"\n" for line in text.encode().splitlines())

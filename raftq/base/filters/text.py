@@ -13,7 +13,6 @@ from raftq.base.filters import Exact, Filter, copy_filter, describe_filter, enco
 from raftq.errors import InvalidArgument
 
 _EXAMPLE: Final = '{"type": ["order.*.paid", "refund.#"], "region": "eu"}'
-_BYTE_ORDER_MARK: Final = "\ufeff"
 _OTHER_SYNTAX: Final = re.compile(r"""[,;|=!<>~'"\u2018\u2019\u201c\u201d\[\]{}\r\n]""")
 """What a list, a comparison or stray quotes would leave in a name or a pattern."""
 _WILDCARD_INSIDE_WORD: Final = re.compile(r"[^.][*#]|[*#][^.]")
@@ -42,7 +41,8 @@ def parse_filter_flags(texts: Sequence[str] | None) -> Filter | None:
     """Return the filter of all `--filter` flags, or None without one. Raises: InvalidArgument."""
     if not texts:
         return None
-    flags = [text.removeprefix(_BYTE_ORDER_MARK).strip() for text in texts]
+    # `--filter "$(cat FILE)"` passes the file's byte order mark on.
+    flags = [text.removeprefix("\ufeff").strip() for text in texts]
     if not any(flag.startswith("{") for flag in flags):
         given = _parse_pairs(flags)
     elif len(flags) == 1:
@@ -55,7 +55,7 @@ def parse_filter_flags(texts: Sequence[str] | None) -> Filter | None:
 def parse_filter_json(text: str) -> dict[str, Any]:
     """Parse a JSON object, without checking its values. Raises: InvalidArgument."""
     try:
-        found = json.loads(text.removeprefix(_BYTE_ORDER_MARK), object_pairs_hook=_without_repeats)
+        found = json.loads(text, object_pairs_hook=_without_repeats)
     except InvalidArgument:
         raise
     except (ValueError, RecursionError) as error:

@@ -4,7 +4,7 @@ The library, the command line and configuration files all parse here. Ambiguous 
 with a message that names the cause; it is never guessed. Callers check ranges, except for times in microseconds.
 """
 
-import codecs
+import json
 import re
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
@@ -54,14 +54,6 @@ _WRITTEN_BYTES: Final = (
 
 LOST_AND_FOUND: Final = "lost+found"
 """The file system's own directory at the top of a volume. Only root can read it."""
-
-BYTE_ORDER_MARKS: Final = {
-    codecs.BOM_UTF32_LE: "UTF-32",  # First: it starts with the mark of UTF-16.
-    codecs.BOM_UTF32_BE: "UTF-32",
-    codecs.BOM_UTF16_LE: "UTF-16",
-    codecs.BOM_UTF16_BE: "UTF-16",
-    codecs.BOM_UTF8: "UTF-8-SIG",
-}
 
 
 def parse_duration(value: object, name: str) -> float:
@@ -211,9 +203,11 @@ def is_empty(directory: Path) -> bool:
     return all(each.name == LOST_AND_FOUND for each in directory.glob("*"))
 
 
-def detect_encoding(start: bytes) -> str | None:
-    """Return the encoding that the byte order mark at the start of a file names, if any."""
-    return next((name for mark, name in BYTE_ORDER_MARKS.items() if start.startswith(mark)), None)
+def encoding_of(start: bytes) -> str:
+    """The encoding that the byte order mark in a file's first four bytes names, and without one "utf-8"."""
+    encoding = json.detect_encoding(start)
+    # It names a byte order only if it has guessed from zero bytes. A guess could change a secret or a body.
+    return "utf-8" if encoding.endswith(("-le", "-be")) else encoding
 
 
 def decode_text(data: bytes, name: str) -> str:
@@ -222,7 +216,7 @@ def decode_text(data: bytes, name: str) -> str:
     Raises: InvalidArgument.
     """
     try:
-        text = data.decode(detect_encoding(data) or "utf-8")
+        text = data.decode(encoding_of(data))
     except UnicodeDecodeError as error:
         # Not chained: the error holds the file's content, which may be secret.
         line = data.count(b"\n", 0, error.start) + 1

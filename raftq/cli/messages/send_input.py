@@ -6,13 +6,12 @@ import os
 import re
 import stat
 from bisect import bisect_left
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Sequence
 from itertools import compress
 from typing import Any, Final, NamedTuple, cast
 
 from raftq.base.limits import MAX_BATCH_BYTES, MAX_MESSAGE_BYTES
-from raftq.base.text.parsing import BYTE_ORDER_MARKS, detect_encoding
+from raftq.base.text.parsing import encoding_of
 from raftq.cli.messages.send_json import MessageParser
 from raftq.errors import InvalidArgument, MessageTooLarge
 
@@ -22,6 +21,7 @@ READ_BYTES = 256 * 1024
 JSON_LINE_BYTES: Final = 6 * MAX_BATCH_BYTES
 """JSON escapes a control character in six bytes."""
 
+_MARK_BYTES_MAX: Final = 4
 _UNMARKED_UTF16: Final = re.compile(rb"\0?(?:[\t\r -~]\0){2,}\n(?:\0|$)")
 _RAW_ADVICE: Final = "save it as UTF-8, or use --raw to send its bytes unchanged"
 
@@ -131,10 +131,10 @@ async def _as_utf8(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     start = b""
     async for chunk in chunks:
         start += chunk
-        if not any(mark.startswith(start) for mark in BYTE_ORDER_MARKS):
+        if len(start) >= _MARK_BYTES_MAX or b"\n" in start:
             break
-    encoding = detect_encoding(start)
-    if encoding is None or start.startswith(codecs.BOM_UTF8):
+    encoding = encoding_of(start)
+    if encoding.startswith("utf-8"):
         if _UNMARKED_UTF16.match(start):
             raise InvalidArgument(f"the input looks like UTF-16 without a byte order mark; {_RAW_ADVICE}")
         yield start.removeprefix(codecs.BOM_UTF8)
@@ -143,29 +143,15 @@ async def _as_utf8(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
         return
     decoder = codecs.getincrementaldecoder(encoding)()
     try:
-        for text in _decode(decoder, start):
-            yield text
+        yield decoder.decode(start).encode()
         async for chunk in chunks:
-            for text in _decode(decoder, chunk):
-                yield text
+            yield decoder.decode(chunk).encode()
         decoder.decode(b"", final=True)
-    except UnicodeError as error:
-        raise InvalidArgument(f"the input starts like {encoding} but is not valid {encoding}; {_RAW_ADVICE}") from error
-
-
-def _decode(decoder: codecs.IncrementalDecoder, chunk: bytes) -> Iterator[bytes]:
-    """Yield the chunk as UTF-8. Raises: UnicodeError, after yielding the text before the error."""
-    state = decoder.getstate()
-    try:
-        yield decoder.decode(chunk).encode()
-    except UnicodeError:
-        decoder.setstate(state)
-        valid = []
-        with suppress(UnicodeError):
-            for position in range(len(chunk)):
-                valid.append(decoder.decode(chunk[position : position + 1]))
-        yield "".join(valid).encode()
-        raise
+    except UnicodeDecodeError as error:
+        valid = error.object[: error.start].decode(error.encoding)
+        yield valid.removeprefix("\ufeff").encode()
+        name = encoding.upper()
+        raise InvalidArgument(f"the input starts like {name} but is not valid {name}; {_RAW_ADVICE}") from error
 
 
 async def _chunks(stream: Any) -> AsyncIterator[bytes]:

@@ -12,6 +12,7 @@ from raftq.base.text.durations import rounded_duration
         (0.000_25, "0.25 ms"),
         (0.25, "250 ms"),
         (1.234, "1.23 s"),
+        (99.96, "100 s"),
         (119, "119 s"),
         (120, "2 min"),
         (9_000, "2.5 h"),
