@@ -9,7 +9,6 @@ the raftq in another directory. Other options go to the audit, such as --master 
 
 import argparse
 import json
-import os
 import subprocess
 import sys
 import tempfile
@@ -20,8 +19,10 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, TextIO
 
+import psutil
+
 from raftq.base.limits import SEGMENT_BYTES_MAX, SNAPSHOT_EVERY_ENTRIES
-from raftq.bench.brokers.processes import has_ended
+from raftq.bench.brokers.processes import has_ended, processes_in
 from raftq.client.ledger import digest_of, header_line
 from raftq.log.log_replay import Replay
 from raftq.log.raft.entry import COMMANDS, Command, Entry, build
@@ -82,22 +83,19 @@ def write(directory: Path, jobs: int, width: int) -> None:
         writer.close(last)
 
 
-def sample(session: int) -> Iterator[tuple[str, str, float, int]]:
+def sample(session: int) -> Iterator[tuple[int, str, float, int]]:
     """The id, kind, CPU seconds and resident bytes of each process in a session."""
-    for pid in filter(str.isdecimal, (each.name for each in Path("/proc").iterdir())):
-        with suppress(OSError):
-            if os.getsid(int(pid)) == session:
-                name, _, rest = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")
-                fields = rest.split()
-                kind = "driver" if int(pid) == session else "jvm" if "java" in name else "workers"
-                seconds = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-                yield pid, kind, seconds, int(fields[21]) * os.sysconf("SC_PAGE_SIZE")
+    for _, process in processes_in({session}):
+        with suppress(psutil.Error):
+            kind = "driver" if process.pid == session else "jvm" if "java" in process.name() else "workers"
+            times = process.cpu_times()
+            yield process.pid, kind, times.user + times.system, process.memory_info().rss
 
 
 def run_sampled(command: list[str], checkout: Path) -> tuple[dict[str, Any], dict[str, Any]]:
     """The JSON that a command prints, and the CPU time and peak memory of each kind of its processes."""
     kinds = "driver", "jvm", "workers"
-    used: dict[str, tuple[str, float]] = {}
+    used: dict[int, tuple[str, float]] = {}
     peaks = dict.fromkeys(kinds, 0)
     with tempfile.TemporaryFile() as output:
         child = subprocess.Popen(command, cwd=checkout, stdout=output, start_new_session=True)

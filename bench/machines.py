@@ -9,6 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Self
 
+import psutil
+
 from raftq.base.process_names import process_name
 from raftq.embedded.address import Address
 from raftq.embedded.launcher.local_data import in_use
@@ -77,13 +79,13 @@ class Machines:
     def process_ids(self, name: str) -> dict[str, int]:
         """The children of a machine's supervisor, by their names."""
         found = {}
-        for process in Path("/proc").glob("[0-9]*"):
-            with suppress(OSError):
-                words = (process / "cmdline").read_text(errors="replace").split("\0")
+        for process in psutil.process_iter():
+            with suppress(psutil.Error):
+                words = process.cmdline()
                 is_child = "--supervised" in words and "--data" in words
                 data = Path(words[words.index("--data") + 1]) if is_child else None
                 if data is not None and data.is_relative_to(self.directory / name):
-                    found[words[words.index("--name") + 1]] = int(process.name)
+                    found[words[words.index("--name") + 1]] = process.pid
         return found
 
     def stop(self, name: str, number: int = signal.SIGTERM) -> int:

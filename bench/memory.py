@@ -23,6 +23,7 @@ from pathlib import Path
 from raftq import AsyncClient
 from raftq.base.env.entropy import RealEntropy
 from raftq.base.env.network import RealNetwork
+from raftq.bench.brokers.processes import memory_of
 from raftq.embedded.address import free_addresses
 
 NAMES = ("n1", "n2", "n3")
@@ -56,10 +57,10 @@ def running_nodes(options: argparse.Namespace, addresses: list[str]) -> Iterator
 
 
 def peak_megabytes(node: subprocess.Popen[bytes]) -> int:
-    for line in Path(f"/proc/{node.pid}/status").read_text().splitlines():
-        if line.startswith("VmHWM:"):
-            return int(line.split()[1]) * 1024 // 1_000_000
-    raise SystemExit(f"a node has exited with status {node.wait()}")
+    if node.poll() is not None:
+        raise SystemExit(f"a node has exited with status {node.returncode}")
+    _resident, peak = memory_of(node.pid)
+    return peak // 1_000_000
 
 
 async def terms(admin: AsyncClient) -> list[int]:

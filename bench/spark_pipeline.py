@@ -29,6 +29,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from raftq.base.env import loop
 from raftq.base.task_groups import together
 from raftq.bench.brokers.kafka import Kafka
@@ -81,12 +83,10 @@ def scan(reader: Any, column: str, messages: int) -> None:
 def peak_megabytes(word: str, parent: int) -> int:
     """Of the largest descendant of `parent` whose command line contains `word`."""
     peaks = [0]
-    for children in Path(f"/proc/{parent}/task").glob("*/children"):
-        with suppress(OSError, KeyError):  # It has ended.
-            for child in map(int, children.read_text().split()):
-                peaks.append(peak_megabytes(word, child))
-                if word in Path(f"/proc/{child}/cmdline").read_text():
-                    peaks.append(memory_of(child)[1] // 10**6)
+    for child in psutil.Process(parent).children(recursive=True):
+        with suppress(OSError, KeyError, psutil.Error):  # It has ended.
+            if word in " ".join(child.cmdline()):
+                peaks.append(memory_of(child.pid)[1] // 10**6)
     return max(peaks)
 
 

@@ -20,6 +20,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import psutil
+
 from bench.plateau.clock import SharedClock
 from bench.plateau.mix import Mix
 from bench.plateau.observed import ACCOUNT_SIGNAL, account_path
@@ -87,12 +89,7 @@ class Deployment:
             while not path.exists():  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
         hours = (time.time() - self._started_at) / HOUR
-        return Sample(name, hours, _resident_bytes(process), json.loads(path.read_bytes()))
-
-
-def _resident_bytes(process: int) -> int:
-    pages = Path(f"/proc/{process}/statm").read_text().split()[1]
-    return int(pages) * os.sysconf("SC_PAGE_SIZE")
+        return Sample(name, hours, psutil.Process(process).memory_info().rss, json.loads(path.read_bytes()))
 
 
 @asynccontextmanager

@@ -10,6 +10,8 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
+import psutil
+
 from bench.task_systems.application import TIMEOUT_SECONDS, Application
 from raftq.bench.brokers.processes import BrokerProcesses, costs_of
 from raftq.bench.results import Row
@@ -30,13 +32,12 @@ def _servers_cpu(server_ids: Sequence[int]) -> float:
     Each child of PostgreSQL leads a session of its own, and some of them live only briefly.
     """
     sessions = set(server_ids)
-    ended_ticks = 0
+    ended_seconds = 0.0
     for server in server_ids:
         sessions |= descendants(server)
-        fields = Path(f"/proc/{server}/stat").read_text().rpartition(")")[2].split()
-        user_ticks, system_ticks = fields[13:15]
-        ended_ticks += int(user_ticks) + int(system_ticks)
-    return costs_of(list(sessions)).cpu_seconds + ended_ticks / os.sysconf("SC_CLK_TCK")
+        times = psutil.Process(server).cpu_times()
+        ended_seconds += times.children_user + times.children_system
+    return costs_of(list(sessions)).cpu_seconds + ended_seconds
 
 
 class Meter:
@@ -103,7 +104,7 @@ class _Worker:
 
     def threads(self) -> int:
         process_ids = [self.id, *descendants(self.id)]
-        return sum(len(list(Path(f"/proc/{each}/task").iterdir())) for each in process_ids)
+        return sum(psutil.Process(each).num_threads() for each in process_ids)
 
     def close(self) -> None:
         self._children.kill_all()

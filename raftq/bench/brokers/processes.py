@@ -13,10 +13,12 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
+
+import psutil
 
 from raftq.base.env.entropy import RealEntropy
 from raftq.base.env.network import RealNetwork
@@ -28,8 +30,6 @@ READY_SECONDS: Final = 90.0
 """Three Erlang nodes that start at once on a busy machine take half a minute."""
 _POLL_SECONDS: Final = 0.1
 _LOG_LINES: Final = 5
-_TICKS_PER_SECOND: Final = os.sysconf("SC_CLK_TCK")
-_PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 _DIE_WITH_PARENT: Final = (
     "import ctypes, os, sys; ctypes.CDLL(None).prctl(1, 9, 0, 0, 0); "
     "os.getppid() == int(sys.argv[1]) or sys.exit(1); os.execvp(sys.argv[2], sys.argv[2:])"
@@ -53,20 +53,23 @@ def costs_of(sessions: Sequence[int]) -> ResourceUsage:
     """Return the costs of all processes in these sessions. A process that has ended does not count."""
     cpu = 0.0
     resident = dict.fromkeys(sessions, 0)
-    for directory in Path("/proc").glob("[0-9]*"):
-        try:
-            fields = (directory / "stat").read_text().rpartition(")")[2].split()
-        except OSError:
-            continue
-        session = int(fields[3])
-        if session in resident:
-            cpu += _cpu_seconds(int(directory.name))
-            resident[session] += int(fields[21]) * _PAGE_BYTES
+    for session, process in processes_in(resident):
+        with suppress(psutil.Error):
+            resident[session] += process.memory_info().rss
+            cpu += _cpu_seconds(process.pid)
     return ResourceUsage(cpu, max(resident.values(), default=0))
 
 
+def processes_in(sessions: Collection[int]) -> Iterator[tuple[int, psutil.Process]]:
+    """The processes of these Unix sessions, each with its session."""
+    for process_id in psutil.pids():
+        with suppress(OSError, psutil.Error):
+            if (session := os.getsid(process_id)) in sessions:
+                yield session, psutil.Process(process_id)
+
+
 def _cpu_seconds(process: int) -> float:
-    """Read the clock that `clock_getcpuclockid` names. /proc counts only in steps of 10 ms."""
+    """Read the clock that `clock_getcpuclockid` names. psutil counts only in steps of 10 ms."""
     try:
         return time.clock_gettime(~process << 3 | 2)
     except OSError:
@@ -76,25 +79,26 @@ def _cpu_seconds(process: int) -> float:
 def has_ended(process: int) -> bool:
     """Whether the process has exited, even if it has not been waited for."""
     try:
-        return Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-    except OSError:
+        return psutil.Process(process).status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
         return True
 
 
 def thread_seconds(processes: Sequence[int], prefixes: tuple[str, ...]) -> float:
     """The CPU time of the processes' threads whose names start with one of the prefixes."""
-    ticks = 0
+    seconds = 0.0
     for process in processes:
-        for path in Path(f"/proc/{process}/task").glob("*/stat"):
-            with suppress(OSError):
-                name, _, rest = path.read_text().partition("(")[2].rpartition(")")
-                if name.startswith(prefixes):
-                    ticks += sum(map(int, rest.split()[11:13]))
-    return ticks / _TICKS_PER_SECOND
+        with suppress(psutil.Error):
+            for thread in psutil.Process(process).threads():
+                with suppress(psutil.Error):
+                    # Linux describes a thread under its own id, like a process.
+                    if psutil.Process(thread.id).name().startswith(prefixes):
+                        seconds += thread.user_time + thread.system_time
+    return seconds
 
 
 def memory_of(process: int) -> tuple[int, int]:
-    """A process's resident bytes, and their peak since it started."""
+    """A process's resident bytes, and their peak since it started, which psutil does not report on Linux."""
     lines = Path(f"/proc/{process}/status").read_text().splitlines()
     fields = dict(line.split(":", 1) for line in lines)
     return int(fields["VmRSS"].split()[0]) * KIB, int(fields["VmHWM"].split()[0]) * KIB

@@ -19,9 +19,6 @@ from raftq.log.storage import small_file
 _IDENTITY: Final = "node"
 """The file that names a data directory's node and cluster (see docs/operating/local-cluster.md)."""
 
-_LISTENING: Final = "0A"
-"""The state of a listening socket in /proc/net/tcp."""
-
 
 class StoredCluster(NamedTuple):
     """The nodes that have data, and the members with their peer addresses, if known."""
@@ -136,25 +133,14 @@ def bind_error(address: Address) -> OSError | None:
 
 
 def listener_of(port: int) -> str | None:
-    """Describe the process that listens on a port. None if /proc does not show it to this user."""
-    sockets = {f"socket:[{inode}]" for inode in _inodes(port)}
-    for process in Path("/proc").glob("[0-9]*") if sockets else ():
-        with suppress(OSError):
-            if any(str(each.readlink()) in sockets for each in (process / "fd").iterdir()):
-                words = process.joinpath("cmdline").read_bytes().decode("utf-8", "replace")
-                return f"process {process.name} ({_describe_command(words.split(chr(0)))})"
+    """Describe the process that listens on a port. None if the system does not show it to this user."""
+    import psutil  # noqa: PLC0415 - only an error message needs it.
+
+    with suppress(psutil.Error, OSError):
+        for each in psutil.net_connections("tcp"):
+            if each.status == psutil.CONN_LISTEN and each.laddr and each.laddr.port == port and each.pid:
+                return f"process {each.pid} ({_describe_command(psutil.Process(each.pid).cmdline())})"
     return None
-
-
-def _inodes(port: int) -> list[str]:
-    inodes: list[str] = []
-    for table in ("tcp", "tcp6"):
-        with suppress(OSError):
-            for line in Path("/proc/net", table).read_text("ascii").splitlines()[1:]:
-                fields = line.split()
-                if fields[3] == _LISTENING and int(fields[1].rpartition(":")[2], 16) == port:
-                    inodes.append(fields[9])
-    return inodes
 
 
 def _describe_command(words: list[str]) -> str:
