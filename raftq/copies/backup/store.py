@@ -78,7 +78,9 @@ def read_checked(store: Store, name: str, decode: Callable[[bytes], Decoded]) ->
     except Corrupted:
         if second == first:
             raise
-    raise ConnectionFailed(f"{store} returns other bytes for {name} each time; check the way to the store")
+    raise ConnectionFailed(
+        f"{store} returns other bytes for {name} each time; check the way to the store", reason="store_unreachable"
+    )
 
 
 def delete_or_replace(store: Store, name: str, data: bytes) -> bool:

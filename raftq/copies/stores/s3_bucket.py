@@ -105,7 +105,8 @@ class Bucket:
         )
         body = f'<CompleteMultipartUpload xmlns="{_NAMESPACE}">{parts}</CompleteMultipartUpload>'
         query = {"uploadId": upload_id}
-        request = S3Request("POST", key, query, condition, body.encode(), work_bytes=size)
+        headers = {**self._settings.customer_key_headers, **condition}
+        request = S3Request("POST", key, query, headers, body.encode(), work_bytes=size)
         self._send(request, replies.check_completed)
 
     def abort_upload(self, key: str, upload_id: str) -> None:

@@ -116,7 +116,7 @@ class RequestError(Exception):
     """
 
     kind: type[RaftqError]
-    reason: str
+    problem: str
     status: int = 0
     code: str = ""
     follows_unknown: bool = False
@@ -148,12 +148,13 @@ class RequestError(Exception):
     @property
     def rejects_condition(self) -> bool:
         """Whether the server does not implement `If-None-Match`."""
-        names_header = self.status == 400 and "if-none-match" in self.reason.lower()
+        names_header = self.status == 400 and "if-none-match" in self.problem.lower()
         return self.status == 501 or self.code == "NotImplemented" or names_header
 
     def explained(self, verb: str, url: str) -> RaftqError:
         outcome: Final = "unknown" if self.is_transient or self.follows_unknown else None
-        return self.kind(f"cannot {verb} {url}: {self.reason}", outcome=outcome)
+        reason: Final = "store_unreachable" if self.is_transient else None
+        return self.kind(f"cannot {verb} {url}: {self.problem}", outcome=outcome, reason=reason)
 
 
 def unclear(what: str, settings: S3Settings) -> RequestError:

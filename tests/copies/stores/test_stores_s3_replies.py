@@ -79,7 +79,7 @@ def test_an_unclear_reply_is_a_failure_that_can_pass(mock, store, reply):
     for method, arguments in CALLS.items():
         with pytest.raises(ConnectionFailed, match="s3://b/x/f") as caught:
             getattr(store, method)(*arguments)
-        assert caught.value.outcome == "unknown"
+        assert (caught.value.outcome, caught.value.reason) == ("unknown", "store_unreachable")
 
 
 def test_the_403_of_a_proxy_is_believed_only_for_a_delete(mock, store):
@@ -261,3 +261,16 @@ def test_a_refusal_after_a_lost_reply_has_an_unknown_outcome(mock, store, method
         with pytest.raises(AccessDenied) as caught:
             getattr(store, method)(*CALLS[method])
         assert caught.value.outcome == outcome
+
+
+def test_every_request_of_a_multipart_upload_brings_the_customers_key(mock, monkeypatch):
+    key = "A" * 43 + "="
+    begun = b"<InitiateMultipartUploadResult><UploadId>1</UploadId></InitiateMultipartUploadResult>"
+    replies = iter([begun, b"", b"<CompleteMultipartUploadResult/>"])
+    mock.fault = lambda *_: (200, next(replies))
+    monkeypatch.setattr("raftq.copies.stores.s3_store._SINGLE_PUT_BYTES_MAX", 1)
+    monkeypatch.setenv("AWS_SERVER_SIDE_ENCRYPTION", "sse-c")
+    monkeypatch.setenv("AWS_SSE_CUSTOMER_KEY_BASE64", key)
+    open_store("s3://b/x").write("f/a", b"large")
+    assert [method for method, _ in mock.requests] == ["POST", "PUT", "POST"]
+    assert [each["x-amz-server-side-encryption-customer-key"] for each in mock.headers] == [key] * 3
