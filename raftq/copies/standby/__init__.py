@@ -15,6 +15,7 @@ primary, as a backup does, and commits it on the standby as a numbered checkpoin
     run          commits one checkpoint after another, until a commit fails
     mirror       repeats runs
     moves        pauses the primary's partition moves if they spoil one cut after another
+    old_standby  tells the primary that the standby may run the last release
     progress     what the mirror reports
     metrics      that progress for Prometheus
     resending    after a failover, sends the messages that the promoted queues never got

@@ -14,6 +14,7 @@ from raftq.base.wire import operations as ops
 from raftq.client.client import AsyncClient
 from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.standby.moves import MovePause
+from raftq.copies.standby.old_standby import OldStandbyNotice
 from raftq.copies.standby.progress import StandbyProgress
 from raftq.copies.standby.run import MirrorContext, MirrorRun
 from raftq.copies.standby.selection import QueueSelection
@@ -63,9 +64,19 @@ class StandbyMirror:
             ProducerFenced: Another mirror has taken over.
             RaftqError: Access is denied; with `once`, also a cluster that stays unavailable or full.
         """
-        shared, progress = self._shared, self.progress
-        for cluster in (shared.source, shared.target):
+        primary, standby = self._shared.source, self._shared.target
+        for cluster in (primary, standby):
             await require_live_level(cluster.client)
+        notice = OldStandbyNotice(primary, standby)
+        await notice.send()
+        repeating = asyncio.create_task(notice.repeat())
+        try:
+            await self._follow(once=once)
+        finally:
+            repeating.cancel()
+
+    async def _follow(self, *, once: bool) -> None:
+        shared, progress = self._shared, self.progress
         run, pauses = MirrorRun(shared), _BACKOFF_SECONDS.pauses()
         give_up_at, failures, is_repeated = None, 0, False
         while True:
