@@ -135,7 +135,7 @@ class FederationAdministration:
             await require_live_level(client)
             status = await client.status()
         except RaftqError as error:
-            raise type(error)(f"cannot add cluster {name!r}: {error}") from error
+            raise type(error)(f"cannot add cluster {name!r}: {error}", reason=error.reason) from error
         finally:
             await client.close()
         known = (await registry.list_clusters()).get(name)

@@ -193,7 +193,7 @@ class MemberClient(ClusterClient):
             await self.probe(max(self.timeout - spent_seconds, one_probe))
         except RaftqError as error:
             kind = ConnectionFailed if error.retriable else type(error)
-            raise kind(f"cluster {self.name!r} is unavailable: {error}") from error
+            raise kind(f"cluster {self.name!r} is unavailable: {error}", reason=error.reason) from error
         self.problem = None
         if self._needs_users:
             await self._check_users()

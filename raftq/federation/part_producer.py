@@ -176,7 +176,7 @@ class PartProducer(Producer):
                         if receipts := await self._resend(batch, data):
                             self._confirmed[batch] = receipts
                     except RaftqError as error:
-                        self._confirmed[batch] = type(error)(str(error), outcome="unknown")
+                        self._confirmed[batch] = type(error)(str(error), outcome="unknown", reason=error.reason)
                 del self._unconfirmed[batch]
         return self._confirmed.get(failed, failed.error)
 

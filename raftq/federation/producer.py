@@ -291,7 +291,7 @@ class FederatedProducer:
         self._is_closed = True
         if self._task is not None:
             self._task.cancel()
-        unsent = type(error)(str(error), outcome="not_applied")
+        unsent = type(error)(str(error), outcome="not_applied", reason=error.reason)
         results = {} if self._call is None else self._call.failure(error).by_position
         self._resolve({**dict.fromkeys(range(len(self._buffer)), unsent), **results})
         self._add_waiting()

@@ -442,7 +442,9 @@ class QueueAdministration:
         if not done:
             raise error
         verb, where = "paused" if is_paused else "resumed", ", ".join(sorted(done))
-        partly = type(error)(f"queue {name!r} was {verb} only on {where}; repeat the call: {error}")
+        partly = type(error)(
+            f"queue {name!r} was {verb} only on {where}; repeat the call: {error}", reason=error.reason
+        )
         partly.outcome = "unknown"
         raise partly from error
 

@@ -141,6 +141,7 @@ class SendCall:
                 outcome="unknown" if is_unknown else "not_applied",
                 retry_after=error.retry_after,
                 failed=tuple(positions),
+                reason=error.reason,
             )
             results.update(dict.fromkeys(positions, part))
             parts.append(part)

@@ -1,15 +1,12 @@
 """Fixtures of the federation tests."""
 
 import pytest
+from federation_world import never_exact
 
 from raftq.federation import admin
 
 
 @pytest.fixture
 def without_admin(monkeypatch):
-    """Moves publish the messages again although the clusters are at feature level 3."""
-
-    async def obstacle(source, target):
-        return "the user lacks the admin permission"
-
-    monkeypatch.setattr(admin, "obstacle", obstacle)
+    """Moves publish the messages again."""
+    monkeypatch.setattr(admin, "obstacle", never_exact)

@@ -3,9 +3,10 @@
 import asyncio
 import contextvars
 from collections import Counter
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from itertools import count
+from unittest.mock import patch
 
 from support import waiting
 from xxhash import xxh3_64_intdigest
@@ -15,6 +16,7 @@ from raftq.base.limits import SECOND
 from raftq.broker.server.context import Address, NodeConfig
 from raftq.broker.server.node import Node
 from raftq.embedded.cluster_link import dial
+from raftq.federation import admin
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.comparison import MirrorComparison
 from raftq.federation.mirrors.mirror import producer_name
@@ -90,13 +92,19 @@ def fail(error):
     raise error
 
 
-def simulate(scenario, *, seed=1, homes=1, members="abc", outsiders="", skew=None, **config):
+async def never_exact(_source, _target):
+    return "the user lacks the admin permission"
+
+
+def simulate(scenario, *, seed=1, homes=1, members="abc", outsiders="", skew=None, republishes=False, **config):
     """Run `scenario(world, client)` with the members registered.
 
     The `outsiders` run too, but are not registered. `skew` shifts wall clocks, by host.
+    With `republishes`, moves publish the messages again.
     """
     config.setdefault("tuning", SHORT_LOGS)
-    with SimLoop(seed=seed) as loop:
+    obstacle = patch.object(admin, "obstacle", never_exact) if republishes else nullcontext()
+    with obstacle, SimLoop(seed=seed) as loop:
         world, results = (SimulatedFederation(loop, seed, homes, members + outsiders, config, skew or {}), [])
 
         async def main():
@@ -117,9 +125,9 @@ def simulate(scenario, *, seed=1, homes=1, members="abc", outsiders="", skew=Non
             raise results[0]
 
 
-def at_level_2(scenario):
+def republishing(scenario):
     """Make a test of a scenario in which moves publish the messages again."""
-    return lambda: simulate(scenario, max_feature_level=2)
+    return lambda: simulate(scenario, republishes=True)
 
 
 def simulated(scenario):

@@ -203,35 +203,6 @@ async def test_bad_requests_for_changes(world, client):
         assert "deleted" not in await home.call(ops.FEDERATION(since=1 << 63))
 
 
-@pytest.mark.parametrize("older", ["accepting node", "leader"])
-def test_a_client_polls_each_queue_while_it_reaches_an_older_node(older):
-    async def scenario(world, client):
-        await register(client, NAMES[:2])
-        async with world.client() as reader:
-            call = reader._registry.home.call
-
-            async def released(request):
-                if "since" in request and older == "accepting node":
-                    raise raftq.InvalidArgument("federation has no field 'since'")
-                reply = await call(ops.FEDERATION() if "since" in request else request)
-                return {key: reply[key] for key in ("clusters", "queues", "next")}
-
-            reader._registry.home.call = released
-            counts = count_requests(reader)
-            await put(client, "q0", layout(2))
-            await use(reader, NAMES[:2], 3)
-            assert await seen(reader, "q0") == layout(2)
-            assert counts["since"] == 1
-
-            reader._registry.home.call = call
-            await use(reader, NAMES[:2], 1)
-            counts = count_requests(reader)
-            await use(reader, NAMES[:2], 2)
-            assert counts.keys() == {"since"}
-
-    simulate(scenario)
-
-
 @simulated
 async def test_a_response_that_a_poll_overtakes_is_corrected(world, client):
     async with world.client() as reader:

@@ -292,15 +292,6 @@ def test_the_registry_survives_power_loss_and_snapshots():
     simulate(scenario, homes=3)
 
 
-def test_the_registry_needs_feature_level_2():
-    async def scenario(world, client):
-        async with world.direct("home") as home:
-            with pytest.raises(raftq.UnsupportedVersion):
-                await home.call(ops.REMOVE_FEDERATION_CLUSTER(name="a"))
-
-    simulate(scenario, members="", outsiders="a", max_feature_level=1)
-
-
 @simulated
 async def test_permissions_apply_and_no_credential_is_stored(world, operator):
     for name in ("home", "a"):

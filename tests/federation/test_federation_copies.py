@@ -5,7 +5,7 @@ import random
 from contextlib import suppress
 
 import pytest
-from federation_world import at_level_2, bodies, numbered, simulate, simulated, take_all, under_load, until
+from federation_world import bodies, numbered, republishing, simulate, simulated, take_all, under_load, until
 
 import raftq
 from raftq.base.wire import operations as ops
@@ -48,7 +48,7 @@ def test_an_interrupted_move_keeps_every_message_once_and_in_order(seed, monkeyp
             assert await a.list_queues() == []
 
     monkeypatch.setattr(ClusterClient, "_call", crashing)
-    simulate(scenario, seed=seed, max_feature_level=2)
+    simulate(scenario, seed=seed, republishes=True)
 
 
 def test_a_message_sent_just_before_the_source_is_deleted_is_moved(monkeypatch):
@@ -65,10 +65,10 @@ def test_a_message_sent_just_before_the_source_is_deleted_is_moved(monkeypatch):
         assert bodies(await take_all(client)) == numbered(3)
 
     monkeypatch.setattr(ClusterClient, "call", racing)
-    simulate(scenario, max_feature_level=2)
+    simulate(scenario, republishes=True)
 
 
-@at_level_2
+@republishing
 async def test_a_move_keeps_delays_and_skips_settled_messages(world, mover):
     async with world.client(encryption_keys={"q": bytes(32)}) as client:
         await client.create_queue("q", clusters=["a"], priorities=2, encrypted=True, protected=True)
@@ -109,10 +109,10 @@ def test_a_move_keeps_each_subscriptions_position(retain):
         assert bodies(await take_all(client)) == numbered(10, 7)
         assert bodies(await take_all(client, subscription="slow")) == numbered(10, 2)
 
-    simulate(scenario, max_feature_level=2)
+    simulate(scenario, republishes=True)
 
 
-@at_level_2
+@republishing
 async def test_cancel_drain_and_remove(world, client):
     await client.create_queue("dead", clusters=["a"])
     await client.create_queue("q", clusters=["a"], dead_letter_queue="dead")
@@ -238,4 +238,4 @@ def test_a_move_keeps_a_message_that_reuses_a_copied_dedup_id(monkeypatch):
         assert bodies(await take_all(client)) == [b"first", b"reused"]
 
     monkeypatch.setattr(ClusterClient, "call", racing)
-    simulate(scenario, max_feature_level=2)
+    simulate(scenario, republishes=True)

@@ -6,13 +6,12 @@ from unittest.mock import patch
 import pytest
 from support.sparse_world import LOG, SparseWorld, fill, mirrored
 
-from raftq.base import levels
 from raftq.base.batch import encode, read_header
 from raftq.base.wire import requests
 from raftq.broker.queue.producing.gaps import with_gap
 from raftq.client.partitions import Columns
 from raftq.client.producing.send_queue import SendQueue
-from raftq.errors import Busy, ConnectionFailed, InvalidArgument, MessageTooLarge, ProtocolError, UnsupportedVersion
+from raftq.errors import Busy, ConnectionFailed, InvalidArgument, MessageTooLarge, ProtocolError
 from raftq.federation.copying.partition import RepublishingCopy
 from raftq.federation.mirrors.comparison import MirrorComparison
 from raftq.federation.mirrors.mirror import producer_name
@@ -127,7 +126,6 @@ def test_each_message_is_copied_once(world, fault):
     assert not faults_at
 
 
-@pytest.mark.usefixtures("upgraded_clusters")
 def test_no_batch_passes_one_that_was_refused(world):
     async def scenario(client):
         await client.create_queue("copy", retain="log", max_message_bytes=100)
@@ -140,20 +138,6 @@ def test_no_batch_passes_one_that_was_refused(world):
         await asyncio.sleep(1)
         assert (await client.writer(queue, 0, "job")).first_sequence == 6
         assert await sequences(client, "copy") == [5]
-        assert not levels.SEQUENCE_GAPS.at(world.leading("copy")[0].machine.level)
-
-    world.play(scenario)
-
-
-def test_a_cluster_below_the_level_refuses_a_gap(world, monkeypatch):
-    monkeypatch.setattr(levels, "SEQUENCE_GAPS", levels.Rule(99, "declaring a sequence gap"))
-
-    async def scenario(client):
-        await client.create_queue("copy")
-        writer = await client.writer(await client.current_queue("copy"), 0, "job")
-        writer.write(Columns([b"a"]), gap=1)
-        with pytest.raises(UnsupportedVersion):
-            await writer.flush()
 
     world.play(scenario)
 

@@ -533,7 +533,7 @@ def test_removing_a_lost_cluster_keeps_the_other_side(owner, step, lost):
 
 
 @simulated
-async def test_a_cancellation_by_release_0_2_0_is_completed(world, client):
+async def test_a_cancellation_that_only_the_registry_has_stored_is_completed(world, client):
     await client.create_queue("q", clusters=["a"])
     await killed_move(world)
     await client._registry.update(await client._registry.fetch("q"), move=None)

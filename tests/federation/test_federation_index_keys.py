@@ -1,18 +1,13 @@
 """Versions of keys reach another cluster whole, or the copy is refused."""
 
-import federation_world
 import pytest
 from federation_world import bodies, numbered, simulate
 
 import raftq
 from raftq.base.placement.partitioner import partition_for
 from raftq.client import partitions
-from raftq.copies.backup.create import create
-from raftq.copies.backup.repository import BackupRepository
-from raftq.copies.backup.restore import restore
 from raftq.copies.standby.mirror import StandbyMirror
 from raftq.federation.mirrors.mirror import Mirror
-from raftq.sim.backups.store import MemoryStore
 
 
 async def fill(client, a):
@@ -56,35 +51,10 @@ def test_a_move_that_republishes_is_refused():
     simulate(scenario)
 
 
-def test_a_cluster_below_level_5_refuses(monkeypatch):
-    real, repository = federation_world.NodeConfig, BackupRepository(MemoryStore())
-
-    def config(name, *rest, **options):
-        return real(name, *rest, **options, max_feature_level=4 if name.startswith("b") else 5)
-
-    async def scenario(world, client):
-        async with world.direct("a") as a, world.direct("b") as b:
-            await fill(client, a)
-            await create(a, repository)
-            for attempt in (
-                lambda: b.create_queue("q", index_keys=True),
-                lambda: client.move_queue("q", to="b"),
-                lambda: restore(b, repository, repository.manifest()),
-                lambda: StandbyMirror(a, b, "q").run(once=True),
-            ):
-                with pytest.raises((raftq.UnsupportedVersion, raftq.QueueExists), match="level 5"):
-                    await attempt()
-                assert await b.list_queues() == []
-            await check(a)
-
-    monkeypatch.setattr(federation_world, "NodeConfig", config)
-    simulate(scenario)
-
-
 def test_a_mirror_that_does_not_check_keys_stops_at_a_foreign_one_and_loses_nothing(monkeypatch):
     keys = numbered(20)
     own = [key for key in keys if partition_for(key, 2) == 0]
-    # Before release 0.5.0, a mirror did not check that a key belongs in the partition.
+    # The target's node must notice it by itself.
     monkeypatch.setattr(partitions, "partition_for", lambda _key, _count: 0)
 
     async def scenario(world, _client):

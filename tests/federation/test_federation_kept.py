@@ -2,14 +2,11 @@
 
 import asyncio
 from dataclasses import replace
-from functools import partial
 
-import federation_world
 import pytest
 from federation_world import FORGETFUL, bodies, simulate, take_all
 
-from raftq.broker.queue.moving import source
-from raftq.errors import Busy, OffsetOutOfRange, UnsupportedVersion
+from raftq.errors import Busy, OffsetOutOfRange
 from raftq.federation.mirrors.mirror import Mirror
 
 TUNING = replace(FORGETFUL, live_batches=10)
@@ -53,44 +50,17 @@ def test_a_queue_with_kept_files_moves_and_its_source_frees_them():
     simulate(scenario, members="ab", tuning=TUNING)
 
 
-def test_an_older_target_refuses_before_the_source_is_fenced(monkeypatch):
-    def config(real, name, *rest, **options):
-        return real(name, *rest, **options, max_feature_level=4 if name.startswith("b") else 5)
-
-    async def scenario(world, client):
-        await age(world, client, clusters=["a"])
-        with pytest.raises(UnsupportedVersion, match="level 5"):
-            await client.move_queue("q", "b")
-        await check_dead_letter(client)
-
-    older = partial(config, federation_world.NodeConfig)
-    monkeypatch.setattr(federation_world, "NodeConfig", older)
-    monkeypatch.setattr(source, "detach", lambda *_: pytest.fail("the source was fenced"))
-    simulate(scenario, members="ab", tuning=TUNING)
-
-
-@pytest.mark.parametrize("target_level", [5, 6])
-def test_a_log_with_removals_moves_only_to_level_6(monkeypatch, target_level):
-    def config(real, name, *rest, **options):
-        return real(name, *rest, **options, max_feature_level=target_level if name == "b" else 6)
-
+def test_a_log_with_removals_moves():
     async def scenario(world, client):
         await client.create_queue("q", clusters=["a"], retain="log", index_keys=True, partitions=1)
         await client.send_many("q", [b"removed", b"kept"], keys=[b"a", b"b"])
         async with world.direct("a") as direct:
             await direct.delete_key("q", b"a")
-        if target_level == 6:
-            await client.move_queue("q", "b")
-            [moved] = group_of(world, "b").machine._state.partitions.values()
-            assert list(moved.bounds.removed) == [(0, 1)]
-        else:
-            monkeypatch.setattr(source, "detach", lambda *_: pytest.fail("the source was fenced"))
-            with pytest.raises(UnsupportedVersion, match="level 6"):
-                await client.move_queue("q", "b")
+        await client.move_queue("q", "b")
+        [moved] = group_of(world, "b").machine._state.partitions.values()
+        assert list(moved.bounds.removed) == [(0, 1)]
         assert bodies(await take_all(client)) == [b"kept"]
 
-    older = partial(config, federation_world.NodeConfig)
-    monkeypatch.setattr(federation_world, "NodeConfig", older)
     simulate(scenario, members="ab", tuning=TUNING)
 
 

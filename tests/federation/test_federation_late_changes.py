@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from federation_world import at_level_2, bodies, numbered, simulate, take_all
+from federation_world import bodies, numbered, republishing, simulate, take_all
 
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.mirrors.mirror import Mirror
@@ -60,7 +60,7 @@ def test_a_mirror_cancels_its_own_copies_only(retain):
     simulate(scenario, members="", outsiders="ab")
 
 
-@at_level_2
+@republishing
 async def test_a_cancelled_message_stays_cancelled_when_a_log_moves_twice(world, client):
     await client.create_queue("q", clusters=["a"], retain="log")
     async with world.direct("a") as a:
@@ -92,10 +92,10 @@ def test_a_move_follows_a_cancellation_and_new_subscriptions(retain, monkeypatch
         assert await take_all(client, subscription="end") == []
         assert (await client.describe_queue("q")).delayed == 0
 
-    simulate(scenario, max_feature_level=2)
+    simulate(scenario, republishes=True)
 
 
-@at_level_2
+@republishing
 async def test_a_move_keeps_what_auto_ack_has_acknowledged_ahead(world, client):
     await client.create_queue("q", clusters=["a"])
     await client.send_many("q", numbered(40))

@@ -21,7 +21,7 @@ def test_a_late_request_does_not_bring_a_subscription_back(clusters, monkeypatch
         await asyncio.sleep(3)
         assert list((await client.describe_queue("q", subscription="other")).subscriptions) == ["other"]
 
-    simulate(scenario, members="ab", max_feature_level=2)
+    simulate(scenario, members="ab", republishes=True)
 
 
 def test_a_late_request_does_not_begin_the_export_of_a_cancelled_move(monkeypatch):

@@ -2,14 +2,13 @@
 
 import cProfile
 import pstats
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 import pytest
 from federation_world import simulate, simulated
 
 from raftq.base.task_groups import at_most
 from raftq.base.wire import operations as ops
-from raftq.errors import ProtocolError
 from raftq.federation.clusters import load
 from raftq.gateway.listing import queue_names
 
@@ -69,8 +68,7 @@ async def test_a_drain_lists_the_queues_once_for_each_level_of_dead_letter_queue
     assert set(moved.values()) == {"b", "c"}
 
 
-@pytest.mark.parametrize("level", [3, 5])
-def test_placement_counts_backlogs_and_reuses_costly_statistics(level, monkeypatch):
+def test_placement_counts_backlogs_and_reuses_costly_statistics(monkeypatch):
     async def scenario(world, client):
         await add_queues(client, "pqrs", "a")
         await add_queues(client, "tuvw", "b")
@@ -84,10 +82,10 @@ def test_placement_counts_backlogs_and_reuses_costly_statistics(level, monkeypat
         assert survey.call_count == 2
 
     monkeypatch.setattr(load, "_QUEUES_PER_USE", 1)
-    simulate(scenario, members="ab", max_feature_level=level)
+    simulate(scenario, members="ab")
 
 
-@pytest.mark.parametrize("kind", ["plain", "shards", "old shards", "level 4", "old nodes"])
+@pytest.mark.parametrize("kind", ["plain", "shards"])
 def test_names_are_listed_in_order(kind, monkeypatch):
     async def scenario(world, client):
         for name in "ab" if "shards" in kind else "":
@@ -106,9 +104,4 @@ def test_names_are_listed_in_order(kind, monkeypatch):
         assert await queue_names(client, after="qé" * 999) == ["r"]
 
     monkeypatch.setattr(ops, "NAMES_MAX", 2)
-    if kind == "old shards":
-        monkeypatch.delitem(ops.SHARD_PAGE.fields, "start")
-    if kind == "old nodes":
-        refuse = Mock(side_effect=ProtocolError("no operation is called 'queue_names'"))
-        monkeypatch.setattr("raftq.federation.internal.requests.list_names", refuse)
-    simulate(scenario, members="ab", max_feature_level=4 if kind == "level 4" else 5)
+    simulate(scenario, members="ab")

@@ -131,37 +131,6 @@ async def test_a_mirror_that_is_the_only_subscriber_keeps_its_subscription(world
     assert bodies(await take_all(b)) == numbered(3)
 
 
-def test_below_level_3_a_mirror_runs_only_where_its_subscription_is_harmless():
-    async def scenario(world, a, b):
-        await a.create_queue("dead")
-        for name, options in {"bounded": {"max_bytes": 99}, "letters": {"dead_letter_queue": "dead"}}.items():
-            await a.create_queue(name, **options)
-            with pytest.raises(raftq.UnsupportedVersion, match="feature level 3"):
-                await Mirror(a, b, name).run(once=True)
-            assert await list_holds(a, name) == await b.list_queues() == []
-        await a.create_queue("q")
-        await a.send("q", b"older")
-        await a.update_queue("q", message_ttl=2)
-        await Mirror(a, b, "q").run(once=True)
-        assert [each.is_subscription for each in await list_holds(a, "q")] == [True]
-        await asyncio.sleep(3)
-        assert bodies(await take_all(b)) == [b"older"]
-        for _ in range(2):
-            await a.send("q", b"later")
-            await Mirror(a, b, "q").run(once=True)
-            assert [each.messages for each in await list_holds(a, "q")] == [0]
-
-        running = asyncio.create_task(Mirror(a, b, "q").run())
-        world.config["max_feature_level"] = 3
-        world.power_loss("a")
-        world.start("a")
-        await asyncio.sleep(8)
-        assert [each.is_subscription for each in await list_holds(a, "q")] == [False]
-        assert running.cancel()
-
-    run(scenario, max_feature_level=2)
-
-
 @on_two_clusters
 async def test_stricter_options_do_not_reach_older_messages(world, a, b):
     await a.create_queue("q", dedup_window=60)
@@ -241,13 +210,10 @@ async def test_a_log_that_lost_its_first_messages_reports_the_gap(world, a, b):
     assert mirror.stats.skipped >= 3
 
 
-@pytest.mark.soak_cases(
-    "a/q b/q-0-2", "a/q b/q-1-3", "a/q b/r c/s-0-3", "a/q b/r c/s-1-2", "a/q a/r b/q b/r-0-2", "a/q a/r b/q b/r-1-3"
-)
-@pytest.mark.parametrize("level", [2, 3])
+@pytest.mark.soak_cases("a/q b/q-1", "a/q b/r c/s-0", "a/q a/r b/q b/r-1")
 @pytest.mark.parametrize("pause", [0, 1])
 @pytest.mark.parametrize("ring", ["a/q b/q", "a/q b/r c/s", "a/q a/r b/q b/r"])
-def test_mirrors_never_form_a_loop(ring, pause, level):
+def test_mirrors_never_form_a_loop(ring, pause):
     async def scenario(world, a, b):
         async with world.direct("c") as c:
             queues = [({"a": a, "b": b, "c": c}[each[0]], each[2]) for each in ring.split()]
@@ -269,7 +235,7 @@ def test_mirrors_never_form_a_loop(ring, pause, level):
             for each in mirrors:
                 assert each.cancel() or "loop" in str(each.exception())
 
-    run(scenario, outsiders="abc", max_feature_level=level)
+    run(scenario, outsiders="abc")
 
 
 @on_two_clusters
@@ -331,23 +297,6 @@ def test_a_mirror_knows_of_a_cancellation_in_the_queues_former_cluster():
             assert not [name for name in await b.cursors("q") if "cancel" in name]
 
     simulate(scenario, members="ab", outsiders="c")
-
-
-def test_a_target_below_level_6_keeps_a_ready_copy_and_gets_later_messages(monkeypatch):
-    def config(name, *rest, **options):
-        return NodeConfig(name, *rest, **options, max_feature_level=5 if name == "b" else 6)
-
-    async def scenario(world, a, b):
-        await a.create_queue("q")
-        copied = await a.send("q", b"copied")
-        await Mirror(a, b, "q").run(once=True)
-        uncopied, _ = await a.send_many("q", [b"uncopied", b"later"])
-        assert await a.cancel("q", [copied, uncopied], ready=True) == 2
-        await Mirror(a, b, "q").run(once=True)
-        assert bodies(await take_all(b)) == [b"copied", b"later"]
-
-    monkeypatch.setattr("federation_world.NodeConfig", config)
-    run(scenario)
 
 
 @on_two_clusters

@@ -6,6 +6,7 @@ import pytest
 from federation_world import bodies, numbered, simulate, simulated, take_all
 
 import raftq
+from raftq.federation.copying.publish_options import OptionHistory
 from raftq.federation.mirrors.mirror import Mirror
 
 pytestmark = pytest.mark.usefixtures("without_admin")
@@ -55,17 +56,17 @@ async def test_older_messages_keep_their_own_delay_and_lifetime(world, client):
     assert await take_all(client) == []
 
 
-def test_below_level_3_a_changed_queue_with_a_ttl_is_refused():
+def test_a_ttl_is_refused_if_the_earlier_options_are_not_recorded(monkeypatch):
+    monkeypatch.setattr(OptionHistory, "known_at", lambda *_: None)
+
     async def scenario(world, client):
         await client.create_queue("q", clusters=["a"], message_ttl=600)
         await client.send("q", b"x")
-        assert await client.move_queue("q", "b") == 1
-        await client.update_queue("q", message_ttl=60)
-        await assert_refused(world, client, "below feature level 3")
+        await assert_refused(world, client, "earlier options are not recorded")
         await client.update_queue("q", message_ttl=None)
         assert await client.move_queue("q", "c") == 1
 
-    simulate(scenario, max_feature_level=2)
+    simulate(scenario)
 
 
 @simulated

@@ -4,15 +4,9 @@ import asyncio
 
 import pytest
 from federation_interruptions import InterruptedMoveError, copy_of_disk, interrupt_move, interrupt_switch, restart
-from federation_world import bodies, numbered, simulate, take_all
+from federation_world import bodies, never_exact, numbered, simulate, take_all
 
 from raftq import InvalidArgument, QueueNotEmpty, QueueNotFound
-
-LEVELS = pytest.mark.parametrize("level", [{}, {"max_feature_level": 2}], ids=["exact", "republishing"])
-
-
-async def never_exact(*_):
-    return "the test says so"
 
 
 async def assert_works(client, earlier):
@@ -89,9 +83,9 @@ def test_a_part_is_not_given_up_while_the_cluster_that_has_it_is_unregistered():
     simulate(scenario, members="ab", outsiders="c")
 
 
-@LEVELS
+@pytest.mark.parametrize("republishes", [False, True])
 @pytest.mark.parametrize("is_created_again", [False, True])
-def test_a_move_replaces_a_part_that_was_deleted(is_created_again, level):
+def test_a_move_replaces_a_part_that_was_deleted(is_created_again, republishes):
     async def scenario(world, client):
         await client.create_queue("q", clusters=["a", "b"])
         async with world.direct("a") as a, world.direct("b") as b:
@@ -105,7 +99,7 @@ def test_a_move_replaces_a_part_that_was_deleted(is_created_again, level):
         assert (await client.get_queue("q")).clusters == (("a", "b") if is_created_again else ("a",))
         await assert_works(client, 5)
 
-    simulate(scenario, **level)
+    simulate(scenario, republishes=republishes)
 
 
 @pytest.mark.parametrize(
@@ -170,7 +164,7 @@ def test_a_queue_stays_protected_although_an_interrupted_move_has_lifted_that_on
         await client.move_queue("q", "b")
         assert (await client.get_queue("q")).config["protected"]
 
-    simulate(scenario, members="ab", max_feature_level=2)
+    simulate(scenario, members="ab", republishes=True)
 
 
 @pytest.mark.parametrize("phase", ["copying", "switching"])
@@ -228,11 +222,8 @@ def test_a_new_queue_leaves_a_members_own_queue_of_its_name_alone_and_warns(capl
     assert "the new queue 'q' leaves out the messages under that name on b;" in caplog.text
 
 
-@LEVELS
 @pytest.mark.parametrize("is_sent_directly", [False, True])
-def test_a_cancel_deletes_a_copy_only_if_it_has_nothing_but_copies(is_sent_directly, level, monkeypatch):
-    monkeypatch.setattr("raftq.federation.admin.obstacle", never_exact)
-
+def test_a_cancel_deletes_a_copy_only_if_it_has_nothing_but_copies(is_sent_directly, monkeypatch):
     async def interrupt(*_):
         raise InterruptedMoveError
 
@@ -255,7 +246,7 @@ def test_a_cancel_deletes_a_copy_only_if_it_has_nothing_but_copies(is_sent_direc
                 assert list(await b.list_queues()) == []
         await assert_works(client, 20)
 
-    simulate(scenario, members="ab", **level)
+    simulate(scenario, members="ab", republishes=True)
 
 
 @pytest.mark.parametrize("ending", ["finish", "cancel"])
@@ -273,17 +264,14 @@ def test_messages_sent_to_a_copy_before_it_has_subscriptions_are_delivered(endin
                     await client.cancel_move("q")
             assert sorted(bodies(await take_all(client) + await take_all(b))) == numbered(8)
 
-    simulate(scenario, members="ab", max_feature_level=2)
+    simulate(scenario, members="ab", republishes=True)
 
 
-@pytest.mark.parametrize(("moves", "level"), [(["ab"], {"max_feature_level": 2}), (["ad", "db"], {})])
-def test_a_part_that_cannot_be_followed_is_not_given_up_while_it_has_messages(moves, level, monkeypatch):
-    monkeypatch.setattr("raftq.federation.admin.obstacle", never_exact)
-
+def test_a_part_that_cannot_be_followed_is_not_given_up_while_it_has_messages():
     async def scenario(world, client):
         await client.create_queue("q", clusters=["a", "c"])
         disk = copy_of_disk(world, "h0")
-        for source, to in moves:
+        for source, to in "ad", "db":
             await client.move_queue("q", to, source=source)
         await client.send_many("q", numbered(20), keys=numbered(20))
         await restart(world, "h0", disk)
@@ -294,4 +282,4 @@ def test_a_part_that_cannot_be_followed_is_not_given_up_while_it_has_messages(mo
             await admin.move_queue("q", "c")
             assert sorted(map(int, bodies(rescued + await take_all(admin)))) == list(range(20))
 
-    simulate(scenario, members="abcd", **level)
+    simulate(scenario, members="abcd", republishes=True)

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from federation_world import at_level_2, bodies, numbered, simulate, simulated, take_all
+from federation_world import bodies, numbered, republishing, simulate, simulated, take_all
 
 import raftq
 from raftq.base.wire import operations as ops
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.simulation
 NAMES = [f"q{number}" for number in range(8)]
 
 
-@at_level_2
+@republishing
 async def test_a_message_that_is_acknowledged_while_a_move_waits_is_not_copied(world, client):
     await client.create_queue("q", clusters=["a"], visibility_timeout=30)
     await client.send_many("q", [b"held", b"waiting"])
@@ -28,7 +28,7 @@ async def test_a_message_that_is_acknowledged_while_a_move_waits_is_not_copied(w
     assert bodies(await take_all(client)) == [b"waiting"], "the move has not waited for the consumer"
 
 
-@at_level_2
+@republishing
 async def test_a_federated_subscribe_is_refused_during_a_move(world, client):
     await client.create_queue("q", clusters=["a"], visibility_timeout=30)
     await client.send("q", b"holds the move up")
@@ -71,7 +71,7 @@ def test_auto_ack_yields_no_message_twice_during_a_move(monkeypatch):
         assert rest
         assert set(yielded).isdisjoint(rest), "messages that auto_ack has yielded are delivered again"
 
-    simulate(scenario, max_feature_level=2)
+    simulate(scenario, republishes=True)
 
 
 def test_a_listing_that_overlaps_a_change_of_the_ring_has_every_queue(monkeypatch):

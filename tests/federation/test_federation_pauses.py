@@ -41,28 +41,6 @@ def test_a_mirror_copies_a_paused_queue_and_leaves_its_target_alone():
     simulate(scenario, members="", outsiders="ab")
 
 
-def test_below_level_3_every_option_is_refused():
-    async def scenario(world, _):
-        async with world.direct("a") as a:
-            await a.create_queue("q")
-            for options in (
-                {"fair": True},
-                {"paused": True},
-                {"max_in_flight": 1},
-                {"max_in_flight_per_key": 1},
-                {"delivery_rate": 1, "delivery_burst": 2},
-                {"delivery_rate_per_key": "1/m", "delivery_burst_per_key": 2},
-            ):
-                for name, call in (("new", a.create_queue), ("q", a.create_queue), ("q", a.update_queue)):
-                    with pytest.raises(raftq.UnsupportedVersion):
-                        await call(name, **options)
-            with pytest.raises(raftq.UnsupportedVersion):
-                await a.pause_queue("q")
-            assert await a.largest_keys("q") == []
-
-    simulate(scenario, members="", outsiders="a", max_feature_level=2)
-
-
 @pytest.mark.parametrize("is_paused", [True, False])
 def test_a_pause_and_a_resume_reach_the_other_parts_while_a_cluster_is_down(is_paused):
     async def scenario(world, client):

@@ -4,15 +4,9 @@ import pytest
 from federation_world import simulate
 from support.promotion_world import promote_beyond_cut
 
-from raftq.broker.server.admin import group_operations
-
 
 @pytest.mark.usefixtures("without_admin")
-@pytest.mark.parametrize("lists_markers", [False, True], ids=["current", "older leader"])
-def test_cursors_keep_their_place_across_skipped_offsets(lists_markers, monkeypatch):
-    if lists_markers:
-        monkeypatch.setattr(group_operations, "node_only_prefix", lambda cursor: cursor.startswith("raftq-pending-"))
-
+def test_cursors_keep_their_place_across_skipped_offsets():
     async def scenario(world, client):
         async with world.direct("a") as a, world.direct("b") as b, world.direct("c") as c:
             await promote_beyond_cut(c, a, retain="log")

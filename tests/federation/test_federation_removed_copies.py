@@ -1,13 +1,11 @@
 """Mirrors leave out removed messages, and give a new target the options of its source."""
 
 import asyncio
-from itertools import pairwise
 from unittest.mock import patch
 
 import pytest
 from support.sparse_world import END, GONE, LEFT, LOG, SIZES, WHOLE, SparseWorld, fill, mirrored, overwrite
 
-from raftq.base import levels
 from raftq.client.reading import requests
 from raftq.errors import OffsetOutOfRange, ProducerFenced
 from raftq.federation.copying.partition import RepublishingCopy
@@ -124,41 +122,25 @@ def test_a_single_run_ends_although_its_target_is_slower_than_the_writers(world,
 @pytest.mark.parametrize("declares_gaps", [True, False])
 def test_a_mirror_that_was_replaced_does_not_take_over_again_at_removed_offsets(world, declares_gaps):
     async def scenario(client):
-        async def replace(copy, _stop):
-            await copy._writer.flush()
-            await client.writer(copy.target_queue, 0, copy._name)
-            return declares_gaps
+        step = "_write" if declares_gaps else "_skip_to"
+        original = getattr(RepublishingCopy, step)
+
+        async def replace(copy, *arguments):
+            if copy.position:
+                await copy._writer.flush()
+                await client.writer(copy.target_queue, 0, copy._name)
+            await original(copy, *arguments)
 
         await client.create_queue("log", **LOG)
         await fill(client, 3)
         await world.remove([1])
-        with patch.object(RepublishingCopy, "_may_declare_gap", replace), pytest.raises(ProducerFenced):
+        with (
+            patch.object(RepublishingCopy, "_may_declare_gap", return_value=declares_gaps),
+            patch.object(RepublishingCopy, step, replace),
+            pytest.raises(ProducerFenced),
+        ):
             await mirrored(client)
         assert await mirrored(client) == [0, 2]
-
-    world.play(scenario)
-
-
-def test_for_an_older_target_a_removed_run_costs_one_entry_and_leaves_the_lag(world, monkeypatch):
-    monkeypatch.setattr(levels, "SEQUENCE_GAPS", levels.Rule(99, "declaring a sequence gap"))
-    write = RepublishingCopy._write
-
-    async def scenario(client):
-        async def measure_and_write(copy, *arguments):
-            lags.append((await mirror.measure()).lag)
-            indexes.append(world.leading("copy")[0].applied_index)
-            await write(copy, *arguments)
-
-        await client.create_queue("log", **LOG)
-        await fill(client, 50)
-        await world.remove([offset for offset in range(50) if offset % 10])
-        mirror = Mirror(client, client, "log", "copy")
-        lags = []
-        indexes = []
-        with patch.object(RepublishingCopy, "_write", measure_and_write):
-            await mirror.run(once=True)
-        assert lags == [50, 40, 30, 20, 10]
-        assert min(later - earlier for earlier, later in pairwise(indexes)) == 2
 
     world.play(scenario)
 

@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import pytest
 from federation_interruptions import copy_of_disk, interrupt_move, interrupt_switch, restart
-from federation_world import FORGETFUL, bodies, numbered, simulate, take_all, until
+from federation_world import FORGETFUL, bodies, never_exact, numbered, simulate, take_all, until
 
 from raftq import InvalidArgument, OffsetOutOfRange, QueueExists
 from raftq.base.limits import SECOND
@@ -101,11 +101,11 @@ def test_a_queue_works_after_the_target_of_its_last_step_is_given_up(clusters, s
         left = (await client.describe_queue("q")).subscriptions
         assert {name: counts.depth for name, counts in left.items()} == {"default": 0}
 
-    simulate(scenario, **({"max_feature_level": 2} if clusters == ["a"] else {}))
+    simulate(scenario, republishes=clusters == ["a"])
 
 
-@pytest.mark.parametrize("level", [{}, {"max_feature_level": 2}])
-def test_an_interrupted_move_leaves_the_targets_own_queue_alone(level):
+@pytest.mark.parametrize("republishes", [False, True])
+def test_an_interrupted_move_leaves_the_targets_own_queue_alone(republishes):
     async def scenario(world, client):
         await client.create_queue("q", clusters=["a"])
         await client.send("q", b"federated")
@@ -119,15 +119,13 @@ def test_an_interrupted_move_leaves_the_targets_own_queue_alone(level):
             assert bodies(await take_all(b)) == [b"own"]
         assert bodies(await take_all(client)) == [b"federated"]
 
-    simulate(scenario, members="ab", **level)
+    simulate(scenario, members="ab", republishes=republishes)
 
 
 @pytest.mark.parametrize("receiver", ["receive", "consumer"])
 @pytest.mark.parametrize("step", ["copying", "copy", "adopt"])
 @pytest.mark.parametrize("clusters", [["a"], ["a", "b"]])
 def test_a_subscription_in_use_outlasts_a_move_that_pauses_delivery(clusters, step, receiver, monkeypatch):
-    async def never_exact(*_):
-        return "the test says so"
 
     monkeypatch.setattr("raftq.federation.admin.obstacle", never_exact)
 
@@ -174,7 +172,7 @@ def test_a_move_continues_after_its_target_has_forgotten_the_producer(monkeypatc
         await client.move_queue("q", "b")
         assert sorted(bodies(await take_all(client))) == numbered(10)
 
-    simulate(scenario, members="ab", max_feature_level=2)
+    simulate(scenario, members="ab", republishes=True)
 
 
 @pytest.mark.parametrize("sent_later", [0, 2])

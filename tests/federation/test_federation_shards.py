@@ -632,15 +632,6 @@ async def test_refusals(world, client):
             await client.add_shard(name)
 
 
-def test_shards_need_level_4():
-    async def scenario(_, client):
-        for change in (client.add_shard, client.remove_shard):
-            with pytest.raises(raftq.UnsupportedVersion, match="feature level 4"):
-                await change("a")
-
-    simulate(scenario, max_feature_level=3)
-
-
 @pytest.mark.campaign("delay")
 @pytest.mark.parametrize("delay", [0, 0.1])
 def test_a_cluster_is_drained_and_removed_during_a_handover(delay):

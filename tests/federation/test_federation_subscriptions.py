@@ -197,7 +197,7 @@ async def test_notes_give_way_to_the_cursors_of_readers(world, client):
         readers = [a.reader("q", cursor=f"c{number}") for number in range(room)]
         await asyncio.gather(*(each.commit() for each in readers[:130]))
         before = await a.cursors("q")
-        await client.subscribe("q", "late")  # An older node would not make room again.
+        await client.subscribe("q", "late")
         assert await a.cursors("q") == before
         await asyncio.gather(*(each.commit() for each in readers[130:]))
         assert len(await a.cursors("q")) == MAX_CURSORS

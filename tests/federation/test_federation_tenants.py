@@ -62,7 +62,7 @@ def test_publishing_again_keeps_the_quota():
                 assert not (await admin.move_queue("q", "b")).is_exact
             assert await rates(b) == [50]
 
-    simulate(scenario, members="ab", max_feature_level=2)
+    simulate(scenario, members="ab", republishes=True)
 
 
 @simulated

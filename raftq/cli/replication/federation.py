@@ -269,9 +269,9 @@ def move(
 ) -> None:
     """Move a live queue to another cluster without loss.
 
-    Between clusters at feature level 3, an administrator's move is exact: the queue keeps all its
-    state, and clients wait only for the last step. Otherwise, and when two parts merge, the messages
-    are published again and delivery pauses meanwhile. If the command is killed, repeat or cancel it.
+    An administrator's move is exact: the queue keeps all its state, and clients wait only for the
+    last step. Otherwise, and when two parts merge, the messages are published again and delivery
+    pauses meanwhile. If the command is killed, repeat or cancel it.
 
     ```
     raftq federation move orders --to west

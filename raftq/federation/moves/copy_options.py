@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from raftq.base.queue_options import OPTIONS, exported_options
 from raftq.base.redaction import printable
-from raftq.errors import InvalidArgument, QueueNotFound, UnsupportedVersion
+from raftq.errors import InvalidArgument, QueueNotFound
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient, log
 from raftq.federation.mirrors.target_config import RESETS
@@ -53,5 +53,5 @@ async def follow_options(registry: Registry, source: MemberClient, target: Membe
     if changes:
         try:
             await target.update_queue(name, **changes)
-        except (InvalidArgument, UnsupportedVersion) as error:
+        except InvalidArgument as error:
             log.warning("queue %r keeps the options that it had when its move began: %s", name, printable(error))

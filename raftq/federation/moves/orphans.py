@@ -10,7 +10,7 @@ from typing import NamedTuple
 from raftq.base.placement.federation import Layout
 from raftq.base.wire import operations as ops
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.errors import AccessDenied, InvalidArgument, ProtocolError, UnsupportedVersion
+from raftq.errors import AccessDenied, InvalidArgument
 from raftq.federation.member import MemberClient
 from raftq.federation.moves import ending
 from raftq.federation.moves.republishing import adopt_copy, is_own_queue
@@ -28,7 +28,7 @@ async def arrival_of(target: MemberClient, queue: int, sources: Iterable[str]) -
 
     The label cannot tell, because it is removed before the copy is opened.
     """
-    with suppress(AccessDenied, ProtocolError, UnsupportedVersion):  # Such a user or cluster makes no exact move.
+    with suppress(AccessDenied):  # Such a user makes no exact move.
         if imported := await ending.import_of(target, queue):
             for source in sources:
                 if imported["note"] == ending.note_of(source):

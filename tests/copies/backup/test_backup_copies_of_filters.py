@@ -6,16 +6,13 @@ import pytest
 from support.backup_world import new_repository
 from support.promotion_world import sync_without_commit
 from support.secured_world import SecuredWorld
-from support.server_moves import call, groups_of, move
-from support.standby_world import Site, Sites, following, sync
+from support.server_moves import groups_of, move
+from support.standby_world import Sites, following, sync
 
-from raftq.base import levels
-from raftq.base.limits import LOG_LEVEL
-from raftq.base.wire import operations as ops
 from raftq.broker.server.subscriptions import filter_changes
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
-from raftq.errors import Busy, InvalidArgument, UnsupportedVersion
+from raftq.errors import Busy, InvalidArgument
 
 FILTER = {"type": ["order.*.paid"]}
 
@@ -24,13 +21,6 @@ FILTER = {"type": ["order.*.paid"]}
 def sites():
     with Sites(groups=(2, 2)) as sites:
         yield sites
-
-
-@pytest.fixture
-def with_old_west(sites):
-    sites.east.config["max_feature_level"] = 6
-    sites.west = Site(sites.east, ["old"], seed=1, groups=1, tuning=sites.east.tuning)
-    return sites
 
 
 async def send(client, *regions):
@@ -65,11 +55,6 @@ async def check_still_filters(client):
         await client.subscribe("orders", "billing", filter={"type": "#"})
     with pytest.raises(InvalidArgument, match="deleted"):
         await drain(client, subscription="deleted")
-
-
-def log_levels(site):
-    [node] = site.nodes.values()
-    return sorted(group.machine.level for group in node.host.groups.values())
 
 
 async def moved(east, _):
@@ -112,12 +97,10 @@ def test_a_copy_has_the_filters_and_only_the_wanted_backlog(sites, copied, optio
 
 
 @pytest.mark.parametrize("copied", [restored, promoted])
-@pytest.mark.usefixtures("upgraded_clusters")
-def test_a_copy_raises_only_the_log_that_gets_it_and_can_grow(sites, copied):
+def test_a_copy_can_grow(sites, copied):
     async def scenario(east, west):
         await fill(east)
         await copied(east, west)
-        assert log_levels(sites.west) == [LOG_LEVEL, LOG_LEVEL, levels.FILTERS.level]
         await west.update_queue("orders", partitions=3)
         await check_still_filters(west)
 
@@ -156,41 +139,7 @@ def test_a_new_filter_alone_reaches_a_running_standby(sites):
     sites.run(scenario)
 
 
-@pytest.mark.parametrize("regions", [[], ["eu"]])
-def test_a_standby_below_level_7_leaves_out_only_the_queue_with_a_filter(with_old_west, regions):
-    async def scenario(east, west):
-        await east.create_queue("orders", partitions=1)
-        await east.create_queue("other", colocate_with="orders")
-        async with following(east, west) as mirror:
-            await mirror.caught_up()
-            await east.subscribe("orders", "billing", filter=FILTER)
-            await send(east, *regions)
-            await east.send("other", b"followed")
-            await asyncio.sleep(10)
-            assert "needs feature level 7" in mirror.progress.queues["orders"].problem
-        await west.cluster.promote("*")
-        assert await drain(west, "other", "default") == ["followed"]
-
-    with_old_west.run(scenario)
-
-
-def test_a_restore_below_level_7_is_refused_before_it_creates_a_queue(with_old_west):
-    async def scenario(east, west):
-        await fill(east)
-        await east.create_queue("other", colocate_with="orders")
-        await east.send("other", b"saved")
-        repository = new_repository()
-        manifest = await create(east, repository)
-        with pytest.raises(UnsupportedVersion, match=r"'orders' .* filters need feature level 7"):
-            await restore(west, repository, manifest)
-        assert not await west.list_queues()
-        await restore(west, repository, manifest, names={"other": "other"})
-        assert await drain(west, "other", "default") == ["saved"]
-
-    with_old_west.run(scenario)
-
-
-def test_a_grant_on_a_subscription_is_restored_or_refused_before_any_change():
+def test_a_grant_on_a_subscription_is_restored():
     repository = new_repository()
 
     async def save(client):
@@ -199,45 +148,14 @@ def test_a_grant_on_a_subscription_is_restored_or_refused_before_any_change():
         await client.grant("billing", ["receive"], "orders~billing")
         await create(client, repository)
 
-    async def check_refused(client):
-        with pytest.raises(UnsupportedVersion, match=r"user 'billing' .* level 7"):
-            await restore(client, repository, repository.manifest())
-        assert not await client.list_queues()
-
     async def check_restored(client):
         await restore(client, repository, repository.manifest())
         grants = {each.name: each.grants for each in await client.list_users()}
         assert list(grants["billing"]) == [("receive", "orders~billing")]
 
-    for step, level in (save, 7), (check_refused, 6), (check_restored, 7):
-        with SecuredWorld("n1", max_feature_level=level) as world:
+    for step in save, check_restored:
+        with SecuredWorld("n1") as world:
             world.call(step)
-
-
-@pytest.mark.parametrize("named", [{}, {"level": 6}])
-def test_an_older_tool_is_refused_from_the_first_filter_on(sites, named):
-    async def read(client, group, queue):
-        batches = {"queue": queue, "partition": 0, "start": 0, "stop": 4}
-        await call(client, ops.BACKUP_BATCHES(group=group, cut=0, **batches, **named))
-
-    async def capture(client, group, queue):
-        held = await call(client, ops.BACKUP_HOLD(group=group, hold_us=100_000))
-        parts = {"partitions": [[queue, 0]], "producers": []}
-        await call(client, ops.BACKUP_CAPTURE(group=group, cut=held["cut"], **parts, **named))
-
-    async def scenario(east, _):
-        await east.create_queue("orders", partitions=1)
-        [group] = await groups_of(east, "orders")
-        queue = (await east.get_queue("orders")).id
-        for request in read, capture:
-            await request(east, group, queue)
-        await east.subscribe("orders", "billing", filter=FILTER)
-        await east.unsubscribe("orders", "billing")
-        for request in read, capture:
-            with pytest.raises(UnsupportedVersion, match="'orders' has used subscription filters"):
-                await request(east, group, queue)
-
-    sites.run(scenario)
 
 
 async def narrow(client):
@@ -302,17 +220,4 @@ def test_a_copy_from_the_middle_of_a_change_finishes_it(sites, monkeypatch, copi
         await asyncio.sleep(10)
         await check_is_narrowed(west)
 
-    sites.run(scenario)
-
-
-def test_a_cluster_at_level_7_refuses_a_changed_filter_before_it_restores_anything(sites):
-    async def scenario(east, west):
-        await fill(east)
-        await narrow(east)
-        with pytest.raises(UnsupportedVersion, match="needs feature level 8"):
-            await restored(east, west)
-        assert await west.list_queues() == []
-
-    sites.east.config["max_feature_level"] = 7
-    sites.west = Site(sites.east, ["old"], seed=1, groups=1, tuning=sites.east.tuning)
     sites.run(scenario)

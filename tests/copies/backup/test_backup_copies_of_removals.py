@@ -8,17 +8,16 @@ from split_replicas import shown_as_split
 from support.backup_world import drain, new_repository
 from support.kept_files import TUNING, kept_paths
 from support.promotion_world import sync_without_commit
-from support.server_moves import call, groups_of, move
+from support.server_moves import groups_of, move
 from support.server_world import ServerCluster
-from support.standby_world import Site, Sites, following, numbered, roll_back, sync
+from support.standby_world import Sites, following, numbered, roll_back, sync
 
-from raftq.base import levels
 from raftq.base.endings import KEY_DELETED
-from raftq.base.wire import operations as ops
 from raftq.broker.queue.commands.removal import encode_remove_messages
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
-from raftq.errors import QueueExists, UnsupportedVersion
+from raftq.copies.standby.partition import FollowedPartition
+from raftq.errors import QueueExists
 
 KEYS = [b"a", b"b", b"a", b"c"]
 BODIES = [b"first of a", b"only b", b"second of a", b"only c"]
@@ -38,9 +37,8 @@ async def remove(site, *offsets):
     group, partition = partition_in(site)
     ranges = [(offset, offset + 1) for offset in offsets]
     removal = encode_remove_messages(partition.queue, 0, partition.arrival, KEY_DELETED, ranges=ranges)
-    for header in filter(None, (group.machine.activation_command(levels.REMOVAL), removal)):
-        group.propose(header, b"", lambda *_: None)
-        await asyncio.sleep(0.2)
+    group.propose(removal, b"", lambda *_: None)
+    await asyncio.sleep(0.2)
 
 
 async def fill(client, **options):
@@ -49,10 +47,9 @@ async def fill(client, **options):
 
 
 async def check_a_is_removed(site, client):
-    group, partition = partition_in(site)
+    _, partition = partition_in(site)
     assert list(partition.bounds.removed) == [(0, 1), (2, 3)]
     assert partition.is_opted_in
-    assert group.machine.level == 6
     assert await drain(client, "log") == [b"only b", b"only c"]
 
 
@@ -62,13 +59,11 @@ def sites():
         yield sites
 
 
-@pytest.mark.usefixtures("upgraded_clusters")
-def test_a_move_raises_the_level_of_its_target_and_keeps_the_removals():
+def test_a_move_keeps_the_removals():
     async def scenario(client):
         await fill(client)
         await client.delete_key("log", b"a")
         [source] = await groups_of(client, "log")
-        assert world.group("n1", 3 - source).machine.level < 6
         await move(client, "log", group=3 - source)
         await check_a_is_removed(world, client)
 
@@ -76,7 +71,6 @@ def test_a_move_raises_the_level_of_its_target_and_keeps_the_removals():
         world.carry_out(scenario)
 
 
-@pytest.mark.usefixtures("upgraded_clusters")
 def test_a_restore_keeps_the_removals_also_of_a_message_that_was_in_flight(sites):
     async def scenario(east, west):
         repository = new_repository()
@@ -89,7 +83,6 @@ def test_a_restore_keeps_the_removals_also_of_a_message_that_was_in_flight(sites
     sites.run(scenario)
 
 
-@pytest.mark.usefixtures("upgraded_clusters")
 def test_a_removal_alone_reaches_a_running_standby(sites):
     async def scenario(east, west):
         await fill(east)
@@ -180,9 +173,9 @@ def test_a_single_of_another_batch_at_a_reused_offset_is_a_divergence(sites, liv
     sites.run(reuse_offsets)
 
 
-def test_a_standby_below_level_6_leaves_out_only_the_queue_that_has_opted_in(sites):
-    sites.east.config["max_feature_level"] = 5
-    sites.west = Site(sites.east, ["old"], seed=1, groups=1, tuning=TUNING)
+def test_a_standby_leaves_out_only_the_queue_whose_state_its_cluster_cannot_load(sites, monkeypatch):
+    located = FollowedPartition.located
+    monkeypatch.setattr(FollowedPartition, "located", lambda *given, target_level: located(*given, target_level=5))
 
     async def scenario(east, west):
         await fill(east)
@@ -196,29 +189,6 @@ def test_a_standby_below_level_6_leaves_out_only_the_queue_that_has_opted_in(sit
         await west.cluster.promote("*")
         assert await drain(west, "other") == [b"followed"]
         assert await drain(west, "log") == BODIES
-
-    sites.run(scenario)
-
-
-def test_a_tool_that_names_no_level_is_refused_only_after_an_opt_in(sites):
-    async def read(client):
-        queue = (await client.get_queue("log")).id
-        return await call(client, ops.BACKUP_BATCHES(group=1, cut=0, queue=queue, partition=0, start=0, stop=4))
-
-    async def capture(client):
-        queue = (await client.get_queue("log")).id
-        held = await call(client, ops.BACKUP_HOLD(group=1, hold_us=100_000))
-        request = ops.BACKUP_CAPTURE(group=1, cut=held["cut"], partitions=[[queue, 0]], producers=[])
-        return await call(client, request)
-
-    async def scenario(east, _):
-        await fill(east)
-        for request in read, capture:
-            await request(east)
-        await east.delete_key("log", b"a")
-        for request in read, capture:
-            with pytest.raises(UnsupportedVersion, match=r"queue 'log' has used .* upgrade raftq"):
-                await request(east)
 
     sites.run(scenario)
 

@@ -13,7 +13,7 @@ from support.kept_copies import churn
 from support.kept_files import TUNING
 from support.server_moves import call, groups_of, move
 from support.server_world import ServerCluster
-from support.standby_world import Sites, following, numbered, roll_back
+from support.standby_world import Sites, numbered, roll_back
 
 from raftq.base.batch import Batch
 from raftq.base.wire import operations as ops
@@ -67,13 +67,6 @@ def first_piece_is_one_single(monkeypatch, *, then_whole):
     return calls
 
 
-def import_as_released(monkeypatch):
-    def whole_batches(found, copied):
-        return [each for each in found if each[0].base_offset >= copied]
-
-    monkeypatch.setattr(partition_import, "_not_yet_copied", whole_batches)
-
-
 @pytest.mark.parametrize("compression", ["none", "zstd"])
 def test_a_read_that_starts_inside_a_batch_gets_singles(compression):
     async def scenario(client):
@@ -99,8 +92,6 @@ def test_a_read_that_starts_inside_a_batch_gets_singles(compression):
 @pytest.mark.parametrize("splitter", ["source", "target"])
 def test_a_move_goes_on_inside_a_batch_with_more_singles_than_fit_in_a_piece(monkeypatch, splitter):
     calls = first_piece_is_one_single(monkeypatch, then_whole=splitter == "target")
-    if splitter == "source":
-        import_as_released(monkeypatch)
 
     async def scenario(client):
         await fill(client, 1_200)
@@ -115,46 +106,6 @@ def test_a_move_goes_on_inside_a_batch_with_more_singles_than_fit_in_a_piece(mon
 
     with ServerCluster("n1", groups=2) as world:
         world.carry_out(scenario)
-
-
-@pytest.mark.parametrize("is_delayed", [False, True])
-def test_a_standby_in_an_older_cluster_resumes_after_singles_that_it_got_unnoticed(monkeypatch, is_delayed):
-    """A delayed import of singles commits only after the mirror has asked how far the copy is."""
-    first_piece_is_one_single(monkeypatch, then_whole=False)
-    import_as_released(monkeypatch)
-    import_piece, lost = PartitionCopy._import, []
-
-    async def interrupted(self, piece, start):
-        if not lost:
-            lost.append((piece, start))
-            if not is_delayed:
-                await import_piece(self, piece, start)
-                self._copied = start
-            raise Busy("the response was lost")
-        if is_delayed and len(lost) == 1:
-            lost.append(None)
-            await import_piece(self, *lost[0])
-            self._copied = start
-        await import_piece(self, piece, start)
-
-    async def scenario(east, west):
-        await fill(east)
-        async with following(east, west) as mirror, asyncio.timeout(60):
-            await mirror.caught_up()
-        assert len(lost) == 1 + is_delayed
-        await west.cluster.promote("q")
-        await check_dead_letters(west)
-
-    async def only_first_piece(self, start):
-        """The first pass ends with its first piece, as if the leader had changed just then."""
-        piece = await export(self, start)
-        return piece if lost or not piece["data"] else piece | {"end": piece["stop"]}
-
-    export = PartitionCopy._export
-    monkeypatch.setattr(PartitionCopy, "_export", only_first_piece)
-    monkeypatch.setattr(PartitionCopy, "_import", interrupted)
-    with Sites(groups=(1, 1)) as sites:
-        sites.run(scenario)
 
 
 @pytest.mark.parametrize("is_first_split", [False, True])

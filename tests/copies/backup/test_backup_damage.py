@@ -14,7 +14,7 @@ from raftq.copies.backup.create import create
 from raftq.copies.backup.damage import LostOffsets, LostPartition, choose_backup
 from raftq.copies.backup.restore import restore
 from raftq.copies.backup.verify import verify
-from raftq.errors import Corrupted, MoveFailed, OffsetOutOfRange, UnsupportedVersion
+from raftq.errors import Corrupted, MoveFailed, OffsetOutOfRange
 
 
 def body(number):
@@ -391,24 +391,6 @@ def test_an_interrupted_restore_never_hides_its_loss(repairs, monkeypatch):
         assert await drain(client, "q") == bodies(range(14), range(16, 30))
 
     in_target(work)
-
-
-@pytest.mark.parametrize("is_log", [False, True])
-def test_a_cluster_below_level_5_takes_any_loss_but_a_hole_in_a_log(is_log):
-    repository = backed_up(**({"retain": "log"} if is_log else {}))
-    spoil(repository, 14)
-
-    async def work(client):
-        attempt = restore(client, repository, repository.manifest(), accept_loss=True)
-        if is_log:
-            with pytest.raises(UnsupportedVersion, match="level 5"):
-                await attempt
-            assert list(await client.list_queues()) == []
-        else:
-            await attempt
-            assert await drain(client, "q") == bodies(range(14), range(16, 30))
-
-    in_target(work, max_feature_level=4)
 
 
 def test_a_lost_message_can_be_sent_again_with_its_dedup_id():

@@ -150,7 +150,7 @@ def later_cluster(seconds, *names, **config):
     return world
 
 
-@pytest.mark.parametrize("level", [3, 8])
+@pytest.mark.parametrize("level", [9, 10])
 def test_nothing_expires_on_arrival_and_all_replicas_agree(node, level):
     repository = new_repository()
     queues = {"own": {}, "native": {"message_ttl": 600}}

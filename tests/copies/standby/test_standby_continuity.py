@@ -11,7 +11,6 @@ from support.standby_world import Sites, following, numbered, recover_whole, rol
 
 from raftq.base.ids import NEVER
 from raftq.base.limits import SECOND
-from raftq.broker.server.backup.history import HistoryReports
 from raftq.copies.backup.history import ClusterHistory
 from raftq.errors import QueueExists
 from raftq.log.host.tuning import Tuning
@@ -219,14 +218,7 @@ def test_a_reused_queue_id_is_not_taken_for_a_deletion(sites, is_created_again):
     sites.run(reuse)
 
 
-@pytest.fixture
-def older_primary(monkeypatch):
-    """Nodes before release 0.9.0 report no history."""
-    monkeypatch.setattr(HistoryReports, "report", lambda _: None)
-
-
-@pytest.mark.usefixtures("older_primary")
-def test_a_running_mirror_follows_the_deletions_of_an_older_primary(sites):
+def test_a_running_mirror_follows_the_deletions_of_its_primary(sites):
     async def scenario(east, west):
         await create_queues(east)
         await east.send("q", b"old")
@@ -245,8 +237,7 @@ def test_a_running_mirror_follows_the_deletions_of_an_older_primary(sites):
     sites.run(scenario)
 
 
-@pytest.mark.usefixtures("older_primary")
-def test_a_frozen_mirror_takes_no_id_of_an_older_primary_for_deleted_after_a_restore(sites):
+def test_a_frozen_mirror_takes_no_id_for_deleted_after_a_restore(sites):
     async def create_lost(east):
         await east.create_queue("lost")
         await east.send("lost", b"m")

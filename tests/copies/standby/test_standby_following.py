@@ -1,7 +1,6 @@
 """A standby follows its primary's queues, serves nothing, and continues them once it is promoted."""
 
 import asyncio
-from dataclasses import replace
 from random import Random
 
 import pytest
@@ -9,7 +8,6 @@ from support.backup_world import drain, new_repository
 from support.secured_world import SecuredWorld
 from support.server_moves import call, groups_of, move
 from support.server_twins import CALLS, Twin
-from support.server_world import ServerCluster
 from support.standby_world import HOUR, Site, Sites, following, numbered, states, sync
 
 from raftq import AsyncClient
@@ -29,7 +27,6 @@ from raftq.errors import (
     QueueInStandby,
     QueueNotFound,
     Timeout,
-    UnsupportedVersion,
 )
 
 
@@ -430,26 +427,6 @@ def test_only_administrators_follow_and_promote():
         world.call(follow)
         world.add_user("owner", manage="mine")
         world.call(as_owner, "owner")
-
-
-@pytest.mark.parametrize("side", [0, 1])
-def test_both_clusters_need_feature_level_3(monkeypatch, side):
-    start = ServerCluster._run
-
-    async def limited(world, name, environment, config):
-        level = 2 if name.startswith("ew"[side]) else 3
-        await start(world, name, environment, replace(config, max_feature_level=level))
-
-    async def scenario(*clients):
-        await clients[0].create_queue("q")
-        await clients[1].create_queue("own")
-        for each in sync(*clients), clients[side].cluster.promote("*"):
-            with pytest.raises(UnsupportedVersion, match="feature level 3"):
-                await each
-
-    monkeypatch.setattr(ServerCluster, "_run", limited)
-    with Sites() as sites:
-        sites.run(scenario)
 
 
 def test_every_call_describes_a_standby_alike(sites):

@@ -2,7 +2,6 @@
 
 import asyncio
 from contextlib import contextmanager, nullcontext, suppress
-from functools import partial
 from itertools import count
 from random import Random
 from unittest.mock import AsyncMock, patch
@@ -18,7 +17,6 @@ from support.waiting import until_async
 
 from raftq.base.limits import MAX_CURSORS
 from raftq.base.wire import operations as ops
-from raftq.broker.partition_copy import PartitionCopy
 from raftq.broker.queue.administration.skipped import markers
 from raftq.broker.server.standby.skipped import SkippedOffsets
 from raftq.client.internal.stored import read_stored
@@ -28,7 +26,7 @@ from raftq.client.transport.routing import Router
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
 from raftq.copies.standby.mirror import StandbyMirror
-from raftq.errors import Conflict, InvalidArgument, OffsetOutOfRange, ProtocolError, QueueInStandby, UnsupportedVersion
+from raftq.errors import Conflict, InvalidArgument, OffsetOutOfRange, QueueInStandby
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.mirror import Mirror
 from raftq.gateway.ui.browse import FINISHED, MessageBrowser, SearchPosition
@@ -180,33 +178,6 @@ def test_a_skipped_message_is_absent_when_it_is_read_by_its_position(sites):
     sites.run(scenario)
 
 
-def test_an_older_nodes_silence_is_not_kept(sites):
-    call = Router.call
-
-    async def as_with_an_older_node(router, request, *arguments, **options):
-        if request["do"] == "skipped_offsets":
-            raise ProtocolError("no operation is called 'skipped_offsets'")
-        return await call(router, request, *arguments, **options)
-
-    async def offsets(client, info):
-        responses = client.batches(info, 0, range(7))
-        return [each.base_offset async for response in responses for each in response]
-
-    async def scenario(east, west):
-        await promote_beyond_cut(east, west, retain="log")
-        outside = sites.east.client_environment
-        async with ClusterClient(f"w1:{CLIENT_PORT}", outside=outside) as mirror:
-            info, reader = await mirror.queue_info("orders"), west.reader("orders", follow=False)
-            with patch.object(Router, "call", as_with_an_older_node):
-                assert (await anext(reader)).offset == 0
-                assert await offsets(mirror, info) == [*range(7)]
-            assert await offsets(mirror, info) == [0, 1, 2]
-            assert [each.offset async for each in reader] == [1, 2]
-
-    with patch("raftq.client.reading.requests.READ_BYTES", 1):
-        sites.run(scenario)
-
-
 def test_a_client_asks_once_and_only_about_a_partition_that_has_skipped_offsets(sites):
     asked, call = [], Router.call
 
@@ -227,22 +198,6 @@ def test_a_client_asks_once_and_only_about_a_partition_that_has_skipped_offsets(
     with patch.object(Router, "call", counted):
         sites.run(scenario)
     assert asked == ["orders"]
-
-
-def test_a_log_with_a_gap_is_refused_by_a_lower_level_before_its_fence(sites):
-    async def target_at_level_4(_request):
-        return {"level": 4, "log_time": 0, "copied": 0, "verified": False}
-
-    async def scenario(east, west):
-        await promote_beyond_cut(east, west, has_gap=True, retain="log", audit_retention=0)
-        queue = partition_of(sites.west).queue
-        export = (await call(west, ops.BEGIN_EXPORT(name="orders", id=queue, note="")))["move"]
-        [part] = export["parts"]
-        side = {"group": part["source"], "move": export["move"], "queue": queue, "partition": 0}
-        with pytest.raises(UnsupportedVersion, match="feature level 5"):
-            await PartitionCopy((partial(call, west), side), (target_at_level_4, side)).begin()
-
-    sites.run(scenario)
 
 
 def test_pages_of_a_key_go_on_after_skipped_messages(sites):
