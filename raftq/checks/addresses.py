@@ -49,4 +49,4 @@ def _is_dead(name: str, tried: AddressTrial, facts: Facts) -> bool:
         return False
     host, port = tried.address
     is_direct = tried.is_host_reached and host == facts.hosts[name]
-    return is_direct and node.get("client_port", port) != port
+    return is_direct and node["client_port"] != port

@@ -95,7 +95,7 @@ class Facts:
     @cached_property
     def machine_facts(self) -> dict[str, ops.MachineFacts]:
         """The members that reported on their machines."""
-        return {name: node["machine"] for name, node in self.nodes.items() if "machine" in node and name in self.hosts}
+        return {name: node["machine"] for name, node in self.nodes.items() if name in self.hosts}
 
     @cached_property
     def kernels(self) -> dict[str, str]:
@@ -117,7 +117,7 @@ class Facts:
     def nodes(self) -> dict[str, ops.NodeFacts]:
         """The nodes that reported their facts."""
         nodes = {} if isinstance(self.cluster, Missing) else self.cluster["nodes"]
-        return {name: node for name in sorted(nodes) if (node := nodes[name])}
+        return dict(sorted(nodes.items()))
 
     @cached_property
     def up(self) -> set[str]:
@@ -134,20 +134,11 @@ class Facts:
 
     def require_replicas(self) -> None:
         """Check that the state of every running replica is known. Raises: Unknown."""
-        nodes = known(self.cluster)["nodes"]
-        if older := sorted(name for name, node in nodes.items() if node is None):
-            raise Unknown(f"The release on {abridged(older, SHOWN_MAX)} does not report this.")
+        known(self.cluster)
 
     def require_nodes(self) -> None:
-        """Check that `nodes` has every member. Raises: Unknown."""
+        """Check that `nodes` and `machine_facts` have every member. Raises: Unknown."""
         self.require_replicas()
-        _require_responses(self.hosts.keys() - self.up)
-
-    def require_machines(self) -> None:
-        """Check that `machine_facts` has every member. Raises: Unknown."""
-        responding = known(self.cluster)["nodes"].keys() & self.hosts.keys()
-        if older := sorted(responding - self.machine_facts.keys()):
-            raise Unknown(f"The release on {abridged(older, SHOWN_MAX)} does not report this.")
         _require_responses(self.hosts.keys() - self.up)
 
     def each_disk(self) -> Iterator[tuple[str, ops.NodeFacts | ops.NodeLoad]]:
@@ -176,7 +167,7 @@ def _require_responses(silent: set[str]) -> None:
 
 
 def _quorums_by_facts(cluster: ops.ClusterFacts) -> Iterator[Quorum]:
-    behind = {tuple(each) for node in cluster["nodes"].values() if node for each in node["behind"]}
+    behind = {tuple(each) for node in cluster["nodes"].values() for each in node["behind"]}
     for row in cluster["groups"]:
         yield Quorum(
             group=row["group"],

@@ -8,7 +8,6 @@ from collections.abc import Awaitable
 from dataclasses import replace
 from typing import Final, TypeVar
 
-from raftq.base import levels
 from raftq.base.addresses import Address
 from raftq.base.ids import METADATA_GROUP
 from raftq.base.placement.hosts import host_of
@@ -19,7 +18,6 @@ from raftq.checks.facts import AddressTrial, Facts, Missing, TimeSpan
 from raftq.checks.replication import is_stopped
 from raftq.checks.trial import TRIAL_SECONDS, run_trials
 from raftq.client.client import AsyncClient
-from raftq.client.compat import older_nodes
 from raftq.errors import RaftqError
 
 _RETRIES: Final = 4
@@ -53,7 +51,7 @@ async def gather(
         return facts
     if any(map(is_stopped, facts.quorums)):
         return replace(facts, queues=_NO_QUORUM)
-    return replace(facts, queues=await _queues(client, facts.status, seconds))
+    return replace(facts, queues=await _queues(client, seconds))
 
 
 async def _without_queues(client: AsyncClient, seconds: float) -> Facts:
@@ -125,10 +123,8 @@ def _is_settling(facts: Facts) -> bool:
     )
 
 
-async def _queues(client: AsyncClient, status: ops.Status, seconds: float) -> list[ops.NamedSample] | Missing:
-    fields = ops.GetStats()
-    if levels.MANY_QUEUES.at(status.get("feature_level") or 1):
-        fields["in_use"] = True
+async def _queues(client: AsyncClient, seconds: float) -> list[ops.NamedSample] | Missing:
+    fields = ops.GetStats(in_use=True)
     queues: list[ops.NamedSample] = []
     while True:
         page = await _call(client, ops.QUEUE_STATS(**fields), seconds)
@@ -154,6 +150,4 @@ async def _within(work: Awaitable[_Result], seconds: float) -> _Result | Missing
     except TimeoutError:
         return Missing(f"The cluster did not respond within {seconds:g} s.", is_outage=True)
     except RaftqError as error:
-        if older_nodes.lacks_operation(error):
-            return Missing("A node's release does not report this. Upgrade every node.")
         return Missing(f"{type(error).__name__}: {error}.", is_outage=error.retriable)

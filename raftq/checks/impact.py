@@ -40,6 +40,6 @@ async def tried_impact(client: AsyncClient, names: Sequence[str]) -> TriedImpact
         impact["safe"] = False
     texts = failures(trial, status)
     left = {name for group in impact["groups"] for name in group["left"]}
-    if late := left - trial.tried - trial.untried:
+    if late := left - trial.tried:
         texts.append(f"The trial has no result yet from {', '.join(sorted(late))}.")
     return TriedImpact(impact, texts)

@@ -9,6 +9,7 @@ from typing import Final
 
 from raftq.base.limits import SECOND
 from raftq.base.process_names import further_processes, split_process_name
+from raftq.base.text.durations import rounded_duration
 from raftq.base.text.plurals import abridged
 from raftq.checks import replication
 from raftq.checks.facts import Facts, Unknown, known
@@ -84,7 +85,7 @@ def volatile_data(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
                 yield Risk(f"{text} First wait until it may stop:", command)
             else:
                 yield Risk(f"{text} First back up the cluster:", backup_command(facts, remedies))
-    facts.require_machines()
+    facts.require_nodes()
     unknown = [name for name, each in facts.machine_facts.items() if each["file_system"] is None]
     if unknown:
         raise Unknown(f"The operating system of {_names(unknown)} does not tell the file system.")
@@ -117,7 +118,7 @@ def wrong_clock(facts: Facts, _remedies: Remedies) -> Iterator[Risk]:
             "that of the machine that runs this check. On whichever is wrong, run:"
         )
         yield Risk(text, _SET_CLOCK)
-    facts.require_machines()
+    facts.require_nodes()
 
 
 def _disagreeing(facts: Facts, clocks: dict[str, int], offsets: dict[str, int], allowed: int) -> Iterator[Risk]:
@@ -142,10 +143,7 @@ def _disagreeing(facts: Facts, clocks: dict[str, int], offsets: dict[str, int], 
 
 
 def _difference(micros: int) -> str:
-    seconds = abs(micros) / SECOND
-    units = ((86_400, "days"), (3_600, "hours"), (60, "minutes"))
-    size, unit = next((each for each in units if seconds >= 2 * each[0]), (1, "seconds"))
-    return f"about {seconds / size:.0f} {unit} {'ahead of' if micros > 0 else 'behind'}"
+    return f"about {rounded_duration(abs(micros) / SECOND)} {'ahead of' if micros > 0 else 'behind'}"
 
 
 def _names(names: list[str]) -> str:

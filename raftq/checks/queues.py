@@ -12,7 +12,7 @@ from raftq.base.limits import SECOND
 from raftq.base.reserved_names import MOVE_GUARD_PREFIX
 from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
-from raftq.checks.facts import Facts, Missing, Unknown, known
+from raftq.checks.facts import Facts, Missing, known
 from raftq.checks.remedies import Remedies
 from raftq.checks.report import SHOWN_MAX, Finding, Risk
 from raftq.checks.thresholds import UNCONSUMED_SECONDS
@@ -51,14 +51,14 @@ def _unconsumed(queue: ops.NamedSample, name: str, remedies: Remedies, *, is_las
 
 
 def _needs_consumers(queue: ops.NamedSample) -> bool:
-    return _is_live_queue(queue) and not queue.get("dead_letter_sources")
+    return _is_live_queue(queue) and not queue["dead_letter_sources"]
 
 
 def _is_live_queue(queue: ops.NamedSample) -> bool:
     """Return whether it is an application's queue in service. A log keeps its messages for readers."""
     return not (
         queue["name"].startswith(_INTERNAL_PREFIX)
-        or queue.get("log_partitions")
+        or queue["log_partitions"]
         or "standby_lag_us" in queue
         or "restoring_from" in queue
     )
@@ -66,7 +66,7 @@ def _is_live_queue(queue: ops.NamedSample) -> bool:
 
 def _is_unconsumed(subscription: ops.SubscriptionSample, *, is_growing: bool) -> bool:
     is_served = subscription["consumers"] or subscription["in_flight"] or subscription["deliver_rate"]
-    if is_served or not subscription["ready"] or subscription.get("limit") == "paused":
+    if is_served or not subscription["ready"] or subscription["limit"] == "paused":
         return False
     is_overdue = subscription["oldest_age_us"] >= UNCONSUMED_SECONDS * SECOND
     return is_growing or is_overdue or not subscription["settled"]
@@ -74,7 +74,7 @@ def _is_unconsumed(subscription: ops.SubscriptionSample, *, is_growing: bool) ->
 
 def unmatched_messages(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
     for queue in filter(_drops_unmatched, facts.each_queue()):
-        if queue["unmatched"] > queue.get("old_unmatched", 0):
+        if queue["unmatched"] > queue["old_unmatched"]:
             text = (
                 f"Queue {queue['name']} has dropped {counted(queue['unmatched'], 'message')} that matched no "
                 "filter. Correct the headers, change a filter with `raftq queue update-subscription`, "
@@ -87,9 +87,7 @@ def unmatched_messages(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
 
 def early_acks(facts: Facts) -> Iterator[Finding]:
     """Note the queues that acknowledge a send before a quorum has it. Raises: Unknown."""
-    early = known(facts.cluster).get("early_acks")
-    if early is None:
-        raise Unknown("The release on the metadata leader does not report this.")
+    early = known(facts.cluster)["early_acks"]
     if not early["count"]:
         return
     shown = [f"{name} (acks={acks})" for name, acks in early["queues"].items()][:SHOWN_MAX]
@@ -106,9 +104,9 @@ def formerly_unmatched(facts: Facts) -> list[str]:
     if isinstance(facts.queues, Missing):
         return []
     dropping = filter(_drops_unmatched, facts.queues)
-    return [each["name"] for each in dropping if each["unmatched"] == each.get("old_unmatched")]
+    return [each["name"] for each in dropping if each["unmatched"] == each["old_unmatched"]]
 
 
 def _drops_unmatched(queue: ops.NamedSample) -> bool:
-    has_only_filters = all(each.get("filter") for each in queue["subscriptions"].values())
-    return _is_live_queue(queue) and has_only_filters and bool(queue.get("unmatched"))
+    has_only_filters = all(each["filter"] for each in queue["subscriptions"].values())
+    return _is_live_queue(queue) and has_only_filters and bool(queue["unmatched"])

@@ -14,7 +14,7 @@ from raftq.base.placement.plan import can_lose_one, metadata_voter_count
 from raftq.base.placement.quorum import QUARANTINED, Quorum
 from raftq.base.process_names import further_processes, split_process_name
 from raftq.base.text.plurals import abridged, counted
-from raftq.checks.facts import BEHIND, Facts, Missing, Unknown, known
+from raftq.checks.facts import BEHIND, Facts, Missing, known
 from raftq.checks.remedies import RESTART, Remedies, variable
 from raftq.checks.report import SHOWN_MAX, Risk
 from raftq.checks.survival import critical_domains
@@ -80,9 +80,7 @@ def rebuild_waiting(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
     shares_hosts = 1 < len(set(facts.hosts.values())) < len(facts.hosts)
     if not shares_hosts or facts.up.issuperset(facts.hosts):
         return
-    failed = known(facts.cluster).get("failed")
-    if failed is None:
-        raise Unknown("The release on the metadata leader does not report this.")
+    failed = known(facts.cluster)["failed"]
     by_host: dict[str, list[str]] = {}
     for name in sorted(failed.keys() & facts.hosts.keys()):
         by_host.setdefault(facts.hosts[name], []).append(name)
@@ -137,11 +135,6 @@ def trial_failed(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
     if late := trial.pending | (facts.up - trial.responding):
         text = f"The trial has no result yet from {_names(late)}. Check again:"
         yield Risk(text, remedies.raftq(_WAIT))
-    if trial.untried:
-        raise Unknown(
-            f"These nodes count, but are untried: {_names(trial.untried)}. "
-            "The trial needs a release after 0.8.0, also on a node that this client reaches."
-        )
 
 
 def cut_link(facts: Facts, remedies: Remedies) -> Iterator[Risk]:

@@ -6,8 +6,6 @@ from typing import Final
 from raftq.base.placement.trial import TrialResults
 from raftq.base.wire import operations as ops
 from raftq.client.client import AsyncClient
-from raftq.client.compat import older_nodes
-from raftq.errors import RaftqError
 
 TRIAL_SECONDS: Final = 60.0
 """Longer than a node's deadlines, unless it is tuned for very slow links."""
@@ -23,14 +21,11 @@ async def run_trials(client: AsyncClient, status: ops.Status, seconds: float) ->
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + seconds
-    finished: dict[str, ops.NodeTrial | None] = {}
+    finished: dict[str, ops.NodeTrial] = {}
     while True:
         reply = await _request(client, members=len(status["nodes"]))
-        if reply is None:
-            up = frozenset(node["name"] for node in status["nodes"] if node["up"])
-            return TrialResults(untried=up)
         # A node that has finished soon begins again, so slow ones might never be finished together.
-        finished |= {name: trial for name, trial in reply["nodes"].items() if trial is None or not trial["is_pending"]}
+        finished |= {name: trial for name, trial in reply["nodes"].items() if not trial["is_pending"]}
         nodes = {name: finished.get(name, trial) for name, trial in reply["nodes"].items()}
         results = _results_of(nodes)
         if not results.pending or loop.time() >= deadline:
@@ -38,35 +33,29 @@ async def run_trials(client: AsyncClient, status: ops.Status, seconds: float) ->
         await asyncio.sleep(_POLL_SECONDS)
 
 
-async def _request(client: AsyncClient, *, members: int) -> ops.ClusterTrial | None:
-    """Return the trials as they stand, or None if no node that the client reaches has the operation."""
+async def _request(client: AsyncClient, *, members: int) -> ops.ClusterTrial:
+    """Return the trials as they stand."""
     router = client._router  # noqa: SLF001 - the trial has no public call.
-    replies = []
-    try:
-        reply = await router.call(ops.CLUSTER_TRIAL(), client.timeout)
-    except RaftqError as error:
-        if not older_nodes.lacks_operation(error):
-            raise
-    else:
-        if 2 * len(reply["nodes"]) > members:
-            return reply
-        replies.append(reply)
-    # The node that was asked has an older release, or is cut off from most. Another may try more nodes.
-    replies += await router.ask_all(ops.CLUSTER_TRIAL(), router.allow(_OTHER_NODE_SECONDS))
-    return max(replies, key=lambda reply: len(reply["nodes"]), default=None)
+    reply = await router.call(ops.CLUSTER_TRIAL(), client.timeout)
+    if 2 * len(reply["nodes"]) > members:
+        return reply
+    # The node that was asked is cut off from most. Another may try more nodes.
+    others = await router.ask_all(ops.CLUSTER_TRIAL(), router.allow(_OTHER_NODE_SECONDS))
+    return max([reply, *others], key=lambda each: len(each["nodes"]))
 
 
-def _results_of(nodes: dict[str, ops.NodeTrial | None]) -> TrialResults:
+def _results_of(trials: dict[str, ops.NodeTrial]) -> TrialResults:
     """Combine the nodes' responses. A connection to a node that did not respond says nothing about its caller."""
-    trials = {name: trial for name, trial in nodes.items() if trial is not None}
     pending = frozenset(name for name, trial in trials.items() if trial["is_pending"])
     return TrialResults(
         tried=frozenset(trials) - pending,
-        untried=frozenset(nodes.keys() - trials.keys()),
         pending=pending,
         disks={name: why for name, trial in trials.items() if (why := trial.get("disk"))},
         connections={
-            (name, peer): why for name, trial in trials.items() for peer, why in trial["peers"].items() if peer in nodes
+            (name, peer): why
+            for name, trial in trials.items()
+            for peer, why in trial["peers"].items()
+            if peer in trials
         },
         unreachable_for_itself=frozenset(name for name in trials if trials[name].get("itself")),
     )

@@ -308,7 +308,6 @@ class BaseClient(Administration, DirectSettler, Leasing, UserAdministration, Man
             QueueNotFound: The queue does not exist, or does not have the expected id.
             Conflict: A condition failed. The error has the current values.
             MessageTooLarge: A body is too large for the queue, or all of them for a transaction.
-            UnsupportedVersion: A node is too old for conditions.
         """
         if tracing.is_enabled and tracing.is_outermost():
             work = partial(
@@ -611,7 +610,6 @@ class BaseClient(Administration, DirectSettler, Leasing, UserAdministration, Man
         Raises:
             InvalidArgument: An argument is invalid, or the queue does not index its keys.
             QueueNotFound: The queue does not exist.
-            UnsupportedVersion: The cluster is below feature level 5.
         """
         unpacking = UnpackSettings(self._kind, self._wrap_settler(self), self._times, True)
         read = KeyRead(key, after, limit, reverse, unpacking, self._key_pages)

@@ -73,16 +73,10 @@ class ScopedKeys(dict[str, list[bytes]]):
     """Keys that each decrypt only their own queue, for a client that serves other users, such as a gateway.
 
     Otherwise a user could copy another queue's ciphertext into their own and have it decrypted.
-
-    Args:
-        keys: As for `encryption_keys`.
-        targets: Returns the dead-letter queue of every queue that has one. It is used with nodes
-            that are too old to name a queue's sources.
     """
 
-    def __init__(self, keys: Mapping[str, list[bytes]], targets: Callable[[], Awaitable[dict[str, str]]]) -> None:
+    def __init__(self, keys: Mapping[str, list[bytes]], _targets: object = None) -> None:
         super().__init__(keys)
-        self._targets = targets
 
     async def sources_of(self, queue: str, call: Call) -> list[str]:
         """Return the queues with a key here whose dead letters can end up in `queue`."""
@@ -90,20 +84,9 @@ class ScopedKeys(dict[str, list[bytes]]):
         found: list[str] = []
         for start in range(0, len(names), _CANDIDATES_MAX):
             candidates = ",".join(names[start : start + _CANDIDATES_MAX])
-            try:
-                reply = await call(ops.DEAD_LETTER_SOURCES(name=queue, candidates=candidates))
-            except ProtocolError:
-                targets = await self._targets()
-                return [name for name in names if _leads_to(name, queue, targets)]
+            reply = await call(ops.DEAD_LETTER_SOURCES(name=queue, candidates=candidates))
             found += reply["sources"]
         return found
-
-
-def _leads_to(source: str, queue: str, targets: dict[str, str]) -> bool:
-    for _ in targets:  # Bounded, because the queues of a federation may form a cycle.
-        if (source := targets.get(source, "")) in {queue, ""}:
-            break
-    return bool(targets) and source == queue
 
 
 class Keyring:

@@ -279,10 +279,7 @@ class BaseMessage(msgspec.Struct, eq=False, gc=False):
 
     @property
     def failures(self) -> int:
-        """Earlier deliveries that count against the queue's `delivery_limit`. A redrive resets it.
-
-        Below feature level 5 it may be `delivery_count - 1`, which is never too low.
-        """
+        """Earlier deliveries that count against the queue's `delivery_limit`. A redrive resets it."""
         return self.source.failures
 
     @property

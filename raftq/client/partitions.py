@@ -48,12 +48,8 @@ __all__ = [
     "StoredBatch",
     "Stretch",
     "fields_of",
-    "gather",
     "partition_for",
 ]
-
-gather: Final = together
-"""Programs written for earlier releases may import it from here."""
 
 WINDOW: Final = 8
 """Batches that one writer has in flight."""
@@ -154,8 +150,6 @@ class PartitionClient(AsyncClient):
             async for stretch in stretches:
                 if stretch.batches:
                     yield list(stretch.batches)
-
-    batches = responses = raw_batches  # Names from earlier releases, which hide that they are raw.
 
     def stretches(
         self, queue: QueueInfo, partition: int, offsets: range, *, narrow: Narrow | None = None
@@ -350,7 +344,7 @@ class PartitionWriter:
         """Send one batch; await `ready` first. `on_stored` gets its offsets.
 
         `gap` sequence numbers are left out before it. Unlike `skip_to`, that waits for no commit, but it
-        needs a named writer and the feature level `levels.SEQUENCE_GAPS`.
+        needs a named writer.
 
         Raises: InvalidArgument.
         """

@@ -145,7 +145,7 @@ class PartitionDescription:
         released: The truncation point. Bodies below this offset may have been removed from disk.
         not_forwarded: By subscription, why dead letters have not reached the `dead_letter_queue`.
         history_since: From when its leader can replay the group's log, in seconds since 1970; None if unknown.
-        keys: The number of keys that have a version; None without `index_keys`, or from older nodes.
+        keys: The number of keys that have a version; None without `index_keys`.
         removed: How many messages from `first_offset` on `keep_last` and `delete_key` have removed; None if `keys` is.
         erase_within: The lowest `--erase-within` of its group's nodes, in seconds; None if none has it.
         erased_before: Messages that were due for erasure before this time, in seconds since 1970, have
@@ -411,5 +411,5 @@ class SubscriptionUpdate:
     """The filter that it replaces."""
     changed: bool
     """False if the subscription had this filter already."""
-    raised_groups: tuple[int, ...]
-    """The groups whose logs this change is the first to raise to feature level 8."""
+    raised_groups: tuple[int, ...] = ()
+    """Always empty."""

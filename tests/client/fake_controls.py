@@ -128,6 +128,7 @@ class Controls:
                     "first_offset": stats.first_offset,
                     "next_offset": stats.next_offset,
                     "released": stats.released,
+                    "not_forwarded": {},
                     "subscriptions": {
                         each.name: {
                             name: getattr(each, name)
@@ -139,13 +140,14 @@ class Controls:
             )
         outlook = {
             "now": 30 * SECOND,
+            "expires_after_us": 0,
             "waiting": 2,
             "oldest_ready_at": 20 * SECOND,
             "next_due": None,
             "blocked": [],
             "next_expiry": 40 * SECOND,
         }
-        return queue.as_map() | {"partitions": rows, "outlooks": {"default": outlook}}
+        return queue.as_map() | {"partitions": rows, "open_partitions": len(rows), "outlooks": {"default": outlook}}
 
     def do_why(self, wanted):
         self.cluster.queue(wanted["name"])

@@ -42,7 +42,7 @@ def with_time(request: dict[str, Any], arrive_by: int) -> bytes:
 
 
 def without_time(body: memoryview) -> tuple[int, bytes]:
-    """Return a request's time, and the request as every release takes it. Raises: InvalidArgument, ProtocolError."""
+    """Return a request's time, and the request without it. Raises: InvalidArgument, ProtocolError."""
     request = cbor.decode(body)
     arrive_by = request.pop(ARRIVE_BY, None)
     if type(arrive_by) is not int:

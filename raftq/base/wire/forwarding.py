@@ -2,7 +2,7 @@
 
     kind u8 | hops u8 | flags u16 | with flag 1: user id u32 | the client's request, or the reply
 
-Only a secured cluster, which needs feature level 2, sends user ids.
+Only a secured cluster sends user ids.
 
 `hops` counts the nodes that forwarded the request. At `HOPS_MAX` it is refused with NotLeader, so
 that two nodes that each think the other leads cannot forward it in a loop. A CANCEL is forwarded

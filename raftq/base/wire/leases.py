@@ -60,7 +60,7 @@ def verify(data: bytes, queue: int, subscription: str, key: bytes) -> LeaseHandl
 def shared_request_id(unique: str, share: int) -> str:
     """The id of a request for several workers, each of which gets `share` messages.
 
-    The share is only for statistics. It is part of the id because older nodes refuse unknown fields.
+    The share is only for statistics.
     """
     return f"share={share} {unique}"
 

@@ -98,7 +98,7 @@ class Publish(NamedTuple):
     """Append one batch to the queue and partition named in its header.
 
     The leader drops a request that has not entered the log within `timeout_ms`; 0 is no limit.
-    `gap` is how many sequence numbers the producer leaves out before this batch (`levels.SEQUENCE_GAPS`).
+    `gap` is how many sequence numbers the producer leaves out before this batch.
     """
 
     acks: int
@@ -221,7 +221,7 @@ class Delivered(NamedTuple):
 class Settle(NamedTuple):
     """Ack, nack or extend ranges of deliveries of one queue and subscription in one group.
 
-    `time_us` is how long the leader may defer an ack to share a log entry (older nodes ignore it),
+    `time_us` is how long the leader may defer an ack to share a log entry,
     the delay of a nack (0 for the queue's backoff), or the new visibility timeout of an extend.
     `count` says whether a nack counts against the delivery limit. A nack with `reject`
     dead-letters the messages at once.

@@ -116,7 +116,7 @@ def advised() -> Iterator[None]:
     except TlsError:
         raise
     except ConnectionFailed as error:
-        if " s3://" in str(error):  # The object store is unreachable, not the cluster.
+        if error.reason == "store_unreachable":
             raise
         problem = str(error).replace(DEV_QUESTION, "")
         raise ConnectionFailed(

@@ -191,7 +191,7 @@ FilterOption = Annotated[
         metavar="NAME=PATTERN",
         help=(
             "Give the subscription only messages with such a header. Repeat it for more headers or alternatives, "
-            "or give one JSON object. Needs feature level 7."
+            "or give one JSON object."
         ),
     ),
 ]

@@ -80,7 +80,6 @@ def return_letters(
     """Return a subscription's dead letters from the queue's dead-letter queue. Those of others stay.
 
     So does a dead letter that no longer matches the subscription's filter. After an interruption, run it again.
-    It raises the log of the dead-letter queue's group to feature level 6.
 
     ```
     raftq dead return orders -s billing --dry-run

@@ -5,8 +5,6 @@ from typing import Final
 
 import typer
 
-from raftq.base import levels
-from raftq.base.text.level_notice import level_notice
 from raftq.base.text.plurals import counted
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
@@ -33,8 +31,8 @@ def run(
 ) -> None:
     """Make jobs ready now: the retrying or scheduled ones with these ids, or the retrying ones of a queue or task.
 
-    A job keeps its id, its failures and its position among the jobs of its key. The first use raises the queue's
-    group to feature level 8. Queues with timestamp order or SQS semantics refuse it.
+    A job keeps its id, its failures and its position among the jobs of its key.
+    Queues with timestamp order or SQS semantics refuse it.
 
     ```
     raftq job run default:0:17:9f3c2a71d0b84e65a1c7f02e6b5d4398
@@ -55,9 +53,6 @@ def run(
             if request.changed:
                 print_warning(f"{_summary(request)} before this error", as_json=as_json)
             raise
-        finally:
-            if groups := request.raised_groups:  # Those whose feature level this raises.
-                print_warning(level_notice(levels.WAKES, groups, dry_run=dry_run), as_json=as_json)
         return request
 
     request = with_client(servers, change)
@@ -82,7 +77,7 @@ def _result_map(request: RunNow) -> dict[str, object]:
         "skipped": request.skipped,
         "waiting_for_key": request.waiting_for_key,
         "paused_queues": request.paused_queues,
-        "raised_groups": request.raised_groups,
+        "raised_groups": [],
         "dry_run": request.dry_run,
     }
 

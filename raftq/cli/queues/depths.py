@@ -15,7 +15,7 @@ from raftq.client.results import QueueSummary
 from raftq.errors import RaftqError
 
 FETCHED_MAX: Final = 1_000
-"""With more queues, only those in use are fetched, if the cluster can tell which they are."""
+"""With more queues, only those in use are fetched."""
 PAGE_SECONDS: Final = 3.0
 
 
@@ -46,7 +46,7 @@ async def fetch(client: AsyncClient, queues: Sequence[QueueSummary], seconds: fl
     if len(queues) > FETCHED_MAX:
         after = await _read(client, {"in_use": True}, found, seconds)
         idle_up_to = max(each.id for each in queues) if after is None else after
-        if after == 0:  # An older cluster, or a group without a leader.
+        if after == 0:  # A group has no leader.
             await _read(client, {}, found, min(seconds, PAGE_SECONDS))
     elif queues:
         await _read(client, {}, found, seconds)

@@ -1,22 +1,14 @@
 """`raftq queue update-subscription`: replace the header filter that selects a subscription's messages."""
 
-from typing import Annotated, Final
+from typing import Annotated
 
 import typer
 
-from raftq.base import levels
 from raftq.base.filters.text import filter_as_json, filter_as_text, parse_filter_flags
-from raftq.base.text.level_notice import level_notice
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgument, ServerOptions
-from raftq.cli.framework.output import print_result, print_warning, printing_client_warnings
+from raftq.cli.framework.output import print_result, printing_client_warnings
 from raftq.cli.queues.subscriptions import SubscriptionArgument
-
-_OLD_RELEASES: Final = (
-    "consumers and workers of raftq 0.7.0 with filter= or --filter must upgrade first: they stop at a "
-    "message that their own filter does not match. Upgrade any that has stopped, and do not unsubscribe. "
-    "Backups and standbys of 0.7.0 refuse this queue"
-)
 
 
 def update_subscription(
@@ -36,8 +28,7 @@ def update_subscription(
 ) -> None:
     """Replace a subscription's filter, from the next message on.
 
-    Its backlog, dead letters, grants and order stay, and its consumers continue. Those of raftq 0.7.0
-    that declare a filter must upgrade first. This raises the queue's groups to feature level 8.
+    Its backlog, dead letters, grants and order stay, and its consumers continue.
 
     ```
     raftq queue update-subscription orders refunds --filter 'type=refund.#' --dry-run
@@ -68,8 +59,3 @@ def update_subscription(
         dry_run=dry_run,
         raised_groups=list(update.raised_groups),
     )
-    if update.changed:
-        print_warning(_OLD_RELEASES, as_json=as_json)
-    if update.raised_groups:
-        notice = level_notice(levels.FILTER_CHANGES, update.raised_groups, dry_run=dry_run)
-        print_warning(notice, as_json=as_json)

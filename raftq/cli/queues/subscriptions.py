@@ -161,7 +161,7 @@ def cancel(
     as_json: JsonOption = False,
     ready: Annotated[
         bool,
-        typer.Option("--ready", help="Also cancel messages that are ready or wait for a retry. Needs feature level 6."),
+        typer.Option("--ready", help="Also cancel messages that are ready or wait for a retry."),
     ] = False,
 ) -> None:
     """Cancel scheduled messages, or with --ready all that are waiting. Messages in flight are not affected.

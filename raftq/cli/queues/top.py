@@ -16,6 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from raftq.base.filters.text import filter_as_json
+from raftq.base.text.durations import rounded_duration
 from raftq.base.wire import operations as ops
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, JsonOption, ServerOptions, choice
@@ -182,7 +183,7 @@ def _queue_rows(queue: QueueStats) -> list[list[str]]:
             (label if name == "default" else f"{label}/{name}") + _limit_label(each.held_by),
             *map(_number, (each.depth, each.in_flight, each.delayed)),
             _dead(queue, each.dead),
-            _age(each.oldest_age),
+            rounded_duration(each.oldest_age) if each.oldest_age else "-",
             *map(_number, (queue.publish_rate, each.settle_rate, each.consumers)),
             *_log_cells(queue),
         ]
@@ -211,10 +212,3 @@ def _number(value: float) -> str:
     if value >= 1e6:
         return f"{value / 1e6:.1f}M"
     return f"{value:.2g}" if value < 10 else f"{value:.0f}"
-
-
-def _age(seconds: float) -> str:
-    for unit, length in (("d", 86_400), ("h", 3_600), ("m", 60)):
-        if seconds >= 2 * length:
-            return f"{seconds // length:.0f}{unit}"
-    return f"{seconds:.0f}s" if seconds else "-"

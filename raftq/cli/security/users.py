@@ -6,12 +6,11 @@ from typing import Annotated, Any
 
 import typer
 
-from raftq.base import levels
-from raftq.base.security.permissions import CLUSTER_PERMISSIONS, User, names_subscription, split_pattern
+from raftq.base.security.permissions import CLUSTER_PERMISSIONS, User, split_pattern
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import App
 from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, FILE, SIZE, JsonOption, ServerOptions
-from raftq.cli.framework.output import iso, print_note, print_result, print_text
+from raftq.cli.framework.output import iso, print_note, print_result
 from raftq.cli.framework.passwords import new_password
 from raftq.cli.framework.tables import print_table
 from raftq.cli.security.new_user import NewUser
@@ -59,13 +58,6 @@ def _rows(as_json: bool, key: str, rows: list[dict[str, Any]]) -> None:
 
 def _split(permissions: list[str]) -> list[str]:
     return " ".join(permissions).replace(",", " ").split()
-
-
-def _print_opt_in() -> None:
-    print_text(
-        "A grant on a subscription opts the metadata log in to feature level "
-        f"{levels.SUBSCRIPTION_GRANTS.level}, which tools before 0.7.0 cannot read."
-    )
 
 
 def _user_map(user: User) -> dict[str, Any]:
@@ -124,8 +116,6 @@ def create(
     user = with_client(servers, wanted.create)
     saved = f"; its token is in {save_token}" if save_token else ""
     print_result(as_json, f"created user {name}: {_grants(user)}{saved}", **_user_map(user))
-    if names_subscription(queues) and not as_json:
-        _print_opt_in()
     if user.grants and not names:
         print_note("the cluster now requires a login: set RAFTQ_USER and RAFTQ_PASSWORD")
 
@@ -206,14 +196,8 @@ def grant(
     with_client(servers, lambda client: client.grant(name, names, queues))
     text = f"granted {', '.join(names)} on {queues} to {name}"
     pattern = split_pattern(queues)
-    if pattern.subscriptions is None:
-        print_result(as_json, text, user=name, granted=names, queues=queues)
-        return
-    level = levels.SUBSCRIPTION_GRANTS.level
-    print_result(as_json, text, user=name, granted=names, queues=queues, feature_level=level)
-    if not as_json:
-        _print_opt_in()
-    if pattern.subscriptions.endswith(".fifo"):
+    print_result(as_json, text, user=name, granted=names, queues=queues)
+    if pattern.subscriptions is not None and pattern.subscriptions.endswith(".fifo"):
         native = f"{pattern.queues}.fifo~{pattern.subscriptions.removesuffix('.fifo')}"
         print_note(f"Grants use native names. For the SQS name {queues}, grant {native!r}.")
 

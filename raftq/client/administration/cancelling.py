@@ -2,14 +2,12 @@
 
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.ids import QueueId
 from raftq.base.partial_effects import after_effect
 from raftq.base.wire import operations as ops
 from raftq.client.administration.positions import LocatedMessages, MessageReference, locate
-from raftq.client.compat import older_nodes
 from raftq.client.transport.routing import Router
-from raftq.errors import InvalidArgument, QueueNotFound
+from raftq.errors import QueueNotFound
 
 _CANCELLED_TOGETHER: Final = 1_000
 """A Raft group applies each request as one command, and more offsets would block it for too long."""
@@ -51,17 +49,5 @@ class Cancellation:
     async def _cancel(self, pairs: list[list[int]], queue_id: QueueId | None) -> int:
         """Send one request. Raises: QueueNotFound, also if the name now belongs to a queue with another id."""
         request = ops.CANCEL(name=self._name, offsets=pairs, id=queue_id, ready=True if self._ready else None)
-        try:
-            reply = await self._router.call(request.without_nulls(), self._seconds)
-        except InvalidArgument as error:
-            if older_nodes.lacks_field(error, "ready"):
-                raise older_nodes.too_old(levels.READY_CANCELS.requirement) from error
-            if not older_nodes.lacks_field(error, "id"):
-                raise
-            # This node cannot compare the ids, so the client does. It must not need the metadata leader,
-            # which a cancellation has never needed.
-            present = await self._router.recent_queue(self._name, self._seconds)
-            if present.id != queue_id:
-                raise QueueNotFound(f"queue {self._name!r} was deleted and recreated") from error
-            return await self._cancel(pairs, None)
+        reply = await self._router.call(request.without_nulls(), self._seconds)
         return reply["cancelled"]

@@ -11,7 +11,6 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypedDict
 
-from raftq.base import levels
 from raftq.base.backoff import Backoff
 from raftq.base.ids import GroupId
 from raftq.base.partial_effects import after_effect
@@ -30,16 +29,14 @@ from raftq.base.wire.operations import (
     StandbyStatus,
 )
 from raftq.client.administration import standbys
-from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
 from raftq.client.results import Listing
 from raftq.client.transport.routing import Router
-from raftq.errors import ConnectionFailed, InvalidArgument, MoveFailed, NoQuorum, ProtocolError, StorageFull, Timeout
+from raftq.errors import InvalidArgument, MoveFailed, NoQuorum, StorageFull, Timeout
 
 _log = logging.getLogger("raftq.client")
 
 POLL_SECONDS: Final = 0.2
-_DIAL_SECONDS: Final = 2.0
 _MOVE_POLL_SECONDS: Final = Backoff(first=POLL_SECONDS / 8, limit=POLL_SECONDS)
 
 
@@ -66,8 +63,7 @@ class ClusterAdmin:
     async def rebalance(self, *, dry_run: bool = False, force: bool = False, cancel: bool = False) -> RebalancePlan:
         """Create the groups that new nodes call for, and even out replicas, partitions and leaders.
 
-        Partitions move from feature level 3. Then `notes` say what transactions keep together, and
-        `problems` why the groups will stay uneven.
+        `notes` say what transactions keep together, and `problems` why the groups will stay uneven.
 
         Args:
             dry_run: Only plan the change.
@@ -102,7 +98,6 @@ class ClusterAdmin:
             CrossGroupTransaction: It would break transactions.
             StorageFull: A node of the group lacks the space.
             NoQuorum: The group died after the move was decided.
-            UnsupportedVersion: The cluster is below feature level 3.
         """
         request = ops.MOVE_PARTITION(name=name, partition=partition, group=GroupId(group), force=force)
         move = (await self._call_about_moves(request))["move"]
@@ -120,9 +115,6 @@ class ClusterAdmin:
 
         Args:
             name: Only those of this queue.
-
-        Raises:
-            UnsupportedVersion: The cluster is below feature level 3.
         """
         moves = (await self._call_about_moves(ops.PARTITION_MOVES()))["moves"]
         return [m for m in moves if name is None or any(p["name"] == name for p in m["parts"])]
@@ -136,7 +128,6 @@ class ClusterAdmin:
 
         Raises:
             InvalidArgument: It is too late, or the queue is moving to or from another cluster.
-            UnsupportedVersion: The cluster is below feature level 3.
         """
         for move in await self.partition_moves(name):
             parts = [p for p in move["parts"] if (p["name"], p["partition"]) == (name, partition)]
@@ -185,9 +176,6 @@ class ClusterAdmin:
 
         Args:
             fresh: Ask the metadata leader, not just any node.
-
-        Raises:
-            UnsupportedVersion: The cluster is below feature level 3.
         """
         return await standbys.list_standbys(self._router, self._seconds, fresh=fresh)
 
@@ -205,7 +193,6 @@ class ClusterAdmin:
             InvalidArgument: A named queue is no standby, and nothing has changed; or some queues have
                 no complete copy or no standby, and only the others were promoted.
             QueueNotFound: Nothing matches.
-            UnsupportedVersion: The cluster is below feature level 3.
         """
         patterns = [queues] if isinstance(queues, str) else queues
         promotion = await standbys.promote(self._router, self._seconds, patterns, force=force)
@@ -271,12 +258,7 @@ class ClusterAdmin:
             UnsupportedVersion: A node is down, or does not support the level.
             StorageFull: A node's disk is nearly full.
         """
-        try:
-            return (await self._call(ops.RAISE_LEVEL(level=level)))["feature_level"]
-        except ProtocolError as error:
-            if not older_nodes.lacks_operation(error):
-                raise
-            raise older_nodes.too_old("raising the feature level needs release 0.9.0") from error
+        return (await self._call(ops.RAISE_LEVEL(level=level)))["feature_level"]
 
     async def abandon(
         self, *groups: int, all_lost: bool = False, lost: Iterable[str] = (), dry_run: bool = False
@@ -293,7 +275,6 @@ class ClusterAdmin:
 
         Raises:
             InvalidArgument: A replica survives, or is on a node that may only be down.
-            UnsupportedVersion: The cluster is below feature level 3.
         """
         if bool(groups) == all_lost:
             raise InvalidArgument("name the groups to abandon or pass all_lost=True, but not both")
@@ -368,11 +349,8 @@ class ClusterAdmin:
         """Return the log `leases` on all nodes, and under `problems` the nodes that did not respond.
 
         Each has an `id`, an `owner`, a `holder`, and under `nodes` what it keeps on each and until when.
-
-        Raises:
-            UnsupportedVersion: No node that responds can list log leases.
         """
-        return await self._call_about_log_leases(ops.LIST_LOG_LEASES())
+        return await self._call(ops.LIST_LOG_LEASES())
 
     async def end_log_leases(self, lease_id: str | None = None, *, owner: str | None = None) -> EndedLogLeases:
         """End one log lease, or all those of a user, on all nodes. It is safe to repeat.
@@ -386,31 +364,9 @@ class ClusterAdmin:
 
         Raises:
             InvalidArgument: The id is malformed, the user does not exist, or not exactly one is given.
-            UnsupportedVersion: No node that responds can end log leases.
         """
         request = ops.END_LOG_LEASES(id=lease_id, owner=owner)
-        return await self._call_about_log_leases(request.without_nulls())
-
-    async def _call_about_log_leases(self, request: ops.Call[ops.Reply]) -> ops.Reply:
-        """Send the request to a node that knows it. During an upgrade only some do, and any of those will do."""
-        router = self._router
-        try:
-            return await self._call(request)
-        except ProtocolError as error:
-            if not older_nodes.lacks_operation(error):
-                raise
-        await router.learn_nodes(self._seconds, fresh=False)
-        for address in router.node_addresses():
-            try:
-                connection = await router.to_address(address, router.allow_network(_DIAL_SECONDS))
-            except (ConnectionFailed, Timeout):
-                continue
-            try:
-                return await connection.control(request, self._seconds)
-            except ProtocolError as error:
-                if not older_nodes.lacks_operation(error):
-                    raise
-        raise older_nodes.too_old("listing and ending log leases needs release 0.6.0")
+        return await self._call(request)
 
     async def join(self, request: ops.Join) -> ops.Joined:
         """Internal: send a starting node's request to join."""
@@ -420,11 +376,5 @@ class ClusterAdmin:
         return await self._router.call(request.without_nulls(), self._seconds)
 
     async def _call_about_moves(self, request: ops.Call[ops.Reply]) -> ops.Reply:
-        """Send a request about partition moves. Raises: UnsupportedVersion if the node is too old for it."""
-        try:
-            return await self._router.call(request.without_nulls(), self._seconds, no_retry=(StorageFull,))
-        except (ProtocolError, InvalidArgument) as error:
-            if not (older_nodes.lacks_operation(error) or older_nodes.lacks_field(error)):
-                raise
-            requirement = f"moving partitions needs feature level {levels.PARTITION_MOVES.level}"
-            raise older_nodes.too_old(requirement) from error
+        """Send a request about partition moves. A full disk is reported at once."""
+        return await self._router.call(request.without_nulls(), self._seconds, no_retry=(StorageFull,))

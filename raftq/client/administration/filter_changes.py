@@ -2,17 +2,15 @@
 
 from functools import partial
 
-from raftq.base import levels
 from raftq.base.filters import Filter, decode_filter, encode_filter
 from raftq.base.filters.text import mistaken_patterns
 from raftq.base.partial_effects import after_effect
 from raftq.base.wire import operations as ops
 from raftq.base.wire.control import check_queue_name, check_subscription
 from raftq.client.administration.subscribing import warn_of_mistaken_patterns
-from raftq.client.compat import older_nodes
 from raftq.client.results import SubscriptionUpdate
 from raftq.client.transport.routing import Router
-from raftq.errors import Busy, InvalidArgument, ProtocolError, RaftqError, UnsupportedVersion
+from raftq.errors import Busy, InvalidArgument
 
 
 async def update_filter(
@@ -32,13 +30,7 @@ async def update_filter(
     mistaken = mistaken_patterns(wanted)
     request = partial(ops.UPDATE_SUBSCRIPTION, name=queue, subscription=subscription, filter=text)
     deadline = router.deadline(seconds)
-    try:
-        found = await router.call(request(dry_run=True), seconds)
-    except ProtocolError as error:
-        if older_nodes.lacks_operation(error):
-            raise older_nodes.too_old(levels.FILTER_CHANGES.requirement) from None
-        raise
-    raised_groups = tuple(found["raised_groups"])
+    found = await router.call(request(dry_run=True), seconds)
     while not (dry_run or found["is_done"]):
         with after_effect(has_effect=deadline.unknown):
             reply = await router.call(request(revision=found["revision"]), deadline.left())
@@ -51,7 +43,6 @@ async def update_filter(
         filter=decode_filter(text),
         previous_filter=decode_filter(found["previous"]),
         changed=found["previous"] != text,
-        raised_groups=raised_groups,
     )
 
 
@@ -60,10 +51,5 @@ async def changed_filter(
 ) -> ops.PartitionFilter | None:
     """Return the subscription's filter in a partition, if it has ever been changed. Raises: RaftqError."""
     request = ops.SUBSCRIPTION_FILTER(name=queue, subscription=subscription, partition=partition)
-    try:
-        found = await router.call(request, seconds)
-    except RaftqError as error:
-        if isinstance(error, UnsupportedVersion) or older_nodes.lacks_operation(error):
-            return None  # No filter can change in such a cluster.
-        raise
+    found = await router.call(request, seconds)
     return found if found["former"] else None

@@ -5,11 +5,10 @@ from typing import cast
 from raftq.base.ids import QueueId
 from raftq.base.wire import operations as ops
 from raftq.client.administration.positions import LocatedMessages, MessageReference, QueuePosition, locate
-from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageState, MessageStatus
 from raftq.client.transport.routing import Router
-from raftq.errors import InvalidArgument, ProtocolError
+from raftq.errors import InvalidArgument
 
 UNKNOWN = MessageStatus("unknown")
 UNFINISHED = frozenset({"delayed", "ready", "in_flight"})
@@ -85,8 +84,4 @@ class StatusLookup:
             if (await self._router.current_queue(self._name, self._seconds)).id == queue.id:
                 raise
             return await self._ask(expected_id, partition, offsets)
-        except ProtocolError as error:
-            if older_nodes.lacks_operation(error):
-                raise older_nodes.too_old("the status of a message needs raftq 0.6") from error
-            raise
         return list(map(status_of, reply["statuses"]))

@@ -13,12 +13,11 @@ from xxhash import xxh3_64_intdigest
 
 from raftq.base.ids import QueueId
 from raftq.base.wire import operations as ops
-from raftq.client.compat import older_nodes
 from raftq.client.producing.outgoing import SentBatch
 from raftq.client.producing.receipts import Receipt
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
-from raftq.errors import InvalidArgument, ProtocolError
+from raftq.errors import InvalidArgument
 
 NamedMessage = Receipt | tuple[int, int]
 """A message as a caller names it."""
@@ -132,11 +131,5 @@ async def _copy_stop(router: Router, seconds: float, queue: QueueInfo, batch: Se
         base_time=batch.base_time,
         max_time=batch.max_time,
     )
-    try:
-        reply = await router.call(request, seconds, group=queue.groups[batch.partition])
-    except ProtocolError as error:
-        if older_nodes.lacks_operation(error):
-            # Programs cancel and redrive by receipt after a failover, and must go on doing so.
-            return batch.base_offset + batch.messages
-        raise
+    reply = await router.call(request, seconds, group=queue.groups[batch.partition])
     return reply["stop"]

@@ -3,20 +3,15 @@
 `AsyncClient` inherits them from `Administration`. Their docstrings are part of the API reference.
 """
 
-import asyncio
 import logging
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import Any, Final, Unpack
+from typing import Any, Unpack
 
-from raftq.base import levels
 from raftq.base.batch import Batch
 from raftq.base.filters import Filter, decode_filter
 from raftq.base.filters.text import mistaken_patterns
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
-from raftq.base.partial_effects import after_effect
-from raftq.base.queue_options import OPTIONS
-from raftq.base.reserved_names import node_only_prefix
 from raftq.base.text.parsing import Duration
 from raftq.base.wire import operations as ops
 from raftq.base.wire.control import LETTERS_MAX, check_cursor, check_queue_name, check_subscription
@@ -32,7 +27,6 @@ from raftq.client.administration.stats import (
     QueueStats,
     standby_lag_of,
     with_dead_letter_depth,
-    with_dead_letter_links,
 )
 from raftq.client.administration.subscribing import (
     subscribe_request,
@@ -43,7 +37,6 @@ from raftq.client.administration.subscribing import (
 from raftq.client.administration.trimming import trim_log
 from raftq.client.administration.unread import check_read
 from raftq.client.arguments import own_argument
-from raftq.client.compat import older_nodes
 from raftq.client.encryption import Open
 from raftq.client.options import QueueOptions, Start, check_number, read_queue_options
 from raftq.client.ports import SECOND_US
@@ -83,8 +76,6 @@ Place = tuple[int, int]
 """Partition and offset of a message."""
 
 _log = logging.getLogger("raftq.client")
-_WARNING_SECONDS: Final = 2.0
-"""How long `delete_key` waits for an older node's count of dead letters."""
 
 
 class Administration:
@@ -115,7 +106,6 @@ class Administration:
                 lacks the encryption asked for.
             InvalidQueueName: The name is not valid.
             InvalidArgument: An argument is invalid.
-            UnsupportedVersion: An option needs a higher feature level.
         """
         check_queue_name(name)
         check_exist_ok(exist_ok)
@@ -123,7 +113,7 @@ class Administration:
         deadline = self._router.deadline(self._seconds)
         while True:
             try:
-                reply = await self._configure(ops.CREATE_QUEUE(name=name, config=config))
+                reply = await self._call(ops.CREATE_QUEUE(name=name, config=config))
                 return _summary(reply["queue"])
             except (QueueExists, AccessDenied) as refusal:
                 if not exist_ok:
@@ -164,7 +154,7 @@ class Administration:
             QueueNotFound: The queue does not exist.
         """
         config = read_queue_options(options)
-        reply = await self._configure(ops.UPDATE_QUEUE(name=name, config=config))
+        reply = await self._call(ops.UPDATE_QUEUE(name=name, config=config))
         self._router.forget(name)
         if config.keys() & {"partitions", "max_partitions", "max_message_bytes"}:
             with suppress(RaftqError):  # Lets this client's producers use them at once.
@@ -178,7 +168,6 @@ class Administration:
 
         Raises:
             QueueNotFound: The queue does not exist.
-            UnsupportedVersion: The cluster is below feature level 3.
         """
         return await self.update_queue(name, paused=True)
 
@@ -283,10 +272,6 @@ class Administration:
             QueueNotFound: The named queue does not exist.
         """
         found = await self._queue_stats(name)
-        if any(queue.id is None for queue in found):
-            configs = {each.name: each.config for each in await self.list_queues()}
-            targets = {key: to for key, c in configs.items() if (to := c.get("dead_letter_queue"))}
-            found[:] = with_dead_letter_links(found, targets)
         known = {queue.name: queue for queue in found}
         if name is not None and (target := found[0].dead_letter_queue):
             with suppress(AccessDenied, QueueNotFound):
@@ -312,15 +297,14 @@ class Administration:
         """
         check_queue_name(name)
         check_subscription(subscription)
-        paged = ops.DESCRIBE_QUEUE(name=name, subscription=subscription)
-        pages = await fetch_pages(self._call, ops.DESCRIBE_QUEUE(name=name), paged)
+        pages = await fetch_pages(self._call, ops.DESCRIBE_QUEUE(name=name, subscription=subscription))
         reply = pages[0]
         partitions = tuple(
             PartitionDescription(
                 row["partition"], row["group"], row["leader"], row["first_offset"],
                 row["next_offset"],
                 {each: _counts(counts) for each, counts in row["subscriptions"].items()},
-                row.get("released", 0), row.get("not_forwarded", {}),
+                row["released"], row["not_forwarded"],
                 history_since=row.get("history_since", 0) / 1e6 or None,
                 keys=row.get("keys"), removed=row.get("removed"),
                 deleted_data=tuple(map(_deleted_data, row.get("deleted_data", ()))) or None,
@@ -336,7 +320,7 @@ class Administration:
             subscription,
             partitions,
             _outlook(reply["outlooks"].get(subscription)),
-            reply.get("open_partitions", len(partitions)),
+            reply["open_partitions"],
             restoring_from=reply.get("restoring_from"),
             is_standby="standby_lag_us" in reply,
             standby_lag=standby_lag_of(reply),
@@ -388,12 +372,7 @@ class Administration:
         """
         request = ops.LARGEST_KEYS(name=name, subscription=subscription, limit=limit)
         ops.LARGEST_KEYS.check(request)
-        try:
-            rows = (await self._call(request))["keys"]
-        except ProtocolError as error:
-            if not older_nodes.lacks_operation(error):
-                raise
-            return []  # The node is too old to have a fair queue.
+        rows = (await self._call(request))["keys"]
         return [KeyBacklog(row["key"], row["hash"], row["ready"], row["in_flight"]) for row in rows]
 
     async def message_status(
@@ -419,7 +398,6 @@ class Administration:
         Raises:
             InvalidArgument: The subscription does not exist, or a receipt has no offset.
             QueueNotFound: The queue does not exist.
-            UnsupportedVersion: A node is older than raftq 0.6.
         """
         check_queue_name(name)
         check_subscription(subscription)
@@ -479,30 +457,13 @@ class Administration:
         Raises:
             InvalidArgument: An argument is invalid, or the queue does not index its keys.
             QueueNotFound: The queue does not exist.
-            UnsupportedVersion: The cluster is below feature level 6, or a node is too old for `dead_letters`.
         """
         check_queue_name(log)
         deletion = KeyDeletion(key, before, dead_letters)
         deleted = await deletion.run(self._router, log, self._seconds)
         for warning in deletion.warnings(log, deleted):
             _log.warning("%s", warning)
-        if deleted.uncounted_partition is not None:
-            await self._warn_of_dead_letters(log, deleted.uncounted_partition)
         return deleted.removed
-
-    async def _warn_of_dead_letters(self, log: str, partition: int) -> None:
-        # The key is deleted, so another group that is down must not make this look like a failure.
-        with suppress(RaftqError, TimeoutError):
-            async with asyncio.timeout(_WARNING_SECONDS):
-                queue = await self.describe_queue(log)
-            subscriptions = queue.partitions[partition].subscriptions.values()
-            if dead := sum(counts.dead for counts in subscriptions):
-                _log.warning(
-                    "queue %r has %d dead letters in the deleted key's partition, and any with that "
-                    "key stay until they are purged",
-                    log,
-                    dead,
-                )
 
     async def cancel(self, name: str, receipts: Receipt | Iterable[Receipt | Place], *, ready: bool = False) -> int:
         """Cancel scheduled messages, and with `ready` all that are waiting.
@@ -514,12 +475,10 @@ class Administration:
             name: The name of the queue.
             receipts: Receipts of the sends, or (partition, offset) pairs.
             ready: Also cancel a message that is ready or waits for a retry, if it does so in every
-                subscription. This needs the permission `receive` as well as `send`, and raises the
-                log of the message's group to feature level 6.
+                subscription. This needs the permission `receive` as well as `send`.
 
         Raises:
             QueueNotFound: The queue does not exist.
-            UnsupportedVersion: `ready` is set, and the cluster is below feature level 6.
         """
         check_queue_name(name)
         cancellation = Cancellation(self._router, self._seconds, name, ready=ready)
@@ -550,7 +509,6 @@ class Administration:
 
         Raises:
             InvalidArgument: An argument is invalid, or the subscription exists and has never had this filter.
-            UnsupportedVersion: It has a filter, and the cluster is below feature level 7.
             QueueNotFound: The queue does not exist.
             NoQuorum: The subscription is new, and one of the queue's groups is down.
         """
@@ -559,12 +517,7 @@ class Administration:
             name, subscription, start=start, expires_after=expires_after, filter=filter, now=now
         )
         mistaken = [] if filter is None else mistaken_patterns(filter)
-        try:
-            reply = await self._call(request)
-        except InvalidArgument as error:
-            if older_nodes.lacks_field(error, "filter"):
-                raise older_nodes.too_old(levels.FILTERS.requirement) from None
-            raise
+        reply = await self._call(request)
         if sooner := reply.get("sooner_expiry"):
             warn_of_sooner_expiry(name, subscription, sooner)
         if newer := reply.get("newer_filter"):
@@ -584,8 +537,7 @@ class Administration:
         """Replace the filter of a subscription, from the next message on.
 
         Its backlog, dead letters, grants and order stay. Consumers that declare a former filter continue,
-        and get what the new one matches. Those of raftq 0.7.0 would stop, so upgrade them first.
-        It needs the manage permission, and raises the logs of the queue's groups to feature level 8.
+        and get what the new one matches. It needs the manage permission.
 
         Args:
             name: The name of the queue.
@@ -595,7 +547,6 @@ class Administration:
 
         Raises:
             InvalidArgument: The filter is invalid or too large, or the subscription is missing or has no filter.
-            UnsupportedVersion: The cluster is below feature level 8.
             QueueNotFound: The queue does not exist.
             NoQuorum: One of the queue's groups is down.
         """
@@ -629,8 +580,7 @@ class Administration:
         request = ops.CURSORS(name=check_queue_name(name))
         for page in await fetch_pages(self._call, request):
             for cursor, positions in page["cursors"].items():
-                if not node_only_prefix(cursor):  # An older node lists those too.
-                    found.setdefault(cursor, {}).update((row[0], row[1]) for row in positions)
+                found.setdefault(cursor, {}).update((row[0], row[1]) for row in positions)
         return found
 
     async def drop_cursor(self, name: str, cursor: str) -> None:
@@ -783,18 +733,6 @@ class Administration:
             return await fetch_status(self._call)
         return found
 
-    async def _configure(self, request: ops.Call[ops.Reply]) -> ops.Reply:
-        try:
-            return await self._call(request)
-        except InvalidArgument as error:
-            # This client has checked the names, so the node is older.
-            if not (unknown := older_nodes.lacked_option(error)):
-                raise
-            option = OPTIONS.get(unknown)
-            rule = (option and option.needs) or levels.FAIR_QUEUES
-            requirement = f"the option {unknown} needs feature level {rule.level}"
-            raise older_nodes.too_old(requirement) from error
-
     async def _call_until_done(self, request: ops.Call[ops.Reply]) -> ops.Reply:
         """Run a purge or redrive. The timeout starts again whenever a node reports that it is running."""
         identified = ops.Call[ops.Reply](request)
@@ -813,10 +751,6 @@ class Administration:
                 await while_full.after(error)
                 continue
             except RaftqError as error:
-                if older_nodes.lacks_field(error, "call"):
-                    # An older node does it all in one request.
-                    with after_effect(has_effect=has_started):
-                        return await self._call(request)
                 if has_started:
                     error.outcome = "unknown"
                 raise

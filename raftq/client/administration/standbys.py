@@ -8,17 +8,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.ids import QueueId
 from raftq.base.partial_effects import after_effect
 from raftq.base.text import going_back
 from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
-from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
 from raftq.client.results import Listing
 from raftq.client.transport.routing import Router
-from raftq.errors import InvalidArgument, ProtocolError, Timeout
+from raftq.errors import InvalidArgument, Timeout
 
 _POLL_SECONDS: Final = 0.05
 
@@ -86,21 +84,12 @@ class Promotion:
         )
 
 
-async def _call(router: Router, request: ops.Call[ops.Reply], seconds: float) -> ops.Reply:
-    try:
-        return await router.call(request, seconds)
-    except ProtocolError as error:
-        if not older_nodes.lacks_operation(error):
-            raise
-        raise older_nodes.too_old(levels.STANDBYS.requirement) from error
-
-
 async def list_standbys(router: Router, seconds: float, *, fresh: bool) -> Listing[ops.StandbyStatus]:
-    """Return all standby queues, in the order of their ids. Raises: UnsupportedVersion."""
+    """Return all standby queues, in the order of their ids."""
     rows: Listing[ops.StandbyStatus] = Listing()
     after: int | None = -1
     while after is not None:
-        page = await _call(router, ops.STANDBY_QUEUES(after=after, fresh=fresh), seconds)
+        page = await router.call(ops.STANDBY_QUEUES(after=after, fresh=fresh), seconds)
         rows.add_page(page["queues"], page)
         after = page["next"]
     return rows
@@ -110,13 +99,13 @@ async def promote(router: Router, seconds: float, patterns: Sequence[str], *, fo
     """Promote the matching queues, and wait until they are in service."""
     user = await router.call(ops.WHOAMI(), seconds)
     request = ops.PROMOTE_QUEUES(patterns=",".join(patterns), force=force)
-    reply = await _call(router, request, seconds)
+    reply = await router.call(request, seconds)
     rows = await _opened(router, seconds, set(reply["queues"]))
-    split = set(reply.get("split", ()))
+    split = set(reply["split"])
     return Promotion(
         rows=rows,
-        missing=reply.get("missing", []),
-        recreated=reply.get("recreated", []),
+        missing=reply["missing"],
+        recreated=reply["recreated"],
         split=[each["name"] for each in rows if each["queue"]["id"] in split],
         is_forced=force,
         is_secured=user["name"] is not None,

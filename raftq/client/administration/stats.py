@@ -35,7 +35,7 @@ class SubscriptionStats:
     is_unused: bool = field(default=False, kw_only=True)
     """Whether it is the "default" of a log, has never received and has no consumer."""
     retrying: int | None = field(default=None, kw_only=True)
-    """An estimate of the unacknowledged messages that have failed. Older nodes do not report it."""
+    """An estimate of the unacknowledged messages that have failed."""
     is_failing: bool = field(default=False, kw_only=True)
     """Whether so much is failing that `why` gives the reason "failing"."""
     filter: dict[str, list[HeaderValue]] | None = field(default=None, kw_only=True, hash=False)
@@ -58,7 +58,7 @@ class QueueStats:
     """Messages per second over about 5 seconds."""
     subscriptions: Mapping[str, SubscriptionStats]
     id: int | None = field(default=None, kw_only=True)
-    """Differs from that of an earlier queue with this name. Older nodes do not report it."""
+    """Differs from that of an earlier queue with this name."""
     dead_letter_queue: str | None = field(default=None, kw_only=True)
     """Where its dead letters are forwarded. They then no longer count as `dead`."""
     dead_letter_queue_depth: int | None = field(default=None, kw_only=True)
@@ -72,7 +72,7 @@ class QueueStats:
     standby_lag: float | None = field(default=None, kw_only=True)
     """The age of a standby's copy in seconds; None before the first is complete."""
     retained_messages: int | None = field(default=None, kw_only=True)
-    """What a log retains. This and the next two are None for other queues, and with older nodes."""
+    """What a log retains. This and the next two are None for other queues."""
     retained_bytes: int | None = field(default=None, kw_only=True)
     cursor_lag: int | None = field(default=None, kw_only=True)
     """The retained messages that some reader's cursor has not passed."""
@@ -83,17 +83,6 @@ class QueueStats:
     def depth(self) -> int:
         """The depth of the subscription that is furthest behind."""
         return max((each.depth for each in self.subscriptions.values()), default=0)
-
-
-def with_dead_letter_links(queues: list[QueueStats], targets: Mapping[str, str]) -> list[QueueStats]:
-    """Add what older nodes do not report. `targets` has the dead-letter queues by source."""
-    sources: dict[str, tuple[str, ...]] = {}
-    for source, target in sorted(targets.items()):
-        sources[target] = (*sources.get(target, ()), source)[:20]
-    return [
-        replace(each, dead_letter_queue=targets.get(each.name), dead_letter_sources=sources.get(each.name))
-        for each in queues
-    ]
 
 
 def without_unused_backlog(queue: QueueStats) -> QueueStats:
@@ -121,7 +110,7 @@ def standby_lag_of(row: ops.StandbyLag) -> float | None:
 
 
 def queue_stats_of(row: ops.NamedSample) -> QueueStats:
-    is_log = 0 < row.get("log_partitions", 0) >= row["partitions"] - row["unavailable_partitions"]
+    is_log = 0 < row["log_partitions"] >= row["partitions"] - row["unavailable_partitions"]
     return QueueStats(
         row["name"],
         row["partitions"],
@@ -130,16 +119,16 @@ def queue_stats_of(row: ops.NamedSample) -> QueueStats:
         row["published"],
         row["publish_rate"],
         {name: _subscription_of(each) for name, each in sorted(row["subscriptions"].items())},
-        id=row.get("id"),
-        dead_letter_queue=row.get("dead_letter_queue"),
-        dead_letter_sources=tuple(row.get("dead_letter_sources", ())) or None,
+        id=row["id"],
+        dead_letter_queue=row["dead_letter_queue"],
+        dead_letter_sources=tuple(row["dead_letter_sources"]) or None,
         restoring_from=row.get("restoring_from"),
         is_standby="standby_lag_us" in row,
         standby_lag=standby_lag_of(row),
         retained_messages=row["retained_messages"] if is_log else None,
         retained_bytes=row["retained_bytes"] if is_log else None,
         cursor_lag=row["cursor_lag"] if is_log else None,
-        unmatched=row.get("unmatched", 0),
+        unmatched=row["unmatched"],
     )
 
 
@@ -156,9 +145,9 @@ def _subscription_of(row: ops.SubscriptionSample) -> SubscriptionStats:
         row["deliver_rate"],
         row["settle_rate"],
         row["consumers"],
-        held_by=row.get("limit") or None,
-        is_unused=row.get("is_unused", False),
-        retrying=row.get("retrying"),
-        is_failing=row.get("is_failing", False),
-        filter=decode_filter(row["filter"]) if row.get("filter") else None,
+        held_by=row["limit"] or None,
+        is_unused=row["is_unused"],
+        retrying=row["retrying"],
+        is_failing=row["is_failing"],
+        filter=decode_filter(row["filter"]) if row["filter"] else None,
     )

@@ -23,7 +23,7 @@ def subscribe_request(
     filter: Filter | None,  # noqa: A002
     now: int,
 ) -> ops.Call[ops.Subscription]:
-    """Return a request without the unused fields, which older nodes refuse. Raises: InvalidArgument."""
+    """Check the arguments of `subscribe`, and return its request. Raises: InvalidArgument."""
     check_subscription(subscription)
     if start is None:
         start = "earliest" if filter is None else "latest"

@@ -6,14 +6,12 @@ from dataclasses import dataclass, field
 from dataclasses import fields as dataclass_fields
 from typing import Any, TypeVar
 
-from raftq.base import levels
 from raftq.base.env.entropy import secure_bytes
 from raftq.base.env.offload import offload
 from raftq.base.security import scram
-from raftq.base.security.permissions import PERMISSIONS, Grant, User, make_grants, names_subscription
+from raftq.base.security.permissions import PERMISSIONS, Grant, User
 from raftq.base.text.parsing import Duration, Size, parse_choice, parse_duration, parse_size
 from raftq.base.wire import operations as ops
-from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
@@ -124,20 +122,9 @@ class UserAdministration:
             user: The user's name.
             permissions: Of "send", "receive" and "manage" for queues, or "audit" and "admin".
             queues: A queue name in which * matches any characters; all queues by default.
-                "orders~billing" gives "receive" or "manage" on one subscription. The first such
-                grant raises the metadata log to feature level 7, which older tools cannot read.
-
-        Raises:
-            UnsupportedVersion: It names a subscription, and the cluster is below feature level 7.
+                "orders~billing" gives "receive" or "manage" on one subscription.
         """
-        request = ops.GRANT(user=user, permissions=_joined(permissions), queues=queues)
-        try:
-            await self._operation(request)
-        except InvalidArgument as error:
-            if not (older_nodes.refuses_pattern(error) and names_subscription(queues)):
-                raise
-            make_grants(request["permissions"].split(","), queues)  # It may be malformed as well.
-            raise older_nodes.too_old(levels.SUBSCRIPTION_GRANTS.requirement) from error
+        await self._operation(ops.GRANT(user=user, permissions=_joined(permissions), queues=queues))
 
     async def revoke(
         self, user: str, permissions: Iterable[str], queues: str = "*", *, keep_subscriptions: bool = False
@@ -154,16 +141,10 @@ class UserAdministration:
             InvalidArgument: Another grant would still allow some of it, so nothing was revoked; or
                 this is the last administrator.
         """
-        request = ops.REVOKE(user=user, permissions=_joined(permissions), queues=queues)
-        if keep_subscriptions:
-            request["keep_subscriptions"] = True
-        try:
-            await self._operation(request)
-        except InvalidArgument as error:
-            if not older_nodes.lacks_field(error, "keep_subscriptions"):
-                raise
-            # A cluster with such a node has no grants on subscriptions to keep.
-            await self._operation(ops.REVOKE(user=user, permissions=request["permissions"], queues=queues))
+        request = ops.REVOKE(
+            user=user, permissions=_joined(permissions), queues=queues, keep_subscriptions=keep_subscriptions
+        )
+        await self._operation(request)
 
     async def create_token(self, user: str | None = None, *, expires_in: Duration | None = None) -> Token:
         """Create a token with the permissions of its user: `AsyncClient(url, token=token.secret)`.
@@ -274,7 +255,6 @@ class UserAdministration:
         Raises:
             QueueNotFound: There is no such queue.
             InvalidArgument: The cluster is open, or one of the last four is given for a queue.
-            UnsupportedVersion: One of the last four is given below feature level 3.
         """
         if bytes_per_second is not None:
             bytes_per_second = parse_size(bytes_per_second, "bytes_per_second")
@@ -286,18 +266,12 @@ class UserAdministration:
             messages_per_second=messages_per_second,
             bytes_per_second=bytes_per_second,
             connections=connections,
+            queues=queues,
+            stored_bytes=stored_bytes,
+            producers=producers,
+            sessions=sessions,
         )
-        # Older nodes refuse these fields even if they are null.
-        request |= ops.SET_QUOTA(
-            queues=queues, stored_bytes=stored_bytes, producers=producers, sessions=sessions
-        ).without_nulls()
-        try:
-            await self._operation(request)
-        except InvalidArgument as error:
-            if older_nodes.lacks_field(error):
-                requirement = f"{error}: it needs feature level {levels.TENANTS.level}"
-                raise older_nodes.too_old(requirement) from error
-            raise
+        await self._operation(request)
 
     async def list_quotas(self) -> list[Quota]:
         """Return all quotas. The audit permission is enough."""

@@ -23,7 +23,6 @@ from raftq.base.wire import leases, requests
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import Moved
 from raftq.client import tracing
-from raftq.client.compat.older_nodes import lacks_field
 from raftq.client.consuming.foreign import existing_subscriptions
 from raftq.client.consuming.receive import GROUP_RETRY_SECONDS, WATCH_SECONDS_MAX, Receiver, check_receive
 from raftq.client.consuming.settle import error_about
@@ -35,7 +34,7 @@ from raftq.client.transport.kept_leases import LeaseRequest
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
 from raftq.client.transport.session import CommandHeader, Sessions
-from raftq.errors import InvalidArgument, NoQuorum, QueueNotFound, RaftqError
+from raftq.errors import NoQuorum, QueueNotFound, RaftqError
 
 LeaseResult = Literal["ok", "expired", "gone", "invalid"]
 """Applied; the lease is over; the message was settled or discarded; not a handle of this queue."""
@@ -243,7 +242,7 @@ class _LeaseReceiver(Receiver[BaseMessage]):
 
 
 class Leasing:
-    """The lease methods of `AsyncClient`. They need a cluster at feature level 2."""
+    """The lease methods of `AsyncClient`."""
 
     _router: Router
     _sessions: Sessions
@@ -465,15 +464,10 @@ class LeaseSource:
         self._last_receiver = receiver
 
     async def requeue(self, handles: Iterable[str]) -> list[LeaseResult]:
-        """End leases at once, without counting a failure unless the leader is too old for that."""
+        """End leases at once, without counting a failure."""
         changes = [(handle, 0) for handle in handles]
         settle = self._client._settle_leases  # noqa: SLF001
-        try:
-            return await settle(self._queue, self._subscription, changes, requeue=True)
-        except InvalidArgument as error:
-            if not lacks_field(error, "requeue"):
-                raise
-        return await settle(self._queue, self._subscription, changes)
+        return await settle(self._queue, self._subscription, changes, requeue=True)
 
 
 def shared_request_id(entropy: Entropy, share: int) -> str:

@@ -3,8 +3,7 @@
 A key is busy while the worker runs a message with it. Skipping, called a search (`feed.py`), leaves many
 messages in flight. So it starts only if another key really waits, and if the leader agrees.
 
-To find out, this reads the ready messages from the log, which delivers nothing. The leader refuses during a
-purge. So does a node that is too old to make a purge wait for the skipped messages.
+To find out, this reads the ready messages from the log, which delivers nothing. The leader refuses during a purge.
 """
 
 import asyncio
@@ -87,7 +86,7 @@ class KeyLookahead:
                     await together(self._look(reads, subscription, Partition(it), busy) for it in numbers)
                     if feed.needs_lookahead():
                         pause = max(pause, len(numbers) / _PARTITIONS_PER_SECOND)
-            except RaftqError:  # Unless the node is only too old, a receive reports it.
+            except RaftqError:  # A receive reports it.
                 feed.stop_searching()
                 pause = _ERROR_PAUSE_SECONDS
             await asyncio.sleep(pause)

@@ -33,7 +33,7 @@ from raftq.client.ports import SECOND_US
 from raftq.client.reading.partition import PartitionReader, ReaderStart, UnpackSettings
 from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.routing import Router
-from raftq.errors import Busy, InvalidArgument, QueueNotFound, RaftqError
+from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 
 WAIT_SECONDS: Final = 2.0
 """Shorter than the timeout of one request, so that a long poll is never mistaken for an unresponsive node."""
@@ -353,8 +353,6 @@ async def _beginnings(
 ) -> list[ReaderStart]:
     if isinstance(start, dict):
         rows = await reads.offsets_at(start["time"])
-        if numbers[-1] >= len(rows):  # Only an older node responds before it knows them.
-            raise Busy(f"partitions are being added to queue {reads.info.name!r}")
         return [ReaderStart(*rows[number][1:]) for number in numbers]
     if start == "latest":
         # `held` returns a partition's retained offsets.

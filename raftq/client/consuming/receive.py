@@ -316,8 +316,8 @@ class Receiver(Generic[AnyMessage]):
                 if not expires_us:
                     request = ops.DESCRIBE_QUEUE(name=self._info.name, after=-1)
                     reply = await self._router.call(request, GROUP_RETRY_SECONDS)
-                    status = reply.get("outlooks", {}).get(name)
-                    if not (expires_us := status.get("expires_after_us", 0) if status else 0):
+                    status = reply["outlooks"].get(name)
+                    if not (expires_us := status["expires_after_us"] if status else 0):
                         return
 
     @property

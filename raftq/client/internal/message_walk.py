@@ -14,7 +14,6 @@ A walk has no limit of its own. It yields after each request, and its caller dec
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
-from contextlib import suppress
 from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, Self
@@ -27,7 +26,6 @@ from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
 from raftq.base.wire.reading import StoredBatch
 from raftq.client.client import BaseClient
-from raftq.client.compat import older_nodes
 from raftq.client.encryption import Open
 from raftq.client.message import BaseMessage, BatchSource, messages_of
 from raftq.client.ports import SECOND_US
@@ -39,7 +37,7 @@ from raftq.client.reading.partition import reader_target
 from raftq.client.reading.requests import READ_BYTES, QueueReads
 from raftq.client.results import Attempt
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.errors import AccessDenied, ProtocolError, QueueNotFound, UnsupportedVersion
+from raftq.errors import AccessDenied, ProtocolError, QueueNotFound
 
 __all__ = [
     "Choice",
@@ -219,17 +217,12 @@ class MessageWalker:
     async def detail_at(self, partition: int, offset: int) -> MessageStateRange:
         """Return the state and the attempts of one message, also if it is finished."""
         reply = await self._details(partition, offset, single=True)
-        if reply is None:
-            rows, _, _ = await self._states(partition, offset)
-            row = next((each for each in rows if each.start == offset), None)
-            detail = row or MessageStateRange(offset, offset + 1, "unknown")
-            return (await self._with_statuses(partition, [detail]))[0]
         attempts = tuple(
             Attempt(delivery, session, began / SECOND_US, ended / SECOND_US, outcome, error)
             for delivery, session, began, ended, outcome, error in reply["attempts"]
         )
         holder = None
-        if "holder" in reply:  # A leader of 0.8.0 or older does not tell.
+        if "holder" in reply:
             name, since = reply["holder"]
             holder = MessageHolder(name, since / SECOND_US)
         return MessageStateRange(*reply["ranges"][0], attempts, holder)
@@ -248,7 +241,7 @@ class MessageWalker:
         unfinished: list[MessageStateRange] = []
         start, has_more = offsets.start, True
         while has_more and start < offsets.stop:
-            rows, start, has_more = await self._states(partition, start)
+            rows, start, has_more = await self.states_from(partition, start)
             unfinished += rows
         return await self.finished_between(partition, offsets, unfinished)
 
@@ -442,29 +435,22 @@ class MessageWalker:
                 yield row, messages
 
     async def states_from(
-        self, partition: int, start: int, *, tried: str | None = None, fetches_errors: bool = True
+        self,
+        partition: int,
+        start: int,
+        *,
+        tried: str | None = None,
+        fetches_errors: bool = True,  # noqa: ARG002
     ) -> StatePage:
-        """Return one page of the unfinished messages from the offset `start` on. `tried` is as in `walk`.
-
-        A leader of 0.6.0 or older lists no errors. `fetches_errors` spends a second request on them.
-
-        Raises: ProtocolError if the leader is too old to list states at all.
-        """
+        """Return one page of the unfinished messages from the offset `start` on. `tried` is as in `walk`."""
         reply = await self._details(partition, start, tried=tried)
-        if reply is not None:
-            rows = [MessageStateRange(*row) for row in reply["ranges"]]
-            return StatePage(rows, reply["stop"], reply["more"])
-        rows, stop, has_more = await self._states(partition, start)
-        fresh = [each for each in rows if not tried and not _is_tried(each)]
-        others = [each for each in rows if _is_tried(each) and tried in {None, each.state}]
-        if fetches_errors:
-            others = await self._with_statuses(partition, others)
-        return StatePage(sorted(fresh + others), stop, has_more)
+        rows = [MessageStateRange(*row) for row in reply["ranges"]]
+        return StatePage(rows, reply["stop"], reply["more"])
 
     async def _details(
         self, partition: int, start: int, *, tried: str | None = None, single: bool = False
-    ) -> ops.MessageDetails | None:
-        """Request a page of states with errors. Return None if the leader is too old for that."""
+    ) -> ops.MessageDetails:
+        """Request a page of states with errors."""
         request = ops.MESSAGE_DETAILS(
             name=self.name,
             subscription=self._subscription,
@@ -474,44 +460,10 @@ class MessageWalker:
             single=single,
         ).without_nulls()
         group = self._info.groups[partition]
-        try:
-            reply = await self._router.call(request, self._seconds, group=group)
-        except ProtocolError as error:
-            if older_nodes.lacks_operation(error):
-                return None
-            raise
+        reply = await self._router.call(request, self._seconds, group=group)
         if reply["id"] != self._info.id:
             raise QueueNotFound(f"queue {self.name!r} was deleted and created again")
         return reply
-
-    async def _states(self, partition: int, start: int) -> StatePage:
-        """Request a page of states without errors, which older leaders can also give."""
-        request = ops.MESSAGE_STATES(name=self.name, subscription=self._subscription, partition=partition, start=start)
-        group = self._info.groups[partition]
-        reply = await self._router.call(request, self._seconds, group=group)
-        # The response does not tell failures from deliveries, so every ended delivery counts as one.
-        rows = [
-            MessageStateRange(low, high, state, count, failures=count - (state == "in_flight"), until_us=until)
-            for low, high, state, count, until in reply["ranges"]
-        ]
-        return StatePage(rows, reply["stop"], reply["more"])
-
-    async def _with_statuses(self, partition: int, rows: list[MessageStateRange]) -> list[MessageStateRange]:
-        """Add the errors that an older leader's rows lack. It tells them only to a user who may send."""
-        with suppress(AccessDenied, UnsupportedVersion):
-            positions = [(partition, each.start) for each in rows]
-            statuses = await self._client.message_status(
-                self.name, positions, subscription=self._subscription, queue_id=self._info.id
-            )
-            return [
-                row._replace(
-                    state=status.state if row.state == "unknown" else row.state,
-                    reason=status.reason,
-                    error=status.error,
-                )
-                for row, status in zip(rows, statuses, strict=True)
-            ]
-        return rows
 
 
 def _drained(parts: deque[_BatchPart]) -> Iterator[_BatchPart]:
@@ -532,10 +484,6 @@ def _collected(step: LazyWalkStep) -> WalkStep:
         else:
             found.append(each)
     return WalkStep(found, step.stop, unreadable, tuple(locked))
-
-
-def _is_tried(detail: MessageStateRange) -> bool:
-    return detail.delivery_count > 0 or detail.state == "dead"
 
 
 def _decrypted(found: WalkedMessage, decrypt: Open | None) -> WalkedMessage | UnreadableMessages:

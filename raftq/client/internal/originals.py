@@ -4,15 +4,14 @@ from raftq.base.batch import dedup_hash
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.wire import operations as ops
 from raftq.client.administration.positions import QueuePosition
-from raftq.client.compat import older_nodes
 from raftq.client.transport.routing import Router
-from raftq.errors import InvalidArgument, ProtocolError, UnsupportedVersion
+from raftq.errors import InvalidArgument
 
 
 async def find_original(
     router: Router, seconds: float, queue: str, *, key: bytes, dedup_id: str, compares_key: bool
 ) -> QueuePosition | None:
-    """Ask the leader of the key's partition. Return None also if it is too old to know. Raises: RaftqError."""
+    """Ask the leader of the key's partition. Raises: RaftqError."""
     info = await router.queue(queue, seconds)
     partition = partition_for(key, len(info.groups))
     request = ops.FIND_ORIGINAL(
@@ -20,14 +19,8 @@ async def find_original(
     )
     try:
         reply = await router.call(request, seconds, group=info.groups[partition])
-    except UnsupportedVersion:
-        return None
     except InvalidArgument:  # The queue may have been created again, with fewer partitions.
         if (await router.queue(queue, seconds, refresh=True)).id == info.id:
             raise
         return await find_original(router, seconds, queue, key=key, dedup_id=dedup_id, compares_key=compares_key)
-    except ProtocolError as error:
-        if not older_nodes.lacks_operation(error):
-            raise
-        return None
     return None if reply["offset"] is None else QueuePosition(partition, reply["offset"])

@@ -27,7 +27,7 @@ def router_of(client: BaseClient[Any]) -> Router:
 class ControlRequests:
     """Sends CONTROL requests to a client's cluster. Each is retried for `seconds`, by default the client's timeout.
 
-    The methods raise `RaftqError`. `lacks_operation` tells whether that is because the node is too old.
+    The methods raise `RaftqError`.
     """
 
     def __init__(self, client: BaseClient[Any], seconds: float | None = None) -> None:
@@ -39,7 +39,7 @@ class ControlRequests:
         return await self._router.call(request, self._seconds)
 
     async def call_in_pages(self, request: ops.Call[ops.Reply]) -> list[ops.Reply]:
-        """Like `call`, for a reply that has pages. An older node sends it as one."""
+        """Like `call`, for a reply that has pages."""
         return await fetch_pages(self.call, request)
 
     def start_retries(self) -> Callable[[RaftqError], Awaitable[None]]:
@@ -67,7 +67,7 @@ class ControlRequests:
     ) -> tuple[int, int] | None:
         """Return the partition and offset of the message that one with this key and id would duplicate.
 
-        With `compares_key`, it counts only if it is known to have the same key. Below feature level 4, return None.
+        With `compares_key`, it counts only if it is known to have the same key.
         """
         return await find_original(
             self._router, self._seconds, queue, key=key, dedup_id=dedup_id, compares_key=compares_key

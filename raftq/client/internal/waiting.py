@@ -6,7 +6,7 @@ poll, to which the leader responds once one of its messages is finished.
 Rules:
 1. A caller who joins a group ends its request, and is part of the next. Only that next request can finish the
    caller's wait: an earlier one could report as dead a message that the caller has redriven since.
-2. A group falls back to polling if the node responds early without news, or is too old for the long poll.
+2. A group falls back to polling if the node responds early without news.
 3. Only `StatusLookup` says that a message is unknown, because it follows a receipt to a restored queue.
 """
 
@@ -26,7 +26,6 @@ from raftq.base.wire.frames import Frame, FrameKind
 from raftq.client.administration.message_status import UNFINISHED, UNKNOWN, StatusLookup, check_positions, status_of
 from raftq.client.administration.positions import MessageReference, locate, read_references
 from raftq.client.client import BaseClient
-from raftq.client.compat import older_nodes
 from raftq.client.internal.requests import router_of
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import MessageStatus
@@ -34,12 +33,12 @@ from raftq.client.transport.connection import ResponseWait, resolve
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import pause_before
 from raftq.client.transport.routing import Router
-from raftq.errors import InvalidArgument, ProtocolError, QueueNotFound, RaftqError, Timeout
+from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, Timeout
 
 __all__ = ["MessageWaits"]
 
 WAIT_SECONDS: Final = 30
-"""How long a long poll lasts, and how long a group polls before it tries an old node again."""
+"""How long a long poll lasts."""
 
 _POLL_SECONDS_MIN: Final = 0.005
 _POLL_SECONDS_MAX: Final = 0.5
@@ -118,7 +117,6 @@ class _WaitGroup:
         self._joined = asyncio.Event()
         """Set while a caller has not been part of a request."""
         self._joined_at = self._loop.time()
-        self._polls_until = self._loop.time()
         self._end_request: Callable[[], None] | None = None
         self.task = self._router.in_background(self._run())
         self.task.add_done_callback(self._fail_callers)
@@ -172,16 +170,11 @@ class _WaitGroup:
 
     async def _ask(self, callers: list[_WaitingCaller]) -> bool:
         """Send one request, give finished messages' statuses to their callers, and return whether it polled."""
-        is_old = self._loop.time() < self._polls_until
-        if self._subject.until_finished and not is_old:
+        if self._subject.until_finished:
             try:
                 await self._look_up(await self._wait_for_any(callers))
             except InvalidArgument:
                 pass  # The queue may have been created again with fewer partitions. The lookup tells.
-            except ProtocolError as error:
-                if not older_nodes.lacks_operation(error):
-                    raise
-                self._polls_until = self._loop.time() + WAIT_SECONDS
             else:
                 return False
         await self._look_up(callers)

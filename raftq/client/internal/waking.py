@@ -8,17 +8,15 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
-from raftq.base import levels
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.limits import MAX_WOKEN_MESSAGES
 from raftq.base.partial_effects import after_effect
 from raftq.base.wire import operations as ops
 from raftq.client.administration.positions import NamedMessage, QueuePosition, locate, read_references
 from raftq.client.client import BaseClient
-from raftq.client.compat import older_nodes
 from raftq.client.internal.requests import router_of
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.errors import ProtocolError, QueueNotFound
+from raftq.errors import QueueNotFound
 
 __all__ = ["MessageWaker", "WakeOutcome"]
 
@@ -44,7 +42,7 @@ class MessageWaker:
     ) -> None:
         self.is_paused = False
         self.raised_groups: set[int] = set()
-        """The Raft groups whose feature level it has raised, or would raise."""
+        """Always empty."""
         self._router = router_of(client)
         self._seconds = client.timeout
         self._name = queue
@@ -53,7 +51,7 @@ class MessageWaker:
         self._has_woken = False
 
     async def check(self) -> None:
-        """Check that the queue's options, the permissions and the feature level allow waking."""
+        """Check that the queue's options and the permissions allow waking."""
         queue = await self._router.recent_queue(self._name, self._seconds)
         await self._request(queue, 0, [], delivery_count=None)
 
@@ -85,16 +83,11 @@ class MessageWaker:
             if outcome.state == "delayed":
                 by_count[outcome.delivery_count].append(offset)
                 outcomes[offset] = outcome._replace(is_woken=self._dry_run)
-        is_below_level = not levels.WAKES.at(before["level"])
         if self._dry_run:
-            if by_count and is_below_level:
-                self.raised_groups.add(before["group"])
             return outcomes
         for count, delayed in by_count.items():
             after = await self._request(queue, partition, delayed, delivery_count=count)
             self._has_woken = True
-            if is_below_level and levels.WAKES.at(after["level"]):
-                self.raised_groups.add(after["group"])
             for offset, outcome in _outcomes_in(after).items():
                 # After a lost response, a consumer may have had the message already.
                 is_woken = outcome.state in {"ready", "settled"} or outcome.delivery_count > count
@@ -114,13 +107,8 @@ class MessageWaker:
         )
         # The node that has described the queue may not know a new partition yet. Any node can forward.
         group = queue.groups[min(partition, len(queue.groups) - 1)]
-        try:
-            with after_effect(has_effect=self._has_woken):
-                return await self._router.call(request.without_nulls(), self._seconds, group=group)
-        except ProtocolError as error:
-            if older_nodes.lacks_operation(error):
-                raise older_nodes.too_old(levels.WAKES.requirement) from error
-            raise
+        with after_effect(has_effect=self._has_woken):
+            return await self._router.call(request.without_nulls(), self._seconds, group=group)
 
 
 def _outcomes_in(reply: ops.WakeResult) -> dict[int, WakeOutcome]:

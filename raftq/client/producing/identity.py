@@ -136,7 +136,7 @@ class ProducerIdentity:
                 self.epoch = int(reply["epoch"])
                 self.next_sequence = int(reply["last_sequence"]) + 1
                 self.evicted_time = int(reply.get("evicted_time", -1))
-                self.last_offset = int(reply.get("last_offset", -1))
+                self.last_offset = reply["last_offset"]
         except (KeyError, TypeError, ValueError) as error:
             raise ProtocolError(f"unexpected response to opening a producer: {reply!r}") from error
         return reply

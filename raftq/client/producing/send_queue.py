@@ -583,7 +583,7 @@ class SendQueue:
         # Growing pauses after a run of such batches would time out those behind it.
         self._tries = 0
         has_several_calls = batch.is_shared and len(batch.bodies) > 1
-        is_in_log = batch.epoch != self._identity.epoch  # Older nodes refuse even a retry.
+        is_in_log = batch.epoch != self._identity.epoch
         if is_in_log or not (has_several_calls or isinstance(error, QueueFull)):
             hold_back_keys(batch, error)
             self._give_up(batch, error)

@@ -10,9 +10,9 @@ those batches:
     offsets   0 ........ 90 ........ 100 ........
               the queue  | skipped   | the queue, after the promotion
 
-Nodes may still store batches at skipped offsets. A READ returns them, because the readers of older releases
-would report a gap as a loss. They are no part of the queue, and no subscription delivers them. So whatever
-reads batches must leave them out, or it would see another history than consumers do. It reports no gap.
+Nodes may still store batches at skipped offsets. A READ returns them, but they are no part of the queue,
+and no subscription delivers them. So whatever reads batches must leave them out, or it would see another history
+than consumers do. It reports no gap.
 
 Readers treat the offsets that retention by key (`keep_last`) and `delete_key` have removed in the same way, with
 two differences. More can be removed at any time, and a batch can have both removed and retained messages.

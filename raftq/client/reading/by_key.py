@@ -26,7 +26,6 @@ from raftq.base.text.parsing import shown
 from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
 from raftq.base.wire.reading import StoredBatch
-from raftq.client.compat import older_nodes
 from raftq.client.message import AnyMessage, BatchSource, messages_of
 from raftq.client.reading.budget import HistoryBudget
 from raftq.client.reading.key_pages import KeyPages
@@ -81,7 +80,7 @@ class KeyRead(Generic[AnyMessage]):
         _check_optional_number("limit", self.limit, lowest=0)
 
     async def run(self, router: Router, log: str, seconds: float) -> KeyHistory[AnyMessage]:
-        return await _in_current_queue(router, log, seconds, self._read, verb="read")
+        return await _in_current_queue(router, log, seconds, self._read)
 
     async def _read(self, reads: QueueReads) -> KeyHistory[AnyMessage]:
         start = 0
@@ -172,8 +171,6 @@ class DeletionCounts:
     removed: int = 0
     dead: int = 0
     unsettled: int = 0
-    uncounted_partition: int | None = None
-    """The key's partition, if its leader is too old to count what it leaves."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,7 +210,7 @@ class KeyDeletion:
 
     async def run(self, router: Router, log: str, seconds: float) -> DeletionCounts:
         # Only the first request may change to a new queue of this name, because the bound is an offset.
-        reads, bound = await _in_current_queue(router, log, seconds, self._begin, verb="delete")
+        reads, bound = await _in_current_queue(router, log, seconds, self._begin)
         before = bound["before"]
         start = bound["next"]
         deleted = DeletionCounts()
@@ -227,8 +224,6 @@ class KeyDeletion:
             deleted.removed += page["removed"]
             deleted.dead += page.get("dead", 0)
             deleted.unsettled += page.get("unsettled", 0)
-            if "dead" not in page:
-                deleted.uncounted_partition = partition_for(self.key, len(reads.info.groups))
             start = page["next"]
             before = page["before"]  # A recovery from quorum loss may have shortened the log.
         return deleted
@@ -248,19 +243,13 @@ class KeyDeletion:
             key_hash=key_hash(self.key),
             before=before,
             start=start,
+            dead_letters=self.dead_letters,
         )
-        if self.dead_letters:
-            fields["dead_letters"] = True
-        try:
-            return await reads.key_page(partition, ops.DELETE_KEY(**fields))
-        except InvalidArgument as error:
-            if older_nodes.lacks_field(error, "dead_letters"):
-                raise older_nodes.too_old("purging a key's dead letters needs raftq 0.7") from error
-            raise
+        return await reads.key_page(partition, ops.DELETE_KEY(**fields))
 
 
 async def _in_current_queue(
-    router: Router, log: str, seconds: float, work: Callable[[QueueReads], Awaitable[_Result]], *, verb: str
+    router: Router, log: str, seconds: float, work: Callable[[QueueReads], Awaitable[_Result]]
 ) -> _Result:
     info = await router.queue(log, seconds)
     while True:
@@ -273,10 +262,6 @@ async def _in_current_queue(
             if current.id == info.id:
                 raise
             info = current
-        except ProtocolError as error:
-            if older_nodes.lacks_operation(error):
-                raise older_nodes.too_old(f"this node cannot {verb} by key") from error
-            raise
 
 
 def _check_key(key: object) -> None:

@@ -7,7 +7,7 @@ and the operation `unsettled` reports it in pages.
 The records are complete from the offset `recorded_from` on. Below it, they may be missing for two reasons:
 
 - The messages were published below feature level 3, when the reason for a discard could be lost. Such a
-  discard is *unexplained*. Nodes of release 0.2.0 give no reasons at all.
+  discard is *unexplained*.
 - The messages are *folded*: they are finished, but an older one keeps them from being truncated, so the
   partition has replaced their records by totals. Messages that are still needed may lie between them.
 
@@ -71,8 +71,6 @@ class UnexplainedDiscards(Enum):
     """Which unexplained discards a caller takes for duplicates."""
 
     NONE = auto()
-    OF_OLD_NODES = auto()
-    """Only those that a node of release 0.2.0 reports."""
     ALL = auto()
 
 
@@ -103,7 +101,7 @@ class DuplicateRecords:
         self.known_until = start
         """The offset up to which the pages have been collected. The last page may take it past `stop`."""
         self.recorded_from = 0
-        """The offset from which the records are complete. It stays 0 if no page has said so."""
+        """The offset from which the records are complete."""
         self._start = start
         self._stop = stop
         self._wanted_unexplained = unexplained
@@ -125,24 +123,17 @@ class DuplicateRecords:
             self._stop = page["end"]
         # An empty list must end the paging even if the page ends before `stop`.
         end = max(page["end"], self._stop)
-        recorded_from = page.get("recorded_from")
-        is_from_old_node = recorded_from is None
-        if recorded_from is None:
-            recorded_from = end
-        wants_unexplained = self._wanted_unexplained is UnexplainedDiscards.ALL or (
-            self._wanted_unexplained is UnexplainedDiscards.OF_OLD_NODES and is_from_old_node
-        )
+        recorded_from = page["recorded_from"]
+        wants_unexplained = self._wanted_unexplained is UnexplainedDiscards.ALL
 
-        list_ends = [self.repeated.add_page(page.get("repeated", ()), end)]
+        list_ends = [self.repeated.add_page(page["repeated"], end)]
         if wants_unexplained and self.known_until < recorded_from:
             list_ends.append(self.unexplained.add_page(page["discarded"], recorded_from))
         if self._lists_folded:
             list_ends.append(self.folded.add_page(page.get("folded", ()), end))
         self.known_until = min(list_ends)  # See rule 1.
-        # The partition may fold more records between two pages, so the highest bound counts. An old node
-        # states none. Taking its `end` would make a caller guess where a newer leader has records.
-        if not is_from_old_node:
-            self.recorded_from = max(self.recorded_from, recorded_from)
+        # The partition may fold more records between two pages, so the highest bound counts.
+        self.recorded_from = max(self.recorded_from, recorded_from)
         self.pages.append(page)
 
     @property

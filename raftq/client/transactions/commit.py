@@ -35,7 +35,6 @@ from raftq.base.wire import requests, transactions
 from raftq.base.wire.errors import WireError
 from raftq.base.wire.frames import Frame, FrameKind
 from raftq.base.wire.planned import PlannedBatch
-from raftq.client.compat import older_nodes
 from raftq.client.consuming.confirmations import record_losses
 from raftq.client.consuming.settle import RangesByTarget, Settling, receipts_of, runs_of, stale_error
 from raftq.client.hybrid_clock import HybridClock
@@ -57,7 +56,6 @@ from raftq.errors import (
     CrossGroupTransaction,
     InvalidArgument,
     MessageTooLarge,
-    ProtocolError,
     QueueFull,
     QueueNotFound,
     RaftqError,
@@ -271,12 +269,6 @@ class TransactionCommit:
                 continue
             except Conflict as error:
                 raise self.buffer.explain(error) from error
-            except ProtocolError as error:
-                if not older_nodes.lacks_conditions(error):
-                    raise
-                if deadline.refusal is not None:
-                    raise deadline.refusal from None
-                raise older_nodes.too_old("conditional appends need raftq 0.5") from error
             except TransactionAborted as error:
                 if not self.acked:
                     # A move has separated the chosen partitions, and the abort has fenced every attempt.

@@ -1,13 +1,9 @@
-"""Fetches all pages of a control operation, such as `status`, from both old and new nodes.
-
-Nodes of earlier releases send the whole response at once, and refuse the paging field `after`.
-"""
+"""Fetches all pages of a control operation, such as `status`."""
 
 from collections.abc import Awaitable, Callable
 from typing import Any, cast
 
 from raftq.base.wire import operations as ops
-from raftq.errors import InvalidArgument
 
 Send = Callable[[ops.Call[ops.Reply]], Awaitable[ops.Reply]]
 
@@ -15,15 +11,11 @@ Send = Callable[[ops.Call[ops.Reply]], Awaitable[ops.Reply]]
 async def fetch_pages(
     send: Send[ops.Reply], request: ops.Call[ops.Reply], paged: ops.Call[ops.Reply] | None = None
 ) -> list[ops.Reply]:
-    """Return the responses to `request`, in order. Nodes that page are sent `paged` instead, if given."""
+    """Return the responses to `request`, in order."""
     pages: list[ops.Reply] = []
     after: int | None = -1
     while after is not None:
-        try:
-            page = await send(ops.Call(paged or request, after=after))
-        except InvalidArgument:
-            # An older node refuses `after`. Any other cause is raised again here.
-            return [await send(request)]
+        page = await send(ops.Call(paged or request, after=after))
         pages.append(page)
         after = cast("dict[str, Any]", page).pop("next", None)
     return pages

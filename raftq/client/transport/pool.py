@@ -288,7 +288,7 @@ class ConnectionPool(ABC):
             self.outage.unreachable()
             problem = f"no node could be reached: {'; '.join(map(str, failures))}"
             if any(map(is_certificate_date_error, failures)):
-                raise CertificateExpired(problem)
+                raise CertificateExpired(problem, reason="certificate_dates")
             raise ConnectionFailed(problem + self.outage.advice)
         self._last_used = found.address
         return found

@@ -14,8 +14,7 @@ Rules:
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from raftq.base.backoff import Backoff
 from raftq.base.wire.errors import Moved, NotLeader, WireError
@@ -37,17 +36,13 @@ from raftq.errors import (
     Throttled,
     Timeout,
     TlsError,
-    UnsupportedVersion,
 )
 
-Result = TypeVar("Result")
 Renewal = Callable[[RaftqError], Awaitable[None]]
 """Takes the error that would end a call, and raises it, or returns when the call may go on."""
 
 _BACKOFF_US: Final = Backoff(first=10_000, limit=500_000)
 _REDIRECT_BACKOFF_US: Final = Backoff(first=10_000, limit=80_000)
-_ACTIVATION_ATTEMPTS: Final = 10
-_ACTIVATION_SECONDS: Final = 0.3
 _SLOW_ADVICE: Final = "raise `timeout`, or check `raftq cluster status`"
 _REFUSALS: Final = (AccessDenied, AuthenticationFailed, ClusterMismatch, ProtocolError, TlsError)
 
@@ -172,18 +167,6 @@ def pause_before(outside: Outside, tries: int, error: WireError | None) -> int:
     pause = longest // 2 + outside.entropy.below(longest // 2)
     asked = int(error.retry_after * SECOND_US) if isinstance(error, RaftqError) else 0
     return max(pause, asked)
-
-
-async def once_activated(attempt: Callable[[], Awaitable[Result]]) -> Result:
-    """Repeat an attempt for a few seconds while it raises UnsupportedVersion.
-
-    A new cluster takes a short time to activate its feature level, and each group does so after the cluster.
-    """
-    for _ in range(_ACTIVATION_ATTEMPTS):
-        with suppress(UnsupportedVersion):
-            return await attempt()
-        await asyncio.sleep(_ACTIVATION_SECONDS)
-    return await attempt()
 
 
 def final_error(error: WireError | None, seconds: float, *, unknown: bool, slow: str = "") -> RaftqError:

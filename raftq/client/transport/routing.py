@@ -309,7 +309,7 @@ class Router(ConnectionPool):
         if known is None and before is not None:
             return found
         may_be_stale = is_background or known is not before or reply.get("unconfirmed")
-        is_older = reply.get("version", 0) < self._queue_versions.get(name, 0)
+        is_older = reply["version"] < self._queue_versions.get(name, 0)
         if known is not None and may_be_stale and is_older:
             return known
         self._learn(reply)
@@ -517,7 +517,7 @@ class Router(ConnectionPool):
                     self._moved[info.name] = info
                 known, self._queues[info.name] = self._queues.get(info.name), info
                 self._queues_checked[info.name] = self.outside.clock.monotonic()
-                self._queue_versions[info.name] = reply.get("version", 0)
+                self._queue_versions[info.name] = reply["version"]
                 if known is None or known.id != info.id:
                     self.on_new_queue((info.name, info.id))
                 if known is None or known.config != info.config:

@@ -7,8 +7,7 @@ Rules:
 
 1. After a refusal, the sender asks the leader before each large write whether it will be admitted
    (`admission.py`), until a few in a row were. Its retries then cost a small request each, and not a body.
-2. The pause grows quickly with each large body that is refused. An older node cannot check limits and quotas
-   in advance, and no node foresees every refusal.
+2. The pause grows quickly with each large body that is refused, because no node foresees every refusal.
 3. No attempt begins so late that its refusal would miss the deadline. The call would end with an unknown
    outcome, although nothing was admitted.
 4. Senders that wait for a quota return at different times. Otherwise all would compete for the same capacity.

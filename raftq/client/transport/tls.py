@@ -20,13 +20,9 @@ Trust = str | Path | ssl.SSLContext
 """The path of a CA file, or a context that is used as it is."""
 
 
-_DATE_ERRORS = ("certificate has expired", "certificate is not yet valid")
-"""OpenSSL's wording, which the message of a TlsError repeats."""
-
-
 def is_certificate_date_error(error: BaseException) -> bool:
     """Whether a handshake failed over a certificate's dates, which a renewal or time will cure."""
-    return isinstance(error, TlsError) and any(words in str(error) for words in _DATE_ERRORS)
+    return isinstance(error, TlsError) and error.reason == "certificate_dates"
 
 
 def network_for(network: Network, servers: Servers, trust: Trust | None = None) -> Network:

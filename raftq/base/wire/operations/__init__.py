@@ -21,8 +21,8 @@ them, and `tools/generate-reference` writes them, with their docstrings, into do
 Rules:
 
 1. A client's request with an undeclared field is refused, so a misspelt option is never ignored.
-2. Replies are not validated. A reader ignores unknown fields, and a field that was added after its
-   operation was released is `NotRequired`.
+2. Replies are not validated. A reader ignores unknown fields, and a field is `NotRequired` if it
+   is sometimes left out, or if the last release does not send it.
 3. Only types and bounds are checked here. The state machines check what a value means.
 4. A `tuple` is an array of fixed length, and is decoded as a list. Its annotation names the items.
 """

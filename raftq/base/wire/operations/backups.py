@@ -1,4 +1,4 @@
-"""Declares the RPCs that back up a running cluster and restore its users. They need feature level 3.
+"""Declares the RPCs that back up a running cluster and restore its users.
 
 A backup copies a *cut*, which has no ack without the sends before it. To get it, `backup_hold` briefly
 freezes each group, `backup_capture` records its partitions, and `backup_release` unfreezes it. The state and
@@ -66,7 +66,7 @@ class CatalogQueue(TypedDict):
     groups: list[GroupId]
     family: int
     reach: int
-    creator: NotRequired[str]
+    creator: str
 
 
 class Catalog(TypedDict):
@@ -88,8 +88,8 @@ class Catalog(TypedDict):
     incomplete: list[str]
     imported: list[str]
     deleting: list[QueueId]
-    forwarding: NotRequired[list[tuple[QueueId, str]]]
-    creating: NotRequired[list[QueueId]]
+    forwarding: list[tuple[QueueId, str]]
+    creating: list[QueueId]
     next_queue: int
     settings: dict[str, Any]
 
@@ -147,7 +147,7 @@ class CapturedPartitions(TypedDict):
     revisions: list[int]
     log_time: int
     term: int
-    run: NotRequired[int]
+    run: int
 
 
 BACKUP_CAPTURE = Operation(
@@ -184,9 +184,9 @@ class BackedUpBatches(TypedDict):
     released: int
     end: int
     term: int
-    run: NotRequired[int]
+    run: int
     lost: NotRequired[list[Annotated[tuple[int, int], "start, stop"]]]
-    audit_from: NotRequired[int]
+    audit_from: int
     level: NotRequired[int]
 
 

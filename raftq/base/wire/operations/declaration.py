@@ -143,7 +143,6 @@ class Operation(Generic[_Arguments, _Request, Reply]):
         """Validate a request against the declared fields. Raises: InvalidArgument, InvalidQueueName."""
         for given in request:
             if given != "do" and given not in self.fields:
-                # Clients look for "has no field" to recognize an older node.
                 raise InvalidArgument(f"{self.name} has no field {given[:80]!r}")
         for name, field in self.fields.items():
             if (value := request.get(name)) is not None:

@@ -45,6 +45,7 @@ class NodeFacts(TypedDict):
     """What only one node knows.
 
     `exposed` has its addresses beyond loopback, and `behind` the replicas that it sees lag.
+    It listens for clients on `client_port`.
     """
 
     exposed: list[str]
@@ -53,8 +54,8 @@ class NodeFacts(TypedDict):
     behind: list[Annotated[tuple[GroupId, int], "group, replica"]]
     free_bytes: int
     is_full: bool
-    machine: NotRequired[MachineFacts]
-    client_port: NotRequired[int]
+    machine: MachineFacts
+    client_port: int
 
 
 class GroupVoters(TypedDict):
@@ -77,26 +78,25 @@ class ClusterFacts(TypedDict):
     now: int
     backup_at: int | None
     tokens: list[TokenRow]
-    nodes: dict[str, NodeFacts | None]
+    nodes: dict[str, NodeFacts]
     neighbours: dict[str, list[str]]
     groups: list[GroupVoters]
-    failed: NotRequired[dict[str, list[GroupId]]]
-    early_acks: NotRequired[EarlyAcks]
+    failed: dict[str, list[GroupId]]
+    early_acks: EarlyAcks
 
 
 CLUSTER_FACTS = Operation("cluster_facts", Empty, ClusterFacts, "admin", "metadata leader", audit="denials")
-"""What `raftq cluster check` needs beyond `status`. `nodes` has those that responded, with null for an older
-release. `tokens` has those that expire. While a link is cut, `neighbours` has the nodes that each reaches directly.
+"""What `raftq cluster check` needs beyond `status`. `nodes` has those that responded.
+`tokens` has those that expire. While a link is cut, `neighbours` has the nodes that each reaches directly.
 `failed` has the nodes that are past the down timeout and not draining, each with the groups that wait for it because a
-rebuild would give one host their majority. Release 0.8.0 omits it, `early_acks` and each node's `machine`
-and `client_port`, on which it listens."""
+rebuild would give one host their majority."""
 
 
 class NodeTrial(TypedDict):
     """One node's trial. Each step has why it failed, or null if it passed, and is absent until it has ended.
 
-    `disk` creates, syncs and deletes a file. `peers` connects afresh to each directly linked peer, from feature
-    level 3. If one of those fails, `itself` connects to the node's own peer address.
+    `disk` creates, syncs and deletes a file. `peers` connects afresh to each directly linked peer.
+    If one of those fails, `itself` connects to the node's own peer address.
     """
 
     disk: NotRequired[str | None]
@@ -105,10 +105,10 @@ class NodeTrial(TypedDict):
     is_pending: bool
 
 
-ClusterTrial = TypedDict("ClusterTrial", {"nodes": dict[str, NodeTrial | None]})
+ClusterTrial = TypedDict("ClusterTrial", {"nodes": dict[str, NodeTrial]})
 CLUSTER_TRIAL = Operation("cluster_trial", Empty, ClusterTrial, "admin", audit="denials")
-"""Has every linked node run its trial, unless it has just done so. `nodes` has those that responded, with null
-for a release without a trial. It waits for about a second; ask again while one `is_pending`."""
+"""Has every linked node run its trial, unless it has just done so. `nodes` has those that responded.
+It waits for about a second; ask again while one `is_pending`."""
 
 NODE_TRIAL = Operation("node_trial", Empty, NodeTrial, "node")
 """The node's part of `cluster_trial`."""

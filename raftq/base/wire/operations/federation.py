@@ -7,7 +7,6 @@ that move or mirror a queue to another cluster. A mirror's *hold* keeps messages
 
 from typing import Annotated, NotRequired, TypedDict
 
-from raftq.base import levels
 from raftq.base.limits import DELAY_MICROS_MAX, MAX_PARTITIONS
 from raftq.base.wire.operations.declaration import (
     U32,
@@ -82,15 +81,14 @@ added or changed after it, and the queues that were `deleted`.
 
 Those changes are complete only if `deleted` is present and `scope` is that of the earlier response.
 Otherwise read each queue again: there were too many changes, the node no longer knows them, the user's
-permissions have changed, or the metadata group has other replicas. Release 0.3.0 has no `since`, and
-none of the optional fields.
+permissions have changed, or the metadata group has other replicas.
 
 With shards, a response has the `map` and the shards' clusters. Any cluster with the map forwards a `name` and
 assembles a page; the page after 0 is empty. `since` covers only the records of the cluster that gets the
 request. It has `revision`, `scope` and its own id in `shard` only if it served the response itself, outside a
 handover."""
 
-FEDERATION_NAMES = Operation("federation_names", GetNames, QueueNames, "authenticated", needs=levels.REGISTRY_NAMES)
+FEDERATION_NAMES = Operation("federation_names", GetNames, QueueNames, "authenticated")
 """`queue_names` for the federated queues. UnsupportedVersion also means that a shard is too old."""
 
 
@@ -118,7 +116,6 @@ SHARD_PAGE = Operation(
     RegistryPage,
     "registry",
     "metadata leader",
-    needs=levels.REGISTRY_SHARDS,
     linearizable=True,
 )
 """`federation_page`, for another cluster."""
@@ -148,7 +145,11 @@ it is forwarded to the name's owner."""
 
 ShardCommand = TypedDict("ShardCommand", {"command": bytes})
 SHARD_COMMAND = Operation(
-    "shard_command", ShardCommand, Revision, "registry", "metadata leader", needs=levels.REGISTRY_SHARDS
+    "shard_command",
+    ShardCommand,
+    Revision,
+    "registry",
+    "metadata leader",
 )
 """Applies a metadata command that clusters send each other: a map, a step of a handover, or a forwarded
 `put_federation_queue`."""
@@ -159,21 +160,27 @@ class InviteShard(ClusterRequest):
 
 
 Invitation = TypedDict("Invitation", {"token": bytes, "command": bytes, "is_secured": bool})
-INVITE_SHARD = Operation(
-    "invite_shard", InviteShard, Invitation, "admin", "metadata leader", needs=levels.REGISTRY_SHARDS, linearizable=True
-)
+INVITE_SHARD = Operation("invite_shard", InviteShard, Invitation, "admin", "metadata leader", linearizable=True)
 """At the home cluster: creates the map and its token if necessary, and returns the request for the
 member's `prepare_shard`."""
-PREPARE_SHARD = Operation("prepare_shard", Invitation, Empty, "admin", "metadata leader", needs=levels.REGISTRY_SHARDS)
+PREPARE_SHARD = Operation("prepare_shard", Invitation, Empty, "admin", "metadata leader")
 """At a member: checks that it reaches the home cluster and the shards, and stores the token and the map."""
-ADD_SHARD = Operation("add_shard", ClusterRequest, Empty, "admin", "metadata leader", needs=levels.REGISTRY_SHARDS)
+ADD_SHARD = Operation("add_shard", ClusterRequest, Empty, "admin", "metadata leader")
 """At the home cluster: puts a prepared member on the ring. The handover then runs by itself."""
 REMOVE_SHARD = Operation(
-    "remove_shard", ClusterRequest, Empty, "admin", "metadata leader", needs=levels.REGISTRY_SHARDS
+    "remove_shard",
+    ClusterRequest,
+    Empty,
+    "admin",
+    "metadata leader",
 )
 """The reverse of `add_shard`."""
 MARK_CLUSTER_LOST = Operation(
-    "mark_cluster_lost", ClusterRequest, Empty, "admin", "metadata leader", needs=levels.REGISTRY_SHARDS
+    "mark_cluster_lost",
+    ClusterRequest,
+    Empty,
+    "admin",
+    "metadata leader",
 )
 """At the home cluster: nothing waits for this member any more, and its records may be rebuilt."""
 
@@ -192,7 +199,6 @@ RESTORE_RECORDS = Operation(
     Empty,
     "admin",
     "metadata leader",
-    needs=levels.REGISTRY_SHARDS,
     linearizable=True,
 )
 """At the home cluster: sends rebuilt records of the shard `lost` to the shard `to`, which serves them after the
@@ -214,7 +220,6 @@ SHARD_STATE = Operation(
     "admin",
     "metadata leader",
     audit="denials",
-    needs=levels.REGISTRY_SHARDS,
     linearizable=True,
 )
 """The records stored here, the lookups that this node has served, and the clusters that have yet to confirm the
@@ -263,7 +268,7 @@ class CloseQueue(OfQueue):
 
 CLOSE_QUEUE = Operation("close_queue", CloseQueue, Empty, "manage", "metadata leader", linearizable=True)
 """Closes a queue to publishes: each node refuses them once it has learned of this. Without a `destination` it
-accepts them again. Needs feature level 3."""
+accepts them again."""
 
 OfPartition = TypedDict("OfPartition", {"name": QueueName, "partition": PartitionNumber})
 
@@ -284,16 +289,16 @@ class Unsettled(TypedDict):
         Annotated[tuple[int, str, int], "first_unsettled, name, expires_after"]
         | Annotated[tuple[int, str, int, str], "first_unsettled, name, expires_after, filter"]
     ]
-    repeated: NotRequired[list[OffsetRange]]
-    recorded_from: NotRequired[int | None]
-    options: NotRequired[PublishOptions]
-    earlier_options: NotRequired[list[Annotated[tuple[int, PublishOptions | None], "stop, options"]]]
-    lead: NotRequired[Annotated[list[int], "log_time, wall_time"]]
-    holds: NotRequired[list[Annotated[tuple[str, int, str], "name, offset, target"]] | None]
+    repeated: list[OffsetRange]
+    recorded_from: int
+    options: PublishOptions
+    earlier_options: list[Annotated[tuple[int, PublishOptions | None], "stop, options"]]
+    lead: Annotated[list[int], "log_time, wall_time"]
+    holds: list[Annotated[tuple[str, int, str], "name, offset, target"]] | None
     withdrawn: NotRequired[list[OffsetRange]]
     folded: NotRequired[list[OffsetRange]]
     folded_below: NotRequired[int]
-    next_expiry: NotRequired[int | None]
+    next_expiry: int | None
     unreadable: NotRequired[int]
 
 
@@ -301,12 +306,11 @@ UNSETTLED = Operation("unsettled", FromOffset, Unsettled, "receive", "partition 
 """Describes a partition's stored messages, for a move or a mirror. `ranges` are the offsets that some
 subscription needs, dead letters included. `repeated` lists the discarded duplicates, and is complete from
 `recorded_from` on. `options` are in microseconds and bytes; `earlier_options` gives them for older offsets, or
-null where they are unknown. `holds` is null below feature level 3. `folded` lists finished messages, all below
+null where they are unknown. `folded` lists finished messages, all below
 `folded_below`, that may have been duplicates or cancelled. `withdrawn` is `cancelled` without a log's expired
 messages. It is present only if ready messages of the partition may have been cancelled. `next_expiry` is the
 earliest log time at which a time to live has yet to be ended. `unreadable` is the first dead letter or redriven
-message that the queue keeps although retention has removed it for readers.
-Release 0.2.0 has none of the optional fields."""
+message that the queue keeps although retention has removed it for readers."""
 
 
 class Undelivered(TypedDict):

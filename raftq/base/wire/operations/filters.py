@@ -1,8 +1,7 @@
-"""Declares the RPCs that read and change the header filter of a subscription. They need feature level 8."""
+"""Declares the RPCs that read and change the header filter of a subscription."""
 
 from typing import Annotated, NotRequired, TypedDict
 
-from raftq.base import levels
 from raftq.base.limits import KIB, MAX_PARTITIONS
 from raftq.base.wire.operations.declaration import Field, Operation
 from raftq.base.wire.operations.queues import OfSubscription
@@ -22,11 +21,15 @@ class UpdatedSubscription(TypedDict):
 
 
 UPDATE_SUBSCRIPTION = Operation(
-    "update_subscription", UpdateSubscription, UpdatedSubscription, "manage", "all group leaders",
-    needs=levels.FILTER_CHANGES, cleans_system_queues=True,
-)  # fmt: skip
-"""Replaces a filter with another, given as in `subscribe`. The reply has the filter and the revision that were found,
-and the groups whose logs the change raises to level 8. `is_done` says that every partition has the new filter.
+    "update_subscription",
+    UpdateSubscription,
+    UpdatedSubscription,
+    "manage",
+    "all group leaders",
+    cleans_system_queues=True,
+)
+"""Replaces a filter with another, given as in `subscribe`. The reply has the filter and the revision that were found.
+`raised_groups` is empty. `is_done` says that every partition has the new filter.
 A request with another `revision` than the subscription's replaces nothing, so a late duplicate cannot undo a later
 change."""
 
@@ -43,9 +46,13 @@ class PartitionFilter(TypedDict):
 
 
 SUBSCRIPTION_FILTER = Operation(
-    "subscription_filter", GetFilter, PartitionFilter, "authenticated", "partition leader",
-    needs=levels.FILTER_CHANGES, linearizable=True,
-)  # fmt: skip
+    "subscription_filter",
+    GetFilter,
+    PartitionFilter,
+    "authenticated",
+    "partition leader",
+    linearizable=True,
+)
 """The filter that applies from the offset `since` on, and the XXH32 of the canonical texts of up to 100 `former` ones.
 `periods` has the filters that applied to earlier stored messages, as far as they are remembered.
 The filter is empty if the subscription has none, or does not exist."""

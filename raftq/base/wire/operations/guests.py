@@ -2,7 +2,7 @@
 
 A session belongs to one Raft group. When a partition moves to another group, a *guest* session there stands
 in for it, and owns its deliveries of that partition. `attachment` counts a session's connections, and fences
-older ones. These operations need feature level 3.
+older ones.
 """
 
 from typing import Annotated, TypedDict

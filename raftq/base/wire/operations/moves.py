@@ -1,4 +1,4 @@
-"""Declares the RPCs that move partitions, within a cluster and between clusters. They need feature level 3.
+"""Declares the RPCs that move partitions, within a cluster and between clusters.
 
 A move copies a partition's batches while it is in service, fences it (takes it out of service), copies the
 rest and its delivery state, and then switches to the copy. A *piece* is a run of batches, encoded as a unit.
@@ -6,7 +6,6 @@ rest and its delivery state, and then switches to the copy. A *piece* is a run o
 
 from typing import Annotated, NotRequired, TypedDict
 
-from raftq.base import levels
 from raftq.base.ids import GroupId, QueueId
 from raftq.base.limits import KIB, MAX_BATCH_BYTES, MAX_REASON_BYTES, MIB, TIMESTAMP_MICROS_MAX
 from raftq.base.wire.operations.declaration import (
@@ -81,7 +80,6 @@ PARTITION_MOVES = Operation(
     AllMoves,
     "admin",
     "metadata leader",
-    needs=levels.PARTITION_MOVES,
     linearizable=True,
     audit="denials",
 )
@@ -141,9 +139,7 @@ class EndMove(TypedDict):
     reason: NotRequired[MoveNote | None]
 
 
-END_MOVE = Operation(
-    "end_move", EndMove, OneMove, "admin", "metadata leader", needs=levels.PARTITION_MOVES, linearizable=True
-)
+END_MOVE = Operation("end_move", EndMove, OneMove, "admin", "metadata leader", linearizable=True)
 """Cancels a move, or switches an export that is fenced or an import that is verified. If the move was
 decided before, the reply has that decision."""
 
@@ -173,7 +169,7 @@ EXPORT_BATCHES = Operation(
 )
 """Returns the retained batches in [`start`, `stop`), encoded as one piece, or no `data` if there are none.
 `end` is the partition's next offset. `level` is the feature level that another cluster needs to load its state.
-From feature level 9, `source_level` is the group's own, and `export_state` then takes a `level`.
+`source_level` is the group's own.
 Request the next piece from `stop`, which may be inside the last batch."""
 
 FENCE_PARTITION = Operation("fence_partition", InMove, Empty, "admin", "group leader", audit="first read")
@@ -181,7 +177,7 @@ FENCE_PARTITION = Operation("fence_partition", InMove, Empty, "admin", "group le
 
 
 class ExportState(InMove):
-    """`level` is the target cluster's feature level. Without it, another cluster gets the state below level 9."""
+    """`level` is the target cluster's feature level."""
 
     stream: int
     position: int

@@ -6,7 +6,6 @@ Each `Operation` names its request and reply types, the permission that it needs
 import struct
 from typing import Annotated, Any, NotRequired, TypedDict
 
-from raftq.base import levels
 from raftq.base.ids import GroupId, QueueId
 from raftq.base.limits import (
     DELAY_MICROS_MAX,
@@ -145,7 +144,7 @@ class NewQueue(ConfigureQueue):
 
 CREATE_QUEUE = Operation("create_queue", NewQueue, Configured, "manage", "metadata leader")
 """Creates a queue. `config` has the [options of a queue](reference/queue-options.md), with durations in
-seconds. Naming a `dead_letter_queue` also needs the send permission on that queue. From feature level 3 an
+seconds. Naming a `dead_letter_queue` also needs the send permission on that queue. An
 administrator may name another user as the `creator`, and give the `ties` of a queue that is being restored."""
 UPDATE_QUEUE = Operation("update_queue", ConfigureQueue, Configured, "manage", "metadata leader", linearizable=True)
 """Changes the options in `config` and keeps the others."""
@@ -169,8 +168,8 @@ class DeleteQueue(QueueRequest):
 
 DELETE_QUEUE = Operation("delete_queue", DeleteQueue, Empty, "manage", "metadata leader", linearizable=True)
 """Deletes a queue. With `id`, a queue that was created again under the same name is not deleted. Without
-`force`, only the messages of subscriptions prevent the deletion; a client checks a log's cursors first, with
-`describe_queue`."""
+`force`, it fails with QueueNotEmpty if a subscription has messages, or if a cursor of a log is behind, unless the
+log has moved to another cluster."""
 
 
 class Queues(Freshness):
@@ -231,22 +230,22 @@ class SubscriptionSample(Counts):
     deliver_rate: float
     settle_rate: float
     consumers: int
-    is_polled: NotRequired[bool]
-    failed_spans: NotRequired[int]
-    deliverable: NotRequired[int]
-    limit: NotRequired[str]
-    is_unused: NotRequired[bool]
-    retrying: NotRequired[int]
-    repeating: NotRequired[int]
-    died: NotRequired[int]
-    is_failing: NotRequired[bool]
-    filter: NotRequired[str]
+    is_polled: bool
+    failed_spans: int
+    deliverable: int
+    limit: str
+    is_unused: bool
+    retrying: int
+    repeating: int
+    died: int
+    is_failing: bool
+    filter: str
 
 
 class QueueSample(TypedDict):
     """The statistics of some partitions of a queue.
 
-    The three fields after `log_partitions` are sums over those, which leave out the ones on older nodes.
+    The three fields after `log_partitions` are sums over those.
     The last three are over its `indexed_partitions` likewise, but `most_keys` is a maximum.
     `old_unmatched` is the part of `unmatched` in partitions that have seen no more for 15 minutes.
     """
@@ -256,16 +255,16 @@ class QueueSample(TypedDict):
     published: int
     publish_rate: float
     subscriptions: dict[str, SubscriptionSample]
-    unmatched: NotRequired[int]
-    old_unmatched: NotRequired[int]
-    log_partitions: NotRequired[int]
-    retained_messages: NotRequired[int]
-    retained_bytes: NotRequired[int]
-    cursor_lag: NotRequired[int]
-    indexed_partitions: NotRequired[int]
-    keys: NotRequired[int]
-    most_keys: NotRequired[int]
-    keep_last_lag: NotRequired[int]
+    unmatched: int
+    old_unmatched: int
+    log_partitions: int
+    retained_messages: int
+    retained_bytes: int
+    cursor_lag: int
+    indexed_partitions: int
+    keys: int
+    most_keys: int
+    keep_last_lag: int
 
 
 class NamedSample(QueueSample, StandbyLag):
@@ -277,9 +276,9 @@ class NamedSample(QueueSample, StandbyLag):
 
     name: str
     unavailable_partitions: int
-    id: NotRequired[QueueId]
-    dead_letter_queue: NotRequired[str | None]
-    dead_letter_sources: NotRequired[list[str]]
+    id: QueueId
+    dead_letter_queue: str | None
+    dead_letter_sources: list[str]
     restoring_from: NotRequired[str]
 
 
@@ -298,7 +297,7 @@ class Stats(Freshness):
 QUEUE_STATS = Operation("queue_stats", GetStats, Stats, "authenticated", "all group leaders")
 """The statistics of one queue, or one page of all. Unless `next` is null, pass it as `after` for the next page.
 `search` keeps the queues whose names contain it, in any case. `in_use` leaves out queues without messages or
-traffic; it needs feature level 4, and fails while a group has no leader."""
+traffic; it fails while a group has no leader."""
 
 Rates = TypedDict("Rates", {"published": float, "delivered": float, "settled": float})
 LimitRow = Annotated[tuple[int, str, int], "partition, option, ready"]
@@ -316,16 +315,16 @@ class SubscriptionStatus(TypedDict):
     """
 
     now: int
-    expires_after_us: NotRequired[int]
+    expires_after_us: int
     filter: NotRequired[str]
     waiting: int
-    lease_holders: NotRequired[int]
-    is_polled: NotRequired[bool]
-    failed_spans: NotRequired[int]
-    deliverable: NotRequired[int]
-    limited: NotRequired[list[LimitRow]]
+    lease_holders: int
+    is_polled: bool
+    failed_spans: int
+    deliverable: int
+    limited: list[LimitRow]
     unscanned: NotRequired[int]
-    is_window_full: NotRequired[bool]
+    is_window_full: bool
     oldest_ready_at: int | None
     next_due: int | None
     next_expiry: int | None
@@ -494,9 +493,7 @@ class FindOriginal(QueueRequest):
 
 
 Original = TypedDict("Original", {"offset": int | None})
-FIND_ORIGINAL = Operation(
-    "find_original", FindOriginal, Original, "send", "partition leader", needs=levels.DEDUP_LOOKUPS, linearizable=True
-)
+FIND_ORIGINAL = Operation("find_original", FindOriginal, Original, "send", "partition leader", linearizable=True)
 """The offset of the first message with this `dedup_hash` in the queue's `dedup_window`, or null. With
 `key`, it is also null if that message has another key, or if the leader can no longer read it."""
 
@@ -604,7 +601,7 @@ class Cancel(QueueRequest):
 Cancelled = TypedDict("Cancelled", {"cancelled": int})
 CANCEL = Operation("cancel", Cancel, Cancelled, "send", "all group leaders", audit="rate-limited")
 """Cancels scheduled messages, and returns how many of them will not be delivered. With `ready`, it also cancels
-those that wait in every subscription; that needs feature level 6, and the receive permission too. With `id`, it
+those that wait in every subscription; that needs the receive permission too. With `id`, it
 fails with QueueNotFound if the queue was deleted and created again."""
 
 
@@ -625,13 +622,13 @@ class WakeResult(TypedDict):
     level: int
 
 
-WAKE = Operation("wake", WakeMessages, WakeResult, "manage", "partition leader", needs=levels.WAKES)
+WAKE = Operation("wake", WakeMessages, WakeResult, "manage", "partition leader")
 """Makes those of the messages ready that are delayed after exactly `delivery_count` deliveries, so a retry
 cannot skip the next backoff. Without `delivery_count` it changes nothing, and returns the counts. With 0,
 scheduled messages wake in every subscription, so a grant on one subscription is not enough. The reply has the
 states afterwards: ready, delayed, in_flight, settled, dead, discarded, released, or parked for a message that
-was scheduled over nine years ahead and never wakes. `level` is that of the group's log, which the first change
-raises. A queue with timestamp order or SQS semantics refuses with InvalidArgument."""
+was scheduled over nine years ahead and never wakes. `level` is that of the group's log.
+A queue with timestamp order or SQS semantics refuses with InvalidArgument."""
 
 
 class KnownQueue(QueueRequest, total=False):
@@ -727,9 +724,7 @@ class KeyPage(TypedDict):
     last: int | None
 
 
-READ_KEY = Operation(
-    "read_key", ReadKey, KeyPage, "receive", "partition leader", needs=levels.KEY_INDEX, page_bytes=MIB
-)
+READ_KEY = Operation("read_key", ReadKey, KeyPage, "receive", "partition leader", page_bytes=MIB)
 """A linearizable read of up to `limit` retained messages with this `key_hash` in [`start`, `stop`), without
 duplicates. Take the `offsets` of each batch, and compare their keys, because hashes can collide.
 `version` is the hash's last offset, and `first` the partition's first retained one. Unless `last` is
@@ -748,9 +743,7 @@ class ReadKeys(KnownQueue):
 
 
 KeyPages = TypedDict("KeyPages", {"pages": list[KeyPage]})
-READ_KEYS = Operation(
-    "read_keys", ReadKeys, KeyPages, "receive", "partition leader", needs=levels.KEY_INDEX, page_bytes=MIB
-)
+READ_KEYS = Operation("read_keys", ReadKeys, KeyPages, "receive", "partition leader", page_bytes=MIB)
 """Several reads of `read_key` in one request. Each of `reads` is a `key_hash`, `start`, `stop` and `limit` as
 little-endian u64 values, and a byte for `reverse`. The `pages` belong to the first reads, in their order. They
 end when the reply is full, or before a read that fails, so there may be none. `read_key` gives that read's
@@ -798,7 +791,7 @@ class KeyDeleted(TypedDict):
     unsettled: NotRequired[int]
 
 
-DELETE_KEY = Operation("delete_key", DeleteKey, KeyDeleted, "manage", "partition leader", needs=levels.REMOVAL)
+DELETE_KEY = Operation("delete_key", DeleteKey, KeyDeleted, "manage", "partition leader")
 """Removes the first of the messages in [`start`, `before`) that have this `key` and `key_hash`, and returns how
 many it has `removed`. Without `start` it removes nothing, and only lowers `before` to the log's end. Begin with
 that, and then repeat with the returned `before`, and with `next` as `start`, until `next` has reached `before`.
@@ -875,7 +868,7 @@ class Subscription(TypedDict):
 
 SUBSCRIBE = Operation("subscribe", Subscribe, Subscription, "receive", "all group leaders")
 """Creates a subscription in every partition or in none. It is deleted after `expires_after` microseconds
-without use. `filter` needs feature level 7, the `start` "latest" and no expiry. It is the text of a JSON object
+without use. `filter` needs the `start` "latest" and no expiry. It is the text of a JSON object
 that maps header names to lists of values: topic patterns, integers, booleans, `{"exact": text}` or `{"bytes":
 hex}`. The request fails with InvalidArgument if the subscription exists and has never had that filter. A former
 filter changes nothing, and the reply then has the `newer_filter`, unless a group is down. Likewise it has

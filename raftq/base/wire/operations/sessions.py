@@ -129,7 +129,7 @@ LEASE = Operation("lease", Lease, Leased, "receive", "group leader")
 DELIVERED frame with one delivery per message. For each message, `leases` has a 42-byte handle (queue u32,
 partition u32, delivery u64, offset u64, signature) and its first delivery time i64. `failures` says how often
 each has failed, if any is a redelivery. The deliveries belong to no session. If `request_id` begins with
-"share=N ", every N messages count as one busy consumer. Needs feature level 2."""
+"share=N ", every N messages count as one busy consumer."""
 
 
 class SettleLeases(OfLeases):

@@ -1,4 +1,4 @@
-"""Declares the RPCs that keep standby queues up to date and promote them. They need feature level 3.
+"""Declares the RPCs that keep standby queues up to date and promote them.
 
 A standby queue is a disaster-recovery copy of a queue in another cluster, which a mirror process updates. Each
 consistent update is a checkpoint, numbered by `generation`. The mirror's `run` is a fencing token: once a
@@ -8,7 +8,6 @@ higher run has claimed the queue, or the queue is promoted, the mirror's request
 from fnmatch import fnmatchcase
 from typing import Annotated, Any, NotRequired, TypedDict
 
-from raftq.base import levels
 from raftq.base.ids import QueueId
 from raftq.base.wire.operations.declaration import (
     Empty,
@@ -59,8 +58,8 @@ class StandbyStatus(TypedDict):
     cut_at: int
     lag_us: int | None
     ends: list[int]
-    family: NotRequired[int]
-    reach: NotRequired[int]
+    family: int
+    reach: int
 
 
 class GetStandbys(TypedDict):
@@ -73,7 +72,7 @@ class StandbyPage(Freshness):
     next: int | None
     cluster: str
     now: int
-    level: NotRequired[int]
+    level: int
 
 
 STANDBY_QUEUES = Operation("standby_queues", GetStandbys, StandbyPage, "authenticated")
@@ -91,9 +90,7 @@ class CreateStandby(TypedDict):
 
 
 OneStandby = TypedDict("OneStandby", {"standby": StandbyStatus})
-CREATE_STANDBY = Operation(
-    "create_standby", CreateStandby, OneStandby, "admin", "metadata leader", needs=levels.STANDBYS, linearizable=True
-)
+CREATE_STANDBY = Operation("create_standby", CreateStandby, OneStandby, "admin", "metadata leader", linearizable=True)
 """Creates a standby queue, or returns the one that this run has created. Fails if the name is taken.
 The `creator` is recorded if this cluster has a user of that name."""
 
@@ -108,9 +105,7 @@ class UpdateStandby(OfRun):
     ties: NotRequired[Annotated[QueueTies, Field("map")] | None]
 
 
-UPDATE_STANDBY = Operation(
-    "update_standby", UpdateStandby, OneStandby, "admin", "metadata leader", needs=levels.STANDBYS, linearizable=True
-)
+UPDATE_STANDBY = Operation("update_standby", UpdateStandby, OneStandby, "admin", "metadata leader", linearizable=True)
 """Replaces the stored configuration, and adds partitions if it has more. With `ties`, they all go to the last of
 its `groups` unless that is 0, and its use in transactions is recorded."""
 
@@ -154,14 +149,12 @@ class PromoteQueues(TypedDict):
 
 class Promoted(TypedDict):
     queues: list[QueueId]
-    missing: NotRequired[list[str]]
-    recreated: NotRequired[list[str]]
-    split: NotRequired[list[QueueId]]
+    missing: list[str]
+    recreated: list[str]
+    split: list[QueueId]
 
 
-PROMOTE_QUEUES = Operation(
-    "promote_queues", PromoteQueues, Promoted, "admin", "metadata leader", needs=levels.STANDBYS, linearizable=True
-)
+PROMOTE_QUEUES = Operation("promote_queues", PromoteQueues, Promoted, "admin", "metadata leader", linearizable=True)
 """Promotes the standby queues that match the comma-separated patterns, and their dead-letter queues, in one
 step. It returns them all, but without `force` it leaves those that are still "copying" as they are.
 `missing` and `split` are the matching queues of `report_standbys`. A missing queue is in `recreated` instead if
@@ -197,7 +190,7 @@ class StandbyBatches(ImportBatches):
 
 
 class StandbyImportProgress(ImportProgress):
-    room_bytes: NotRequired[int]
+    room_bytes: int
 
 
 STANDBY_BATCHES = Operation(
@@ -271,4 +264,4 @@ PARTITION_REVISIONS = Operation(
     "partition_revisions", GetRevisions, Revisions, "admin", "group leader", linearizable=True, audit="first read"
 )
 """For pairs of queue id and partition, a number that changes whenever the partition does; 0 if it is not here.
-`level` is the standby's feature level. Without level 5, these partitions are not folded for a week."""
+`level` is the standby's feature level."""

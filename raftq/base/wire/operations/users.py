@@ -34,7 +34,7 @@ class UserRow(TypedDict):
 class CallerRow(UserRow):
     """The caller. `has_storage_quota` is whether a quota limits its queues or its stored bytes."""
 
-    has_storage_quota: NotRequired[bool]
+    has_storage_quota: bool
 
 
 WHOAMI = Operation("whoami", Empty, CallerRow, "authenticated")
@@ -65,7 +65,7 @@ SET_PASSWORD = Operation("set_password", SetPassword, Empty, "authenticated", au
 ChangeGrants = TypedDict("ChangeGrants", {"user": Word, "permissions": Word, "queues": Word})
 GRANT = Operation("grant", ChangeGrants, Empty, "admin")
 """Grants permissions to a user. `permissions` are comma-separated, and `queues` is a name in which `*` matches
-any characters. From feature level 7 it may be `QUEUE~SUBSCRIPTION`."""
+any characters. It may be `QUEUE~SUBSCRIPTION`."""
 
 
 class RevokeGrants(ChangeGrants):
@@ -135,7 +135,7 @@ class SetQuota(TypedDict, total=False):
 
 
 SET_QUOTA = Operation("set_quota", SetQuota, Empty, "admin")
-"""Replaces the quota of one user or one queue. The last four limits need feature level 3."""
+"""Replaces the quota of one user or one queue."""
 
 
 class QuotaRow(TypedDict):
