@@ -238,4 +238,7 @@ class Controls:
         return {"letters": [letter], "more": []}
 
     def do_status(self, wanted):
-        return {"cluster": "c", "node": self.node.name}
+        return {"cluster": "c", "node": self.node.name, "feature_level": self.cluster.level}
+
+    def do_join_node(self, wanted):
+        return {"cluster": bytes(16)}

@@ -13,6 +13,7 @@ from fake_controls import PORT, SECOND, Controls
 from fake_group import FakeGroup, FakeQueue
 
 from raftq.base import batch
+from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.wire import arrival, cbor, errors, handshake, reading, requests
 from raftq.base.wire import operations as ops
 from raftq.base.wire.connection import PONG, ServerConnection
@@ -324,6 +325,7 @@ class FakeCluster:
         self.refusals = []
         self.holes = set()
         self.clients = 0
+        self.level = FEATURE_LEVEL
         self.next_queue = 1
 
     @property

@@ -13,6 +13,7 @@ from typing import Final, TypedDict
 
 from raftq.base.backoff import Backoff
 from raftq.base.ids import GroupId
+from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL
 from raftq.base.partial_effects import after_effect
 from raftq.base.text.parsing import Duration, parse_duration
 from raftq.base.wire import operations as ops
@@ -31,8 +32,9 @@ from raftq.base.wire.operations import (
 from raftq.client.administration import standbys
 from raftq.client.ports import SECOND_US
 from raftq.client.results import Listing
+from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
-from raftq.errors import InvalidArgument, MoveFailed, NoQuorum, StorageFull, Timeout
+from raftq.errors import InvalidArgument, MoveFailed, NoQuorum, StorageFull, Timeout, UnsupportedVersion
 
 _log = logging.getLogger("raftq.client")
 
@@ -249,10 +251,11 @@ class ClusterAdmin:
         """Return which groups and queues would lose quorum if the nodes `names` failed now."""
         return await self._call(ops.WHAT_IF(names=",".join(names)))
 
-    async def raise_level(self, level: int) -> int:
+    async def raise_level(self, level: int = FEATURE_LEVEL) -> int:
         """Raise the cluster to the feature level `level`, unless it is there already, and return its level.
 
-        This cannot be undone, and releases that lack the level can then neither run a node nor replay a log.
+        The default is the newest level. This cannot be undone, and releases that lack the level can then
+        neither run a node nor replay a log.
 
         Raises:
             UnsupportedVersion: A node is down, or does not support the level.
@@ -369,8 +372,25 @@ class ClusterAdmin:
         return await self._call(request)
 
     async def join(self, request: ops.Join) -> ops.Joined:
-        """Internal: send a starting node's request to join."""
+        """Internal: send a starting node's request to join.
+
+        Raises:
+            UnsupportedVersion: The cluster is at a feature level at which this release cannot run.
+        """
+        await self._router.with_retries(self._check_live_level, self._seconds)
         return await self._call(ops.JOIN_NODE(**request))
+
+    async def _check_live_level(self, deadline: RetryDeadline) -> None:
+        """A cluster of the last release would admit the node, and then have a member that can never start."""
+        connection = await self._router.to_any(deadline.left())
+        if connection.names_release:
+            return
+        level = (await connection.control(ops.STATUS(after=-1), deadline.left()))["feature_level"]
+        if level is not None and level < LOWEST_LIVE_LEVEL:
+            raise UnsupportedVersion(
+                f"the cluster is at feature level {level}, which this release cannot join; "
+                f"run `raftq cluster raise-level {LOWEST_LIVE_LEVEL}` first"
+            )
 
     async def _call(self, request: ops.Call[ops.Reply]) -> ops.Reply:
         return await self._router.call(request.without_nulls(), self._seconds)

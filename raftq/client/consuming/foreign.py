@@ -1,8 +1,8 @@
 """Finds the messages in a delivery that are meant for another subscription, so that the receiver drops them.
 
 A dead letter that is sent back to its queue is a new message, which every subscription gets. A marker header
-names the one that it is for, its addressee. To all others it is *foreign* (`raftq.base.batch.returned`), and
-their clients acknowledge it unseen.
+names the one that it is for, its addressee. To all others it is *foreign* (`raftq.base.batch.returned`). The
+group discards it for them when it is stored. Where a copy still reaches them, their clients acknowledge it unseen.
 
 Rules:
 
@@ -12,19 +12,17 @@ Rules:
    was mirrored to another cluster, which has its own subscriptions.
 3. If the cluster cannot list the subscriptions, the last list counts. Without one the message is
    delivered, because a duplicate is better than a loss.
-4. After several small deliveries in a row with only foreign messages, the leader is told to acknowledge the
-   next ones in bulk. Only it can tell how many there are. If it cannot, the receiver continues by itself.
 """
 
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
-from raftq.base.batch import HEADERS, Batch, SinglesRun, blobs_start
-from raftq.base.batch.returned import addressee_of
+from raftq.base.batch import Batch, SinglesRun
+from raftq.base.batch.returned import addressee_of, may_have_markers
 from raftq.base.reserved_names import RETURNED_HEADER
 from raftq.base.wire import operations as ops
-from raftq.client.message import AnyMessage, BaseMessage, SinglesSource
+from raftq.client.message import AnyMessage, SinglesSource
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.queue_info import QueueInfo, SubscriptionList
 from raftq.client.transport.routing import Router
@@ -35,41 +33,6 @@ _LIST_US: Final = 1 * SECOND_US
 _FAILED_LIST_US: Final = 10 * SECOND_US
 """The pause after a failed listing. Without it, every delivery would wait for an unavailable group."""
 _LISTS_MAX: Final = 256
-_DELIVERIES_BEFORE_BULK: Final = 3
-_DELIVERIES_BEFORE_BULK_MAX: Final = 48
-_WORTHWHILE_LETTERS: Final = 16
-_BULK_MESSAGES: Final = 200
-"""A receiver whose deliveries are this large needs no help."""
-
-
-class ForeignBulkAck:
-    """Has the leader acknowledge foreign messages in bulk once one receiver gets nothing else (rule 4)."""
-
-    def __init__(self, router: Router) -> None:
-        self._router = router
-        self._in_a_row = 0
-        self._due_at = _DELIVERIES_BEFORE_BULK
-
-    def note_own_message(self) -> None:
-        self._in_a_row = 0
-
-    async def continue_after(self, letters: Sequence[BaseMessage], seconds: float) -> None:
-        """Count a delivery of only foreign messages, and request a bulk ack if that is due."""
-        self._in_a_row += 1
-        if self._in_a_row < self._due_at or len(letters) >= _BULK_MESSAGES:
-            return
-        target = letters[-1].source.target
-        request = ops.PASS_LETTERS(
-            group=target.group, queue=target.queue_id, subscription=target.subscription, partition=letters[-1].partition
-        )
-        passed = 0
-        with suppress(RaftqError):
-            passed = (await self._router.call(request, seconds, group=target.group))["passed"]
-        if passed >= _WORTHWHILE_LETTERS:
-            self._due_at = _DELIVERIES_BEFORE_BULK
-        else:  # Such a request costs the leader work, so it becomes rarer while it gains little.
-            self._in_a_row = 0
-            self._due_at = min(2 * self._due_at, _DELIVERIES_BEFORE_BULK_MAX)
 
 
 def take_markers(delivered: Sequence[AnyMessage]) -> dict[AnyMessage, str]:
@@ -109,11 +72,7 @@ def _candidates(delivered: Sequence[AnyMessage]) -> Iterator[AnyMessage]:
 def _contains_name(stored: Batch | SinglesRun) -> bool:
     if isinstance(stored, SinglesRun):
         return _ENCODED_MARKER in b"".join(stored.headers.values())
-    header = stored.header
-    if not header.flags & HEADERS:
-        return False
-    headers_start = blobs_start(header) + header.body_bytes + header.key_bytes
-    return bytes(stored.data).find(_ENCODED_MARKER, headers_start) >= 0
+    return may_have_markers(stored)
 
 
 async def existing_subscriptions(

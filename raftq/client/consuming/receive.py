@@ -44,7 +44,7 @@ from raftq.base.wire.requests import Receive, SettleItem
 from raftq.client.consuming.expected_filter import ExpectedFilter
 from raftq.client.consuming.first_deadline import check_first_deadline
 from raftq.client.consuming.flow import ConsumerDemand, PreferredGroup, ReceiveFlow
-from raftq.client.consuming.foreign import ForeignBulkAck, existing_subscriptions, take_markers
+from raftq.client.consuming.foreign import existing_subscriptions, take_markers
 from raftq.client.consuming.group_turns import FairGroupOrder
 from raftq.client.consuming.pace import is_fair
 from raftq.client.consuming.settle import requeue, runs_of
@@ -124,7 +124,6 @@ class Receiver(Generic[AnyMessage]):
         """How many watches in a row ended with an error."""
         self._waiting_calls = TimedSemaphore(WAITING_CALLS_MAX)
         self._passed_over = 0
-        self._bulk_passing = ForeignBulkAck(router)
 
     async def receive(
         self,
@@ -558,8 +557,6 @@ class Receiver(Generic[AnyMessage]):
             requeue(self._sessions, {target: items}, reason)
         if self.expected_filter:
             found = await self._checked(found, self.expected_filter)
-        if found:
-            self._bulk_passing.note_own_message()
         if found and self._is_fair:
             self.turns.served(group)
         return found
@@ -616,8 +613,6 @@ class Receiver(Generic[AnyMessage]):
             if foreign:
                 wanted = [each for each in delivered if addressees.get(each) not in existing]
                 await self._pass_over(foreign, wait=min(seconds, deadline.left()))
-            if not wanted and not deadline.holds_messages:
-                await self._bulk_passing.continue_after(foreign, min(seconds, deadline.left()))
         except asyncio.CancelledError:
             requeue(self._sessions, runs_of(wanted))
             raise

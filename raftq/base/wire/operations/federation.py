@@ -294,7 +294,7 @@ class Unsettled(TypedDict):
     options: PublishOptions
     earlier_options: list[Annotated[tuple[int, PublishOptions | None], "stop, options"]]
     lead: Annotated[list[int], "log_time, wall_time"]
-    holds: list[Annotated[tuple[str, int, str], "name, offset, target"]] | None
+    holds: list[Annotated[tuple[str, int, str], "name, offset, target"]]
     withdrawn: NotRequired[list[OffsetRange]]
     folded: NotRequired[list[OffsetRange]]
     folded_below: NotRequired[int]
