@@ -236,3 +236,5 @@ ENDED_HOLDS: Final = Rule(9, "ending old holds at a promotion")
 
 FOREIGN_DISCARDS: Final = Rule(10, "returning a dead letter to one subscription")
 """A returned dead letter is discarded for the other subscriptions as it is published."""
+FIRST_SINGLES: Final = Rule(10, "splitting off a batch's first message")
+"""A replica splits a kept batch even if its first message is live. No state changes."""

@@ -16,8 +16,8 @@ from raftq.broker.queue import commands, feature_level, needed_level, prediction
 from raftq.broker.queue.administration import (
     cancelling,
     cleanup,
-    compat,
     filter_changes,
+    legacy,
     operations,
     queries,
     reconfigure,
@@ -79,7 +79,7 @@ from raftq.log.machine import (
 
 
 def _tick(state: QueueGroupState, meta: Meta, _: Tick) -> Result[Ticked]:
-    return (tick.tick if state.has(levels.TIMERS_IN_STEPS) else compat.tick)(state, meta)
+    return (tick.tick if state.has(levels.TIMERS_IN_STEPS) else legacy.tick)(state, meta)
 
 
 _STAMP_FLAGS = slice(2, 4)

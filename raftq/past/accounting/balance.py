@@ -92,13 +92,13 @@ def text_lines(balances: Sequence[Balance]) -> list[str]:
     """A table with aligned columns, or no lines if there is no subscription."""
     if not balances:
         return []
-    rows = _rows(balances)
+    rows = table_rows(balances)
     columns = rows[0]
     widths = [max(len(row[number]) for row in rows) for number in range(len(columns))]
     lines = []
     for row in rows:
         cells = [
-            cell.rjust(width) if _is_numeric(column) else cell.ljust(width)
+            cell.rjust(width) if is_numeric(column) else cell.ljust(width)
             for column, cell, width in zip(columns, row, widths, strict=True)
         ]
         lines.append("  ".join(cells).rstrip())
@@ -109,8 +109,8 @@ def html_table(balances: Sequence[Balance]) -> str:
     """The same table as HTML, or "". Each cell has the class `number` or `text`."""
     if not balances:
         return ""
-    columns, *rows = _rows(balances)
-    classes = ["number" if _is_numeric(column) else "text" for column in columns]
+    columns, *rows = table_rows(balances)
+    classes = ["number" if is_numeric(column) else "text" for column in columns]
 
     def table_row(tag: str, cells: Sequence[str]) -> str:
         elements = (
@@ -122,7 +122,7 @@ def html_table(balances: Sequence[Balance]) -> str:
     return '<table class="balance">' + "\n".join(lines) + "</table>"
 
 
-def _is_numeric(column: str) -> bool:
+def is_numeric(column: str) -> bool:
     return column not in {*_NAME_COLUMNS, _REASONS_COLUMN}
 
 
@@ -130,7 +130,7 @@ def _queue_label(balance: Balance) -> str:
     return balance.queue_name or f"id {balance.queue}"
 
 
-def _rows(balances: Sequence[Balance]) -> list[list[str]]:
+def table_rows(balances: Sequence[Balance]) -> list[list[str]]:
     """The headings, and a row for each balance. A rare column is left out if it would be empty."""
     cells = [_cells(balance) for balance in balances]
     rare = ("unchecked", "unexplained", _REASONS_COLUMN)

@@ -20,11 +20,9 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from raftq.base import levels
 from raftq.broker.queue.config import BY_ARRIVAL, BY_KEY, BY_TIME, REJECT, QueueConfig
 from raftq.broker.queue.consuming.fairness import CONVERTED_BACK
 from raftq.broker.queue.machine import QueueMachine
-from raftq.broker.queue.ordering.per_key import PerKeyQueue
 from raftq.past.accounting.times import NEVER
 from raftq.sim.checks.allowances import DeliveryAllowance, RateLimit, RateWindows, allowances
 from raftq.sim.checks.free_messages import has_certainly_got
@@ -264,7 +262,6 @@ class LimitModel:
                 number in machine.ready_in(queue, name)
                 or self._in_flight(usage, certain=False).total() >= self._allowed.whole.in_flight
                 or (usage.indebted is not None and not usage.indebted.has_room(until))
-                or _has_full_window(machine, self._where, name)
             ):
                 continue
             for offset, _ in self._eligible(usage, now=now, tokens_at=until):
@@ -272,15 +269,6 @@ class LimitModel:
                     f"{self._where}: the limits allow offset {offset} of {name}, but nothing is "
                     "ready and no timer will wake it"
                 )
-
-
-def _has_full_window(machine: QueueMachine, where: PartitionKey, name: str) -> bool:
-    """Whether the subscription has scanned as far ahead as feature levels before `FULL_KEY_SCANS` allow."""
-    state = machine.partition_state(*where)
-    if levels.FULL_KEY_SCANS.at(machine.level) or state is None or name not in state.subscriptions:
-        return False
-    ready_queue = state.subscriptions[name].ready_queue
-    return isinstance(ready_queue, PerKeyQueue) and ready_queue.is_window_full
 
 
 def _is_by_key(config: QueueConfig) -> bool:

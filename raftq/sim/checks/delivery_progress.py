@@ -9,20 +9,17 @@ Rules
 1. A subscription with a free message reports that it has one, so that the leader serves its receives.
 2. A receive from such a subscription gets a message.
 3. While a free message waits, at most every tenth message that is delivered has a lower priority.
-4. A group may break these rules while it works off timers, as when it indexes a bulk send, or until it has
-   activated the feature level `FULL_KEY_SCANS`. But it may not neglect the same message for `GRACE_MICROS`
-   of working time.
-5. While the cluster is pinned below that feature level, queues with order by key are exempt.
+4. A group may break these rules while it works off timers, as when it indexes a bulk send. But it may not
+   neglect the same message for `GRACE_MICROS` of working time.
 
 `delivery_limits.py` checks progress under pauses and limits. Timestamp order and SQS semantics are not checked.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from raftq.base import levels
 from raftq.base.limits import SECOND
-from raftq.broker.queue.config import BY_KEY, BY_TIME, QueueConfig
+from raftq.broker.queue.config import BY_TIME, QueueConfig
 from raftq.broker.queue.machine import QueueMachine
 from raftq.log.machine import Meta
 from raftq.sim.checks.free_messages import free_offsets
@@ -53,11 +50,10 @@ class _NeglectedMessage(NamedTuple):
 
 
 class DeliveryProgress:
-    """Follows the `partitions` that a group has in service. `is_level_held` says whether rule 5 applies."""
+    """Follows the `partitions` that a group has in service."""
 
-    def __init__(self, partitions: Mapping[PartitionKey, PartitionModel], is_level_held: Callable[[], bool]) -> None:
+    def __init__(self, partitions: Mapping[PartitionKey, PartitionModel]) -> None:
         self._partitions = partitions
-        self._is_level_held = is_level_held
         self._working_micros = 0
         self._next_scan = 0
         self._applied_at = 0
@@ -66,7 +62,7 @@ class DeliveryProgress:
         """Whether timers were due after the previous entry."""
         self._has_new_work = False
         self._problems: dict[_NeglectedMessage, str] = {}
-        """What the current entry has done wrong, unless rule 4 or 5 excuses it."""
+        """What the current entry has done wrong, unless rule 4 excuses it."""
         self._neglected_since: dict[_NeglectedMessage, int] = {}
         """The working time at which rule 4 first excused each."""
         self._higher_owed: dict[_PartitionSubscription, int] = {}
@@ -111,13 +107,13 @@ class DeliveryProgress:
         was_busy = is_behind or self._was_behind or self._has_new_work
         self._was_behind = is_behind
         self._has_new_work = False
-        self._raise_unexcused(machine, is_busy=was_busy)
+        self._raise_unexcused(is_busy=was_busy)
         if was_busy:
             self._higher_owed.clear()
         if self._working_micros >= self._next_scan:
             self._next_scan = self._working_micros + _SCAN_MICROS
             self._scan_subscriptions(machine, meta.log_time)
-            self._raise_unexcused(machine, is_busy=is_behind)
+            self._raise_unexcused(is_busy=is_behind)
 
     def _scan_subscriptions(self, machine: QueueMachine, now: int) -> None:
         """Check that every subscription with a free message reports that it has one (rule 1)."""
@@ -148,22 +144,16 @@ class DeliveryProgress:
         message = subscription.messages.get(offset)
         self._problems[_NeglectedMessage(source, offset, message.count if message else 0)] = problem
 
-    def _raise_unexcused(self, machine: QueueMachine, *, is_busy: bool) -> None:
-        """Raise the first problem that rules 4 and 5 do not excuse, and forget the others."""
+    def _raise_unexcused(self, *, is_busy: bool) -> None:
+        """Raise the first problem that rule 4 does not excuse, and forget the others."""
         for neglected, problem in self._problems.items():
             where, name = neglected.source
             if where not in self._partitions:
                 continue
-            is_ordered = self._partitions[where].config.ordering == BY_KEY
-            lacks_level = is_ordered and not levels.FULL_KEY_SCANS.at(machine.level)
-            if lacks_level and self._is_level_held():
-                continue
             since = self._neglected_since.setdefault(neglected, self._working_micros)
-            if (is_busy or lacks_level) and self._working_micros < since + GRACE_MICROS:
+            if is_busy and self._working_micros < since + GRACE_MICROS:
                 continue
-            raise ViolationError(
-                f"{where}: offset {neglected.offset} of {name} is free at feature level {machine.level}, but {problem}"
-            )
+            raise ViolationError(f"{where}: offset {neglected.offset} of {name} is free, but {problem}")
         self._problems.clear()
 
 

@@ -84,11 +84,9 @@ class _AffectedOffsets(NamedTuple):
 
 
 class QueueModel:
-    """The model of one group's queue partitions. `is_level_held` says whether its cluster awaits an upgrade."""
+    """The model of one group's queue partitions."""
 
-    def __init__(
-        self, locations: PartitionLocations | None = None, *, is_level_held: Callable[[], bool] = lambda: True
-    ) -> None:
+    def __init__(self, locations: PartitionLocations | None = None) -> None:
         self.partitions: dict[PartitionKey, PartitionModel] = {}
         """The partitions that are in service in this group."""
         self.now = 0
@@ -105,7 +103,7 @@ class QueueModel:
         """How far log time is ahead of the wall clock."""
         self._level = 1
         self._lateness = LatenessCheck()
-        self._progress = DeliveryProgress(self.partitions, is_level_held)
+        self._progress = DeliveryProgress(self.partitions)
         self._joining: list[commands.Subscribe] = []
         """The commands of the current entry that may have begun a subscription in steps."""
         self._moved: dict[PartitionKey, bool] = {}

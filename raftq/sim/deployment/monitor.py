@@ -182,7 +182,7 @@ class ReplicaMonitor:
         machine = group.machine
         assert isinstance(machine, QueueMachine)
         if (model := self.models.get(group.group)) is None:
-            model = QueueModel(self.locations, is_level_held=lambda: False)
+            model = QueueModel(self.locations)
             self.models[group.group] = model
         if entry.kind == COMMANDS:
             meta = Meta(entry.index, entry.term, entry.log_time, 0)

@@ -8,7 +8,7 @@ from queue_random import KINDS, PARTITIONS, RandomRun
 from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, copy_of, replay
 
 from raftq.broker.queue import commands
-from raftq.broker.queue.administration import compat, operations
+from raftq.broker.queue.administration import legacy, operations
 from raftq.broker.queue.commands import SESSIONLESS
 from raftq.broker.queue.commands.activate import encode_activate_level
 from raftq.broker.queue.commands.sweep import (
@@ -350,7 +350,7 @@ def test_a_message_that_arrives_expired_needs_no_tick(ordering):
 
 
 def test_retries_wake_together_below_level_3(monkeypatch):
-    monkeypatch.setattr(compat, "TICK_WORK", 300)
+    monkeypatch.setattr(legacy, "TICK_WORK", 300)
     world = Unchecked(backoff=60, partitions=2)
     client = Client(world)
     for partition in range(2):

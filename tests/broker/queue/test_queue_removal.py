@@ -555,6 +555,15 @@ def test_the_first_removal_or_option_opts_in_for_good():
     assert (kept.splits_first, kept.keeps_last) == (True, False)
 
 
+@pytest.mark.parametrize("level", [9, 10])
+def test_from_level_10_every_partition_may_split_off_a_first_message(level):
+    world = log_with()
+    world.apply(commands.encode_configure(2, 0, 1, QueueConfig()))
+    world.apply(encode_move(Move(FENCE, queue=2, partition=0, move=1)))
+    world.apply(encode_activate_level(level))
+    assert [each.splits_first for each in world.machine.kept()] == [level == 10] * 2
+
+
 def test_erasure_opts_in_all_present_and_later_partitions():
     world = log_with(index_keys=False)
     machine = world.machine

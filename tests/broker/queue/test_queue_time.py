@@ -91,7 +91,7 @@ def test_a_change_of_leader_is_part_of_the_replicated_state():
 
 
 def test_mass_expiry_is_worked_off_in_bounded_ticks(monkeypatch):
-    monkeypatch.setattr("raftq.broker.queue.administration.compat.TICK_WORK", 50)
+    monkeypatch.setattr("raftq.broker.queue.administration.legacy.TICK_WORK", 50)
     world = CheckedQueue(visibility_timeout=1)
     client = Client(world)
     world.publish(60)

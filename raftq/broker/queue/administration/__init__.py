@@ -4,7 +4,7 @@
     cancelling, waking                cancel chosen messages, or end their delay
     filter_rules, filter_changes      subscriptions' filters
     reconfigure, sweeps               changes that affect a whole backlog
-    tick, expiry                      timers; `compat` is the tick of feature levels 1 and 2
+    tick, expiry                      timers; `legacy` is the tick of feature levels 1 and 2
     retention, trimming, removal      log truncation; a log's retention; retention by key and `delete_key`
     folding, idle_state, cleanup      drop records that are no longer needed
 

@@ -77,13 +77,15 @@ def kept(state: QueueGroupState) -> Iterator[PartitionRetention]:
     # retention.
     moving = [each for each in state.transits.values() if each.phase != GONE or each.audit_us]
     partitions = [*state.activity.active.values(), *state.activity.resting_samples()]
-    return itertools.chain(map(_kept, partitions), [_kept_in_transit(state, each) for each in moving])
+    return itertools.chain(
+        (_kept(state, each) for each in partitions), [_kept_in_transit(state, each) for each in moving]
+    )
 
 
 def expiring(state: QueueGroupState) -> Iterator[PartitionRetention]:
     """Describe the active partitions whose retention has a limit of time or size."""
     logs = [each for each in state.activity.active.values() if each.bounds.is_log]
-    return (_kept(each) for each in logs if each.config.retain_seconds_us or each.config.retain_bytes)
+    return (_kept(state, each) for each in logs if each.config.retain_seconds_us or each.config.retain_bytes)
 
 
 def _oldest_saved(state: QueueGroupState, key: tuple[int, int]) -> Partition | None:
@@ -95,7 +97,7 @@ def _oldest_saved(state: QueueGroupState, key: tuple[int, int]) -> Partition | N
 
 def kept_of(state: QueueGroupState, queue: QueueId, number: PartitionNumber) -> PartitionRetention | None:
     if (partition := state.partitions.get((queue, number))) is not None:
-        return _kept(partition)
+        return _kept(state, partition)
     transit = state.transits.get((queue, number))
     return None if transit is None else _kept_in_transit(state, transit)
 
@@ -128,7 +130,7 @@ def _kept_in_transit(state: QueueGroupState, transit: TransitRecord) -> Partitio
         Offset(end),
         transit.arrival,
         is_moving=saved is None and transit.phase != GONE,
-        splits_first=splits_first,
+        splits_first=splits_first or state.has(levels.FIRST_SINGLES),
         keeps_last=saved is not None and saved.config.keep_last > 0,
     )
 
@@ -185,7 +187,7 @@ def _is_gone(state: QueueGroupState, queue: QueueId, number: PartitionNumber) ->
     return state.was_dropped(queue, number) if transit is None else transit.phase == GONE
 
 
-def _kept(partition: Partition) -> PartitionRetention:
+def _kept(state: QueueGroupState, partition: Partition) -> PartitionRetention:
     config = partition.config
     return PartitionRetention(
         partition.queue,
@@ -198,7 +200,7 @@ def _kept(partition: Partition) -> PartitionRetention:
         Offset(partition.bounds.logged_from),
         Offset(partition.next_offset),
         partition.arrival,
-        splits_first=partition.is_opted_in,
+        splits_first=partition.is_opted_in or state.has(levels.FIRST_SINGLES),
         keeps_last=config.keep_last > 0,
     )
 

@@ -31,7 +31,7 @@ from raftq.broker.queue.commands.forward import DeadLetterShipment
 from raftq.broker.queue.config import QueueConfig, shared_config
 from raftq.broker.queue.ordering.fair import FairQueue
 from raftq.broker.queue.replies import decode_stored, encode_stored
-from raftq.broker.queue.snapshots import compat, extensions
+from raftq.broker.queue.snapshots import extensions, legacy
 from raftq.broker.queue.snapshots.chunks import FRAME, CapturedItem, read_item
 from raftq.broker.queue.snapshots.reader import SliceReader
 from raftq.broker.queue.state import empties
@@ -262,7 +262,7 @@ def _read_state(state: QueueGroupState, reader: SliceReader) -> Steps:
         if levels.CHUNKED_SNAPSHOTS.at(level):
             values = yield from read_item(reader, kind, length)
         else:
-            values = yield from compat.read_item(reader, length)
+            values = yield from legacy.read_item(reader, length)
         if kind == _SHARED:
             state.shared = yield from _read_shared(values)
         elif kind == _PARTITION:

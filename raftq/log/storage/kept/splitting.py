@@ -14,8 +14,8 @@ Rules (decision 0042 has the reasons, under other numbers):
    header, so a smaller gain is not worth the work. Erasure splits whatever that costs.
 2. Nothing is split until every node supports singles. An older node would drop a batch that overlaps them
    in a copy, or store it beside them.
-3. Unless its partition has opted in, a batch's first message never becomes a single. Standbys and audits of
-   earlier releases compare the batches that begin at one offset, and would take the difference for damage.
+3. A batch's first message becomes a single only if the state machine allows it (`splits_first`). Standbys of
+   the last release compare the batches that begin at one offset, and would take the difference for damage.
 4. If the files have singles of a batch already, a copy or a repair adds only the other live singles. The
    offline tools of earlier releases would list a message twice if the whole batch were stored beside them.
 5. A batch that cannot be unpacked stays whole, so that it does not stop compaction.

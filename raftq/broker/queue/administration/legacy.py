@@ -1,8 +1,7 @@
-"""Compatibility: TICK at feature levels 1 and 2, before `levels.TIMERS_IN_STEPS`.
+"""Replays TICK at feature levels 1 and 2, before `levels.TIMERS_IN_STEPS`.
 
 Timers fire strictly in order, and each counts as one unit of work however much it does. The logs of
-releases 0.1.0 and 0.2.0 replay with this, so its decisions must not change. It can go when raftq no
-longer opens their data.
+releases 0.1.0 and 0.2.0 replay with this, so its decisions must not change.
 """
 
 from collections import Counter

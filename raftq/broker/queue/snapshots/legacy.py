@@ -1,6 +1,4 @@
-"""Compatibility: decodes a snapshot item of feature level 1 or 2 in steps, although it is one CBOR value.
-
-It can go when raftq no longer opens the data of releases 0.1.0 and 0.2.0.
+"""Decodes a snapshot item of feature level 1 or 2 in steps, although it is one CBOR value.
 
 A value within `CHUNK_BYTES` is decoded at once. A larger one is taken apart. The elements of a long array
 are kept encoded until they are used, because as objects they would take ten times the memory.
