@@ -24,6 +24,7 @@ import compat_deep
 import compat_features
 import compat_kept
 import compat_patches
+import compat_recovered
 import compat_registry
 import compat_saved_tables
 import compat_singles
@@ -224,6 +225,8 @@ def _write(spark, root):
     if FEATURE_LEVEL >= 8:
         deep_group, kept["deep"] = compat_deep.fill(root / "deep")
         groups["deep"] = {1: deep_group}
+    if FEATURE_LEVEL >= 9:
+        compat_recovered.fill(root / "recovered")
     digests = {
         name: {n: [group.applied_index, group.machine.digest().hex()] for n, group in own.items()}
         for name, own in groups.items()

@@ -458,6 +458,7 @@ def observe(root):
                 if FEATURE_LEVEL >= 8:
                     _eighth_release(recorder, logs)
                     _eighth_release_jobs(recorder, logs)
+        recorder.commands(cluster.url, "cluster raise-level {level}", level=FEATURE_LEVEL)
         _add_a_node(recorder, west, root / "joined")
         _secure(recorder, west, root / "password")
         tls = "tls init {tls} --hosts 127.0.0.1 | tls renew {tls}"

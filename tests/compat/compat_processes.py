@@ -25,9 +25,10 @@ LEVELS = {
     "fb499aa4": 6,
     "35f4cdef": 7,
     "daa6897f": 8,
+    "1adfc8adc": 9,
 }
 """The commit of each release from 0.1.0 on, with its highest feature level."""
-FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH = RELEASES = tuple(LEVELS)
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH = RELEASES = tuple(LEVELS)
 LAST_TWO = RELEASES[-2:]
 HERE = Path(__file__).resolve().parent
 CURRENT = HERE.parents[1]

@@ -17,6 +17,7 @@ import compat_features
 import kombu
 from compat_eighth_services import EIGHTH_SERVICES
 from compat_fifth_services import FIFTH_SERVICES
+from compat_ninth_services import NINTH_SERVICES
 from compat_seventh_services import SEVENTH_SERVICES
 from compat_site import DAY, PASSWORD, Site, command, drain, numbered, refuses, sqs, take
 from compat_sixth_services import SIXTH_SERVICES
@@ -205,6 +206,7 @@ def services(level):
         6: SIXTH_SERVICES,
         7: SEVENTH_SERVICES,
         8: EIGHTH_SERVICES,
+        9: NINTH_SERVICES,
     }
     return {name: pair for first in added if first <= level for name, pair in added[first].items()}
 
