@@ -1,6 +1,6 @@
 """Queues that have aged: a release has passed their old messages, and the records between those are folded.
 
-It uses only the queue options of release 0.4.0, against nodes with small files at feature level 5.
+They need nodes with small files.
 """
 
 import asyncio
@@ -12,14 +12,14 @@ from compat_processes import WAIT_SECONDS
 from compat_site import DAY, numbered, settle, take
 
 import raftq
-from raftq.host.tuning import Tuning
-from raftq.storage.sizes import Sizes
+from raftq.log.host.tuning import Tuning
+from raftq.log.storage.sizes import Sizes
 
 SEGMENT_BYTES = 65_536
 SNAPSHOT_ENTRIES = 50
 SMALL_FILES = f"""
 import runpy
-from raftq import limits
+from raftq.base import limits
 limits.SEGMENT_BYTES_FIRST = limits.SEGMENT_BYTES_MAX = {SEGMENT_BYTES}
 limits.SNAPSHOT_EVERY_ENTRIES = {SNAPSHOT_ENTRIES}
 runpy.run_module("raftq", run_name="__main__")
@@ -83,7 +83,7 @@ def _run_jobs(client, queue):
     settle(client, queue, len(JOBS))
 
 
-def fill(client, url, prefix, *, beside=None, until_folded=True, after_round=lambda: None):
+def fill(client, url, prefix, *, beside=None, after_round=lambda: None):
     """Returns the number of jobs that each queue has settled. They are colocated with the queue `beside`.
 
     The offsets of a queue are a dead letter, perhaps a reminder, jobs, the second dead letter,
@@ -105,7 +105,7 @@ def fill(client, url, prefix, *, beside=None, until_folded=True, after_round=lam
         _send(client, queue, [DEAD[1]])
         after_round()
     settled, deadline = len(JOBS), time.monotonic() + WAIT_SECONDS
-    while until_folded and not all(is_folded(url, queue) for queue in queues):
+    while not all(is_folded(url, queue) for queue in queues):
         assert time.monotonic() < deadline, "timed out waiting for the queues to be folded"
         for queue in queues:
             _run_jobs(client, queue)

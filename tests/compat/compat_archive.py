@@ -1,11 +1,13 @@
-"""The stored data of a release from 0.2.0 on: two clusters, a Spark checkpoint, an export and backups.
+"""Writes and unpacks the stored data of a release.
 
-Everything in them exists twice, in a snapshot and only in the log. From 0.4.0 on, there are also the
-clusters of `compat_registry.py` and `compat_patches.py`, and from 0.5.0 on the files of `compat_kept.py` and
-`compat_results.py`. Release 0.6.0 adds those of `compat_singles.py` and `compat_outbox.py`,
-0.7.0 those of `compat_saved_tables.py`, and 0.8.0 that of `compat_deep.py`. Under the release, with Java:
+`data-COMMIT.tar.xz` has two clusters, a Spark checkpoint, an export and backups, with everything twice: in a
+snapshot, and only in the log. It also has a directory for each of the modules that `_write` calls, from the release
+on that their docstrings name. `cases-COMMIT.tar.xz` has a ledger, pickled receipts, the survivors of a cluster, and
+the cases of `test_compat_cases.py`. With the release as `PYTHONPATH`, and with Java:
 
-    python compat_archive.py ARCHIVE
+    python compat_archive.py COMMIT
+
+Commit WRITERS has the scripts that wrote the files of the releases up to 0.9.0.
 """
 
 import asyncio
@@ -15,39 +17,38 @@ import tarfile
 import tempfile
 import time
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import NamedTuple
-from unittest import mock
 
 import compat_deep
 import compat_features
 import compat_kept
 import compat_patches
+import compat_receipts
 import compat_recovered
 import compat_registry
 import compat_saved_tables
 import compat_singles
+import compat_survivors
 from compat_processes import HERE, clock_set_to, run_django, run_script
 from compat_services import services
-from compat_site import PASSWORD, Site, command, drain, numbered
+from compat_site import DAY, PASSWORD, Site, command, numbered
 from compat_tracebacks import TREE, relative_tracebacks
 
 import raftq
+from raftq.base.limits import FEATURE_LEVEL
+from raftq.broker.metadata import MetadataMachine
+from raftq.broker.queue.machine import QueueMachine
 from raftq.embedded import Node
-from raftq.host import identity as identities
-from raftq.limits import FEATURE_LEVEL
-from raftq.metadata import MetadataMachine
+from raftq.log.host import identity as identities
+from raftq.log.log_replay import Replay
+from raftq.log.storage import small_file
 from raftq.past.verify import entries_of, read_directory
-from raftq.queue.machine import QueueMachine
-from raftq.storage import small_file
-
-try:
-    from raftq.log_replay import Replay
-except ImportError:  # Earlier releases run this script too.
-    from raftq.past.replay import Replay
 
 PHASES = ("snapshot", "log")
+MINUTE_NANOS = 60 * 10**9
+LEDGER_BODIES = numbered(range(60))
 
 
 class PackedFile(NamedTuple):
@@ -75,6 +76,15 @@ def unpack(archive, root):
         with path.open("wb") as unpacked:
             unpacked.write(file.start)
             unpacked.truncate(file.size)
+
+
+def soon_after(notes):
+    """A context whose wall clock is a minute past the time at which the data was stored."""
+    return clock_set_to(notes["stopped_at_ns"] + MINUTE_NANOS)
+
+
+def log_levels(node):
+    return {group.machine.level for group in list(node.server.host.groups.values())}
 
 
 def replayed(data, group, index):
@@ -161,22 +171,9 @@ def _fill_spark(spark, site, root, phase):
     export(site.east_url, root / f"export-{phase}", queues=[f"spark-in-{phase}"], spark=spark)
 
 
-def _fill_interrupted_mirror(site, name):
-    """Stops a mirror between copying and releasing, where release 0.2.0 has two holds."""
-    site.east.create_queue(name)
-    site.east.send_many(name, numbered(range(4)), keys=b"k")
-    with mock.patch("raftq.AsyncClient.unsubscribe", side_effect=raftq.Busy("interrupted")):
-        assert site.mirror(name, "--once", statuses=(1,))["error"] == "Busy"
-    site.east.send_many(name, numbered(range(4, 8)), keys=b"k")
-    drain(site.east, name, 8)
-
-
 def _fill(spark, site, root, phase):
     _fill_spark(spark, site, root, phase)
-    if FEATURE_LEVEL == 2:
-        _fill_interrupted_mirror(site, f"interrupted-{phase}")
-    if FEATURE_LEVEL >= 4:
-        run_django(TREE, "enqueue", site.east_url, f"django-{phase}-")
+    run_django(TREE, "enqueue", site.east_url, f"django-{phase}-")
     pairs = services(FEATURE_LEVEL)
     kept = {name: fill(site, f"{name}-{phase}") for name, (fill, _) in pairs.items()}
     queue_features(compat_features.fill, site.east_url, phase)
@@ -203,30 +200,21 @@ def _write(spark, root):
                 client.create_queue("boundary", partitions=8)
             site.east.update_queue("snapshot-alone", visibility_timeout=45)
             kept["log"] = _fill(spark, site, root, "log")
-            if FEATURE_LEVEL >= 5:
-                run_results(TREE, "fill", east.url, root)
-            if FEATURE_LEVEL >= 6:
-                run_outbox(TREE, "fill", east.url, root)
-            if FEATURE_LEVEL >= 3:
-                _back_up(site)
+            run_results(TREE, "fill", east.url, root)
+            run_outbox(TREE, "fill", east.url, root)
+            _back_up(site)
         east.kill()
         west.kill()
-    if FEATURE_LEVEL >= 4:
-        sharded = compat_registry.fill(root / "registry")
-        groups |= {f"registry/{name}": {0: own[0]} for name, own in sharded.items()}
-        compat_patches.fill(root / "patched")
-    if FEATURE_LEVEL >= 5:
-        kept["aged"] = compat_kept.fill(root / "aged")
-    if FEATURE_LEVEL >= 6:
-        for name, options in compat_singles.NODE_OPTIONS.items():
-            kept[name] = compat_singles.fill(root / name, **options)
-    if FEATURE_LEVEL >= 7:
-        kept["analyzed"] = compat_saved_tables.fill(spark, root / "analyzed")
-    if FEATURE_LEVEL >= 8:
-        deep_group, kept["deep"] = compat_deep.fill(root / "deep")
-        groups["deep"] = {1: deep_group}
-    if FEATURE_LEVEL >= 9:
-        compat_recovered.fill(root / "recovered")
+    sharded = compat_registry.fill(root / "registry")
+    groups |= {f"registry/{name}": {0: own[0]} for name, own in sharded.items()}
+    compat_patches.fill(root / "patched")
+    kept["aged"] = compat_kept.fill(root / "aged")
+    for name, options in compat_singles.NODE_OPTIONS.items():
+        kept[name] = compat_singles.fill(root / name, **options)
+    kept["analyzed"] = compat_saved_tables.fill(spark, root / "analyzed")
+    deep_group, kept["deep"] = compat_deep.fill(root / "deep")
+    groups["deep"] = {1: deep_group}
+    compat_recovered.fill(root / "recovered")
     digests = {
         name: {n: [group.applied_index, group.machine.digest().hex()] for n, group in own.items()}
         for name, own in groups.items()
@@ -247,20 +235,36 @@ def _anonymous(member):
     return member
 
 
+def _write_cases(root):
+    compat_receipts.write(root / "receipts.pickle")
+    (root / "survivors").mkdir()
+    compat_survivors.write(root / "survivors")
+    (root / "ledger").mkdir()
+    with Node(data=root / "ledger/node") as node, node.client(ledger=root / "ledger/ledger") as client:
+        client.create_queue("orders", partitions=2)
+        client.send_many("orders", LEDGER_BODIES, keys=LEDGER_BODIES)
+        client.send("orders", b"single")
+    (root / "notes.json").write_text(json.dumps({"ledger": {"stopped_at_ns": time.time_ns()}}))
+
+
+def _pack(archive, write):
+    with tempfile.TemporaryDirectory() as directory:
+        root = Path(directory)
+        # Log time never runs backwards, so the data must be older than any clock that opens it.
+        with clock_set_to(time.time_ns() - 3 * 365 * DAY * 10**9), relative_tracebacks():
+            write(root)
+        _check_has_no_paths(root)
+        with tarfile.open(archive, "x:xz") as target:
+            for entry in sorted(root.iterdir()):
+                target.add(entry, entry.name, filter=_anonymous)
+
+
 if __name__ == "__main__":
     from raftq.spark.session import session
     from raftq.spark.source import register
 
     print(raftq.__file__)
-    with (
-        tempfile.TemporaryDirectory() as directory,
-        session(app_name="compat", master="local[1]", memory="1g", short_job=True) as running,
-    ):
+    _pack(HERE / f"cases-{sys.argv[1]}.tar.xz", _write_cases)
+    with session(app_name="compat", master="local[1]", memory="1g", short_job=True) as running:
         register(running)
-        # Log time never runs backwards, so the data must be older than any clock that opens it.
-        with clock_set_to(time.time_ns() - 3 * 365 * 86_400 * 10**9), relative_tracebacks():
-            _write(running, Path(directory))
-        _check_has_no_paths(Path(directory))
-        with tarfile.open(sys.argv[1], "x:xz") as target:
-            for entry in sorted(Path(directory).iterdir()):
-                target.add(entry, entry.name, filter=_anonymous)
+        _pack(HERE / f"data-{sys.argv[1]}.tar.xz", partial(_write, running))

@@ -8,6 +8,8 @@ from types import SimpleNamespace
 from compat_processes import WAIT_SECONDS, wait_for
 from compat_site import DAY, command, drain, numbered, refuses, settle, take
 
+from raftq.jobs import JobFailed, Jobs, current
+
 ROWS = 5
 
 
@@ -57,8 +59,6 @@ def _application(url, name, *, is_fixed):
 
     Before the deploy, `copy` and `resize` have a fault. The deploy also renumbers `Size`.
     """
-    from raftq.jobs import Jobs, current  # Older releases import this module too.
-
     jobs = Jobs(url, queue_prefix=f"{name}.", timeout=WAIT_SECONDS)
     calls = []
     sizes = enum.Enum("Size", "LARGE SMALL" if is_fixed else "SMALL LARGE")
@@ -179,8 +179,6 @@ def fill_flows(site, name):
 
 
 def check_flows(site, name, ids):
-    from raftq.jobs import JobFailed
-
     app = _application(site.east_url, name, is_fixed=True)
     with closing(app.jobs):
         flows = {label: app.jobs.get(job_id) for label, job_id in ids.items()}

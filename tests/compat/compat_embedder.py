@@ -1,4 +1,4 @@
-"""An application with an embedded node and no option for upgrades, which any release from 0.7.0 on runs.
+"""An application with an embedded node and no option for upgrades.
 
 Its arguments are JSON for `Node`. It answers each JSON command on its input with a line of JSON.
 """

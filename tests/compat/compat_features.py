@@ -1,18 +1,9 @@
 """Uses every queue feature of the release, through the released API only.
 
-`fill` leaves state of each kind behind; `check` finds all of it again. As a script, under any version:
-
-    python compat_features.py use URL        fill and check a running cluster
-    python compat_features.py write ARCHIVE  store a filled data directory with its state digests
+`fill` leaves state of each kind behind; `check` finds all of it again.
 """
 
-import asyncio
-import json
-import sys
-import tarfile
-import tempfile
 import time
-from pathlib import Path
 
 import raftq
 
@@ -136,37 +127,3 @@ async def use(url):
         await check(client, "live-")
         await client.why("live-plain")
         assert (await client.status())["queues"] == len(await client.list_queues())
-
-
-async def write(archive, root):
-    """Fills twice: queues `snapshot-*` end up in a snapshot, queues `log-*` only in the log."""
-    from raftq.embedded import Node
-
-    node = Node("n1", data=root / "n1", listen="127.0.0.1:0", members={"n1": "127.0.0.1:0"})
-    async with node:
-        client = await connect(f"raftq://{node.client_address}").connect()
-        await fill(client, "snapshot-")
-        groups = node.server.host.groups
-        for group in groups.values():
-            group.snapshotter.take_soon()
-        await fill(client, "log-")
-        await asyncio.sleep(0.2)
-        digests = {n: [each.applied_index, each.machine.digest().hex()] for n, each in groups.items()}
-        node.kill()
-        await client.close(goodbye=False)
-    (root / "digests.json").write_text(json.dumps(digests))
-    with tarfile.open(archive, "x:xz") as packed:
-        for name in ("n1", "digests.json"):
-            packed.add(root / name, name)
-
-
-if __name__ == "__main__":
-    print(raftq.__file__)
-    if sys.argv[1] == "use":
-        asyncio.run(use(sys.argv[2]))
-    else:
-        # Log time never runs backwards, so the data must be older than any clock that opens it.
-        real_time_ns = time.time_ns
-        time.time_ns = lambda: real_time_ns() - 3 * 365 * 86_400 * 10**9
-        with tempfile.TemporaryDirectory() as directory:
-            asyncio.run(write(sys.argv[2], Path(directory)))

@@ -1,4 +1,4 @@
-"""An application of any release since 0.7.0. As a script, it runs a worker until its queue is empty."""
+"""An application with one task. As a script, it runs a worker until its queue is empty."""
 
 import logging
 import sys

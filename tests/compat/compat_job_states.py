@@ -1,13 +1,19 @@
-"""Asks the readers of a job's state, of any release since 0.8.0, about a given status and given records.
+"""Asks the readers of a job's state about a given status and given records.
 
-Each reader is the release's own code. Only the cluster behind it is replaced, by `Stored`.
+Only the cluster behind a reader is replaced, by `Stored`.
 """
 
 import json
-from importlib import import_module
 from itertools import chain, product
 from types import SimpleNamespace
 from typing import NamedTuple
+
+from raftq import MessageStatus, errors
+from raftq.contrib.django import records as django_records
+from raftq.contrib.django import results
+from raftq.jobs import cluster, outcomes
+from raftq.jobs.calls import finding, seen
+from raftq.jobs.flows import endings, successes
 
 JOB, COPY, CALL = "default:0:7:call", "default:0:9:call", "call"
 
@@ -138,19 +144,12 @@ class Stored:
 
 
 class Readers:
-    """The four readers of one package. Each returns a state in its own words, then a value or an error."""
-
-    def __init__(self, package):
-        self._package = package
-
-    def _module(self, name):
-        return import_module(f"{self._package}.{name}")
+    """The readers of a job's state. Each returns a state in its own words, then a value or an error."""
 
     def _status(self, status):
-        return self._module("client.results").MessageStatus(*status)
+        return MessageStatus(*status)
 
     def _tracker(self, status, records):
-        cluster = self._module("jobs.cluster")
         stored = Stored(self._status(status), records)
         waiting = cluster.ResultWaiters(stored)
         waiting.messages = stored
@@ -163,7 +162,6 @@ class Readers:
         return found.state, found.reason
 
     async def result(self, status, records):
-        errors, outcomes = self._module("errors"), self._module("jobs.outcomes")
         try:
             ending = await self._tracker(status, records).wait(0)
             return "value", outcomes.result_of(JOB, ending, keeps_result=True, declares_value=True)
@@ -175,8 +173,8 @@ class Readers:
     async def flow(self, status, records):
         if status.state in {"delayed", "ready", "in_flight"}:
             return ("waits",)
-        endings, status = self._module("jobs.flows.endings"), self._status(status)
-        are_read = self._module("jobs.flows.successes").needs_records(status)
+        status = self._status(status)
+        are_read = successes.needs_records(status)
         bodies = [each.encode() for each in records if are_read]
         ending = endings.ending_of(JOB, SimpleNamespace(id=CALL, task="add"), status, bodies)
         is_failure = isinstance(ending, endings.FailedMember)
@@ -184,7 +182,6 @@ class Readers:
 
     async def tool(self, status, records):
         """Ask as `raftq job show` and the dashboard do. A job that is "unknown" has no message."""
-        seen, finding = self._module("calls.seen"), self._module("calls.finding")
         detail = seen.MessageStateRange(7, 8, **status._asdict(), failures=bool(status.error))
         call, held = seen.Call(task="add", id=CALL), SimpleNamespace(message=SimpleNamespace())
         held.message.timestamp = 2.0
@@ -205,10 +202,9 @@ class Readers:
         return details.state, record and (record.result if record.has_result else record.trace)
 
     async def django(self, status, records):
-        results, stored = (self._module("contrib.django.results"), self._module("contrib.django.records"))
         latest = None
         for each in records:
-            latest = stored.merged(latest, stored.decode_record(each.encode()))
+            latest = django_records.merged(latest, django_records.decode_record(each.encode()))
 
         class Store(results.ResultStore):
             def result_of(self, record, _name):
@@ -217,8 +213,7 @@ class Readers:
         record = Store(
             "default",
             SimpleNamespace(queue_prefix=""),
-            SimpleNamespace(read=lambda _: stored.TaskRecords(latest, None)),
+            SimpleNamespace(read=lambda _: django_records.TaskRecords(latest, None)),
             lambda _: self._status(status),
         ).get(CALL)
-        errors = [text.removeprefix(self._package) for _, text in record.errors]
-        return record.status, record.return_value, errors
+        return record.status, record.return_value, [text for _, text in record.errors]

@@ -95,7 +95,8 @@ def wait_for_level(nodes, level):
 
 
 def restart(nodes, name, tree, *options):
-    nodes.stop(name)
+    if nodes.processes[name].poll() is None:
+        nodes.stop(name)
     nodes.start(name, tree, *options)
     wait_for(f"{name} to rejoin", lambda: is_serving(nodes, name))
 

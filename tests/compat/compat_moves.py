@@ -1,9 +1,7 @@
-"""Moves partitions between the two groups of a cluster while released clients work on them."""
+"""Runs the pipeline of `compat_running.py` with a released client."""
 
-import subprocess
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
-from itertools import repeat
+from contextlib import contextmanager
+from subprocess import PIPE
 
 from compat_processes import HERE, WAIT_SECONDS, spawn
 from compat_site import DAY
@@ -11,51 +9,30 @@ from compat_site import DAY
 import raftq
 
 
-def check_progress(clients):
-    for each in clients:
-        print("round", file=each.stdin, flush=True)
-    assert [each.stdout.readline() for each in clients] == ["round\n"] * len(clients)
-
-
 @contextmanager
-def with_pipelines(url, releases):
-    """Creates the queues of `compat_running.py` for each release.
+def with_pipeline(url, release):
+    """Yields functions that wait for a further round of messages, and that move a partition to the other group."""
 
-    Yields a function that runs the releases through moves, and also moves the named queues once.
-    """
-    prefixes = [f"release{number}" for number in range(len(releases))]
+    def progress():
+        print("round", file=script.stdin, flush=True)
+        assert script.stdout.readline() == "round\n"
+
+    def move(partition):
+        for name in "pipeline-a", "pipeline-d":
+            group = client.describe_queue(name).partitions[partition].group
+            client.cluster.move_partition(name, partition, 3 - group, force=True)
+
     options = {"partitions": 2, "ordering": "key", "visibility_timeout": DAY}
-
-    def move_one(name, partition):
-        group = client.describe_queue(name).partitions[partition].group
-        client.cluster.move_partition(name, partition, 3 - group, force=True)
-
-    def move(names, partition):
-        with ThreadPoolExecutor() as pool:
-            list(pool.map(move_one, names, repeat(partition)))
-
-    def run(*others):
-        with ExitStack() as stack:
-            clients = []
-            for tree, prefix in zip(releases, prefixes, strict=True):
-                pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-                script = spawn(tree, HERE / "compat_running.py", url, prefix, **pipes)
-                clients.append(stack.enter_context(script))
-                stack.callback(script.kill)
-            check_progress(clients)
-            # One home is left empty, then both have the other's partition.
-            for partition in 0, 1:
-                move([f"{prefix}-{name}" for prefix in prefixes for name in "ad"], partition)
-                check_progress(clients)
-            for each in clients:
-                each.stdin.close()
-                assert each.wait(WAIT_SECONDS) == 0
-        move(others, 0)
-
     with raftq.Client(url, timeout=WAIT_SECONDS) as client:
-        for prefix in prefixes:
-            client.create_queue(f"{prefix}-a", **options)
-            client.create_queue(f"{prefix}-d", **options)
-            for name in "bc":
-                client.create_queue(f"{prefix}-{name}", colocate_with=f"{prefix}-a", **options)
-        yield run
+        client.create_queue("pipeline-a", **options)
+        client.create_queue("pipeline-d", **options)
+        for name in "bc":
+            client.create_queue(f"pipeline-{name}", colocate_with="pipeline-a", **options)
+        with spawn(release, HERE / "compat_running.py", url, "pipeline", stdin=PIPE, stdout=PIPE) as script:
+            try:
+                progress()
+                yield progress, move
+                script.stdin.close()
+                assert script.wait(WAIT_SECONDS) == 0
+            finally:
+                script.kill()

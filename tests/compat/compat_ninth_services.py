@@ -5,6 +5,8 @@ from contextlib import closing
 from compat_processes import WAIT_SECONDS, wait_for
 from compat_site import DAY, drain, numbered, settle, take
 
+from raftq.jobs import Jobs
+
 
 def fill_spared(site, name):
     """Leaves a redriven letter below a log's floor."""
@@ -57,8 +59,6 @@ def check_resent(site, name, _):
 
 
 def _jobs(site, name):
-    from raftq.jobs import Jobs  # Older releases import this module too.
-
     return Jobs(site.east_url, queue_prefix=f"{name}.", timeout=WAIT_SECONDS)
 
 

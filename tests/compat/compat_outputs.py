@@ -15,13 +15,14 @@ from compat_processes import wait_for
 from compat_site import PASSWORD, command, fetch, gateway, sqs, take
 from prometheus_client.parser import text_string_to_metric_families
 
-from raftq.batch.format import key_hash
+from raftq.base.batch.format import key_hash
+from raftq.base.limits import FEATURE_LEVEL
+from raftq.base.security import scram
+from raftq.base.wire import leases
 from raftq.client.blocking.bridge import Bridge
 from raftq.embedded import Cluster, Node
 from raftq.federation.member import ClusterClient
-from raftq.limits import FEATURE_LEVEL
-from raftq.security import scram
-from raftq.wire import leases
+from raftq.jobs import Jobs, current
 
 OPAQUE = frozenset({"facts"})
 """Keys whose content depends on the timing of the run."""
@@ -54,7 +55,7 @@ USER_COMMANDS = """
     user access-key create ada | user access-key list | quota set --user ada --connections 5
     quota list | user passwd ada --password-file {password} | user delete ada
 """
-THIRD_COMMANDS = """
+COPY_COMMANDS = """
     queue pause fair | queue why fair | queue describe fair | queue resume fair | queue keys fair
     queue move fair --partition 0 --to-group {group} | queue moves fair
     backup create {backup} | backup list {backup} | backup verify {backup}
@@ -191,8 +192,7 @@ def _queue_operations(call):
     call("update_labels", name="spare", changes={"team": "a"}, expected={})
     call("purge_queue", name="spare")
     call("purge_dead", name="spare", subscription="default")
-    replays = {"level": FEATURE_LEVEL} if FEATURE_LEVEL >= 9 else {}
-    return call("log_extent", group=group, **replays)["last"]
+    return call("log_extent", group=group, level=FEATURE_LEVEL)["last"]
 
 
 def _cluster_operations(call):
@@ -244,7 +244,7 @@ def _busy_status(recorder, cluster, client):
     wait_for("a complete status", is_complete)
 
 
-def _third_release(recorder, node, west, backup):
+def _copies(recorder, node, west, backup):
     """A fair and limited queue is moved, backed up and copied. `node` leads every group."""
     with node.client(timeout=60) as client:
         client.create_queue("fair", fair=True, max_in_flight=1)
@@ -252,7 +252,7 @@ def _third_release(recorder, node, west, backup):
         client.lease("fair", wait=30, visibility_timeout=3_600)
         group = 3 - client.describe_queue("fair").partitions[0].group
         values = {"url": node.url, "west": west.url, "group": group, "backup": backup}
-        recorder.commands(node.url, THIRD_COMMANDS, **values)
+        recorder.commands(node.url, COPY_COMMANDS, **values)
         call = recorder.operations(node.url)
         call("partition_moves")
         call("log_moves", queue=call("metadata", queue="fair")["queues"][0]["id"])
@@ -265,7 +265,7 @@ def _third_release(recorder, node, west, backup):
         recorder.commands(west.url, STANDBY_COMMANDS, **values)
 
 
-def _fourth_release(recorder, home, shard):
+def _shards(recorder, home, shard):
     """The registry gets a shard and loses it again, and a dedup id is looked up."""
     recorder.commands(home.url, SHARD_COMMANDS, shard=shard.url)
     call = recorder.operations(shard.url)
@@ -276,7 +276,7 @@ def _fourth_release(recorder, home, shard):
     recorder.commands(home.url, "federation shard remove shard")
 
 
-def _fifth_release(recorder, node, archive):
+def _logs(recorder, node, archive):
     """An indexed log is read by key, trimmed and archived."""
     with node.client(timeout=60) as client:
         client.create_queue("events", retain="log", index_keys=True)
@@ -292,7 +292,7 @@ def _fifth_release(recorder, node, archive):
     recorder.commands(node.url, LOG_COMMANDS, archive=archive)
 
 
-def _sixth_release(recorder, node):
+def _removals(recorder, node):
     """A key is deleted, a ready message is cancelled, and log leases are listed and ended."""
     with node.client(timeout=60) as client:
         client.create_queue("exports")
@@ -313,10 +313,8 @@ def _sixth_release(recorder, node):
     call("wait_for_room", queue=values.id, partition=0, sender=1, size=1, timeout=0)
 
 
-def _seventh_release(recorder, node):
+def _jobs(recorder, node):
     """A subscription gets a filter, and a dead job is shown, retried and cancelled."""
-    from raftq.jobs import Jobs  # Older releases import this module too.
-
     recorder.commands(node.url, TOPIC_COMMANDS)
     with closing(Jobs(node.url, timeout=60)) as jobs:
 
@@ -334,7 +332,7 @@ def _seventh_release(recorder, node):
     recorder.commands(node.url, JOB_COMMANDS, **ids)
 
 
-def _eighth_release(recorder, node):
+def _filters(recorder, node):
     """A filter is changed, a dead letter is returned, and the cluster is checked."""
     with node.client(timeout=60) as client:
         client.create_queue("forwarded")
@@ -359,10 +357,8 @@ def _eighth_release(recorder, node):
     recorder.note("raftq cluster check", report)
 
 
-def _eighth_release_jobs(recorder, node):
+def _flows(recorder, node):
     """A dead flow, a schedule and a job's progress are shown, and that job is run early and aborted."""
-    from raftq.jobs import Jobs, current
-
     with closing(Jobs(node.url, timeout=60)) as jobs:
 
         @jobs.task(name="divide", queue="steps", reject_on=ZeroDivisionError)
@@ -439,25 +435,19 @@ def observe(root):
         recorder.commands(cluster.url, CHANGING_COMMANDS, url=cluster.url, west=west.url)
         [error] = command(cluster.url, "queue", "describe", "absent", statuses=(1,))
         recorder.note("a failed command", error)
-        if FEATURE_LEVEL >= 3:
-            with Node(data=root / "east", groups=2, admin_listen="127.0.0.1:0") as east:
-                east.ready()
-                _third_release(recorder, east, west, root / "backup")
-        if FEATURE_LEVEL >= 4:
-            with Node(data=root / "home") as home, Node(data=root / "shard", admin_listen="127.0.0.1:0") as shard:
-                _fourth_release(recorder, home, shard)
-            recorder.commands(cluster.url, "cluster wait-to-stop n3")
-        if FEATURE_LEVEL >= 5:
-            with Node(data=root / "logs") as logs:
-                logs.ready()
-                _fifth_release(recorder, logs, root / "archive")
-                if FEATURE_LEVEL >= 6:
-                    _sixth_release(recorder, logs)
-                if FEATURE_LEVEL >= 7:
-                    _seventh_release(recorder, logs)
-                if FEATURE_LEVEL >= 8:
-                    _eighth_release(recorder, logs)
-                    _eighth_release_jobs(recorder, logs)
+        with Node(data=root / "east", groups=2, admin_listen="127.0.0.1:0") as east:
+            east.ready()
+            _copies(recorder, east, west, root / "backup")
+        with Node(data=root / "home") as home, Node(data=root / "shard", admin_listen="127.0.0.1:0") as shard:
+            _shards(recorder, home, shard)
+        recorder.commands(cluster.url, "cluster wait-to-stop n3")
+        with Node(data=root / "logs") as logs:
+            logs.ready()
+            _logs(recorder, logs, root / "archive")
+            _removals(recorder, logs)
+            _jobs(recorder, logs)
+            _filters(recorder, logs)
+            _flows(recorder, logs)
         recorder.commands(cluster.url, "cluster raise-level {level}", level=FEATURE_LEVEL)
         _add_a_node(recorder, west, root / "joined")
         _secure(recorder, west, root / "password")

@@ -1,9 +1,7 @@
 """Runs nodes and scripts as processes of a chosen version: a tree that holds a `raftq` package."""
 
 import asyncio
-import importlib
 import os
-import re
 import subprocess
 import sys
 import time
@@ -12,9 +10,9 @@ from pathlib import Path
 from unittest import mock
 
 import raftq
+from raftq.base.env.entropy import RealEntropy
+from raftq.base.env.network import RealNetwork
 from raftq.embedded.address import format_address, free_addresses
-from raftq.env.entropy import RealEntropy
-from raftq.env.network import RealNetwork
 
 LEVELS = {
     "94e7496": 1,
@@ -29,7 +27,8 @@ LEVELS = {
 }
 """The commit of each release from 0.1.0 on, with its highest feature level."""
 FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH = RELEASES = tuple(LEVELS)
-LAST_TWO = RELEASES[-2:]
+LAST = RELEASES[-1]
+LAST_LEVEL = LEVELS[LAST]
 HERE = Path(__file__).resolve().parent
 CURRENT = HERE.parents[1]
 WAIT_SECONDS = 90
@@ -70,13 +69,13 @@ def clock_set_to(wall_ns):
     def shifted():
         return real() + shift
 
-    # Release 0.2.0 reads `time.time_ns`. Later code reads past mocks of it.
-    with mock.patch("time.time_ns", shifted), mock.patch("raftq.env.clock._wall_nanos", shifted, create=True):
+    # Nodes read past mocks of `time.time_ns`.
+    with mock.patch("time.time_ns", shifted), mock.patch("raftq.base.env.clock._wall_nanos", shifted):
         yield
 
 
 def wait_for(what, condition):
-    """The scripts that old releases run import this module, so it cannot use `waiting.until`."""
+    """The scripts that the last release runs import this module, so it cannot use `waiting.until`."""
     deadline = time.monotonic() + WAIT_SECONDS
     while not condition():
         assert time.monotonic() < deadline, f"timed out waiting for {what}"
@@ -144,13 +143,3 @@ class Nodes:
         """The content of a data directory, without its lock file."""
         paths = (self.root / name).rglob("*")
         return {path: path.read_bytes() for path in paths if path.is_file() and path.name != "lock"}
-
-
-def load_client(tree, package, directory, monkeypatch):
-    """The release's AsyncClient, imported under another package name."""
-    for source in (tree / "raftq").rglob("*.py"):
-        copy = directory / package / source.relative_to(tree / "raftq")
-        copy.parent.mkdir(parents=True, exist_ok=True)
-        copy.write_text(re.sub(r"(?m)^(\s*)from raftq\b", rf"\1from {package}", source.read_text()))
-    monkeypatch.syspath_prepend(directory)
-    return importlib.import_module(f"{package}.client.client").AsyncClient

@@ -1,8 +1,6 @@
-"""Versions of one task. As a script, it stores the calls of each, or says how each reads stored calls."""
+"""Versions of one task, the calls that each stores, and how each reads stored calls."""
 
 import enum
-import json
-import sys
 from dataclasses import make_dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -14,8 +12,8 @@ from uuid import UUID
 import pydantic
 
 import raftq
-from raftq.calls.format import decode
 from raftq.jobs import Jobs
+from raftq.jobs.calls.format import decode
 from raftq.jobs.core.arguments import misfit_before_call
 from raftq.jobs.outcomes import JobOutcome, decode_outcome
 
@@ -134,12 +132,3 @@ def outcome_of(function, *args):
         return repr(function(*args))
     except Exception as error:
         return f"{type(error).__name__}: {error}"
-
-
-if __name__ == "__main__":
-    step, *words = sys.argv[1:]
-    if step == "send":
-        print(json.dumps(send(*words)))
-    else:
-        group, *paths = words
-        print(json.dumps([read(json.loads(Path(path).read_text()), group) for path in paths]))

@@ -1,8 +1,8 @@
 """Prints the public surface of the importable raftq as JSON, in the form of `compat_surface.py`.
 
 It adds every name in the API reference, the routes and SQS operations of the gateway, the columns of
-Spark tables, and what `compat_outputs.py` sees on a running cluster. From 0.2.0 on, `surface-*.json`
-is this script's output under that release.
+Spark tables, and what `compat_outputs.py` sees on a running cluster. `surface-*.json` is this
+script's output under the last release.
 """
 
 import inspect
@@ -22,9 +22,9 @@ import raftq
 from raftq.gateway.app import create_app
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.endpoint import OPERATIONS
-from raftq.limits import FEATURE_LEVEL
 
 REPORTS = (
+    "raftq.spark.analysis.report.AnalysisReport",
     "raftq.spark.pipeline.export.ExportReport",
     "raftq.spark.pipeline.export.QueueExport",
     "raftq.spark.pipeline.measurements.ReplayReport",
@@ -32,8 +32,6 @@ REPORTS = (
     "raftq.spark.report.AuditReport",
 )
 """What the Spark jobs return, and their commands print with --json."""
-if FEATURE_LEVEL >= 6:
-    REPORTS += ("raftq.spark.analysis.report.AnalysisReport",)
 
 
 def _reference(*, spark):
@@ -93,12 +91,11 @@ def declared(*, spark):
     """What can be read from the code; with `spark`, the part of it that needs pyspark."""
     if spark:
         return {**dict(_reference(spark=True)), **dict(_tables())}
-    earlier = surface(spark=False).items()
+    described = surface().items()
     # Of `raftq.__all__`, the reference leaves out the errors and the blocking client's details.
     kinds = ("raftq ", "operation ", "raftq:Client", "raftq:FederatedClient")
-    found = {name: facts for name, facts in earlier if name.startswith(kinds) or "is Exception" in facts}
-    if FEATURE_LEVEL >= 4:
-        found.update(_django())
+    found = {name: facts for name, facts in described if name.startswith(kinds) or "is Exception" in facts}
+    found.update(_django())
     return {**found, **dict(_reference(spark=False)), **dict(_gateway())}
 
 

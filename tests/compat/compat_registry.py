@@ -7,8 +7,8 @@ from urllib.parse import urlsplit
 from compat_site import drain
 
 import raftq
+from raftq.base.env.network import RealNetwork
 from raftq.embedded import Node
-from raftq.env.network import RealNetwork
 
 MEMBERS = ("a", "b")
 QUEUES = [f"{phase}-{number}" for phase in ("snapshot", "log") for number in range(8)]

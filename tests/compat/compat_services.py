@@ -1,17 +1,12 @@
 """Uses what release 0.2.0 added, through its public API and command line only.
 
 Each `fill_*` leaves state behind and returns what a user would have kept: secrets and handles. The
-`check_*` of the same name finds that state and continues with it. Against two new clusters, with
-everything that the importable raftq has:
-
-    python compat_services.py EAST_URL WEST_URL DIRECTORY
+`check_*` of the same name finds that state and continues with it.
 """
 
 import asyncio
 import hmac
 import json
-import sys
-from pathlib import Path
 
 import compat_features
 import kombu
@@ -24,7 +19,6 @@ from compat_sixth_services import SIXTH_SERVICES
 from compat_third_services import THIRD_SERVICES
 
 import raftq
-from raftq.limits import FEATURE_LEVEL
 
 
 def fill_users(site, name):
@@ -216,8 +210,3 @@ def use(east_url, west_url, root, level):
     with Site(east_url, west_url, root) as site:
         for name, (fill, check) in services(level).items():
             check(site, name, fill(site, name))
-
-
-if __name__ == "__main__":
-    print(raftq.__file__)
-    use(sys.argv[1], sys.argv[2], Path(sys.argv[3]), FEATURE_LEVEL)

@@ -15,6 +15,7 @@ from compat_processes import WAIT_SECONDS, wait_for
 from compat_site import PASSWORD, refuses, sqs, take
 
 import raftq
+from raftq.jobs import Jobs
 
 PAID = {"type": ["order.*.paid", "refund.#"]}
 TYPES = ["order.1.placed", "order.1.paid", "unmatched", "refund"]
@@ -153,8 +154,6 @@ def _order(number):
 
 def _application(url, name):
     """A `Jobs` and its tasks. `calls` lists what they are given."""
-    from raftq.jobs import Jobs  # Older releases import this module too.
-
     jobs = Jobs(url, queue_prefix=f"{name}.", timeout=WAIT_SECONDS)
     calls = []
 

@@ -1,8 +1,6 @@
-"""Typed calls that release 0.7.0 accepts. As a script, it sends them, runs a worker, or checks their results."""
+"""The typed calls that release 0.7.0 has left waiting."""
 
 import enum
-import json
-import sys
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -76,14 +74,3 @@ def keys_and_ids(jobs, tasks):
 
 def check_results(tasks):
     assert [job.result(timeout=60) for job in send(tasks)] == [value for _, value in CASES]
-
-
-if __name__ == "__main__":
-    url, step = sys.argv[1:]
-    jobs, tasks = application(url)
-    print(json.dumps(keys_and_ids(jobs, tasks)))
-    if step == "work":
-        jobs.worker(burst=True).run()
-    elif step == "check":
-        check_results(tasks)
-    jobs.close()

@@ -1,4 +1,4 @@
-"""Two clusters with a gateway, and helpers that work under every release from 0.2.0 on."""
+"""Two clusters with a gateway, and helpers that also work under the last release."""
 
 import http.client
 import json

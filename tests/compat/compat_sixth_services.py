@@ -6,6 +6,8 @@ from types import SimpleNamespace
 from compat_processes import WAIT_SECONDS, wait_for
 from compat_site import DAY, drain
 
+from raftq.jobs import JobFailed, Jobs
+
 DELETED = b"a deleted value"
 SUPERSEDED = b"a superseded value"
 
@@ -48,8 +50,6 @@ def check_cancelled(site, name, _):
 
 def _application(url, name):
     """A `Jobs` and its tasks. `calls` lists what they are given."""
-    from raftq.jobs import Jobs  # Older releases import this module too.
-
     jobs = Jobs(url, queue_prefix=f"{name}.", timeout=WAIT_SECONDS)
     calls = []
 
@@ -81,8 +81,6 @@ def fill_jobs(site, name):
 
 
 def _failure(job):
-    from raftq.jobs import JobFailed
-
     try:
         job.result(timeout=WAIT_SECONDS)
     except JobFailed as error:

@@ -1,4 +1,4 @@
-"""Queues whose kept batches are split. It uses only what release 0.5.0 has."""
+"""Queues whose kept batches are split."""
 
 import random
 
@@ -9,8 +9,6 @@ DEAD = [0, 5, 47, 70, 71, 119, 130]
 """The first batch stays whole, because its first message is live. The others have singles, of which one is
 the last message of its batch. The partition ends with dead messages."""
 LETTERS = [JOBS[offset] for offset in DEAD]
-SPLIT = [*range(BATCH), *DEAD[2:]]
-"""The offsets that a replica has once it has split the batches."""
 EVENTS = [body + bytes(200) for body in JOBS[:BATCH]]
 """One batch, which is stored compressed."""
 FIRST_EVENT = 37

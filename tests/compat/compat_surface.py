@@ -1,37 +1,15 @@
-"""Prints the public names, parameters and command-line flags of the importable raftq, as JSON.
-
-Each name maps to facts that callers can rely on. `surface-94e7496.json` is this script's output under
-the release; it changes only when a release is made.
-"""
+"""Describes public names, parameters and command-line flags. Each name maps to facts that callers can rely on."""
 
 import dataclasses
 import inspect
-import json
-import pkgutil
 import typing
 
 import typer.main
 
 import raftq
+from raftq.base.wire.operations import OPERATIONS
 from raftq.cli.main import app
 
-try:
-    from raftq.wire.operations import OPERATIONS
-except ImportError:  # Releases up to 0.2.0.
-    from raftq.wire.control import OPERATIONS
-
-DOCUMENTED = (
-    "raftq.embedded:Cluster",
-    "raftq.embedded:Node",
-    "raftq.past.cluster:Cluster",
-    "raftq.past.files:Files",
-    "raftq.past.lives:history",
-    "raftq.past.states:queue_at",
-    "raftq.spark.run:audit",
-    "raftq.spark.session:session",
-    "raftq.spark.source:read_table",
-    "raftq.spark.source:register",
-)
 FACTORIES = ("producer", "consumer", "reader", "transaction")
 PROTOCOLS = {f"__{a}{name}__" for a in ("", "a") for name in ("enter", "exit", "iter", "next")}
 INTERNAL = {"batch_done", "ended", "settled", "settle_ack", "settle_nack", "settle_extend"}
@@ -90,14 +68,11 @@ def commands(name, command):
         yield from commands(f"{name} {word}", below)
 
 
-def surface(*, spark=True):
+def surface():
     found = dict(commands("raftq", typer.main.get_command(app)))
     for name in raftq.__all__:
         value = getattr(raftq, name)
         found.update(describe(f"raftq:{name}", value, constructed=name.endswith("Client")))
-    for name in DOCUMENTED:
-        if spark or not name.startswith("raftq.spark"):
-            found.update(describe(name, pkgutil.resolve_name(name), constructed=True))
     for client in (raftq.AsyncClient, raftq.Client):
         for factory in FACTORIES:
             made = typing.get_type_hints(getattr(client, factory))["return"]
@@ -107,8 +82,3 @@ def surface(*, spark=True):
         required = [f"requires {key}" for key, field in operation.fields.items() if field.required]
         found[f"operation {name}"] = [*operation.fields, *required]
     return {name: sorted(set(facts)) for name, facts in sorted(found.items())}
-
-
-if __name__ == "__main__":
-    rows = (f"{json.dumps(name)}: {json.dumps(facts)}" for name, facts in surface().items())
-    print("{\n" + ",\n".join(rows) + "\n}")

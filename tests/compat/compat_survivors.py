@@ -1,23 +1,17 @@
-"""What is left of a cluster of three nodes: a leader with an uncommitted tail, and a lagging follower.
-
-With the release as `PYTHONPATH`, `python compat_survivors.py DIRECTORY` writes it, and the client's ledger.
-"""
+"""What is left of a cluster of three nodes: a leader with an uncommitted tail, and a lagging follower."""
 
 import asyncio
-import inspect
 import json
 import shutil
-import sys
 import time
 from contextlib import contextmanager, suppress
-from pathlib import Path
 from unittest import mock
 
-from compat_processes import WAIT_SECONDS, clock_set_to
+from compat_processes import WAIT_SECONDS
 
 import raftq
+from raftq.base.env.network import RealNetwork
 from raftq.embedded import Node
-from raftq.env.network import RealNetwork
 
 PEER_PORTS = {"n1": 7401, "n2": 7402, "n3": 7403}
 MEMBERS = {name: f"127.0.0.1:{port}" for name, port in PEER_PORTS.items()}
@@ -69,14 +63,13 @@ async def _write(root):
     nodes = {name: member(root, name) for name in MEMBERS}
     await asyncio.gather(*(node.start() for node in nodes.values()))
     url = "raftq://" + ",".join(str(node.client_address) for node in nodes.values())
-    keeps_ledger = "ledger" in inspect.signature(raftq.AsyncClient).parameters
-    client = raftq.AsyncClient(url, timeout=WAIT_SECONDS, **{"ledger": root / "ledger"} if keeps_ledger else {})
+    client = raftq.AsyncClient(url, timeout=WAIT_SECONDS, ledger=root / "ledger")
     await client.connect()
     await client.create_queue("orders", compression="none")
     await client.send_many("orders", SETTLED + EVERYWHERE)
     await _settle(client, 2)
     await _until(lambda: len({group(name).applied_index for name in nodes}) == 1)
-    await asyncio.sleep(3)
+    await asyncio.sleep(3)  # Leadership may still move.
     [leader] = [name for name in nodes if group(name).leading]
     follower, lost = (name for name in nodes if name != leader)
     nodes[follower].kill()
@@ -101,6 +94,7 @@ async def _write(root):
     (root / "notes.json").write_text(json.dumps(notes))
 
 
-if __name__ == "__main__":
-    with clock_set_to(time.time_ns() - 3 * 365 * 86_400 * 10**9), private_ports():
-        asyncio.run(_write(Path(sys.argv[1])))
+def write(root):
+    """Also writes the client's ledger."""
+    with private_ports():
+        asyncio.run(_write(root))

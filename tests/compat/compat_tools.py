@@ -1,8 +1,8 @@
 """Runs the tools of the importable raftq on a used cluster of another version, and checks what they make.
 
-    python compat_tools.py EAST_URL WEST_URL DIRECTORY LEVEL
+    python compat_tools.py EAST_URL WEST_URL DIRECTORY
 
-`fill` must have run on `east`. Only the features of LEVEL are used, that of the older version.
+`fill` must have run on `east`. Only the features of the last release are used.
 """
 
 import json
@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import compat_aged
 import compat_services
 from compat_fifth_services import check_indexed, fill_indexed
-from compat_processes import wait_for
+from compat_processes import LAST_LEVEL, wait_for
 from compat_site import Site, command, drain, settle, sqs
 
 import raftq
@@ -47,21 +47,18 @@ def _churn_until_kept(client, group):
     wait_for("kept files in the new group", has_kept_files)
 
 
-def fill(url, root, level, *, folds):
-    """Ages queues in one group, and moves them to the other. `folds` says that the nodes have level 5."""
+def fill(url, root):
+    """Ages queues in one group, and moves them to the other."""
     with raftq.Client(url, timeout=60) as client:
         first, *others = PASSED_OVER
         _pass_over(client, first)
         for queue in others:
             _pass_over(client, queue, colocate_with=first)
-        notes = {}
-        if level >= 5:
-            notes["versions"] = fill_indexed(SimpleNamespace(east=client), "used-indexed")
-        notes["settled"] = compat_aged.fill(client, url, "used", beside=first, until_folded=folds)
+        notes = {"versions": fill_indexed(SimpleNamespace(east=client), "used-indexed")}
+        notes["settled"] = compat_aged.fill(client, url, "used", beside=first)
         group = 3 - client.describe_queue(first).partitions[0].group
         client.cluster.move_partition(first, 0, group)
-        if folds:
-            _churn_until_kept(client, group)
+        _churn_until_kept(client, group)
     (root / "notes.json").write_text(json.dumps(notes))
 
 
@@ -73,8 +70,7 @@ def check_copy(client, notes, added):
         ready = client.describe_queue("used-copied", subscription=subscription).ready
         assert ready == len(WAITING + added), (subscription, ready)
     assert drain(client, "used-copied", len(WAITING + added)) == WAITING + added
-    if "versions" in notes:
-        check_indexed(SimpleNamespace(east=client), "used-indexed", notes["versions"])
+    check_indexed(SimpleNamespace(east=client), "used-indexed", notes["versions"])
 
 
 @contextmanager
@@ -150,21 +146,18 @@ def archive(site):
     assert [each["what"] for each in events] == ["published", "delivered", "acknowledged"]
 
 
-def use(east_url, west_url, root, level, *, can_replay=True):
+def use(east_url, west_url, root):
     notes = json.loads((root / "notes.json").read_text())
     with Site(east_url, west_url, root) as site:
         copy_whole_queues(site, notes)
         mirror(site)
         work(site)
         receive_through_the_gateway(site)
-        if level >= 5 and can_replay:
-            archive(site)
+        archive(site)
         check_copy(site.east, notes, [b"added"])
-    compat_services.use(east_url, west_url, root, level)
+    compat_services.use(east_url, west_url, root, LAST_LEVEL)
 
 
 if __name__ == "__main__":
     print(raftq.__file__)
-    tool_level, cluster_level = map(int, sys.argv[4:])
-    can_replay = cluster_level <= 8  # Above that, every log has the cluster's level.
-    use(sys.argv[1], sys.argv[2], Path(sys.argv[3]), tool_level, can_replay=can_replay)
+    use(sys.argv[1], sys.argv[2], Path(sys.argv[3]))

@@ -1,15 +1,14 @@
 """Keeps the directories of this machine out of the failures that an archive stores."""
 
 import traceback
-from contextlib import ExitStack, contextmanager
-from importlib import import_module
+from contextlib import contextmanager
 from pathlib import Path
 from unittest import mock
 
 from compat_processes import HERE
 
 import raftq
-from raftq.limits import FEATURE_LEVEL
+from raftq.worker import handlers
 
 TREE = Path(raftq.__file__).parents[1]
 
@@ -27,10 +26,9 @@ def _with_relative_paths(owner, name):
 
 @contextmanager
 def relative_tracebacks():
-    """Failed jobs store their tracebacks, and from release 0.8.0 on the lines at which they failed."""
-    with ExitStack() as stack:
-        stack.enter_context(_with_relative_paths(traceback.StackSummary, "format_frame_summary"))
-        if FEATURE_LEVEL >= 8:
-            handlers = import_module("raftq.worker.handlers")
-            stack.enter_context(_with_relative_paths(handlers, "location_of"))
+    """Failed jobs store their tracebacks, and the lines at which they failed."""
+    with (
+        _with_relative_paths(traceback.StackSummary, "format_frame_summary"),
+        _with_relative_paths(handlers, "location_of"),
+    ):
         yield

@@ -1,8 +1,6 @@
-"""An application with ids. As a script, it enqueues calls for the given users, or else runs a worker."""
+"""The application whose jobs with ids release 0.7.0 has left waiting."""
 
 import enum
-import json
-import sys
 from functools import wraps
 
 from raftq.jobs import Jobs
@@ -33,12 +31,3 @@ class Application:
             self.sync.using(delay="1d").enqueue(f"{user} later"),
         ]
         return [job.id for job in sent]
-
-
-if __name__ == "__main__":
-    url, *users = sys.argv[1:]
-    app = Application(url)
-    print(json.dumps([app.enqueue_all(user) for user in users]))
-    if not users:
-        app.jobs.worker(burst=True).run()
-    app.jobs.close()

@@ -1,5 +1,6 @@
 """The data that the releases from 0.2.0 on wrote (`compat_archive.py`) opens whole, and its users can continue."""
 
+import asyncio
 import json
 import time
 from contextlib import contextmanager
@@ -9,12 +10,26 @@ import compat_aged
 import compat_deep
 import compat_features
 import compat_kept
+import compat_recovered
 import compat_registry
 import compat_saved_tables
 import compat_singles
 import pytest
-from compat_archive import PHASES, clusters, queue_features, replayed, run_outbox, run_results, stream, unpack
+from compat_archive import (
+    MINUTE_NANOS,
+    PHASES,
+    clusters,
+    log_levels,
+    queue_features,
+    replayed,
+    run_outbox,
+    run_results,
+    soon_after,
+    stream,
+    unpack,
+)
 from compat_eighth_services import check_flows, check_progress, check_refiltered, check_woken
+from compat_ninth_services import check_floor, check_spared
 from compat_patches import EVENTS, PINNED, is_only_in_a_patch
 from compat_processes import (
     CURRENT,
@@ -23,28 +38,28 @@ from compat_processes import (
     FOURTH,
     HERE,
     LEVELS,
+    NINTH,
     RELEASES,
     SECOND,
     SEVENTH,
     SIXTH,
     THIRD,
-    clock_set_to,
     run_django,
     since,
-    wait_for,
 )
 from compat_services import check_mirror, check_users, services
 from compat_seventh_services import check_filters, check_grants, check_returned
-from compat_site import Site, command, drain, numbered
+from compat_site import PASSWORD, Site, command, drain, numbered
 from compat_sixth_services import check_removed
 from compat_third_services import check_paused, check_tenant
 
 import raftq
-from raftq.base.limits import AUTOMATIC_LEVEL, FEATURE_LEVEL, LOG_LEVEL
+from raftq.base.limits import LOWEST_LIVE_LEVEL
 from raftq.copies.backup import credentials
+from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.backup.restore import restore
+from raftq.copies.stores.directory_store import DirectoryStore
 from raftq.embedded import Node
-
-A_MINUTE_NS = 60 * 10**9
 
 
 @pytest.fixture(params=since(SECOND))
@@ -68,10 +83,6 @@ def releases_from(first, *, unmarked=()):
     usual = (*unmarked, RELEASES[-1])
     commits = [pytest.param(each, marks=soak_if(each not in usual)) for each in since(first)]
     return pytest.mark.parametrize("commit", commits)
-
-
-def levels(node):
-    return {group.machine.level for group in list(node.server.host.groups.values())}
 
 
 def levels_of_east(commit, usual):
@@ -104,7 +115,9 @@ def test_released_entries_replay_to_the_released_digests(commit, notes, tmp_path
             assert machine.digest().hex() == digest
             machine.restore(machine.snapshot())
             assert machine.digest().hex() == digest
-        if name in sharded:
+        if commit in since(NINTH):
+            assert found == {LEVELS[commit]}
+        elif name in sharded:
             assert found == {4}
         elif name == "deep":
             assert found == {8}
@@ -114,49 +127,37 @@ def test_released_entries_replay_to_the_released_digests(commit, notes, tmp_path
             assert found == levels_of_west(commit, min(LEVELS[commit], 3))
 
 
-@pytest.mark.parametrize(
-    ("commit", "level"),
-    [
-        pytest.param(each, level, marks=soak_if(each != SECOND and level < FEATURE_LEVEL))
-        for each in since(SECOND)
-        for level in sorted({LEVELS[each], FEATURE_LEVEL})
-    ],
-)
-def test_every_feature_continues_from_snapshots_and_logs(commit, notes, tmp_path, level):
+def test_every_feature_continues_from_snapshots_and_logs(commit, notes, tmp_path):
     assert sum(len([*tmp_path.glob(f"{name}/*/snapshot-*")]) for name in ("east", "west")) == 6
     with (
-        clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS),
-        clusters(tmp_path, max_feature_level=level, raise_level_to=level) as (east, west),
+        soon_after(notes),
+        clusters(tmp_path) as (east, west),
         Site(east.url, west.url, tmp_path) as site,
     ):
-        usual = min(level, LOG_LEVEL)
-        expected = levels_of_east(commit, usual), levels_of_west(commit, usual)
-        if level > AUTOMATIC_LEVEL:
-            expected = {level}, {level}
-        wait_for(f"level {level}", lambda: (levels(east), levels(west)) == expected)
         for phase in PHASES:
             queue_features(compat_features.check, east.url, phase)
             for name, (_, check) in services(LEVELS[commit]).items():
                 check(site, f"{name}-{phase}", notes["kept"][phase][name])
             if commit == SECOND:
                 check_mirror(site, f"interrupted-{phase}", None)
+        assert log_levels(east) == log_levels(west) == {LOWEST_LIVE_LEVEL}
 
 
 @pytest.mark.parametrize("commit", since(FOURTH))
 def test_queued_django_tasks_run(notes, tmp_path):
-    with clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS), clusters(tmp_path) as (east, _):
+    with soon_after(notes), clusters(tmp_path) as (east, _):
         run_django(CURRENT, "work", east.url, *(f"django-{phase}-" for phase in PHASES))
 
 
 @pytest.mark.parametrize("commit", since(FIFTH))
 def test_django_results_are_read_and_completed(notes, tmp_path):
-    with clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS), clusters(tmp_path) as (east, _):
+    with soon_after(notes), clusters(tmp_path) as (east, _):
         run_results(CURRENT, "check", east.url, tmp_path)
 
 
 @pytest.mark.parametrize("commit", since(SIXTH))
 def test_the_rows_of_an_outbox_run_once(notes, tmp_path):
-    with clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS), clusters(tmp_path) as (east, _):
+    with soon_after(notes), clusters(tmp_path) as (east, _):
         run_outbox(CURRENT, "check", east.url, tmp_path)
 
 
@@ -166,7 +167,7 @@ def test_split_batches_and_removed_keys_are_read_and_restored(notes, tmp_path, n
     data = tmp_path / name / "node"
     assert compat_singles.is_split(data)
     with (
-        clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS),
+        soon_after(notes),
         Node(data=data, **compat_singles.NODE_OPTIONS[name]) as node,
     ):
         compat_singles.check(node, notes["kept"][name])
@@ -178,11 +179,17 @@ def test_split_batches_and_removed_keys_are_read_and_restored(notes, tmp_path, n
 @pytest.mark.parametrize("commit", since(EIGHTH))
 def test_deep_and_scattered_backlogs_continue(notes, tmp_path):
     with (
-        clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS),
+        soon_after(notes),
         Node(data=tmp_path / "deep") as node,
         node.client(timeout=60) as client,
     ):
         compat_deep.check(client, notes["kept"]["deep"])
+
+
+@pytest.mark.parametrize("commit", since(NINTH))
+def test_a_message_that_a_recovery_has_lost_can_be_sent_again(notes, tmp_path):
+    with soon_after(notes), Node(data=tmp_path / "recovered") as node, node.client(timeout=60) as client:
+        compat_recovered.check(client)
 
 
 @pytest.mark.usefixtures("notes")
@@ -196,7 +203,7 @@ def test_a_sharded_registry_hands_its_records_over(tmp_path):
         compat_registry.check_queues(client)
         [left] = client.remove_shard("a")
         assert left["records"] == len(compat_registry.QUEUES)
-        assert [levels(node) for node in nodes.values()] == [{3, 4}] * 3
+        assert [log_levels(node) for node in nodes.values()] == [{LOWEST_LIVE_LEVEL}] * 3
 
 
 @pytest.mark.usefixtures("notes")
@@ -228,7 +235,7 @@ def test_messages_are_read_from_repaired_and_packed_patches(tmp_path):
 
 @releases_from(SECOND, unmarked=[SECOND])
 def test_mirrors_continue_after_their_target_has_forgotten_them(commit, notes, tmp_path):
-    assert time.time_ns() - notes["stopped_at_ns"] > 30 * 24 * 60 * A_MINUTE_NS
+    assert time.time_ns() - notes["stopped_at_ns"] > 30 * 24 * 60 * MINUTE_NANOS
     with clusters(tmp_path) as (east, west), Site(east.url, west.url, tmp_path) as site:
         check_mirror(site, "mirror-snapshot", None)
         check_mirror(site, "interrupted-log" if commit == SECOND else "mirror-log", None)
@@ -256,7 +263,7 @@ def test_kept_files_folded_queues_and_key_indexes_are_read_whole(notes, tmp_path
     index_files = {each: each.read_bytes() for each in group.glob("keys-*")}
     assert index_files
     with (
-        clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS),
+        soon_after(notes),
         Node(data=group.parent) as node,
         node.client(timeout=60) as client,
     ):
@@ -294,7 +301,7 @@ def test_a_log_archive_is_audited_read_and_continued(commit, notes, tmp_path):
     assert history(0) == ["published", "delivered", "rejected", "dead"]
     assert history(2) == ["published", "delivered", "acknowledged"]
     with (
-        clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS),
+        soon_after(notes),
         Node(data=tmp_path / "aged" / "node") as node,
         node.client(timeout=60) as client,
     ):
@@ -309,7 +316,7 @@ def test_a_log_archive_is_audited_read_and_continued(commit, notes, tmp_path):
     assert history(0)[4:] == ["redriven", "delivered", "acknowledged"]
 
 
-@releases_from(THIRD, unmarked=[THIRD, FIFTH, SIXTH, SEVENTH])
+@releases_from(THIRD, unmarked=[THIRD, FIFTH, SIXTH, SEVENTH, EIGHTH])
 def test_backups_restore_every_feature_into_new_clusters(commit, notes, tmp_path, monkeypatch):
     """Releases 0.3.0 and 0.4.0 wrote backups in the same format."""
     # A key is costly to derive, and both commands need the same.
@@ -336,13 +343,32 @@ def test_backups_restore_every_feature_into_new_clusters(commit, notes, tmp_path
                 check_woken(site, f"woken-{phase}", kept["woken"])
                 check_progress(site, f"progress-{phase}", kept["progress"])
                 check_flows(site, f"flows-{phase}", kept["flows"])
+            if commit in since(NINTH):
+                check_spared(site, f"spared-{phase}", None)
+                check_floor(site, f"floor-{phase}", None)
+
+
+@pytest.mark.parametrize("commit", [SEVENTH])
+@pytest.mark.usefixtures("notes")
+def test_a_backup_without_creators_is_restored_with_a_warning(tmp_path):
+    async def restore_tenant(url):
+        repository = BackupRepository(DirectoryStore(tmp_path / "backup-west"))
+        async with raftq.AsyncClient(url, user="admin", password=PASSWORD) as client:
+            result = await restore(client, repository, repository.manifest(), names={"tenant-log": "tenant-log"})
+            return result.warnings, await client.list_queues()
+
+    with Node(data=tmp_path / "new", admin_password=PASSWORD) as node:
+        node.ready()
+        warnings, queues = asyncio.run(restore_tenant(node.url))
+    assert "records no creators" in str(warnings)
+    assert [each.creator for each in queues if each.name == "tenant-log"] == ["admin"]
 
 
 @pytest.mark.parametrize("commit", [THIRD])
 def test_a_new_backup_reuses_the_released_files(notes, tmp_path):
     directory = tmp_path / "backup-east"
     released = set(directory.glob("objects/*"))
-    with clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS), clusters(tmp_path) as (east, _):
+    with soon_after(notes), clusters(tmp_path) as (east, _):
         [made] = command(east.url, "backup", "create", directory)
         [whole] = command(east.url, "backup", "create", tmp_path / "empty")
         assert made["written_bytes"] < whole["written_bytes"]
@@ -357,7 +383,7 @@ def test_a_new_backup_reuses_the_released_files(notes, tmp_path):
 @contextmanager
 def with_five_more_messages(notes, root, queue):
     """Yields the node `east`, whose queue had twenty."""
-    with clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS), clusters(root) as (east, _):
+    with soon_after(notes), clusters(root) as (east, _):
         with east.client(timeout=60) as client:
             client.send_many(queue, numbered(range(20, 25)), keys=numbered(range(20, 25)))
         yield east
@@ -417,6 +443,6 @@ def test_saved_tables_give_the_report_of_a_replay(spark, commit, tmp_path):
     report, replayed_intervals = compat_saved_tables.analyze(spark, root, "tables")
     assert report == expected
     # The tables of 0.7.0 and 0.8.0 lack filtered messages and blocked sends, so they are made again, once.
-    assert replayed_intervals == intervals
+    assert replayed_intervals == (0 if commit in since(NINTH) else intervals)
     _, replayed_again = compat_saved_tables.analyze(spark, root, "tables")
     assert replayed_again == 0 < intervals

@@ -8,7 +8,7 @@ from subprocess import PIPE
 
 import pytest
 from compat_embedder import QUEUES
-from compat_processes import CURRENT, EIGHTH, HERE, SEVENTH, spawn, wait_for
+from compat_processes import CURRENT, HERE, spawn
 
 from raftq.base.env.entropy import RealEntropy
 from raftq.base.env.network import RealNetwork
@@ -85,26 +85,12 @@ def application(tmp_path):
 
 
 @pytest.mark.parametrize("count", [1, pytest.param(3, marks=needs_hosts)])
-def test_the_last_release_finds_every_message_again(application, tree_of, count):
+def test_the_last_release_finds_every_message_again(application, release, count):
     app = application(count)
-    app.start(tree_of(EIGHTH), *app.arguments)
+    app.start(release, *app.arguments)
     app.work("n1", 5000)
     app.deploy(CURRENT)
     if count == 1:  # The old release must also read a snapshot of the new one.
         app.ask("n1", "churn", SNAPSHOT_EVERY_ENTRIES)
-    app.deploy(tree_of(EIGHTH), kill=count == 1)
+    app.deploy(release, kill=count == 1)
     app.check_and_drain()
-
-
-def test_an_older_release_needs_the_pin_that_the_guide_gives(application, tree_of):
-    app = application(1)
-    app.start(tree_of(SEVENTH), "n1")
-    app.work("n1", 1000)
-    app.deploy(CURRENT, max_feature_level=7)
-    app.deploy(tree_of(SEVENTH))
-    app.check_and_drain()
-
-    app.deploy(CURRENT)
-    wait_for("level 8", lambda: app.ask("n1", "level") == 8)
-    with pytest.raises(AssertionError, match="n1 did not start"):
-        app.deploy(tree_of(SEVENTH))

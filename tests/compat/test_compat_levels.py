@@ -1,11 +1,9 @@
 """Goal: a released rule keeps its feature level, because old entries replay under it."""
 
-import re
-from pathlib import Path
+from compat_processes import LAST_LEVEL
 
 from raftq.base import levels
-from raftq.base.limits import AUTOMATIC_LEVEL, FEATURE_LEVEL, LOG_LEVEL
-from raftq.broker import queue
+from raftq.base.limits import FEATURE_LEVEL
 
 RELEASED = {
     1: "BASE",
@@ -30,34 +28,24 @@ RELEASED = {
     8: """
         BULK_EXPIRY FILTER_CHANGES FULL_KEY_SCANS HOST_PLANNING JOINT_MOVES SCATTERED_JOINS WAKES
     """,
+    9: "ENDED_HOLDS EVERY_LOG LASTING_FLOORS LOST_DEDUP_IDS LOST_USER_IDS SPARED_REDRIVES",
 }
 RULES = {name: rule for name, rule in vars(levels).items() if isinstance(rule, levels.Rule)}
 
 
-def test_released_rules_keep_their_levels():
-    for level, names in RELEASED.items():
-        assert sorted(name for name in RULES if RULES[name].level == level) == names.split()
+def test_released_rules_keep_their_levels_and_get_no_company():
+    """A rule that no stored data depends on is deleted once no node can run below its level."""
+    released = {name: level for level, names in RELEASED.items() for name in names.split()}
+    assert max(RELEASED) == LAST_LEVEL
+    for name, rule in RULES.items():
+        if name in released:
+            assert rule.level == released[name], name
+        else:
+            assert rule.level > LAST_LEVEL, name
 
 
 def test_every_rule_is_at_a_supported_level():
     assert {rule.level for rule in RULES.values()} <= set(range(1, FEATURE_LEVEL + 1))
-
-
-def test_no_rule_of_a_queue_group_is_above_the_level_of_the_logs():
-    """It would never apply, unless a group activates it on first use. Above `AUTOMATIC_LEVEL`, all logs rise."""
-    source = "".join(path.read_text() for path in Path(queue.__file__).parent.rglob("*.py"))
-    used = set(re.findall(r"\blevels\.([A-Z_]+)\b", source))
-    assert (
-        max(
-            RULES[name].level
-            for name in used
-            - {"QUEUE_WIDE_SUBSCRIPTIONS", "KEPT_FILES", "CLEANUP", "KEY_INDEX", "READY_CANCELS"}
-            - {"REMOVAL", "ERASURE", "FILTERS", "FULL_KEY_SCANS", "SCATTERED_JOINS", "BULK_EXPIRY"}
-            - {"WAKES", "FILTER_CHANGES"}
-            if RULES[name].level <= AUTOMATIC_LEVEL
-        )
-        == LOG_LEVEL
-    )
 
 
 def test_a_rule_applies_from_its_level():

@@ -1,4 +1,4 @@
-"""Released clients match parts of these errors, so those parts are never reworded."""
+"""The last release matches parts of these errors, so those parts keep their words."""
 
 import pytest
 
@@ -10,31 +10,23 @@ from raftq.broker.metadata.records import QueueDeparture
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.state.transit import GONE, TransitRecord
 from raftq.broker.server.metadata_view import MetadataView
-from raftq.client.compat import older_nodes
 from raftq.errors import InvalidArgument, ProtocolError, QueueNotFound
 
 
 def test_an_unknown_operation():
-    with pytest.raises(ProtocolError, match=r"^no operation is called") as refused:
+    with pytest.raises(ProtocolError, match=r"^no operation is called"):
         check_request({"do": "newer"})
-    assert older_nodes.lacks_operation(refused.value)
-    assert not older_nodes.lacks_field(refused.value)
 
 
 def test_an_unknown_field():
-    with pytest.raises(InvalidArgument, match="has no field 'newer'") as refused:
+    with pytest.raises(InvalidArgument, match="has no field 'newer'"):
         check_request({"do": "purge_queue", "name": "jobs", "newer": 1})
-    assert older_nodes.lacks_field(refused.value)
-    assert older_nodes.lacks_field(refused.value, "newer")
-    assert not older_nodes.lacks_field(refused.value, "new")
-    assert not older_nodes.lacks_operation(refused.value)
 
 
 @pytest.mark.parametrize("parse", [QueueConfig.from_map, QueueConfig.from_user])
 def test_an_unknown_queue_option(parse):
-    with pytest.raises(InvalidArgument, match=r"^a queue has no option 'newer'") as refused:
+    with pytest.raises(InvalidArgument, match=r"^a queue has no option 'newer'"):
         parse({"newer": 1})
-    assert older_nodes.lacked_option(refused.value) == "newer"
 
 
 def test_a_queue_that_is_in_another_cluster():

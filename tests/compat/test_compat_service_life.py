@@ -19,7 +19,7 @@ from contextlib import ExitStack, closing, suppress
 from http.client import HTTPConnection, HTTPException
 
 import pytest
-from compat_processes import CURRENT, RELEASES, WAIT_SECONDS, wait_for
+from compat_processes import CURRENT, WAIT_SECONDS, wait_for
 from support.contrib_processes import kill, running
 
 import raftq
@@ -192,8 +192,7 @@ def grow_and_shrink(deployment, customers):
 
 @pytest.mark.cluster
 @pytest.mark.skipif(sys.platform != "linux", reason="needs several loopback addresses")
-def test_the_service_keeps_every_message_through_its_life(tree_of, tmp_path):
-    release = tree_of(RELEASES[-1])
+def test_the_service_keeps_every_message_through_its_life(release, tmp_path):
     with ExitStack() as stack:
         deployment = Deployment(tmp_path, stack)
         with Customers(deployment) as customers:

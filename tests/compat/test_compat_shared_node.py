@@ -1,20 +1,15 @@
-"""A process of release 0.2.0 and a current one share a node, as in a rolling deploy."""
+"""A process of the last release and a current one share a node, as in a rolling deploy."""
 
 import os
 import signal
 import subprocess
-import sys
 
 import pytest
 from compat_processes import spawn, wait_for
 
 from raftq.embedded import Node
-from raftq.errors import UnsupportedVersion
 
-pytestmark = [
-    pytest.mark.cluster,
-    pytest.mark.skipif(sys.platform != "linux", reason="release 0.2.0 shares nodes only on Linux"),
-]
+pytestmark = pytest.mark.cluster
 
 HOLDER = """
 import sys
@@ -27,10 +22,10 @@ with Node(data=sys.argv[1], shared=True) as node:
 """
 
 
-def test_either_version_uses_the_node_that_the_other_started(second_release, tmp_path):
+def test_either_version_uses_the_node_that_the_other_started(release, tmp_path):
     def released():
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        return spawn(second_release, "-c", HOLDER, tmp_path, **pipes)
+        return spawn(release, "-c", HOLDER, tmp_path, **pipes)
 
     def pid_seen_by(holder):
         print(file=holder.stdin, flush=True)
@@ -45,8 +40,6 @@ def test_either_version_uses_the_node_that_the_other_started(second_release, tmp
             first.stdin.close()
             assert first.wait(60) == 0
             assert node.not_ready() == []
-            with pytest.raises(UnsupportedVersion, match="older release"):
-                node.leave()
             os.kill(old, signal.SIGKILL)
             wait_for("a current node", lambda: node.pid not in (None, old))
             with released() as second:

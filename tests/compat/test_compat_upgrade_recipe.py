@@ -1,14 +1,16 @@
-"""The commands of the upgrade page, from 0.8.0 and back, and from 0.7.0 and by both ways back to it."""
+"""The commands of the upgrade page, from the last release and by both ways back to it."""
 
 import json
 from contextlib import ExitStack
 
 import pytest
-from compat_processes import EIGHTH, SEVENTH
-from support.recipes import NODES, Site, blocks_of, follow, needs_programs, place_order
+from compat_processes import LAST_LEVEL
+from support.recipes import NODES, Site, follow, needs_programs, place_order
 from support.waiting import until
 
 import raftq
+from raftq.base import last_release
+from raftq.base.limits import FEATURE_LEVEL
 
 pytestmark = [pytest.mark.cluster, pytest.mark.soak, needs_programs]
 
@@ -25,13 +27,6 @@ def deploy(site, released):
     follow(site, "deploy.md#start-the-services")
 
 
-def upgrade_from_level_7(site):
-    """The page tells the reader to put the cluster's level in its commands."""
-    [(_, script)] = blocks_of("upgrade.md#upgrade-the-nodes")
-    for name in NODES:
-        site[name].run(script.replace("max_feature_level = 8", "max_feature_level = 7"))
-
-
 def release_and_level(site):
     status = json.loads(site["workstation"].run("raftq cluster status --json"))
     return status["version"], status["feature_level"]
@@ -42,55 +37,21 @@ def orders(site):
     return [json.loads(line)["body"] for line in output.strip().splitlines()]
 
 
-def test_an_upgrade_from_level_8_can_be_rolled_back_before_and_after_the_level_is_raised(tmp_path, tree_of):
+def test_an_upgrade_can_be_rolled_back_before_and_after_the_level_is_raised(tmp_path, release):
     with ExitStack() as stack:
         site = Site(tmp_path, stack)
-        deploy(site, tree_of(EIGHTH))
+        deploy(site, release)
         follow(site, "upgrade.md#upgrade-the-nodes", "upgrade.md#finish")
-        assert release_and_level(site) == (raftq.__version__, 8)
+        assert release_and_level(site) == (raftq.__version__, LAST_LEVEL)
         site["workstation"].run("raftq send orders finished")
         follow(site, "upgrade.md#roll-back")
-        assert release_and_level(site) == ("0.8.0", 8)
+        assert release_and_level(site) == (last_release.VERSION, LAST_LEVEL)
         assert orders(site) == ["old", "finished"]
         place_order(site["n1"])
 
         follow(site, "upgrade.md#upgrade-the-nodes", "upgrade.md#finish", "upgrade.md#raise-the-level")
-        until(lambda: release_and_level(site) == (raftq.__version__, 9))
+        until(lambda: release_and_level(site) == (raftq.__version__, FEATURE_LEVEL))
         site["workstation"].run("raftq send orders raised")
         follow(site, "upgrade.md#go-back-through-a-backup")
-        assert release_and_level(site) == ("0.8.0", 8)
+        assert release_and_level(site) == (last_release.VERSION, LAST_LEVEL)
         assert orders(site) == ["old", "finished", "raised"]
-
-
-def test_both_ways_back_keep_what_was_sent_after_the_upgrade(tmp_path, tree_of):
-    with ExitStack() as stack:
-        site = Site(tmp_path, stack)
-        run = site["workstation"].run
-        deploy(site, tree_of(SEVENTH))
-
-        upgrade_from_level_7(site)
-        run("raftq send orders held")
-        assert release_and_level(site) == (raftq.__version__, 7)
-        follow(site, "upgrade.md#roll-back")
-        assert release_and_level(site) == ("0.7.0", 7)
-
-        upgrade_from_level_7(site)
-        follow(site, "upgrade.md#finish")
-        until(lambda: release_and_level(site) == (raftq.__version__, 8))
-        run("raftq send orders finished")
-        charged = place_order(site["n1"])
-        site["n1"].run("echo processes = 1 >> /etc/raftq/node.toml")
-        run("raftq queue subscribe orders billing --filter type=paid")
-        run("raftq queue update-subscription orders billing --filter type=refunded")
-        # The changed filter must be refused in the first step, while the nodes still run.
-        _, back_up = blocks_of("upgrade.md#go-back-through-a-backup")[0]
-        assert "UnsupportedVersion" in site["n1"].run(f"{back_up.strip()} 2>&1 || true")
-        run("raftq queue unsubscribe orders billing")
-        run("raftq queue subscribe orders billing --filter type=refunded")
-        follow(site, "upgrade.md#go-back-through-a-backup")
-        site["n1"].run("sed -i s/cluster-1/cluster-2/ /etc/raftq/backup.env")
-        follow(site, "deploy.md#start-the-services")
-        assert release_and_level(site) == ("0.7.0", 7)
-        assert orders(site) == ["old", "held", "finished"]
-        assert "state: succeeded" in run(f"raftq job show {charged}")
-        place_order(site["n1"])
