@@ -12,6 +12,12 @@ from raftq.version import RELEASE_FEATURE
 
 VERSION: Final = "0.9.0"
 
+OLD_CLIENT_COUNTS: Final = ("old_consumers", "old_receivers", "node_old_receivers")
+"""The operations by which 0.9.0 counts clients that are too old to connect now. Each replies {"count": 0}."""
+
+LEADERS_IGNORE_CURSORS: Final = True
+"""A metadata leader of 0.9.0 deletes a log whose readers are behind, so the client checks that too."""
+
 _CLIENT: Final = "raftq-python"
 
 _SENTENCES: Final[tuple[tuple[int, re.Pattern[str], Reason], ...]] = (
@@ -19,6 +25,7 @@ _SENTENCES: Final[tuple[tuple[int, re.Pattern[str], Reason], ...]] = (
     (QueueNotFound.code, re.compile("does not exist; create it"), "missing"),
     (QueueExists.code, re.compile("no longer colocated"), "not_colocated"),
     (Busy.code, re.compile("^a cluster has at most"), "cluster_limit"),
+    (Busy.code, re.compile(" is moving"), "moving"),
     (ClusterMismatch.code, re.compile("was removed from the cluster; its data directory"), "node_removed"),
     (ProtocolError.code, re.compile("not finished in time"), "too_slow"),
     (ProtocolError.code, re.compile("^no operation is called"), "unknown_operation"),

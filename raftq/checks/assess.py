@@ -4,7 +4,6 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
 from raftq.base.limits import FEATURE_LEVEL, MIB
-from raftq.base.text.commands import raftq_command
 from raftq.base.text.plurals import abridged
 from raftq.checks import access, addresses, machines, queues, replication, storage
 from raftq.checks.facts import Facts, Unknown
@@ -87,13 +86,13 @@ def _notes(facts: Facts) -> Iterator[Finding]:
     limits = {
         node["name"]: limit
         for node in facts.status["nodes"]
-        if (limit := node.get("max_feature_level")) and limit < FEATURE_LEVEL
+        if (limit := node["max_feature_level"]) and limit < FEATURE_LEVEL
     }
     if limits:
         text = (
             f"The feature level is held at {min(limits.values())} of {FEATURE_LEVEL} by "
             f"{abridged(list(limits), SHOWN_MAX)}. Once you need no way back, restart with this release "
-            f"and without --max-feature-level, and run `{raftq_command('cluster raise-level', str(FEATURE_LEVEL))}`."
+            "and without --max-feature-level. The level then rises by itself."
         )
         yield Finding("held_feature_level", text)
     placement = facts.status.get("placement", ())

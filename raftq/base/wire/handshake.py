@@ -6,7 +6,7 @@ Client port   HELLO         {magic, versions, features, client, user?, act_as?, 
 Peer port     PEER_HELLO    {magic, versions, features, cluster, node, incarnation, boot}
               PEER_WELCOME  the same, with `version` instead of `versions`
 
-From feature level 3 both peer frames add the fields of `DirectoryLineage`: {run, history, expects?, seen?,
+Between members, both peer frames add the fields of `DirectoryLineage`: {run, history, expects?, seen?,
 linked, probe}. They expose a copied data directory (`raftq.log.host.copies`). A generation is [run, number], a
 process id and a counter; `history` holds them as pairs of little-endian u64.
 

@@ -5,7 +5,6 @@ from typing import Annotated, Final
 
 import typer
 
-from raftq.base import levels
 from raftq.base.ids import METADATA_GROUP
 from raftq.base.text.commands import raftq_command
 from raftq.base.text.plurals import counted
@@ -13,7 +12,7 @@ from raftq.base.wire import operations as ops
 from raftq.cli.cluster import scaling
 from raftq.cli.cluster.abandon import abandon
 from raftq.cli.cluster.check import check
-from raftq.cli.cluster.feature_level import raise_level
+from raftq.cli.cluster.feature_level import feature_level_line, raise_level
 from raftq.cli.cluster.log_leases import end_log_lease, log_leases
 from raftq.cli.cluster.recover import recover
 from raftq.cli.cluster.relocate import relocate
@@ -86,19 +85,17 @@ def unavailable(found: ops.Status) -> list[str]:
     up = {node["name"] for node in found["nodes"] if node["up"]}
     reasons = []
     for group in found["groups"]:
-        voters = {each["node"] for each in group["replicas"] if each.get("voter", True)}
+        voters = {each["node"] for each in group["replicas"] if each["voter"]}
         if voters and 2 * len(voters & up) <= len(voters):
             missing = ", ".join(sorted(voters - up))
             reasons.append(f"group {group['group']} has no majority ({missing} unreachable)")
         elif group["leader"] not in up:
             reasons.append(f"group {group['group']} has no leader known to {found['node']}")
     local = {group["group"] for group in found["groups"]}
-    # Leaders announce themselves to the nodes without a replica from feature level 2.
-    can_scale = levels.SCALING.at(found.get("feature_level") or 1)
-    for placed in found.get("placement", ()) if can_scale else ():
+    for placed in found["placement"]:
         if placed["group"] not in local and placed["state"] == "active" and not placed["leader"]:
             reasons.append(f"group {placed['group']} has no leader known to {found['node']}")
-    for dead in found.get("dead_groups", ()):  # Those that cannot elect a leader.
+    for dead in found["dead_groups"]:  # Those that cannot elect a leader.
         queues = f" (queues: {', '.join(dead['queues'])})" if dead["queues"] else ""
         reasons.append(dead["reason"] + queues)
     return reasons
@@ -111,7 +108,7 @@ def waiting_replacements(found: ops.Status) -> list[str]:
     """
     has_leader = any(each["group"] == METADATA_GROUP and each["leader"] for each in found["groups"])
     lines = []
-    for name in (node["name"] for node in found["nodes"] if node.get("replacement")):
+    for name in (node["name"] for node in found["nodes"] if node["replacement"]):
         step = (
             f"run: {raftq_command('cluster replace', name)}"
             if has_leader
@@ -127,43 +124,43 @@ def _show_status(found: ops.Status) -> None:
         f"cluster {found['cluster'] or '(not formed)'}, raftq {found['version']}, "
         f"{counted(found['queues'], 'queue')}, as {found['node']} sees it"
     )
-    print_text(_feature_level_line(found))
-    if found.get("problem"):
+    print_text(feature_level_line(found))
+    if found["problem"]:
         print_text(f"problem: {found['problem']}")
-    for warning in found.get("warnings", ()):
+    for warning in found["warnings"]:
         print_text(f"warning: {warning}")
     # Each keeps the nodes from compacting what a tool has yet to read.
-    for lease in found.get("log_leases", ()):
+    for lease in found["log_leases"]:
         owner = f", owned by {lease['owner']}" if lease.get("owner") else ""
         print_text(
             f"log lease: {lease['holder']}{owner}, held for {lease['age_us'] / 1e6:.0f} s, "
             f"expires in {lease['left_us'] / 1e6:.0f} s unless it is renewed"
         )
-    for slow in found.get("slow", ()):
+    for slow in found["slow"]:
         print_text(f"slow: {slow['text']}")
     print_table(
         ("node", "clients", "peers", "up", "state", "rack"),
         [
-            (node["name"], node["client"], node["peer"], node["up"], node.get("state"), node.get("rack"))
+            (node["name"], node["client"], node["peer"], node["up"], node["state"], node["rack"])
             for node in found["nodes"]
         ],
     )
     for line in waiting_replacements(found):
         print_text(line)
-    for change in found.get("changing", ()):
+    for change in found["changing"]:
         what = "is catching up before it votes" if change["created"] else "is being created"
         print_text(f"group {change['group']}: a new replica on {change['node']} {what}")
-    if found.get("dead_groups"):
+    if found["dead_groups"]:
         print_text(
             "if the replicas of a group without a quorum are gone for good, see `raftq cluster "
             "recover --help`, or `raftq cluster abandon --help` if none survives"
         )
-    for group in found.get("void", ()):
+    for group in found["void"]:
         print_text(
             f"the recovery of group {group} on {found['node']} is void: the group continued on "
             "other nodes. If those are lost too, replace them"
         )
-    for directory in found.get("moved_aside", ()):
+    for directory in found["moved_aside"]:
         print_text(
             f"{found['node']} keeps {directory}: it is not used, but may be the only copy of some messages; archive it"
         )
@@ -216,27 +213,13 @@ async def _replace(client: AsyncClient, node: str) -> list[int]:
             f"{error.args[0]}. Replacing needs a majority of group 0; if that is lost for good, see "
             "`raftq cluster recover --help`",
             outcome=error.outcome,
+            reason=error.reason,
         ) from error
-
-
-def _feature_level_line(found: ops.Status) -> str:
-    level = found.get("feature_level", 1)
-    if level is None:
-        return "feature level not known yet"
-    supported = {node["name"]: node.get("max_feature_level") or 0 for node in found["nodes"]}
-    highest = max(supported.values())
-    waiting = [name for name, own in supported.items() if own < highest]
-    if highest > level and waiting:
-        return f"feature level {level}; level {highest} waits for {', '.join(waiting)}"
-    if highest > level and levels.EVERY_LOG.at(level + 1):
-        command = raftq_command("cluster raise-level", str(highest))
-        return f"feature level {level}; once you need no way back to the earlier release, run `{command}`"
-    return f"feature level {level}"
 
 
 def _show_placement(found: ops.Status) -> None:
     """Print where the groups are placed, unless every group is on every node."""
-    groups, everywhere = found.get("placement", ()), [node["name"] for node in found["nodes"]]
+    groups, everywhere = found["placement"], [node["name"] for node in found["nodes"]]
     if all(group["nodes"] == group["target"] == everywhere for group in groups):
         return
     rows = [

@@ -1,26 +1,29 @@
-"""`raftq cluster raise-level`: finish an upgrade, by raising the feature level."""
+"""`raftq cluster raise-level`: finish an upgrade now. Also words the level for `raftq cluster status`."""
 
 from typing import Annotated
 
 import typer
 
+from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL, SECOND
+from raftq.base.text.commands import raftq_command
+from raftq.base.wire import operations as ops
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
-from raftq.cli.framework.output import print_json, print_text
+from raftq.cli.framework.output import iso, print_json, print_text
 
 
 def raise_level(
-    level: Annotated[int, typer.Argument(min=1, metavar="LEVEL", help="The feature level, such as 9.")],
+    level: Annotated[int, typer.Argument(min=1, metavar="[LEVEL]", help="The feature level.")] = FEATURE_LEVEL,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
-    """Raise the cluster's feature level, which ends the way back to an earlier release.
+    """Raise the cluster's feature level now, which ends the way back to the last release.
 
-    Every node must be up and support the level. Upgrade the tools that read logs first, such as
-    `raftq archive` and `raftq audit`. A cluster that is at this level or above stays as it is.
+    Without this, it rises three days after it has last met that release. Every node must be up and support
+    the level. Upgrade clients, tools and standby sites first. A cluster that is at this level or above stays as it is.
 
     ```
-    raftq cluster raise-level 9
+    raftq cluster raise-level
     ```
     """
     reached = with_client(servers, lambda client: client.cluster.raise_level(level))
@@ -28,3 +31,21 @@ def raise_level(
         print_json({"feature_level": reached})
     else:
         print_text(f"the cluster is at feature level {reached}")
+
+
+def feature_level_line(status: ops.Status) -> str:
+    """Name the cluster's level, and say when the next one comes or what it waits for."""
+    level = status["feature_level"]
+    if level is None:
+        return "feature level not known yet"
+    coming = status.get("next_level")
+    if coming is None:
+        if level >= LOWEST_LIVE_LEVEL:
+            return f"feature level {level}"
+        command = raftq_command("cluster raise-level", str(LOWEST_LIVE_LEVEL))
+        return f"feature level {level}; before a rolling upgrade, run `{command}`"
+    start = f"feature level {level}; level {coming['level']}"
+    if coming["due_at_us"] is None:
+        return f"{start} waits, because {'; '.join(coming['waits_for'])}"
+    due = iso(coming["due_at_us"] // SECOND)
+    return f"{start} comes at {due}, or with `{raftq_command('cluster raise-level')}`. Last met: {coming['last_met']}"

@@ -22,8 +22,6 @@ from raftq.cli.framework.connect import advised, connected, open_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.output import print_json, print_note, print_text
 from raftq.client.client import AsyncClient
-from raftq.client.compat import older_nodes
-from raftq.errors import RaftqError, UnsupportedVersion
 
 POLL_SECONDS: Final = 2
 SHUTDOWN_SECONDS: Final = 60
@@ -144,17 +142,9 @@ def _reasons(
 
 
 async def _announce(client: AsyncClient, names: list[str], *, is_leaving: bool) -> ops.Stops:
-    """Announce the stop of the processes `names`, and return all planned stops.
-
-    A cluster that is too old for announcements has no planned stops.
-    """
-    try:
-        for name in names:
-            stops = await client._call(ops.ANNOUNCE_STOP(name=name, is_leaving=is_leaving))  # noqa: SLF001
-    except RaftqError as error:
-        if not (isinstance(error, UnsupportedVersion) or older_nodes.lacks_operation(error)):
-            raise
-        return {"announced": [], "leaving": []}
+    """Announce the stop of the processes `names`, and return all planned stops."""
+    for name in names:
+        stops = await client._call(ops.ANNOUNCE_STOP(name=name, is_leaving=is_leaving))  # noqa: SLF001
     return stops
 
 

@@ -92,7 +92,7 @@ _SETTINGS: Final = {
     "replication_factor": _option(int, "Replicas per group of a new cluster: 1, 3 or 5.  [default: 3]"),
     "groups": _option(int, "Raft groups of a new cluster.  [default: as many as nodes]", min=0),
     "max_feature_level": _option(
-        int, "Hold the cluster at this feature level, so that an upgrade can still be rolled back."
+        int, "Hold the cluster at this feature level, 9, so that it can still return to 0.9.0."
     ),
     "election_timeout": _option(
         float, "The minimum time without a leader before an election.  [default: 300ms]", **DURATION
@@ -236,7 +236,7 @@ def _load_settings(config: Path | None, options: dict[str, Any], *, as_json: boo
 
 
 def _wait_for_clock(settings: NodeSettings, service: ServiceManager) -> None:
-    """Wait if the environment asks for it. An option would keep older releases from running the same unit.
+    """Wait if the environment asks for it.
 
     Raises: InvalidArgument.
     """

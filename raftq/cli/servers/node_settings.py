@@ -22,10 +22,7 @@ PROCESSES_MAX: Final = 100
 
 
 class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, frozen=True, omit_defaults=True):
-    """The keys of the configuration file. `cluster` is a table, or a string as for --cluster.
-
-    A supervisor sends its children no defaults, because a child may run an earlier release after a rollback in place.
-    """
+    """The keys of the configuration file. `cluster` is a table, or a string as for --cluster."""
 
     name: str
     data: str

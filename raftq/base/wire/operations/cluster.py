@@ -94,9 +94,9 @@ class NodeStatus(TypedDict):
     up: bool
     replacement: bool
     load: NodeLoad | None
-    max_feature_level: NotRequired[int | None]
-    rack: NotRequired[str | None]
-    state: NotRequired[str]
+    max_feature_level: int | None
+    rack: str | None
+    state: str
 
 
 class ReplicaStatus(TypedDict):
@@ -104,7 +104,7 @@ class ReplicaStatus(TypedDict):
 
     node: str
     replica: ReplicaId
-    voter: NotRequired[bool]
+    voter: bool
     match_index: int | None
     silent_us: int | None
 
@@ -123,19 +123,19 @@ class GroupStatus(TypedDict):
     term: int
     commit_index: int
     applied_index: int
-    feature_level: NotRequired[int | None]
+    feature_level: int | None
     quarantined: str | None
-    replica: NotRequired[ReplicaId]
-    may_vote: NotRequired[bool]
-    is_writable: NotRequired[bool]
-    majorities: NotRequired[list[list[ReplicaId]]]
+    replica: ReplicaId
+    may_vote: bool
+    is_writable: bool
+    majorities: list[list[ReplicaId]]
     log_time_alarms: int
     health: str
     holes: list[list[int]]
     repaired: list[list[int]]
     damage: list[str]
-    kept_bytes: NotRequired[int]
-    is_incomplete: NotRequired[bool]
+    kept_bytes: int
+    is_incomplete: bool
     syncs: int
     bytes_written: int
     last_index: int
@@ -230,26 +230,26 @@ class Status(TypedDict):
     feature_level: int | None
     next_level: NotRequired[NextLevel]
     state: str
-    warnings: NotRequired[list[str]]
-    log_leases: NotRequired[list[LeaseStatus]]
-    slow: NotRequired[list[Slow]]
-    cut_links: NotRequired[list[CutLink]]
+    warnings: list[str]
+    log_leases: list[LeaseStatus]
+    slow: list[Slow]
+    cut_links: list[CutLink]
     problem: str | None
     nodes: list[NodeStatus]
     groups: list[GroupStatus]
-    placement: NotRequired[list[GroupPlacement]]
-    replication_factor: NotRequired[int | None]
+    placement: list[GroupPlacement]
+    replication_factor: int | None
     changing: list[ReplicaChange]
-    dead_groups: NotRequired[list[DeadGroup]]
+    dead_groups: list[DeadGroup]
     partition_moves: NotRequired[list[MoveStatus]]
     rebalancing: NotRequired[bool]
     lost: list[GroupId]
     void: list[GroupId]
     moved_aside: list[str]
     queues: int
-    partitions: NotRequired[int]
+    partitions: int
     busiest: list[BusyPartition]
-    secured: NotRequired[bool]
+    secured: bool
     next: NotRequired[int | None]
     resident_bytes: NotRequired[int]
     facts: NotRequired[NodeFacts]
@@ -266,7 +266,7 @@ NODE_MEMORY = Operation("node_memory", Empty, NodeMemory, "authenticated")
 
 ClusterUsage = TypedDict("ClusterUsage", {"nodes": dict[str, NodeUsage]})
 NODE_USAGE = Operation("node_usage", Empty, ClusterUsage, "authenticated")
-"""How busy the core and the disk of each responding node have been. Older nodes are left out."""
+"""How busy the core and the disk of each responding node have been."""
 
 Digest = TypedDict("Digest", {"applied_index": int, "digest": bytes, "chain": bytes})
 DIGEST = Operation("digest", GroupRequest, Digest, "audit", audit="denials")
@@ -328,7 +328,7 @@ class PlannedStep(TypedDict):
     running: bool
     blocked: str | None
     source: NotRequired[GroupId]
-    partitions: NotRequired[list[Annotated[tuple[str, int], "queue, partition"]]]
+    partitions: list[Annotated[tuple[str, int], "queue, partition"]]
     bytes: NotRequired[int]
 
 

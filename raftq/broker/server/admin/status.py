@@ -203,7 +203,7 @@ class StatusOperations:
         node = machine.node(member.name) if machine else None
         return {
             "name": member.name,
-            # No brackets around an IPv6 address: older releases compare this with their seeds.
+            # No brackets around an IPv6 address: 0.9.0 compares this with its seeds.
             "peer": f"{member.host}:{member.port}",
             "client": f"{node.host}:{node.port}" if node and node.host else None,
             "up": member.name == host.identity.name or member.name in host.links.up(),

@@ -30,10 +30,10 @@ class SurvivorReport(NamedTuple):
     lost: Mapping[GroupId, int] = {}
     """The number of messages that each replica needs and lacks."""
     published: Mapping[GroupId, int] = {}
-    """The number of offsets that each replica has assigned. An older release does not report it."""
+    """The number of offsets that each replica has assigned."""
     unmarked: Mapping[GroupId, UnmarkedTail] = {}
     next_queue: int = 0
-    """The lowest queue id that its group 0 does not know. An older release does not report it."""
+    """The lowest queue id that its group 0 does not know."""
     queues: Mapping[GroupId, Sequence[int]] = {}
     """The queues of which each replica has messages."""
 

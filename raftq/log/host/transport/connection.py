@@ -20,7 +20,7 @@ from raftq.base.env.streams import write, write_vectors
 from raftq.base.env.tls.contexts import covers, peer_hosts
 from raftq.base.limits import HANDSHAKE_MICROS, SECOND
 from raftq.base.security.pending_connections import Stage
-from raftq.base.wire import errors, forwarding, handshake
+from raftq.base.wire import errors, handshake
 from raftq.base.wire.connection import PING
 from raftq.base.wire.frames import Frame, FrameKind, FrameReader, encode_frame
 from raftq.errors import AuthenticationFailed, ClusterMismatch, ProtocolError, RaftqError, TlsError
@@ -30,8 +30,6 @@ from raftq.log.host.transport.liveness import TICK_MICROS, PeerLiveness
 from raftq.log.host.transport.padding import (
     PADDED_PING,
     PADDING_MICROS,
-    PING_BURST,
-    TRIAL_BURST,
     GreetingReader,
     GreetingSize,
 )
@@ -45,12 +43,6 @@ COPY_BELOW_BYTES = 16 * 1024
 """Smaller frames are copied: a slice kept in Raft's in-memory log would pin its receive chunk."""
 
 _PADDING_TICKS = PADDING_MICROS // TICK_MICROS
-
-_TRIAL_TICK = 2
-"""When a suspect link is tested with large packets (`direct_path.py`). The first tick measures the round
-trip. Until that is known, silence takes 2 s longer to close a link."""
-
-_FORWARDED_PING = b"".join(forwarding.encode_forward(FrameKind.PING))
 
 
 class PeerConnection(BufferedProtocol):
@@ -84,8 +76,6 @@ class PeerConnection(BufferedProtocol):
         self._liveness: PeerLiveness
         """Set with `_link`."""
         self._is_refused = False
-        self._padding = PADDED_PING  # What it sends now and then to test large packets.
-        self._has_sent_trial = False
         self._ticks = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -191,9 +181,6 @@ class PeerConnection(BufferedProtocol):
         elif kind == FrameKind.QUIET:  # The shared heartbeat of idle groups.
             self._liveness.beat = kind
             events.beat(node, body)
-        elif kind == FrameKind.FORWARD and body == _FORWARDED_PING:
-            pong = forwarding.encode_forward(FrameKind.PONG)
-            self._link.send(FrameKind.FORWARDED, *pong, stream=frame.stream)
         elif kind == FrameKind.FORWARD:
             events.forwarded(self._link, frame.stream, body)
         elif kind == FrameKind.FORWARDED:
@@ -251,10 +238,6 @@ class PeerConnection(BufferedProtocol):
         if not peers.is_open and wants_link:
             self._deferred_hello = hello
             return
-        is_same_process = _process_of(hello) == peers.link(hello.node).last_process
-        if self._route is None and is_same_process and peers.is_barred(hello.node):
-            self.abort("the last direct links fell silent")
-            return
         # A copy of a member gets the welcome too, and learns from it that it is a copy.
         assert self._transport is not None
         write(self._transport, peers.welcome(hello.node, version, self._welcome_size(hello)))
@@ -275,14 +258,10 @@ class PeerConnection(BufferedProtocol):
         return expected is not None and expected.node != self._peers.identity.name
 
     def _welcome_size(self, hello: handshake.PeerHello) -> GreetingSize:
-        """Return a size as large as the hello's. A caller that never pads cannot request padding, but gets it."""
+        """Return a size as large as the hello's."""
         if self._greeting.filler_frames:  # Padding frames before the hello.
             return GreetingSize.JUMBO
-        if hello.padding_bytes is None:
-            is_padded = self._route is None and self._peers.sends_padding
-        else:
-            is_padded = hello.padding_bytes > 0
-        return GreetingSize.PADDED if is_padded else GreetingSize.SMALL
+        return GreetingSize.PADDED if hello.padding_bytes else GreetingSize.SMALL
 
     def resume(self) -> None:
         """Respond to a handshake that arrived while this node was still probing its peers."""
@@ -306,12 +285,8 @@ class PeerConnection(BufferedProtocol):
         has_restarted = process != link.last_process
         if has_restarted or (self._route is not None and link.via is None):
             link.silent_since = None  # The peer was down or the link was cut: neither is a pause.
-        if has_restarted:
-            link.path.peer_restarted()
         if self._route is None:
-            peer_pads = hello.padding_bytes is not None
-            link.path.linked(self._peers.delays.clock.monotonic(), peer_pads=peer_pads)
-            self._padding = PADDED_PING if peer_pads else PING_BURST
+            link.path.linked()
         link.last_process = process
         link.via = self._route.neighbour if self._route else None
         self._link = link
@@ -350,26 +325,9 @@ class PeerConnection(BufferedProtocol):
             write(self._transport, PING)
         self._link.has_sent_beat = False
         self._ticks += 1
-        if self._route is None and self._peers.sends_padding:
-            self._send_padding()
+        if self._route is None and self._peers.sends_padding and self._ticks % _PADDING_TICKS == 0:
+            write(self._transport, PADDED_PING)
         self._deadline = self._peers.loop.call_later(TICK_MICROS / SECOND, self._tick)
-
-    def _send_padding(self) -> None:
-        assert self._transport is not None
-        assert self._link is not None
-        is_trial_due = self._ticks >= _TRIAL_TICK and not self._has_sent_trial
-        if is_trial_due and self._link.path.is_on_trial:
-            self._has_sent_trial = True
-            write(self._transport, TRIAL_BURST)
-            # TCP keeps the order, so the response to this request follows those to the burst.
-            self._link.request(FrameKind.PING, 1, b"", self._on_trial_response)
-        elif self._ticks % _PADDING_TICKS == 0:
-            write(self._transport, self._padding)
-
-    def _on_trial_response(self, _kind: int, body: Buffer | RaftqError) -> None:
-        assert self._link is not None
-        if not isinstance(body, RaftqError):
-            self._link.path.trial_passed()
 
     @property
     def is_responsive(self) -> bool:

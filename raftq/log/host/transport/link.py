@@ -32,7 +32,7 @@ OnResponse = Callable[[int, Buffer | RaftqError], None]
 
 
 class PeerProcess(NamedTuple):
-    """The boot id of a peer's machine, and the random id of its process, which is 0 below feature level 3."""
+    """The boot id of a peer's machine, and the random id of its process, which is 0 until it has joined."""
 
     boot: int
     run: int
@@ -67,7 +67,7 @@ class Link:
         self.epoch = 0
         """Counts connections: a response must use the connection that its request arrived on."""
         self.run = 0
-        """The id of the linked process; 0 while there is none, and below feature level 3."""
+        """The id of the linked process; 0 while there is none."""
         self.last_process = PeerProcess(boot=0, run=0)
         """The process of the last handshake."""
         self.silent_since: int | None = None

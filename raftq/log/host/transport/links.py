@@ -268,7 +268,7 @@ class Links(Peers):
         try:
             await self._open(member, lambda: self._connection(node))
         except OSError as error:
-            # The process that listens there next may be of another release.
+            # The process that listens there next may be another program.
             # Filler is padding frames before a hello, which tests whether large packets pass.
             self.link(node).path.skips_filler = False
             reason, now = str(error), self._environment.clock.monotonic()
@@ -281,8 +281,6 @@ class Links(Peers):
         """Probe the direct path if a hello could do harm: first with small packets, then with large."""
         link = self.link(member.name)
         path = link.path
-        if self.is_barred(member.name):  # The last direct links fell silent.
-            return False
         if not link.is_up and not path.is_in_doubt:
             return True
         if not self.sends_padding:
@@ -296,7 +294,7 @@ class Links(Peers):
             path.drops_large_packets = False
             self.log_refusal(member.name, member.name, other_node_text(member.name, welcome.node))
             return False
-        path.skips_filler = welcome.padding_bytes is not None
+        path.skips_filler = True
         began = self.loop.time()
         welcome = await self.probe(member, self.direct_hello_size(member.name))
         if link.is_direct:

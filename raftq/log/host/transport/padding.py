@@ -2,7 +2,7 @@
 
 With a wrong MTU, a path passes small packets and silently drops large ones. TCP keeps the order, so the
 first large packet stalls its connection for good, and the peer seems to have fallen silent. On a slow
-path padding only arrives later. Padding is sent only at feature levels that can relay through another node.
+path padding only arrives later.
 
 Rules
 
@@ -17,7 +17,6 @@ from enum import Enum, auto
 from typing import Final
 
 from raftq.base.limits import KIB, SECOND
-from raftq.base.wire import forwarding
 from raftq.base.wire.frames import Frame, FrameKind, FrameReader, encode_frame
 
 PADDING_BYTES: Final = 2 * KIB
@@ -26,13 +25,6 @@ PADDING_BYTES: Final = 2 * KIB
 PADDING_MICROS: Final = 2 * SECOND
 
 PADDED_PING: Final = b"".join(encode_frame(FrameKind.PING, 0, bytes(PADDING_BYTES)))
-
-_FORWARDED_PING: Final = b"".join(encode_frame(FrameKind.FORWARD, 0, *forwarding.encode_forward(FrameKind.PING)))
-PING_BURST: Final = _FORWARDED_PING * (PADDING_BYTES // len(_FORWARDED_PING))
-"""The padding for a peer that sends none itself. It responds to all in one write, which is as large."""
-
-TRIAL_BURST: Final = PING_BURST * 5
-"""A larger burst, for a link that is suspect (`direct_path.py`). The responses exceed a jumbo packet."""
 
 _FILLER_FRAMES: Final = 2
 _FILLER_FRAME_BYTES: Final = 3_600

@@ -170,12 +170,6 @@ class Peers:
             return GreetingSize.SMALL
         return GreetingSize.JUMBO if self.link(node).path.skips_filler else GreetingSize.PADDED
 
-    def is_barred(self, node: str) -> bool:
-        """Whether a direct link to the node must wait, because the last ones fell silent."""
-        link = self.link(node)
-        now = self._environment.clock.monotonic()
-        return self.sends_padding and link.path.is_barred(now, has_tunnel=link.is_up)
-
     def addresses_of(self, member: Member) -> list[Member]:
         """Return the member at its stored address, and then at that of its seed if it differs."""
         seed = self.seeds.get(member.name, member)
@@ -296,10 +290,6 @@ class Peers:
         self.events.link_up(hello.node)
 
     def lost(self, node: str) -> None:
-        link = self.link(node)
-        if link.via is None:
-            now = self._environment.clock.monotonic()
-            link.path.lost(now, was_silent=link.silent_since is not None)
         self.events.link_lost(node)
 
     def log_event(self, event: str, peer: str, host: str, **keys: str) -> None:

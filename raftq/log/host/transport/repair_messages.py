@@ -17,7 +17,7 @@ The body of a REPAIR frame is `group u32`, then one message. All integers little
 
 The requester chooses `number`, and the response repeats it. A response holds as many of the last
 requested entries as fit, ending at `last`. A count of 0, or a snapshot at index 0, means that the
-peer does not have the data. Types 5 and 6 need feature level 5.
+peer does not have the data.
 
 Rule 1. Decoders raise only ProtocolError or Corrupted, for any input.
 Rule 2. Entries are not verified here. The requester accepts only those that match its own hash chain.
