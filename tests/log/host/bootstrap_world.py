@@ -8,6 +8,8 @@ import random
 from collections import deque
 from types import SimpleNamespace
 
+from raftq.base.limits import FEATURE_LEVEL
+from raftq.base.wire.feature_level import level_feature
 from raftq.base.wire.handshake import VERSIONS, PeerHello
 from raftq.errors import ClusterMismatch, RaftqError
 from raftq.log.host.bootstrap import Bootstrap
@@ -31,7 +33,8 @@ class Node:
     def __init__(self, world, name, members):
         self.world = world
         self.name = name
-        self.disk = Identity(name, world.mint(), 1, 0, "empty", tuple(sorted(members, key=lambda member: member.name)))
+        members = tuple(sorted(members, key=lambda member: member.name))
+        self.disk = Identity(name, world.mint(), 1, 0, "empty", members, level=FEATURE_LEVEL)
         self.bootstrap = None
         self.links = None
         self.has_directory = False
@@ -76,7 +79,9 @@ class Node:
 
     def hello(self):
         disk = self.disk
-        return PeerHello(VERSIONS, (), disk.cluster, disk.name, disk.incarnation, disk.boot)
+        return PeerHello(
+            VERSIONS, (level_feature(FEATURE_LEVEL),), disk.cluster, disk.name, disk.incarnation, disk.boot
+        )
 
 
 class BootstrapCluster:

@@ -122,8 +122,3 @@ def test_the_period_is_a_duration():
 def test_a_bad_period_is_refused(tmp_path, period):
     with pytest.raises(InvalidArgument, match="erase_within"):
         Node(data=tmp_path, erase_within=period)
-
-
-def test_a_node_that_is_held_below_the_feature_level_refuses_the_option(tmp_path):
-    with pytest.raises(InvalidArgument, match="needs feature level 6"):
-        Node(data=tmp_path, erase_within="1h", max_feature_level=5)

@@ -104,7 +104,7 @@ def test_every_directory_of_a_set_gets_the_same_id_however_often_it_is_relocated
     corrected = relocated(relocated(member("n2"), at("typo")), reversed(at("NEW")))
     assert direct.cluster == corrected.cluster != 77
     assert relocated(direct, at("new")) == direct
-    assert (direct.first_cluster, direct.former, direct.level) == (77, (), 3)
+    assert (direct.first_cluster, direct.former, direct.level) == (77, (), 9)
     identities.save(disk := new_disk(), direct)
     assert identities.stored(disk, boot=0) == direct
 

@@ -8,7 +8,7 @@ from host_world import NAMES, PORT, QUIET, SECOND, HostCluster
 
 from raftq.base.limits import FEATURE_LEVEL, MAX_FRAME_BYTES_BEFORE_AUTH
 from raftq.base.wire import errors, forwarding
-from raftq.base.wire.feature_level import level_features
+from raftq.base.wire.feature_level import level_feature
 from raftq.base.wire.frames import FrameKind, FrameReader, encode_frame
 from raftq.base.wire.handshake import PeerHello, encode_peer_hello
 from raftq.errors import ClusterMismatch, ConnectionFailed, UnsupportedVersion
@@ -72,7 +72,7 @@ def visit(world, name, **changes):
     member = identity.member(node)
     facts = {
         "versions": (1,),
-        "features": level_features(FEATURE_LEVEL),
+        "features": (level_feature(FEATURE_LEVEL),),
         "lineage": world.nodes[node].host.lineage(name) if node in world.nodes else None,
         "cluster": identity.cluster,
         "node": node,
@@ -248,7 +248,7 @@ def test_a_frame_read_together_with_the_peer_hello_may_have_full_size(world):
     stranger = visit(world, "n2", silent=True)
     identity = world.nodes["n2"].host.identity
     member, lineage = identity.member("n1"), world.nodes["n1"].host.lineage("n2")
-    hello = PeerHello((1,), level_features(FEATURE_LEVEL), identity.cluster, "n1", member.incarnation, 1, lineage)
+    hello = PeerHello((1,), (level_feature(FEATURE_LEVEL),), identity.cluster, "n1", member.incarnation, 1, lineage)
     request = forwarding.encode_forward(FrameKind.PUBLISH, bytes(MAX_FRAME_BYTES_BEFORE_AUTH), hops=1)
     stranger.transport.write(
         b"".join(

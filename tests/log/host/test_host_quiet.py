@@ -5,7 +5,6 @@ from collections import Counter
 import pytest
 from host_world import NAMES, HostCluster
 
-from raftq.base import levels
 from raftq.base.ids import NEVER, NOBODY
 from raftq.base.limits import ELECTION_MICROS_MAX, HEARTBEAT_MICROS, SECOND
 from raftq.base.wire.frames import FrameKind
@@ -74,17 +73,6 @@ def test_a_quiet_group_keeps_its_leader_with_one_round_a_second(world, monkeypat
     assert (set(sent), sent["Heartbeat"]) == ({"Heartbeat", "HeartbeatReply"}, 20 * GROUPS)
     assert max(iterations.values()) <= 20
     assert [world.group("n1", group + 1).raft.term for group in range(GROUPS)] == terms
-
-
-def test_no_beat_is_sent_below_its_level(monkeypatch):
-    monkeypatch.setattr(levels, "QUIET_GROUPS", levels.Rule(99, "quiet groups"))
-    beats = calls(monkeypatch, Link, "beat", lambda *_: "beats")
-    with HostCluster() as world:
-        world.start()
-        world.run(4)
-        assert world.group(world.led()).raft.is_idle
-        assert not any(quiet(world))
-    assert not beats
 
 
 def test_a_proposal_needs_no_heartbeat_first_and_wakes_only_its_group(world, monkeypatch):

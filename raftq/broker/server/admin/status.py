@@ -324,7 +324,7 @@ class StatusOperations:
 
 def _next_level(outlook: LevelOutlook, *, with_addresses: bool) -> ops.NextLevel:
     def described(encounter: Encounter) -> str:
-        return f"{encounter.who} ({encounter.address})" if with_addresses and encounter.address else encounter.who
+        return f"{encounter.who} from {encounter.address}" if with_addresses and encounter.address else encounter.who
 
     # An old node is an obstacle already, and all its peers meet it.
     waits_for = outlook.obstacles or [f"{described(each)} is connected" for each in outlook.ongoing]

@@ -20,7 +20,7 @@ from raftq.base.env.streams import write, write_vectors
 from raftq.base.env.tls.contexts import covers, peer_hosts
 from raftq.base.limits import HANDSHAKE_MICROS, SECOND
 from raftq.base.security.pending_connections import Stage
-from raftq.base.wire import errors, handshake
+from raftq.base.wire import errors, forwarding, handshake
 from raftq.base.wire.connection import PING
 from raftq.base.wire.frames import Frame, FrameKind, FrameReader, encode_frame
 from raftq.errors import AuthenticationFailed, ClusterMismatch, ProtocolError, RaftqError, TlsError
@@ -43,6 +43,8 @@ COPY_BELOW_BYTES = 16 * 1024
 """Smaller frames are copied: a slice kept in Raft's in-memory log would pin its receive chunk."""
 
 _PADDING_TICKS = PADDING_MICROS // TICK_MICROS
+
+_FORWARDED_PING = b"".join(forwarding.encode_forward(FrameKind.PING))
 
 
 class PeerConnection(BufferedProtocol):
@@ -181,6 +183,9 @@ class PeerConnection(BufferedProtocol):
         elif kind == FrameKind.QUIET:  # The shared heartbeat of idle groups.
             self._liveness.beat = kind
             events.beat(node, body)
+        elif kind == FrameKind.FORWARD and body == _FORWARDED_PING:
+            pong = forwarding.encode_forward(FrameKind.PONG)
+            self._link.send(FrameKind.FORWARDED, *pong, stream=frame.stream)
         elif kind == FrameKind.FORWARD:
             events.forwarded(self._link, frame.stream, body)
         elif kind == FrameKind.FORWARDED:
