@@ -89,7 +89,8 @@ class RaftqError(Exception):
         self.outcome: Outcome = outcome or self.default_outcome
         self.retry_after = retry_after
         self.failed = failed
-        self.reason = reason
+        if reason is not None:
+            self.reason = reason
 
 
 class QueueNotFound(RaftqError):
@@ -353,7 +354,7 @@ class JobFailed(RaftqError):
 
     code = 63
     job_id: str = ""
-    reason: str = ""
+    reason: str = ""  # type: ignore[assignment]  # A job has reasons of its own.
     error: str = ""
     traceback: str = ""
 

@@ -12,8 +12,13 @@ from raftq.version import RELEASE_FEATURE
 
 VERSION: Final = "0.9.0"
 
-OLD_CLIENT_COUNTS: Final = ("old_consumers", "old_receivers", "node_old_receivers")
-"""The operations by which 0.9.0 counts clients that are too old to connect now. Each replies {"count": 0}."""
+FIXED_REPLIES: Final = {
+    "old_consumers": {"count": 0},
+    "old_receivers": {"count": 0},
+    "node_old_receivers": {"count": 0},
+    "pass_letters": {"passed": 0},
+}
+"""The operations that only 0.9.0 calls. A node has no older clients to count, and acknowledges no letters in bulk."""
 
 LEADERS_IGNORE_CURSORS: Final = True
 """A metadata leader of 0.9.0 deletes a log whose readers are behind, so the client checks that too."""

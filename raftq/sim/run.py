@@ -105,8 +105,6 @@ SHORT_PIN_MICROS = 500_000
 INDEX_ROWS = (4, 16, 64)
 PAGE_MESSAGES = (4, 16, 500)
 """Small, so that key indexes are written and merged, and reads take several pages."""
-PREVIEW_COSTS = (0, 1_100)
-"""With 0, a leader skips other subscriptions' redriven dead letters as it does in a deep backlog."""
 FILTERED_RANGES = (1, 8, 4_096)
 """With the small values, subscriptions forget which messages they have filtered out."""
 
@@ -242,7 +240,6 @@ def run_plan(seed: int, plan: SimPlan, *, table: bool = False) -> SimResult:
             patch("raftq.log.storage.keys.index.TAIL_ROWS", choose.choice(INDEX_ROWS)),
             patch("raftq.broker.server.keys.read.PAGE_MESSAGES", choose.choice(PAGE_MESSAGES)),
             patch("raftq.broker.queue.producing.filtering.KEPT_RANGES", choose.choice(FILTERED_RANGES)),
-            patch("raftq.broker.queue.consuming.preview.COPY_COST_MAX", choose.choice(PREVIEW_COSTS)),
             bounds.replaced(bounds.draw_small_bounds(seed) if _is_deep(seed, plan) else {}),
             collecting_warnings() if plan.programs else contextlib.nullcontext(),
         ):

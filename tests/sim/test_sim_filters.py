@@ -5,11 +5,10 @@ import random
 
 import pytest
 
-from raftq.base import levels
 from raftq.base.filters import Exact, Matcher, encode_filter
+from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL
 from raftq.broker.queue.producing import filtering
 from raftq.broker.queue.state.subscription import Subscription
-from raftq.broker.server.dead_letters.foreign_runs import ForeignMessageScan
 from raftq.broker.server.subscriptions import filter_changes
 from raftq.past.accounting.filters import wants
 from raftq.sim.checks import coverage
@@ -65,20 +64,14 @@ def test_a_campaign_has_filters_with_every_workload_action_and_setup():
     assert next_seed_for(CoveragePair("fair", coverage.FILTERING), 12) == 14
 
 
-def test_a_topic_waits_for_the_upgrade_and_then_has_every_effect():
-    result = short_run(None, ClusterSetup(has_users=True, level=levels.FILTERS.level - 1))
+@pytest.mark.parametrize("level", [LOWEST_LIVE_LEVEL, FEATURE_LEVEL])
+def test_a_topic_has_every_effect(level):
+    result = short_run(None, ClusterSetup(has_users=True, level=level))
     assert result.violations == ()
-    assert result.counters["subscribe filtered UnsupportedVersion not_applied"]
     assert result.counters["unmatched messages"]
-    assert result.counters["foreign letters passed over"]
+    if level == FEATURE_LEVEL:
+        assert not result.counters.get("foreign letters passed over")
     assert result.counters["calls denied in other subscriptions"]
-
-
-def test_a_leader_that_passes_over_wanted_messages_is_found(monkeypatch):
-    monkeypatch.setattr(ForeignMessageScan, "has", lambda *_: True)
-    runs = (short_run(None, ClusterSetup(has_users=True), seed) for seed in range(1, 10))
-    [found] = next(run.violations for run in runs if run.violations)
-    assert "never got its message" in found
 
 
 def test_filtered_ranges_that_pile_up_are_found(monkeypatch):

@@ -39,8 +39,6 @@ class TrialResults:
 
     tried: frozenset[str] = frozenset()
     """The nodes that have finished the trial, whatever its result."""
-    untried: frozenset[str] = frozenset()
-    """The nodes whose release has no trial. They count as if they had passed."""
     pending: frozenset[str] = frozenset()
     """The nodes whose trial had not ended when the caller stopped waiting."""
     disks: Mapping[str, str] = field(default_factory=dict)
@@ -52,7 +50,7 @@ class TrialResults:
 
     @cached_property
     def responding(self) -> frozenset[str]:
-        return self.tried | self.untried | self.pending
+        return self.tried | self.pending
 
     @cached_property
     def failed_connections(self) -> list[FailedConnection]:

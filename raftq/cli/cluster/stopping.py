@@ -97,8 +97,6 @@ async def until_spared(
                 if groups := _groups_that_need(machine, impact, stops["leaving"], trial, direct_links(status)):
                     break
             else:
-                if trial.untried:
-                    note(f"counted, but untried: {', '.join(sorted(trial.untried))}")
                 return
             if is_leaving:
                 await _announce(client, machine.names, is_leaving=False)

@@ -30,6 +30,7 @@ from raftq.broker.queue.ordering.key_backlog import KeyBacklog
 from raftq.broker.queue.ordering.per_key import PerKeyQueue
 from raftq.broker.queue.ordering.ready_queue import FifoQueue
 from raftq.broker.queue.ordering.traits import MessageTraits
+from raftq.broker.queue.producing import foreign as discarding_foreign
 from raftq.broker.queue.producing.admit import QueueAdmission
 from raftq.broker.queue.producing.conditions import ConditionChecker
 from raftq.broker.queue.state.group import QueueGroupState
@@ -648,7 +649,10 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # A receive creates a subscription again that has had a filter.
     "receive_recreates_unfiltered": [Wrap(coordinator._SubscriptionChange, "_check_filter", _returns(None))],
     # A receiver does not notice that a redriven dead letter is for another subscription.
-    "letter_returns_to_all": [Wrap(foreign, "_contains_name", _returns(False))],
+    "letter_returns_to_all": [
+        Wrap(foreign, "_contains_name", _returns(False)),
+        Wrap(discarding_foreign, "may_have_foreign", _returns(False)),
+    ],
     # A grant on one subscription covers all of its queue.
     "grant_covers_others": [
         Wrap(GrantPattern, "includes", lambda test, it, queue, _: test(it, queue, it.subscriptions))

@@ -329,6 +329,7 @@ def test_an_adoption_without_a_place_is_refused():
         "members": [],
         "founders": [],
         "replicas": [[9, "n2"]],
+        "level": 9,
     }
     with pytest.raises(ProtocolError):
         fresh.bootstrap.message("n1", memoryview(cbor.encode(fields)))

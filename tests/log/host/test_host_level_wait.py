@@ -223,7 +223,7 @@ def test_a_replaced_member_neither_forgets_an_encounter_nor_prolongs_the_wait(wo
     world.wipe("n3")
     world.start("n3")
     world.run(3)
-    world.carry_out(lambda client: client.cluster.replace("n3"))
+    world.carry_out(lambda client: client.replace_node("n3"))
     world.run(10)
     assert levels(world) == OLD
     later(world, DAY + HOUR)

@@ -65,12 +65,12 @@ def salvage_log(disk: Disk, directory: str, *, incarnation: int) -> SalvagedLog:
 
 
 def _is_filtered(machine: QueueMachine, header: bytes) -> bool:
-    """Whether a command publishes to a partition whose filters read the messages' headers."""
+    """Whether applying a command reads its messages' headers, for filters or for returned dead letters."""
     if not _is_stamp(header):
         return False
     stamp = batch.read_stamp(header)
     state = machine.partition_state(stamp.queue, stamp.partition)
-    return state is not None and state.filters.matcher is not None
+    return stamp.has_markers or (state is not None and state.filters.matcher is not None)
 
 
 class SalvagedBodies:

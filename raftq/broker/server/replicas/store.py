@@ -431,7 +431,7 @@ class ReplicaStore:
             self._note_lost(group)
             return False
         try:
-            self._run(group, work.replica, work.nodes, QueueMachine(), log)
+            self._run(group, work.replica, work.nodes, QueueMachine(queue_names=self._context.metadata.name_of), log)
         except (OSError, Corrupted) as error:
             with suppress(OSError):
                 log.close()
@@ -455,7 +455,7 @@ class ReplicaStore:
             try:
                 while opened and not self._context.stopped:
                     work, log = opened[0]
-                    self._run(work.group, work.replica, work.nodes, QueueMachine(), log)
+                    self._run(work.group, work.replica, work.nodes, QueueMachine(queue_names=self._context.metadata.name_of), log)
                     self._fresh.discard(work.replica)
                     opened.popleft()
             except (OSError, Corrupted) as failure:
