@@ -1,32 +1,69 @@
-"""Notices that the package was replaced under a running process, whose next imports would mix two releases."""
+"""Notices that raftq's files were replaced under a running process, and asks for a restart.
+
+A late import or a new child process would otherwise mix two releases. A parent calls `require_own_files` before
+it starts a child. It also tells the child its version, for `require_own_parent`: the files may change in between,
+or the parent may be of a release that does not check.
+"""
 
 import sys
-from importlib.machinery import PathFinder
+from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import module_from_spec
+from typing import Final
 
+from raftq.errors import UnsupportedVersion
 from raftq.version import VERSION
 
 
-def installed_version() -> str:
-    """Return the version of the files that an import would read now."""
-    spec = PathFinder.find_spec("raftq.version", sys.modules["raftq"].__path__)
-    if spec is None or spec.loader is None:  # A bundled program has no such files.
+def _find_version() -> ModuleSpec | None:
+    return PathFinder.find_spec("raftq.version", sys.modules["raftq"].__path__)
+
+
+_IS_BUNDLED: Final = _find_version() is None
+"""A bundled program has no files that could be replaced."""
+
+
+def installed_version() -> str | None:
+    """Return the version of the files that an import would read now, or None if they are gone."""
+    if _IS_BUNDLED:
         return VERSION
+    spec = _find_version()
+    if spec is None or spec.loader is None:
+        return None
     module = module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return str(module.VERSION)
+    try:
+        spec.loader.exec_module(module)
+    except FileNotFoundError:
+        return None
+    return getattr(module, "VERSION", None)  # An installer may not have filled the file yet.
+
+
+def _replaced(loaded: str | None, installed: str | None) -> str:
+    change = "removed" if installed is None else f"replaced by {installed}"
+    return f"raftq {loaded} was {change} while this process was running"
+
+
+def require_own_files() -> None:
+    """Refuse to start a child process from another release's files. Raises: UnsupportedVersion."""
+    installed = installed_version()
+    if installed != VERSION:
+        raise UnsupportedVersion(f"{_replaced(VERSION, installed)}; restart the process")
+
+
+def require_own_parent(parent_version: str | None) -> None:
+    """In a child process, refuse to serve a parent of another release. Raises: UnsupportedVersion."""
+    if parent_version != VERSION:
+        raise UnsupportedVersion(
+            f"raftq {VERSION} was installed while the parent process was running another release; restart that process"
+        )
 
 
 def require_own_client(package: str) -> None:
     """Refuse to load a package on top of another release's client. Raises: ImportError."""
     if "raftq.client.client" not in sys.modules:
         return
+    loaded = sys.modules["raftq.client"].LOADED_VERSION
     installed = installed_version()
-    # Releases up to 0.8.0 do not record it.
-    loaded = getattr(sys.modules["raftq.client"], "LOADED_VERSION", VERSION)
     if loaded != installed:
         raise ImportError(
-            f"raftq {installed} was installed after this process had loaded the client of {loaded}, "
-            f"so it cannot load {package}; restart the process",
-            name=package,
+            f"{_replaced(loaded, installed)}, so it cannot load {package}; restart the process", name=package
         )

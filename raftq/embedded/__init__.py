@@ -5,7 +5,6 @@ Embedding changes nothing global in the process: no logging setup, signal handle
     node, cluster, lifecycle       the public classes; `testing` has the pytest plugin's cluster
     runtime, thread, process       run a node on the caller's loop, a thread or a child process
     address, seeds, tls            a node's addresses and certificates
-    child_pickles                  a node's options, pickled for its child process
     cluster_link                   the client with which a node reaches another cluster of its federation
     wording                        names the arguments of `Node` in errors and logs
     real_environment               its real clock, disk, network and randomness

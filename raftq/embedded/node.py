@@ -87,9 +87,9 @@ class Node(Lifecycle[BlockingNode]):
         labels: Names and values that describe the node. Replicas are spread over "rack".
         expected_members: Warn if the stored members differ from these. The default is `members`;
             an empty mapping disables the check.
-        max_feature_level: Keep the cluster at this feature level, so that an upgrade can be rolled back.
-        raise_level_to: Raise an upgraded cluster to this feature level, once every node is up and supports
-            it. That ends the way back. Without it, such a cluster rises no higher than level 8.
+        max_feature_level: 9 holds an upgraded cluster at that feature level, so that it can return to raftq 0.9.0.
+        raise_level_to: 10 raises an upgraded cluster to that level as soon as every node is up and supports it,
+            which ends the way back. Otherwise it rises once it has met nothing of 0.9.0 for three days.
         election_timeout: Seconds without a leader before an election, 0.1 to 30; by default 0.3.
         heartbeat_interval: Seconds between heartbeats; by default a sixth of `election_timeout`.
         metrics_max_queues: How many queues get metrics of their own; by default 1,000.
@@ -177,8 +177,7 @@ class Node(Lifecycle[BlockingNode]):
             peer_advertise=peer_advertise,
             join=join,
             seeds=seeds,
-            replication_factor=3 if replication_factor is None else replication_factor,
-            is_replication_factor_given=replication_factor is not None,
+            replication_factor=replication_factor,
             groups=groups,
             labels=dict(labels or {}),
             expected_members=None if expected_members is None else dict(expected_members),

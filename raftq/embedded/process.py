@@ -25,7 +25,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftq import errors
-from raftq.base import levels
+from raftq.base import last_release
 from raftq.base.env.child_sockets import ChildEndpoint, Inherited, PrivateEndpoint, SharedEndpoint, network_namespace
 from raftq.base.env.disk import RealDisk
 from raftq.base.env.loop import run
@@ -33,10 +33,11 @@ from raftq.base.env.service_output import buffer_output, exit_at_once
 from raftq.base.env.signals import exit_after, stop_on_signal, survive_hangup
 from raftq.base.env.stdio import prepare_streams
 from raftq.base.env.threads import Promise, RealThread, unpatched_popen
+from raftq.base.installation import require_own_files, require_own_parent
+from raftq.base.limits import LOWEST_LIVE_LEVEL
 from raftq.base.observability.logs import configure, logger
 from raftq.broker.server import is_removal
 from raftq.embedded.address import format_address, parse_address
-from raftq.embedded.child_pickles import pickled_for_child
 from raftq.embedded.runtime import (
     ASK_SECONDS,
     NOT_RUNNING,
@@ -48,6 +49,7 @@ from raftq.embedded.runtime import (
 )
 from raftq.embedded.stop_warning import warn_of
 from raftq.embedded.wording import ArgumentWording
+from raftq.version import VERSION
 
 _log = logger("raftq.embedded")
 
@@ -60,7 +62,7 @@ _EXIT_SECONDS: Final = SHUTDOWN_SECONDS + 2
 _RETRY_SECONDS: Final = 0.05
 _PUBLIC_QUESTIONS: Final = frozenset({"unavailable_queues"})
 """What a worker may ask after it has dropped its privileges. Any local user can then ask the same."""
-_MAIN: Final = "from raftq.embedded.process import main; main()"
+_MAIN: Final = f"from raftq.embedded.process import main; main({VERSION!r})"
 
 
 class ProcessRuntime:
@@ -99,7 +101,7 @@ class ProcessRuntime:
             while not self._stopping.is_done:
                 self._run_once()
         except Exception as error:
-            self._wording.reword(error)  # The child may be of a release that names flags.
+            self._wording.reword(error)
             if not self._started.is_done:
                 self._started.set_exception(error)
             elif not is_removal(self._options.name, str(error)):  # The node has logged that.
@@ -126,12 +128,14 @@ class ProcessRuntime:
             if child is not None and not self._shared:
                 child.wait()
         elif child is not None and not (was_running and (self._shared or child.wait() == 0)):
+            require_own_files()  # The files may have changed while the child was starting.
             raise errors.RaftqError(f"the node's process exited with status {child.wait()}")
         elif was_running:
             _log.warning("node process exited; restarting it", node=self._options.name)
         self._stopping.wait(RESTART_SECONDS if was_running else _RETRY_SECONDS)
 
     def _spawn(self, inherited: Inherited) -> None:
+        require_own_files()
         self._child = child = unpatched_popen()(
             [sys.executable, "-P", "-c", _MAIN],
             stdin=subprocess.PIPE,
@@ -141,7 +145,7 @@ class ProcessRuntime:
             start_new_session=True,  # After Ctrl-C the application still needs it to flush.
         )
         level = logging.getLogger("raftq").getEffectiveLevel()
-        arguments = pickled_for_child((self._options, inherited, level))
+        arguments = pickle.dumps((self._options, inherited, level))
         try:
             RealThread(partial(child.communicate, arguments), name="raftq-node-reaper")
         except RuntimeError:  # The interpreter is exiting, and its last handlers need the node.
@@ -152,12 +156,12 @@ class ProcessRuntime:
         with hold.makefile("rb") as lines:
             for reply in map(json.loads, lines):
                 if "error" in reply:
-                    raise _decode_error(*reply["error"])
+                    raise _decode_error(reply)
                 if reply["name"] != self._options.name:
                     raise errors.ClusterMismatch(
                         f"{self._options.data} belongs to node {reply['name']!r}; give each node its own data directory"
                     )
-                if len({reply.get("network"), network_namespace()} - {None}) > 1:
+                if len({reply["network"], network_namespace()} - {None}) > 1:
                     raise errors.InvalidArgument(
                         f"{self._options.data} is in use by a node in another container; "
                         "processes that share a node must share a network"
@@ -173,8 +177,8 @@ class ProcessRuntime:
 
     def _request_level(self) -> None:
         """Pass on `raise_level_to`. It is a standing request, so a node that cannot take it fails no start."""
-        level = self._options.raise_level_to or 1
-        if not levels.EVERY_LOG.at(level):  # Lower levels need no request.
+        level = self._options.raise_level_to
+        if level is None or level < LOWEST_LIVE_LEVEL:
             return
         try:
             self._ask(f"request_level_{level}")
@@ -203,29 +207,20 @@ class ProcessRuntime:
         return await answer.get()
 
     def _ask(self, question: str) -> Any:
-        line = self._exchange(f"ask {question}")
-        if not line and self._exchange("status"):  # It runs, but ignores the request.
-            raise errors.UnsupportedVersion(
-                "the node's process runs an older release; stop all processes that share it, and start them again"
-            )
-        if not line:
-            raise errors.ConnectionFailed(NOT_RUNNING)
-        reply = json.loads(line)
-        if "error" in reply:
-            raise _decode_error(*reply["error"])
-        return reply["answer"]
-
-    def _exchange(self, request: str) -> bytes:
-        """Send a request, and return the line that answers it; empty if the connection ends first."""
         try:
             with self._endpoint.connect(ASK_SECONDS) as probe, probe.makefile("rb") as lines:
-                probe.sendall(f"{request}\n".encode())
+                probe.sendall(f"ask {question}\n".encode())
                 line = lines.readline()
         except TimeoutError:
             raise errors.Timeout("the node's process does not respond") from None
         except OSError:
-            return b""
-        return line if line.endswith(b"\n") else b""
+            line = b""
+        if not line.endswith(b"\n"):
+            raise errors.ConnectionFailed(NOT_RUNNING)
+        reply = json.loads(line)
+        if "error" in reply:
+            raise _decode_error(reply)
+        return reply["answer"]
 
     async def failed(self) -> BaseException:
         return await self._failed.get()
@@ -262,15 +257,20 @@ class ProcessRuntime:
                 self._give_up()
 
 
-def _encode_error(error: BaseException) -> list[Any]:
+def _encode_error(error: BaseException) -> dict[str, Any]:
     if isinstance(error, OSError) and error.errno:
-        return ["OSError", error.errno, error.strerror, error.filename and str(error.filename)]
-    return [type(error).__name__, str(error)]
+        return {"error": ["OSError", error.errno, error.strerror, error.filename and str(error.filename)]}
+    reason = error.reason if isinstance(error, errors.RaftqError) else None
+    return {"error": [type(error).__name__, str(error)], "reason": reason}
 
 
-def _decode_error(name: str, *arguments: Any) -> Exception:
-    kind: type[Exception] = OSError if name == "OSError" else getattr(errors, name, errors.RaftqError)
-    return kind(*arguments)
+def _decode_error(reply: dict[str, Any]) -> Exception:
+    name, *arguments = reply["error"]
+    if name == "OSError":
+        return OSError(*arguments)
+    kind: type[errors.RaftqError] = getattr(errors, name, errors.RaftqError)
+    [message] = arguments
+    return kind(message, reason=reply.get("reason") or last_release.reason_of(kind.code, message))
 
 
 class _NodeProcess:
@@ -318,9 +318,8 @@ class _NodeProcess:
         except Exception as error:
             failure = error
         if failure is not None:
-            await _send_last(self._holders, {"error": _encode_error(failure)})
+            await _send_last(self._holders, _encode_error(failure))
         elif self._greeting and (lost := self._runtime.lost_majorities):
-            # A holder of an older release takes every line for a greeting.
             holders = [self._last_holder] if self._last_holder else self._holders
             await _send_last(holders, {**self._greeting, "lost_majorities": lost})
         self._endpoint.remove_socket_file()
@@ -363,7 +362,7 @@ class _NodeProcess:
                 raise errors.ConnectionFailed(NOT_RUNNING)
             return {"answer": await self._runtime.ask(question)}
         except errors.RaftqError as error:
-            return {"error": _encode_error(error)}
+            return _encode_error(error)
 
     def _exit_if_unheld(self) -> None:
         """Exit if the process that started this one died before it could send `hold`."""
@@ -398,11 +397,13 @@ async def _send_last(writers: list[asyncio.StreamWriter], reply: dict[str, Any])
     await asyncio.sleep(_RETRY_SECONDS)  # Lets the loop write.
 
 
-def main() -> None:
+def main(parent_version: str | None = None) -> None:
     """The entry point of the child process."""
+    try:
+        require_own_parent(parent_version)
+    except errors.UnsupportedVersion as error:
+        sys.exit(str(error))
     options, inherited, level = pickle.load(sys.stdin.buffer)  # noqa: S301 - from the parent.
-    if isinstance(inherited, int):  # The parent runs release 0.2.0, and raftq was upgraded since.
-        inherited = Inherited(abstract_listener=inherited)
     prepare_streams()
     buffer_output()
     configure(level=level)

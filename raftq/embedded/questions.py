@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
-from raftq.base.limits import AUTOMATIC_LEVEL, FEATURE_LEVEL
+from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL
 from raftq.base.wire import operations as ops
 from raftq.broker.server import Node
 from raftq.embedded.readiness import unavailable_queues
@@ -76,10 +76,10 @@ _QUESTIONS: Final[dict[str, Callable[[Node], Awaitable[Any]]]] = {
     "removal_obstacle": _removal_obstacle,
     **{
         f"request_level_{level}": partial(_request_level, level=level)
-        for level in range(AUTOMATIC_LEVEL + 1, FEATURE_LEVEL + 1)
+        for level in range(LOWEST_LIVE_LEVEL, FEATURE_LEVEL + 1)
     },
 }
-"""Processes of different releases share a node, so a released name keeps its meaning."""
+"""During an upgrade, processes of two releases share a node, so a name keeps its meaning."""
 
 
 async def answer(node: Node, question: str) -> Any:

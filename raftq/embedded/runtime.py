@@ -14,7 +14,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from raftq.base import levels
+from raftq.base import last_release
 from raftq.base.env import Clock, Environment, Listener
 from raftq.base.env.container import memory_limit
 from raftq.base.env.descriptors import open_file_limit
@@ -22,7 +22,15 @@ from raftq.base.env.disk import RealDisk
 from raftq.base.env.entropy import RealEntropy, secure_bytes
 from raftq.base.env.network import RealNetwork, is_wildcard, own_host, parse_ip
 from raftq.base.env.offload import offload
-from raftq.base.limits import BALLAST_BYTES, FEATURE_LEVEL, MAX_NODE_NAME, MIB, READ_RETRY_MICROS, SECOND
+from raftq.base.limits import (
+    BALLAST_BYTES,
+    FEATURE_LEVEL,
+    LOWEST_LIVE_LEVEL,
+    MAX_NODE_NAME,
+    MIB,
+    READ_RETRY_MICROS,
+    SECOND,
+)
 from raftq.base.observability.logs import logger
 from raftq.base.security import scram
 from raftq.base.security.pending_connections import small_port_limit
@@ -81,7 +89,7 @@ class NodeOptions:
     peer_listen: str | None
     peer_advertise: str | None
     join: str | None
-    replication_factor: int
+    replication_factor: int | None
     groups: int
     labels: Mapping[str, str]
     expected_members: Mapping[str, str] | None
@@ -104,8 +112,6 @@ class NodeOptions:
     seeds: str | Sequence[str] | None = None
     erase_within: Duration | None = None
     raise_level_to: int | None = None
-    is_replication_factor_given: bool = False
-    """The factor itself is never None, because a child process of an older release would refuse that."""
 
 
 class BoundAddresses(NamedTuple):
@@ -215,9 +221,8 @@ class LoopRuntime:
             tls_facts=self._tls.facts if self._tls else None,
         )
         self._config = _with_membership(self._config, options)
-        given_factor = options.replication_factor if options.is_replication_factor_given else None
         self.given = GivenSettings(
-            replication_factor=given_factor,
+            replication_factor=options.replication_factor,
             groups=options.groups or None,
             peer_address=self._config.new_peer_address,
             admin_password=options.admin_password,
@@ -234,9 +239,6 @@ class LoopRuntime:
         config = replace(self._config, open_files=open_file_limit(), given=self.given)
         password, reset = self._options.admin_password, self._options.reset_admin_password
         if password is not None:
-            # Whether that feature level has users.
-            if not levels.USERS.at(config.max_feature_level):
-                raise InvalidArgument(f"{levels.USERS.requirement}; remove max_feature_level")
             verifier = await offload(scram.make_verifier, password, secure_bytes(scram.SALT_BYTES))
             config = replace(config, admin_verifier=verifier, reset_admin_password=reset)
         elif reset:
@@ -528,15 +530,19 @@ def _peer_argument(options: NodeOptions) -> str:
 
 def _check_feature_level(options: NodeOptions) -> None:
     highest = options.max_feature_level
-    if highest not in (None, *range(1, FEATURE_LEVEL + 1)):
-        raise InvalidArgument(f"max_feature_level must be 1 to {FEATURE_LEVEL}, not {highest!r}")
+    if highest not in (None, LOWEST_LIVE_LEVEL, FEATURE_LEVEL):
+        problem = f"max_feature_level must be {LOWEST_LIVE_LEVEL} or {FEATURE_LEVEL}, not {highest!r}"
+        if highest in range(1, LOWEST_LIVE_LEVEL):
+            problem += (
+                f"; a rolling upgrade starts at level {LOWEST_LIVE_LEVEL}, so raise the level with raftq "
+                f"{last_release.VERSION} first, or stop all nodes and remove --max-feature-level"
+            )
+        raise InvalidArgument(problem)
     supported = highest or FEATURE_LEVEL
     if options.raise_level_to not in (None, *range(1, supported + 1)):
         raise InvalidArgument(
             f"raise_level_to must be 1 to {supported}, which this node supports, not {options.raise_level_to!r}"
         )
-    if options.erase_within is not None and not levels.ERASURE.at(supported):
-        raise InvalidArgument(f"{levels.ERASURE.requirement}; remove it or max_feature_level")
 
 
 def _with_seeds(options: NodeOptions) -> NodeOptions:
@@ -572,11 +578,9 @@ def _own_peer_address(options: NodeOptions) -> str:
 
 def _with_membership(config: NodeConfig, options: NodeOptions) -> NodeConfig:
     """Apply `join`, `replication_factor` and a new peer address. Raises: InvalidArgument."""
-    factor: Any = options.replication_factor
-    if type(options.replication_factor) is not int or factor not in (1, 3, 5):
+    factor: Any = config.replication_factor if options.replication_factor is None else options.replication_factor
+    if type(factor) is not int or factor not in (1, 3, 5):
         raise InvalidArgument(f"the replication factor must be 1, 3 or 5, not {factor!r}")
-    if factor != config.replication_factor and not levels.SCALING.at(config.max_feature_level):
-        raise InvalidArgument(f"another replication factor than 3 needs feature level {levels.SCALING.level}")
     if options.join is not None:
         parse_url(options.join)
         if len(config.members) > 1:

@@ -1,6 +1,6 @@
 """Rewords what a node says for the program that embeds it: arguments of `Node` replace the flags of `raftq node`.
 
-The server writes each sentence once, with flags. Some come from peers of other releases or are stored in logs,
+The server writes each sentence once, with flags. Some come from peers or are stored in logs,
 so they are reworded where they leave the node. Commands, quoted values and the node's paths stay as they are.
 """
 

@@ -252,19 +252,12 @@ class _LimitedTlsProtocol(LimitedProtocol):
 
 
 class Port:
-    """uvicorn's protocol factory. Each worker process gets a copy before its first connection.
-
-    The name and the attributes must stay: a supervisor from before an upgrade pickles it for new workers.
-    """
+    """uvicorn's protocol factory. Each worker process gets a copy before its first connection."""
 
     def __init__(self) -> None:
         self._pending: PendingConnections[LimitedProtocol] = PendingConnections()
         self._tls: TlsAcceptor | None = None
         self._buffer = bytearray(64 * KIB)
-
-    def __reduce__(self) -> tuple[type["Port"], tuple[()]]:
-        """Let each worker build its own. After a rollback, it may lack the modules of the attributes."""
-        return Port, ()
 
     def __call__(self, **options: Any) -> asyncio.BaseProtocol:
         identity = options["app_state"]["tls"]

@@ -17,24 +17,27 @@ from typing import Final, cast
 
 import uvicorn
 from starlette.applications import Starlette
+from uvicorn.config import STARTUP_FAILURE
 
 from raftq.base.addresses import Address
 from raftq.base.env import loop
 from raftq.base.env.descriptors import raise_open_file_limit
 from raftq.base.env.network import listening_socket
 from raftq.base.env.service_manager import ServiceManager
-from raftq.base.env.service_output import buffer_output
+from raftq.base.env.service_output import buffer_output, exit_at_once
 from raftq.base.env.signals import exit_after, stop_on_signal
 from raftq.base.env.stdio import prepare_streams
 from raftq.base.env.tls.reloads import reload_on_hangup
+from raftq.base.installation import require_own_parent
 from raftq.base.observability import logs
-from raftq.errors import InvalidArgument
+from raftq.errors import InvalidArgument, UnsupportedVersion
 from raftq.gateway.app import create_app
 from raftq.gateway.clients import GatewayClients
 from raftq.gateway.protocol import RESPONSE_SECONDS, Port
 from raftq.gateway.settings import Settings
 from raftq.gateway.supervisor import GatewaySupervisor, heartbeat_pipe, send_heartbeats
 from raftq.gateway.tls import load_identity
+from raftq.version import VERSION
 
 _KEEP_ALIVE_SECONDS: Final = 65
 """Longer than the usual idle timeout of a load balancer, so that the balancer closes first."""
@@ -69,7 +72,10 @@ async def serving(settings: Settings) -> AsyncIterator[str]:
 
 
 def run(settings: Settings, workers: int, on_listening: Callable[[str], None], service: ServiceManager) -> None:
-    """Serve in `workers` processes until SIGTERM or SIGINT. `on_listening` gets the URL."""
+    """Serve in `workers` processes until SIGTERM or SIGINT. `on_listening` gets the URL.
+
+    Raises: as `serving` does; UnsupportedVersion if a worker dies after raftq's files were replaced.
+    """
     raise_open_file_limit()
     logs.configure()
     if workers == 1:
@@ -82,7 +88,7 @@ def run(settings: Settings, workers: int, on_listening: Callable[[str], None], s
         heartbeat_pipe(Path(shared)) as heartbeats,
     ):
         os.environ["PROMETHEUS_MULTIPROC_DIR"] = metrics
-        factory = partial(_worker_app, shared_directory=Path(shared))
+        factory = partial(_worker_app, shared_directory=Path(shared), parent_version=VERSION)
         supervisor = GatewaySupervisor(
             _config(settings, factory, workers),
             listener,
@@ -92,6 +98,8 @@ def run(settings: Settings, workers: int, on_listening: Callable[[str], None], s
         )
         on_listening(_endpoint(settings, listener))
         supervisor.run()
+    if supervisor.failure is not None:
+        raise supervisor.failure
 
 
 async def _serve_until_signal(settings: Settings, on_listening: Callable[[str], None], service: ServiceManager) -> None:
@@ -108,7 +116,7 @@ async def _serve_until_signal(settings: Settings, on_listening: Callable[[str], 
             service.stopping()
 
 
-def _worker_app(settings: Settings, shared_directory: Path) -> Starlette:
+def _worker_app(settings: Settings, shared_directory: Path, parent_version: str | None = None) -> Starlette:
     def stop_with_supervisor() -> None:
         if supervisor := multiprocessing.parent_process():
             supervisor.join()
@@ -118,6 +126,11 @@ def _worker_app(settings: Settings, shared_directory: Path) -> Starlette:
     prepare_streams()
     buffer_output()
     logs.configure()
+    try:
+        require_own_parent(parent_version)
+    except UnsupportedVersion as error:
+        _log.error("cannot start a worker", error=str(error))
+        exit_at_once(STARTUP_FAILURE)
     threading.Thread(target=stop_with_supervisor, daemon=True).start()
     app = create_app(settings, shared_directory)
     _freeze_start_up_objects()

@@ -3,8 +3,7 @@
 uvicorn's own check is answered by a thread, even if the event loop is stuck, and blocks the supervisor
 meanwhile. So each worker's loop sends heartbeats instead, which `raftq/base/env/freezes.py` judges.
 
-They go through a named pipe in the workers' shared directory. After an upgrade or a rollback in place, a
-supervisor starts workers of another release, so it cannot pass them a further argument.
+They go through a named pipe in the workers' shared directory.
 """
 
 import os
@@ -27,7 +26,9 @@ from uvicorn.supervisors.multiprocess import Multiprocess, Process
 from raftq.base.env.freezes import HEARTBEAT_SECONDS, FreezeDetector, ThreadProbe
 from raftq.base.env.service_manager import ServiceManager, repeat_on_loop
 from raftq.base.env.signals import STOP_SIGNALS
+from raftq.base.installation import require_own_files
 from raftq.base.observability import logs
+from raftq.errors import UnsupportedVersion
 
 _log = logs.logger("raftq.gateway")
 
@@ -54,7 +55,7 @@ def send_heartbeats(shared_directory: Path) -> None:
     try:
         descriptor = os.open(shared_directory / _PIPE_NAME, os.O_WRONLY | os.O_NONBLOCK)
     except OSError:
-        return  # The supervisor is of an older release, or gone.
+        return  # The supervisor is gone.
 
     def send() -> None:
         with suppress(OSError):  # The supervisor is behind, or gone.
@@ -91,13 +92,18 @@ class GatewaySupervisor(Multiprocess):
         self._watches: dict[int | None, _WorkerWatch] = {}
         """By pid."""
         self._checked_at = time.monotonic()
+        self.failure: UnsupportedVersion | None = None
+        """Set if the gateway has stopped because it needed a worker after raftq's files were replaced."""
         for number in STOP_SIGNALS:
             signal.signal(number, self._stop)
 
     def _stop(self, number: int, _frame: object) -> None:
-        """Begin the shutdown, with a deadline: uvicorn would wait without limit for a worker that is stuck."""
-        self._service.stopping()
         self.signal_queue.append(number)
+        self._limit_shutdown()
+
+    def _limit_shutdown(self) -> None:
+        """Set a deadline: uvicorn would wait without limit for a worker that is stuck."""
+        self._service.stopping()
         timer = threading.Timer(self._exit_seconds, self._kill_all)
         timer.daemon = True
         timer.start()
@@ -128,12 +134,13 @@ class GatewaySupervisor(Multiprocess):
             self._checked_at = time.monotonic()
             self._kill_frozen()
         for index, worker in enumerate(self.processes):
-            if worker.exitcode == STARTUP_FAILURE:
-                _log.error("a worker cannot start; stopping the gateway", pid=worker.pid)
+            if worker.exitcode is None:
+                continue
+            if not self._can_replace(worker):
+                self._limit_shutdown()
                 self.should_exit.set()
                 return
-            if worker.exitcode is not None:
-                self.processes[index] = self._replace(worker)
+            self.processes[index] = self._replace(worker)
         if all(self._watch(worker).has_started for worker in self.processes):
             self._service.ready()
 
@@ -159,15 +166,23 @@ class GatewaySupervisor(Multiprocess):
         for worker in self.processes:
             watch = self._watch(worker)
             activity = watch.probe.activity()
-            is_starting = not watch.has_started
-            if watch.detector.check(
-                activity, seconds=HEARTBEAT_SECONDS, is_starting=is_starting, may_be_older=is_starting
-            ):
+            if watch.detector.check(activity, seconds=HEARTBEAT_SECONDS, is_starting=not watch.has_started):
                 silent_seconds = watch.detector.silent_seconds
                 _log.error("a worker is frozen; killing it", pid=worker.pid, seconds=silent_seconds)
                 watch.detector.note_kill()
                 watch.detector.note_restart()
                 worker.process.kill()
+
+    def _can_replace(self, dead: Process) -> bool:
+        try:
+            require_own_files()
+        except UnsupportedVersion as error:
+            self.failure = error
+            return False
+        if dead.exitcode == STARTUP_FAILURE:
+            _log.error("a worker cannot start; stopping the gateway", pid=dead.pid)
+            return False
+        return True
 
     def _replace(self, dead: Process) -> Process:
         detector = self._watch(dead).detector

@@ -1,7 +1,6 @@
 """The protocol between a worker and its handler processes (`processes=`): length-prefixed pickles on sockets.
 
-After an upgrade, a running worker can start handler processes of the new release. So the classes here keep
-their names and fields, and new items must not break an older worker.
+Both sides run the same release (`raftq.base.installation`).
 
 The two sides share two socket pairs. A process whose handler has the main thread sends everything on the second,
 and reads its jobs from there, so that a job passes through no other thread. It sends no `Started`:
@@ -28,33 +27,20 @@ _LENGTH: Final = struct.Struct("!I")
 
 
 class Setup(NamedTuple):
-    """The first item that a process gets.
-
-    It must get no more fields, or a process that starts after a rollback cannot unpickle it.
-    """
+    """The first item that a process gets."""
 
     handler: bytes
     concurrency: int
     main: dict[str, Any]
-    """Tells `multiprocessing` how to import `__main__`. That ignores other keys, so new settings go here."""
+    """Tells `multiprocessing` how to import `__main__`."""
     is_tracing: bool
     has_create_spans: bool
     hooks: bytes = b""
     """Unpickled after the handler, whose module may set up what theirs need."""
     limits: ProcessLimits = ProcessLimits()
-    reports_dropped_lines: bool = False
-    """A worker that was started before an upgrade may not know `DroppedLines`."""
+    relays_control: bool = False
+    """Whether jobs' aborts and progress are relayed from and to the worker."""
     logs_to_stderr: bool = False
-
-    @property
-    def relays_control(self) -> bool:
-        """Whether the worker responds to `AskProgress`. One from before an upgrade never would."""
-        return bool(self.main.get("relays_control"))
-
-    @property
-    def relays_losses(self) -> bool:
-        """Whether the worker understands `TracksLosses`."""
-        return bool(self.main.get("relays_losses"))
 
 
 class HandlerLoaded(NamedTuple):
@@ -99,11 +85,6 @@ class RunHandler(NamedTuple):
     message: MessageCopy
     name: str = ""
     status: "DeliveryStatus | None" = None
-    """Only for a process that has sent `TracksLosses`. One from after a rollback could not read it."""
-
-
-class TracksLosses(NamedTuple):
-    """The process understands `DeliveryStatus`."""
 
 
 class DeliveryStatus(NamedTuple):
@@ -128,14 +109,9 @@ class Done(NamedTuple):
     memory: int = 0
     """The resident bytes of the process, if they are limited."""
     report: JobReport | None = None
-    """None if it is empty, so that a worker from before an upgrade can read the rest."""
-
-
-class FailedAt(NamedTuple):
-    """The source line at which the handler has failed. It is no field of `Done`, which older workers must read."""
-
-    job: int
-    location: str
+    """None if it is empty, which is faster to send."""
+    location: str = ""
+    """The source line at which the handler has failed."""
 
 
 class SettleCall(NamedTuple):
@@ -229,18 +205,12 @@ def encode(item: object) -> bytes:
     match item:
         case RunHandler(job, copy, name, status):
             item = "run", job, name, copy[:-1], tuple(copy.target), *(status or ())
-        case Done(job, reason, memory, None):
-            item = "done", job, reason, memory
-        case Done(job, reason, memory, JobReport(is_rejected, retry_delay, details)):
-            item = "done", job, reason, memory, is_rejected, retry_delay, details
-        case FailedAt(job, location):
-            item = "failed", job, location
+        case Done(job, reason, memory, None, location):
+            item = "done", job, reason, memory, location
+        case Done(job, reason, memory, JobReport(is_rejected, retry_delay, details), location):
+            item = "done", job, reason, memory, location, is_rejected, retry_delay, details
         case Started(job):
             item = "started", job
-        case SoftLimitExpired(subprocesses):  # A worker from before an upgrade ignores a tuple.
-            item = "expired", subprocesses
-        case Abort(job, is_forced):  # So does a process from after a rollback.
-            item = "abort", job, is_forced
     data = pickle.dumps(item)
     return _LENGTH.pack(len(data)) + data
 
@@ -252,16 +222,10 @@ def _decode(data: bytes | bytearray) -> Any:
             case "run", job, name, fields, target, *status:
                 copy = MessageCopy._make((*fields, Target._make(target)))
                 return RunHandler(job, copy, name, DeliveryStatus(*status) if status else None)
-            case "done", job, reason, memory, *report:
-                return Done(job, reason, memory, JobReport(*report) if report else None)
-            case "failed", job, location:
-                return FailedAt(job, location)
-            case "abort", job, is_forced:
-                return Abort(job, is_forced)
+            case "done", job, reason, memory, location, *report:
+                return Done(job, reason, memory, JobReport(*report) if report else None, location)
             case "started", job:
                 return Started(job)
-            case "expired", subprocesses:
-                return SoftLimitExpired(subprocesses)
     return item
 
 

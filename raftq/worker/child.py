@@ -26,11 +26,12 @@ from raftq.base.env.service_output import buffer_output, drain_output, dropped_l
 from raftq.base.env.signals import survive_hangup
 from raftq.base.env.stdio import prepare_streams
 from raftq.base.env.threads import RealThread
+from raftq.base.installation import require_own_parent
 from raftq.base.text.parsing import Duration
 from raftq.client import tracing
 from raftq.client.internal.messages import BaseMessage, CopiedSource, NackOptions, Settler
 from raftq.client.internal.threads import Bridge
-from raftq.errors import RaftqError, StaleReceipt
+from raftq.errors import RaftqError
 from raftq.federation.internal.messages import on_cluster
 from raftq.worker import channel
 from raftq.worker.dispatch import DispatchedJob, Outcome, settle_span
@@ -49,7 +50,6 @@ from raftq.worker.worker import refusing_workers
 
 _FLUSH_SECONDS: Final = 0.3
 _REPORT_SECONDS: Final = 1.0
-_POLL_SECONDS: Final = 1.0
 _LISTING_SECONDS: Final = 0.02
 """Jobs whose limits expire within this time share one listing of the subprocesses, which is slow."""
 _CLEAN_UP_SECONDS: Final = 10.0
@@ -135,9 +135,6 @@ class _HandlerServer:
     ) -> None:
         self._reports_memory = setup.limits.memory is not None
         self._relays_control = setup.relays_control
-        """Whether jobs' aborts and progress are relayed from and to the worker."""
-        self._relays_losses = setup.relays_losses
-        self._polls_losses = setup.relays_control and not setup.relays_losses
         self._statuses = StatusReceiver()
         self._on_exit = on_exit
         self._loop = asyncio.get_running_loop()
@@ -180,26 +177,9 @@ class _HandlerServer:
         _send_from_thread(self._worker, self._loop, channel.SoftLimitExpired(subprocesses))
 
     async def serve(self) -> None:
-        if self._relays_losses:
-            self._worker.send(channel.TracksLosses())
         self._worker.send(channel.HandlerLoaded())
-        if self._polls_losses:
-            self._spawn(self._poll_losses())
         await self.requests.ended.wait()
         kill_session(os.getpid())  # The worker is gone.
-
-    async def _poll_losses(self) -> None:
-        """Find the lost jobs among those that report, under a worker from before an upgrade, which tells of none."""
-        while True:
-            await asyncio.sleep(_POLL_SECONDS)
-            for number, control in list(self._controls.items()):
-                if control.latest is not None and (message := self._running.get(number)):
-                    try:  # An extension never shortens a deadline, so this one only asks.
-                        await self._remote.settle_extend([message], _POLL_SECONDS / 1_000)
-                    except RaftqError as error:
-                        if isinstance(error, StaleReceipt):
-                            assert isinstance(message.source, _JobSource)
-                            message.source.note_stale()
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)
@@ -259,10 +239,9 @@ class _HandlerServer:
 
     def _accept(self, request: channel.RunHandler) -> DispatchedJob:
         message = self._running[request.job] = self._message(request.job, request.message)
-        if request.status is not None or self._polls_losses:
-            status = request.status or channel.DeliveryStatus(request.job, sys.maxsize, "")
+        if request.status is not None:
             assert isinstance(message.source, _JobSource)
-            self._statuses.begin(status, message.source)
+            self._statuses.begin(request.status, message.source)
         job = DispatchedJob(message, None, _is_unsettled, options=JobOptions(request.name))
         if self._relays_control:
             control = RelayedControl(request.job, self._worker.send, self._loop)
@@ -279,14 +258,12 @@ class _HandlerServer:
     def _done(self, number: int, reason: Outcome, job: DispatchedJob) -> None:
         if control := self._controls.pop(number, None):
             control.close()
-        if job.location:
-            self._worker.send(channel.FailedAt(number, job.location))
-        if (lost := self._statuses.end(number)) and self._relays_losses:
+        if lost := self._statuses.end(number):
             self._worker.send(lost)
         report = job.report
         message = self._running.pop(number)
         memory = resident_bytes() if self._reports_memory else 0
-        done = channel.Done(number, reason, memory, None if report == _NO_REPORT else report)
+        done = channel.Done(number, reason, memory, None if report == _NO_REPORT else report, job.location)
         with settle_span(message, reason) if _is_unsettled(message) else nullcontext():
             self._worker.send(done)
 
@@ -350,8 +327,7 @@ async def _serve(
     server = bridge.call(lambda: _HandlerServer(sender, runner, bridge, is_async(handler), setup, on_exit))
     bridge.run(server.requests.open(connection))
     before_expiry.append(server.report_soft_limit)  # Before a soft time limit interrupts a job.
-    if setup.reports_dropped_lines:
-        bridge.call(server.report_dropped_lines)
+    bridge.call(server.report_dropped_lines)
 
     def begin() -> None:
         """Install the signal handlers and start serving. This runs on the main thread."""
@@ -378,7 +354,7 @@ def _fail_to_start(connection: socket.socket, reason: str) -> None:
     kill_session(os.getpid())  # Threads that the application has started must not keep it alive.
 
 
-def main() -> None:
+def main(parent_version: str | None = None) -> None:
     """Run a handler process. The first two arguments are the descriptors of the sockets to the worker."""
     connection, second = (socket.socket(fileno=int(each)) for each in sys.argv[1:3])
     for each in (connection, second):
@@ -391,6 +367,7 @@ def main() -> None:
     buffer_output(as_json=logs_json())
     with default_signals_in_forks():
         try:
+            require_own_parent(parent_version)
             setup = channel.receive_blocking(connection)
             handler, hooks = _load(setup)
         except Exception as error:

@@ -16,6 +16,7 @@ The worker keeps each message until its handler has ended, so a dead process los
    process's other jobs first get as long to finish as at a shutdown. Rule 7 applies too.
 9. A process whose other slots have been idle for `ISOLATION_SECONDS` for a message that runs alone is replaced,
    and finishes its handlers. Sharing it instead would hide which message crashes it.
+10. If a process is needed after raftq's files were replaced, the worker stops as after a signal, and then fails.
 """
 
 import asyncio
@@ -30,7 +31,7 @@ from raftq.base.backoff import Backoff
 from raftq.base.env.service_output import count_dropped_by_child
 from raftq.client.internal.deliveries import DeliveryWatch
 from raftq.client.internal.messages import BaseMessage
-from raftq.errors import InvalidArgument, StaleReceipt
+from raftq.errors import InvalidArgument, StaleReceipt, UnsupportedVersion
 from raftq.worker import channel
 from raftq.worker.control import Report
 from raftq.worker.dispatch import ISOLATION_SECONDS, NOT_STARTED, DispatchedJob, KilledOutcome, Outcome
@@ -118,7 +119,6 @@ class _ChildState:
     is_killed: bool = False
     """The worker has killed it, so its death says nothing about a message that is not overdue."""
     is_responsive: bool = False
-    tracks_losses: bool = False
     isolation_timer: asyncio.TimerHandle | None = None
     """It runs while a message that runs alone holds the other slots (rule 9)."""
     replace: asyncio.Event = field(default_factory=asyncio.Event)
@@ -301,7 +301,7 @@ class ProcessPool:
         call.started_ns = time.time_ns()
         message = call.job.message
         status = None
-        if child.tracks_losses and message.source.state is not None:
+        if message.source.state is not None:
             call.delivery_watch = DeliveryWatch(message, partial(_send_status, child.process, number))
             deadline_us, loss = call.delivery_watch.status()
             status = channel.DeliveryStatus(number, deadline_us, loss)
@@ -319,16 +319,14 @@ class ProcessPool:
                 if self._setup.concurrency > 1:  # Its other slots must not wait for a long job.
                     self._recycle(child, 0)
                 return
-            case channel.FailedAt(number, location):
-                child.calls[number].job.location = location
-                return
             case channel.Reported(number, progress):
                 if progress is not None and number in child.calls:
                     child.calls[number].job.control.post(progress)
                 return
             case channel.AskProgress(number) if number in child.calls:
                 self._spawn(self._send_progress(child, number, child.calls[number]))
-            case channel.Done(number, reason, memory, report):
+            case channel.Done(number, reason, memory, report, location):
+                child.calls[number].job.location = location
                 if report is not None:
                     report.control = child.calls[number].job.control
                     child.calls[number].job.report = report
@@ -354,8 +352,6 @@ class ProcessPool:
                     self._all_ready.set()
             case channel.HandlerLoaded(error):
                 child.start_error = error
-            case channel.TracksLosses():
-                child.tracks_losses = True
             case channel.DeliveryStatus(number, _, loss):
                 message = child.calls[number].job.message
                 message.source.lose(message.offset, loss)
@@ -553,6 +549,9 @@ class ProcessPool:
             longer = _RESTART_SECONDS.after(delay)
             try:
                 child = _ChildState(new_process())
+            except UnsupportedVersion as error:
+                self._fail(error)
+                return
             except (OSError, RuntimeError) as error:  # Out of processes or threads.
                 problem = str(error)
             else:

@@ -20,8 +20,10 @@ from typing import Any, Final
 from raftq.base.env import freezes
 from raftq.base.env.freezes import Activity, ThreadProbe
 from raftq.base.env.threads import is_patched
+from raftq.base.installation import require_own_files
 from raftq.client import tracing
 from raftq.errors import InvalidArgument
+from raftq.version import VERSION
 from raftq.worker.channel import Done, HandlerLoaded, ProcessChannel, RunHandler, Setup, Started
 from raftq.worker.hooks import Hooks
 from raftq.worker.jobs import SupervisedHandler
@@ -30,7 +32,7 @@ from raftq.worker.logs import log
 from raftq.worker.recycling import ProcessLimits
 from raftq.worker.watchdog import ProcessWatchdog, descendants, kill, kill_session
 
-_PROGRAM: Final = "import sys; sys.path[:] = sys.argv[3:]; from raftq.worker.child import main; main()"
+_PROGRAM: Final = f"import sys; sys.path[:] = sys.argv[3:]; from raftq.worker.child import main; main({VERSION!r})"
 _PROBE_SECONDS: Final = 2.0
 _DRAIN_SECONDS: Final = 0.5
 """How long a dead process's socket is read, in case a fork that escaped holds it open."""
@@ -61,8 +63,6 @@ def setup_for(
             "use `raftq worker --processes`, and patch in the handler's module"
         )
     main: dict[str, Any] = {"sys_argv": sys.argv}
-    main["relays_losses"] = True
-    main["relays_control"] = isinstance(handler, SupervisedHandler)
     module = sys.modules["__main__"]
     if not is_raftq_command:
         if name := getattr(module.__spec__, "name", None):
@@ -77,7 +77,7 @@ def setup_for(
         tracing.has_create_spans,
         pickled(hooks),
         limits,
-        reports_dropped_lines=True,
+        relays_control=isinstance(handler, SupervisedHandler),
         logs_to_stderr=is_raftq_command,
     )
 
@@ -91,9 +91,13 @@ def describe_exit(status: int) -> str:
 
 
 class HandlerProcess:
-    """One handler process and its two sockets. The constructor starts the process. Raises: OSError."""
+    """One handler process and its two sockets. The constructor starts the process.
+
+    Raises: OSError; UnsupportedVersion if raftq's files were replaced.
+    """
 
     def __init__(self, watchdog: ProcessWatchdog) -> None:
+        require_own_files()
         self._watchdog = watchdog
         self._loop = asyncio.get_running_loop()
         self._channel: ProcessChannel | None = None

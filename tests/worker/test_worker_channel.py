@@ -76,7 +76,3 @@ def test_a_job_takes_one_item_each_way_and_has_started_once_read(last, tmp_path,
         assert items.empty()
 
     asyncio.run(scenario())
-
-
-def test_an_abort_names_no_class_that_a_process_lacks_after_a_rollback():
-    assert b"raftq" not in encode(Abort(1, is_forced=False))
