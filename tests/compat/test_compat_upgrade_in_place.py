@@ -1,57 +1,34 @@
-"""A running parent replaces a dead child after the installed package has been upgraded or rolled back.
-
-The parent sends pickles to its child, so their classes must keep the released names.
-"""
+"""A running parent needs a new child after raftq's files were replaced, and asks for a restart."""
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
 import urllib.request
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from compat_processes import CURRENT, LEVELS, RELEASES, spawn, wait_for
+from compat_processes import CURRENT, spawn, wait_for
 
 from raftq.embedded import Node
-from raftq.jobs import Jobs
+from raftq.version import VERSION
 
 pytestmark = pytest.mark.cluster
 
-HOLDER = f"""
-import os, signal, sys, time
+LAST_RELEASE = "1adfc8adc"
+HOLDER = """
+import logging, os, signal, sys, time
 from raftq.embedded import Node
 
-with Node(data="data", run_in="process", max_feature_level={LEVELS[RELEASES[-1]]}) as node:
-    first = node.pid
+logging.basicConfig()
+with Node(data="data", run_in="process", shared={shared}, max_feature_level=9) as node:
     print("running", flush=True)
     input()
-    os.kill(first, signal.SIGTERM)
-    while node.pid in (None, first):
-        time.sleep(0.05)
-    node.ready()
-"""
-DIALER = """
-import asyncio
-from types import SimpleNamespace
-from raftq.embedded.runtime import LoopRuntime
-
-print("running", flush=True)
-input()
-node = SimpleNamespace(_options=SimpleNamespace(tls_ca=None))
-asyncio.run(LoopRuntime._dial(node, "raftq://127.0.0.1:1", "token", "ab"))  # This connects only on first use.
-"""
-SUPERVISOR = """
-import subprocess, sys
-from raftq.cli.servers.node_processes import children_of
-from raftq.cli.servers.node_settings import NodeSettings
-
-[child] = children_of([NodeSettings(name="n1", data="data", listen="127.0.0.1:0", peer_listen="127.0.0.1:0")], None)
-print("running", flush=True)
-input()
-program = "from raftq.cli.servers.node_processes import read_assignment; assert read_assignment().settings.name == 'n1'"
-subprocess.run([sys.executable, "-c", program], input=child.settings(None), check=True)
+    os.kill(node.pid, signal.SIGKILL if {shared} else signal.SIGTERM)
+    input()
+    assert node.pid is None
 """
 LATE_IMPORT = """
 import raftq
@@ -67,49 +44,29 @@ else:
     print("loaded")
 """
 HANDLER = """
-import os, pathlib
+import pathlib, time
 
 def handle(message):
-    if message.body == b"crash" and message.delivery_count == 1:
-        os._exit(3)
     pathlib.Path(message.body.decode()).touch()
-"""
-TASKS = """
-import os, pathlib, time
-from raftq.jobs import Jobs, current
-
-jobs = Jobs(queue_options={"visibility_timeout": 1, "backoff": 0.01})
-
-@jobs.task(name="export")
-def export():
-    if not pathlib.Path("first").exists():
-        pathlib.Path("first").touch()
-        while not pathlib.Path("switched").exists():
-            time.sleep(0.02)
-        os._exit(3)
-    try:
-        while not pathlib.Path("stopped").exists():
-            current().report(1)
-            pathlib.Path("reported").touch()
-            time.sleep(0.02)
-    except BaseException as error:
-        pathlib.Path("stopped").write_text(type(error).__name__)
-        raise
+    while message.body == b"long" and not pathlib.Path("finish").exists():
+        time.sleep(0.02)
 """
 
 
 class Installation:
     """A directory from which processes import raftq, first one version and then another."""
 
-    def __init__(self, directory, first, second):
+    def __init__(self, directory, first, second, sentence):
         self._second = second
+        self.sentence = sentence
         self.directory = directory
         self._package = directory / "raftq"
         self._package.symlink_to(first / "raftq")
 
     def switch(self):
         self._package.unlink()
-        self._package.symlink_to(self._second / "raftq")
+        if self._second is not None:
+            self._package.symlink_to(self._second / "raftq")
 
     @contextmanager
     def running(self, *arguments):
@@ -135,33 +92,43 @@ class Installation:
         assert "Traceback" not in self.log(), self.log()
 
 
-@pytest.fixture(params=["upgrade", "rollback"])
+@pytest.fixture(scope="module")
+def later_release(tmp_path_factory):
+    tree = tmp_path_factory.mktemp("later")
+    shutil.copytree(CURRENT / "raftq", tree / "raftq")
+    (tree / "raftq" / "version.py").write_text('VERSION = "99.0.0"')
+    return tree
+
+
+@pytest.fixture(params=["upgrade", "rollback", "later", "removal"])
 def installed(request, tree_of, tmp_path):
-    release = tree_of(RELEASES[-1])
+    if request.param == "upgrade":
+        sentence = f"raftq {VERSION} was installed while the parent process was running another release; restart that"
+        return Installation(tmp_path, tree_of(LAST_RELEASE), CURRENT, sentence)
     if request.param == "rollback":
-        return Installation(tmp_path, CURRENT, release)
-    return Installation(tmp_path, release, CURRENT)
+        second, change = tree_of(LAST_RELEASE), "replaced by 0.9.0"
+    elif request.param == "later":
+        second, change = request.getfixturevalue("later_release"), "replaced by 99.0.0"
+    else:
+        second, change = None, "removed"
+    sentence = f"raftq {VERSION} was {change} while this process was running; restart the process"
+    return Installation(tmp_path, CURRENT, second, sentence)
 
 
-def test_an_application_restarts_its_embedded_node(installed):
-    with installed.running("-c", HOLDER) as holder:
+@pytest.mark.parametrize("shared", [False, True])
+def test_an_application_is_told_why_its_embedded_node_stays_down(installed, shared):
+    with installed.running("-c", HOLDER.format(shared=shared)) as holder:
         installed.wait_for("the node", lambda: "running" in installed.log())
         installed.switch()
         print(file=holder.stdin, flush=True)
-        installed.wait_for("the new node", lambda: holder.poll() is not None)
+        installed.wait_for("the failure", lambda: "node process failed" in installed.log())
+        print(file=holder.stdin, flush=True)
+        installed.wait_for("the exit", lambda: holder.poll() is not None)
         assert holder.returncode == 0, installed.log()
+        assert installed.log().count(installed.sentence) == 1
 
 
-def test_a_node_loads_its_link_to_other_clusters(installed):
-    with installed.running("-c", DIALER) as dialer:
-        installed.wait_for("the imports", lambda: "running" in installed.log())
-        installed.switch()
-        print(file=dialer.stdin, flush=True)
-        installed.wait_for("the link", lambda: dialer.poll() is not None)
-        assert dialer.returncode == 0, installed.log()
-
-
-@pytest.mark.parametrize("installed", ["upgrade"], indirect=True)
+@pytest.mark.parametrize("installed", ["upgrade", "rollback"], indirect=True)
 @pytest.mark.parametrize(
     ("first", "late", "says"),
     [
@@ -181,47 +148,45 @@ def test_a_late_import_works_or_asks_for_a_restart(installed, first, late, says)
         assert installed.log().strip().endswith(says)
 
 
-def test_a_child_of_a_node_reads_the_settings_of_its_supervisor(installed):
-    with installed.running("-c", SUPERVISOR) as supervisor:
-        installed.wait_for("the settings", lambda: "running" in installed.log())
-        installed.switch()
-        print(file=supervisor.stdin, flush=True)
-        installed.wait_for("the child", lambda: supervisor.poll() is not None)
-        assert supervisor.returncode == 0, installed.log()
-
-
-def test_a_worker_replaces_a_handler_process(installed):
+@contextmanager
+def worker_of(installed, *flags):
+    """Yield a worker with these flags, and a client of its queue."""
     (installed.directory / "handlers.py").write_text(HANDLER)
-    with Node(data=installed.directory / "data") as node, node.client() as client:
+    with Node(data=installed.directory / "data", max_feature_level=9) as node, node.client() as client:
         client.create_queue("jobs")
-        client.send("jobs", b"first")
-        command = ["-m", "raftq", "worker", "handlers:handle", "--queue", "jobs", "--processes", 1]
-        with installed.running(*command, "--url", node.url):
-            installed.wait_for("the first job", (installed.directory / "first").exists)
-            installed.switch()
-            client.send("jobs", b"crash")
-            installed.wait_for("the second attempt", (installed.directory / "crash").exists)
-
-
-@pytest.mark.parametrize("installed", ["upgrade"], indirect=True)
-def test_a_superseded_attempt_stops_under_a_worker_of_the_release(installed):
-    directory = installed.directory
-    (directory / "tasks.py").write_text(TASKS)
-    with Node(data=directory / "data") as node, closing(Jobs(node.url)) as jobs:
-        command = ["-m", "raftq", "worker", "--app", "tasks:jobs", "--processes", 1]
-        with installed.running(*command, "--url", node.url) as worker:
+        command = ["-m", "raftq", "worker", "handlers:handle", "--queue", "jobs", "--url", node.url]
+        with installed.running(*command, *flags) as worker:
             installed.wait_for("the worker", lambda: "consuming" in installed.log())
-            job = jobs.remote("export").enqueue()
-            installed.wait_for("the first attempt", (directory / "first").exists)
-            installed.switch()
-            (directory / "switched").touch()
-            installed.wait_for("the second attempt", (directory / "reported").exists)
-            worker.send_signal(signal.SIGSTOP)
-            wait_for("the expiry", lambda: job.status().state != "in_flight")
-            worker.send_signal(signal.SIGCONT)
-            job.result(100)
-            assert (directory / "stopped").read_text() == "Superseded"
-            assert "Traceback" not in installed.log()
+            yield worker, client
+
+
+def waiting_jobs(client):
+    """The bodies that the queue still has, with their failures."""
+    return {message.body: message.failures for message in client.receive("jobs", max_messages=10, wait=5)}
+
+
+def test_a_worker_that_needs_a_process_stops_and_fails_no_job(installed):
+    with worker_of(installed, "--processes", 1, "--max-tasks", 1) as (worker, client):
+        installed.switch()
+        client.send_many("jobs", [b"first", b"second"])
+        installed.wait_for("the exit", lambda: worker.poll() is not None)
+        assert worker.returncode != 0
+        assert installed.sentence in " ".join(installed.log().splitlines()[-1:])
+        assert waiting_jobs(client) == {b"second": 0}
+
+
+@pytest.mark.parametrize("installed", ["later"], indirect=True)
+def test_a_worker_finishes_its_running_jobs_first(installed):
+    with worker_of(installed, "--processes", 2, "--max-tasks", 1) as (worker, client):
+        client.send("jobs", b"long")
+        installed.wait_for("the long job", (installed.directory / "long").exists)
+        installed.switch()
+        client.send_many("jobs", [b"first", b"second"])
+        installed.wait_for("the stop", lambda: "stopping" in installed.log())
+        (installed.directory / "finish").touch()
+        installed.wait_for("the exit", lambda: worker.poll() is not None)
+        assert installed.log().count(installed.sentence) == 1
+        assert waiting_jobs(client) == {b"second": 0}
 
 
 def workers_of(supervisor):
@@ -230,8 +195,15 @@ def workers_of(supervisor):
     return [int(pid) for pid in children if b"spawn_main" in Path(f"/proc/{pid}/cmdline").read_bytes()]
 
 
+def has_started(worker):
+    """Whether a gateway's worker has opened the pipe for its heartbeats."""
+    with suppress(FileNotFoundError):
+        return any(each.readlink().name == "heartbeats" for each in Path(f"/proc/{worker}/fd").iterdir())
+    return False
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="finds the worker processes in /proc")
-def test_a_gateway_replaces_its_worker_processes(installed):
+def test_a_gateway_that_needs_a_worker_process_stops(installed):
     pytest.importorskip("uvicorn", reason="needs the extra gateway")
 
     def is_serving():
@@ -242,15 +214,15 @@ def test_a_gateway_replaces_its_worker_processes(installed):
             return True
         return False
 
-    with Node(data=installed.directory / "data") as node:
+    with Node(data=installed.directory / "data", max_feature_level=9) as node:
         command = ["-m", "raftq", "gateway", "--workers", 2, "--listen", "127.0.0.1:0"]
         with installed.running(*command, "--url", node.url) as supervisor:
             installed.wait_for("the gateway", is_serving)
             wait_for("both workers", lambda: len(workers_of(supervisor)) == 2)
-            old = workers_of(supervisor)
-            for pid in old:
-                os.kill(pid, signal.SIGSTOP)
+            first, second = workers_of(supervisor)
+            wait_for("their imports", lambda: has_started(first) and has_started(second))
             installed.switch()
-            for pid in old:
-                os.kill(pid, signal.SIGKILL)
-            installed.wait_for("a new worker", is_serving)
+            os.kill(first, signal.SIGKILL)
+            installed.wait_for("the exit", lambda: supervisor.poll() is not None)
+            assert installed.log().count(installed.sentence) == 1
+            assert not Path(f"/proc/{second}").exists()
