@@ -8,7 +8,6 @@ the nodes whose replicas of it cannot vote, and never against all nodes.
 from collections.abc import Iterator
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.ids import METADATA_GROUP, GroupId
 from raftq.base.limits import SECOND
 from raftq.base.security.permissions import SYSTEM_QUEUES
@@ -61,18 +60,12 @@ async def unavailable_queues(node: Node) -> list[str]:
             f"node {node.config.name!r} does not know the queues yet: {'; '.join(not_ready(node))}",
             outcome="not_applied",
         )
-    leaderless = {each.group for each in machine.groups() if not _has_leader(node, each.group)}
+    leaderless = {each.group for each in machine.groups() if node.router.leaders.of(each.group) is None}
     return sorted(
         queue.name
         for queue in machine.queues()
         if queue.name not in SYSTEM_QUEUES and not leaderless.isdisjoint(queue.groups)
     )
-
-
-def _has_leader(node: Node, group: GroupId) -> bool:
-    if levels.LEADER_ANNOUNCEMENTS.at(node.host.identity.level):
-        return node.router.leaders.of(group) is not None
-    return node.router.is_reachable(group)  # Without a replica here, that is only a guess.
 
 
 def _recent_refusal(node: Node) -> str:

@@ -20,7 +20,7 @@ class OriginalPosition(NamedTuple):
 async def find_original(
     client: AsyncClient, queue: str, *, key: bytes, dedup_id: str, compares_key: bool
 ) -> OriginalPosition | None:
-    """Return the message that one with this key and id would duplicate. Below feature level 4, return None.
+    """Return the message that one with this key and id would duplicate.
 
     With `compares_key`, the original counts only if it is known to have the same key.
 

@@ -57,8 +57,7 @@ def _undescribed(task: TaskDefinition, call: Call) -> Incompatibility | None:
     return Incompatibility(
         "unchecked",
         "arguments",
-        f"its sender, such as one of raftq 0.7.0, has not described {name}, "
-        "so a change of that class could give the job a wrong value",
+        f"its sender has not described {name}, so a change of that class could give the job a wrong value",
         "Do not renumber an enum or reorder a named tuple until those jobs have run",
     )
 

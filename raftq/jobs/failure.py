@@ -1,6 +1,6 @@
 """Tells an `on_failure` task which job has failed, and why.
 
-This information is part of the call's body, so it is encrypted with the arguments. Older workers ignore it.
+This information is part of the call's body, so it is encrypted with the arguments.
 """
 
 from dataclasses import dataclass

@@ -163,9 +163,6 @@ class Job(Generic[Result_co]):
         """Cancel the job if it is waiting, also for a retry, and return whether it is cancelled.
 
         A job that a worker has received is not cancelled, even if it is only prefetched; see `abort`.
-
-        Raises:
-            UnsupportedVersion: The cluster is below feature level 6.
         """
         return self._backend.run(self._tracker.cancel())
 
@@ -177,12 +174,10 @@ class Job(Generic[Result_co]):
         """Make the job ready if it is scheduled or waits for a retry, and return whether that has ended a wait.
 
         The job keeps its id, its failures and its expiry, and still follows the earlier jobs of its key.
-        The first use raises the queue's group to feature level 8.
 
         Raises:
             AccessDenied: The user lacks the `manage` permission on the queue.
             InvalidArgument: The queue has timestamp order or SQS semantics, or the job's delay is over nine years.
-            UnsupportedVersion: The cluster is below feature level 8.
         """
         return self._backend.run(self._tracker.run_now())
 
@@ -201,7 +196,6 @@ class Job(Generic[Result_co]):
 
         Raises:
             AccessDenied: The user may not cancel the job, or write to the log of aborts.
-            UnsupportedVersion: The cluster is below feature level 6.
         """
         return self._backend.run(self._tracker.abort(_seconds(timeout)))
 

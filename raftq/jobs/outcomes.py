@@ -58,7 +58,7 @@ class JobOutcome(msgspec.Struct, kw_only=True):
     is_encrypted: bool | None = None
     """Whether the task's queue is encrypted, so that no error may quote its value.
 
-    It is None if the worker has no key, or is of release 0.8.0 or earlier.
+    It is None if the worker has no key, or has not recorded it.
     """
 
     may_be_acked_early: ClassVar[bool] = True

@@ -1,6 +1,6 @@
 """Recognizes a call that was dropped as a duplicate only because a deploy has renumbered an enum.
 
-An `IntEnum` appears as its number in a dedup id, and that cannot change: earlier releases must make the same
+An `IntEnum` appears as its number in a dedup id, and that cannot change: waiting jobs have such
 ids. So a new member can get the id of another member's job. The stored call reveals this, because it has the
 members' names. `cluster.py` then sends the call again with another id.
 """

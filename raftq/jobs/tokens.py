@@ -3,8 +3,7 @@
 A *token* is the dedup id of the latest job with some `unique` value, plus facts about its call. A later call
 reuses the token to be coalesced into that job.
 
-A token's body is its text and the layout of its call's arguments. Senders of earlier releases fail on a longer
-body, so all else is in headers.
+A token's body is its text and the layout of its call's arguments. All else is in headers.
 """
 
 import hashlib
@@ -40,7 +39,7 @@ class UniqueToken(NamedTuple):
     layout: str
     """JSON with the number of positional arguments and the names of the others; "" if they are too many."""
     terms: UniqueCallProperties | None
-    """None in a token of release 0.7.0."""
+    """None if the sender has not noted them."""
     types: str
     """A digest of the arguments' annotations; "" for plain JSON, or if the sender did not note them."""
     argument_names: tuple[str, ...]

@@ -9,11 +9,10 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any, NamedTuple
 
-from raftq.base.security.permissions import UNRESTRICTED, User
 from raftq.base.single_flight import SingleFlight
 from raftq.base.text.commands import raftq_command
-from raftq.client.internal.requests import BaseClient, lacks_operation
-from raftq.errors import AccessDenied, RaftqError
+from raftq.client.internal.requests import BaseClient
+from raftq.errors import AccessDenied
 
 
 class NeededGrant(NamedTuple):
@@ -27,19 +26,9 @@ class NeededGrant(NamedTuple):
         return f"{self.permission} on {self.queue}"
 
 
-async def current_user(client: BaseClient[Any]) -> User:
-    """Return the client's user with their grants. Raises: RaftqError."""
-    try:
-        return await client.whoami()
-    except RaftqError as error:
-        if not lacks_operation(error):
-            raise
-        return UNRESTRICTED  # Such a node has no users.
-
-
 async def check_may_send(client: BaseClient[Any], queue: str) -> None:
     """Check that the user may send to the queue, and has its encryption key. Raises: AccessDenied."""
-    user = await current_user(client)
+    user = await client.whoami()
     if not user.may("send", queue):
         raise AccessDenied(
             f"user {user.name!r} may not send to queue {queue!r}; an administrator can run "
@@ -53,7 +42,7 @@ async def require_grants(client: BaseClient[Any], action: str, needed: Iterable[
     distinct = dict.fromkeys(needed)
     if not distinct:
         return
-    user = await current_user(client)
+    user = await client.whoami()
     if missing := [str(grant) for grant in distinct if not user.may(*grant)]:
         raise AccessDenied(f"{action} also needs {', '.join(missing)}")
 

@@ -54,7 +54,7 @@ class WorkerReloader:
     def run(self, changes: Iterable[Sequence[Path]]) -> int:
         """Return the worker's exit status after a stop signal, or if it refuses its flags.
 
-        `changes` yields after each scan of the files, also if none has changed.
+        `changes` yields the changed files at short intervals, also if there are none.
         """
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, self._stop)

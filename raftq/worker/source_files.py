@@ -1,31 +1,19 @@
-"""Finds an application's Python files without importing them, and notices changes, for `--reload`.
+"""Finds an application's Python files without importing them, and watches them, for `--reload`."""
 
-It polls, which needs no library and also works in the mounted directories of containers.
-"""
-
+import logging
 import os
-import time
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
 from importlib.util import find_spec
+from itertools import takewhile
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 LIBRARY_DIRECTORIES: Final = frozenset({"site-packages", "dist-packages"})
 
 _IGNORED_DIRECTORIES: Final = LIBRARY_DIRECTORIES | {"__pycache__", "node_modules"}
 _ENVIRONMENT_MARKS: Final = frozenset({"pyvenv.cfg", "conda-meta"})
-_PAUSE_SECONDS: Final = 0.3
-_PAUSE_SECONDS_MAX: Final = 3.0
-_PAUSE_FACTOR: Final = 5
-"""A pause is this many times the CPU time of a scan, so that a large tree does not occupy a core."""
-
-
-class _FileVersion(NamedTuple):
-    """The attributes of a file that change when it is edited."""
-
-    modified_nanos: int
-    size: int
+_IDLE_MILLIS: Final = 300
+"""Without a change, the reloader looks after its child at this interval."""
 
 
 def source_directories(module: str) -> list[Path]:
@@ -54,43 +42,38 @@ def _directories_of(module: str) -> list[Path]:
 
 
 def changed_sources(directories: Sequence[Path]) -> Iterator[list[Path]]:
-    """Yield, after each scan, the files that were added, changed or removed since the one before."""
-    known = _scan(directories)
-    while True:
-        began = time.process_time()
-        found = _scan(directories)
-        pause = _PAUSE_SECONDS + _PAUSE_FACTOR * (time.process_time() - began)
-        yield sorted({Path(name) for name, _ in known.items() ^ found.items()})
-        known = found
-        time.sleep(min(pause, _PAUSE_SECONDS_MAX))
+    """Yield the source files that were added, changed or removed; at the latest after `_IDLE_MILLIS`, if none was."""
+    from watchfiles import Change, watch  # noqa: PLC0415 - only `--reload` needs it.
+
+    # Its line for each change would be the next change, if the output goes to a file in the project.
+    logging.getLogger("watchfiles").setLevel(logging.WARNING)
+    roots = [each for each in directories if each.is_dir()]
+    # With a filter, `watch` would not yield while other files, such as a log, keep changing.
+    for changes in watch(
+        *roots,
+        watch_filter=None,
+        debounce=_IDLE_MILLIS,
+        rust_timeout=_IDLE_MILLIS,
+        yield_on_timeout=True,
+        ignore_permission_denied=True,
+    ):
+        paths = {Path(name) for _, name in changes}
+        for change, name in changes:
+            if change is Change.added:  # A directory that is moved here is one change.
+                paths.update(Path(folder, file) for folder, _, files in os.walk(name) for file in files)
+        yield sorted(path for path in paths if any(_is_source(path, root) for root in roots))
 
 
-def _scan(directories: Iterable[Path]) -> dict[str, _FileVersion]:
-    versions = {}
-    for directory in directories:
-        for path in _python_files(directory):
-            with suppress(OSError):  # An editor may be replacing it.
-                status = path.stat()
-                versions[str(path)] = _FileVersion(status.st_mtime_ns, status.st_size)
-    return versions
+def _is_source(path: Path, root: Path) -> bool:
+    """Whether this is a .py file below `root`, and neither hidden, as editors' locks are, nor a library's."""
+    if path.suffix != ".py" or path.name.startswith(".") or root not in path.parents:
+        return False
+    return not any(map(_is_ignored, takewhile(lambda each: each != root, path.parents)))
 
 
-def _python_files(root: Path) -> Iterator[Path]:
-    """Yield the .py files below `root`, except hidden ones, such as editors' locks, and virtual environments."""
-    followed: set[Path] = set()
-    for directory, children, files in os.walk(root, followlinks=True):
-        if Path(directory).is_symlink():
-            target = Path(directory).resolve()
-            # A link to anything but a package may lead to a huge tree, and links can form a cycle.
-            if "__init__.py" not in files or target in followed:
-                children.clear()
-                continue
-            followed.add(target)
-        is_environment = not _ENVIRONMENT_MARKS.isdisjoint([*children, *files])
-        if is_environment and directory != str(root):
-            children.clear()
-            continue
-        children[:] = [name for name in children if name not in _IGNORED_DIRECTORIES and not name.startswith(".")]
-        for name in files:
-            if name.endswith(".py") and not name.startswith("."):
-                yield Path(directory, name)
+def _is_ignored(directory: Path) -> bool:
+    if directory.name in _IGNORED_DIRECTORIES or directory.name.startswith("."):
+        return True
+    if directory.is_symlink() and not (directory / "__init__.py").exists():
+        return True
+    return any((directory / mark).exists() for mark in _ENVIRONMENT_MARKS)

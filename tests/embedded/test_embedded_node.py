@@ -123,15 +123,24 @@ def levels_of(node):
 
 
 def test_a_running_shared_node_takes_the_level_that_a_later_process_asks_for(tmp_path, caplog):
-    raising = {"data": tmp_path, "shared": True, "raise_level_to": 9}
-    with Node(data=tmp_path, shared=True, max_feature_level=8), Node(**raising) as refused:
-        assert "does not take `raise_level_to`: the node's process is held at level 8" in caplog.text
-        assert max(levels_of(refused)) == 8
+    raising = {"data": tmp_path, "shared": True, "raise_level_to": 10}
+    with Node(data=tmp_path, shared=True, max_feature_level=9), Node(**raising) as refused:
+        assert "does not take `raise_level_to`: the node's process is held at level 9" in caplog.text
+        assert max(levels_of(refused)) == 9
+    caplog.clear()
     with Node(data=tmp_path, shared=True) as first:
-        with Node(data=tmp_path, shared=True) as silent:
-            assert max(levels_of(silent)) == 8
+        with Node(data=tmp_path, shared=True, raise_level_to=9) as content:
+            assert max(levels_of(content)) == 9
         with Node(**raising):
-            until(lambda: levels_of(first) == {9})
+            until(lambda: levels_of(first) == {10})
+    assert "does not take" not in caplog.text
+
+
+@pytest.mark.parametrize("options", [{}, {"run_in": "process"}, {"shared": True}])
+def test_a_pin_below_the_lowest_live_level_is_refused_before_anything_is_written(tmp_path, options):
+    with pytest.raises(raftq.InvalidArgument, match=r"must be 9 or 10, not 8; .* raise the level with raftq 0\.9\.0"):
+        Node(data=tmp_path / "data", max_feature_level=8, **options)
+    assert list(tmp_path.iterdir()) == []
 
 
 def test_a_shared_node_outlives_its_starter_and_is_restarted(tmp_path):

@@ -106,7 +106,7 @@ def test_values_commands_and_names_stay_intact(text, expected):
         ({"tls_cert": "node.pem"}, "tls_key", "--tls-key"),
         ({"advertise": "0.0.0.0"}, "advertise", "--advertise"),
         ({"admin_listen": "7600"}, "admin_listen", "--admin-listen"),
-        ({"erase_within": "1h", "max_feature_level": 5}, "erase_within", "--erase-within"),
+        ({"max_feature_level": 5}, "max_feature_level", "--max-feature-level"),
     ],
 )
 def test_a_mistake_is_named_as_it_was_written(tmp_path, given, argument, flag):

@@ -224,27 +224,17 @@ def test_a_wildcard_inside_a_word_gets_a_warning(site, name, caplog, value, coun
         assert output.count('{"warning": "the filter') == count
 
 
-@pytest.fixture
-def upgraded_site(request, tmp_path):
-    request.getfixturevalue("upgraded_clusters")
-    with closing(Site(tmp_path)) as site:
-        site.endpoint = site.gateway()
-        with raftq.Client(site.url) as site.client:
-            yield site
 
 
-def test_the_command_changes_a_filter_and_pages_keep_what_was_handled(upgraded_site, name):
-    site = upgraded_site
+def test_the_command_changes_a_filter_and_pages_keep_what_was_handled(site, name):
     site.client.create_queue(name, dedicated=True)
     site.client.subscribe(name, "billing", filter=PAID)
     send_one_of_each(site, name)
     site.client.ack(site.client.receive(name, subscription="billing", wait=60))
     update = ("queue", "update-subscription", name, "billing", "--filter")
-    assert "would raise group" in command(site, *update, "type=refund", "--dry-run")
-    first = " ".join(command(site, *update, "type=refund").split())
-    assert "to feature level 8" in first
-    assert "0.7.0 with filter= or --filter must upgrade first" in first
-    assert "level 8" not in command(site, *update, "type=refund.#")
+    assert json.loads(command(site, *update, "type=refund", "--dry-run", "--json"))["changed"]
+    assert json.loads(command(site, *update, "type=refund", "--json"))["changed"]
+    command(site, *update, "type=refund.#")
     assert not json.loads(command(site, *update, "type=refund.#", "--json"))["changed"]
     again = command(site, "queue", "subscribe", name, "billing", "--filter", json.dumps(PAID))
     assert "order.*.paid" not in again

@@ -1,4 +1,4 @@
-"""`raftq job run` and the "Run now" buttons. Each test has a new node, whose group is below level 8."""
+"""`raftq job run` and the "Run now" buttons."""
 
 import json
 import re
@@ -28,7 +28,6 @@ def shop(tmp_path):
         yield SimpleNamespace(site=site, client=client, retrying=retrying, behind=behind, scheduled=scheduled)
 
 
-@pytest.mark.usefixtures("upgraded_clusters")
 def test_the_command(shop):
     def job(*words, status=0):
         result = CliRunner().invoke(app, ["job", *words, "--url", shop.site.url])
@@ -40,11 +39,11 @@ def test_the_command(shop):
     job("run", shop.behind.id, shop.behind.id + "0", status=1)
     assert "did you mean 'shop.charge'" in job("run", "--queue", "default", "--task", "charge")
     dry = job("run", "--queue", "default", "--dry-run")
-    assert re.search("would raise .* level 8.* would make 3 jobs of shop.charge ready", dry)
+    assert "would make 3 jobs of shop.charge ready" in dry
     assert shop.client.describe_queue("default").ready == 0
 
     first = job("run", shop.behind.id, shop.behind.id)
-    assert re.search("this raised .* level 8.* made 1 job .* earlier job of its key", first)
+    assert re.search("made 1 job .* earlier job of its key", first)
     assert re.search("ready already .* earlier job of its key", job("run", shop.behind.id))
 
     _, advised, _ = job("retry", shop.retrying[0].id).split("`")
@@ -52,25 +51,23 @@ def test_the_command(shop):
     assert pasted.output == "made 1 job of shop.charge ready\n"
     shop.client.pause_queue("default")
     result = job("run", "--queue", "default", "--task", "shop.charge", "--json")
-    assert (result["ready"], result["paused_queues"], result["raised_groups"]) == (2, ["default"], [])
+    assert (result["ready"], result["paused_queues"]) == (2, ["default"])
     assert shop.scheduled.status().state == "delayed"
 
     shop.client.create_queue("sqs", semantics="sqs")
     assert "SQS semantics" in job("run", "--queue", "sqs", "--dry-run", status=1)
 
 
-@pytest.mark.usefixtures("upgraded_clusters")
 def test_the_buttons(shop):
     visitor = Visitor(shop.site.gateway())
     for path in ("/ui/jobs", f"/ui/jobs/job?id={shop.retrying[0].id}"):
-        assert re.search('/run" data-confirm="[^"]*feature level', visitor.get(path).text)
+        assert re.search('/run" data-confirm="Run ', visitor.get(path).text)
     assert "Run now" in visitor.read(f"/ui/jobs/job?id={shop.behind.id}")
     page = visitor.read(visitor.do("/ui/jobs/job/run", id=shop.behind.id))
-    assert re.search("Made 1 job ready.* earlier job of its key.* level 8", page)
+    assert re.search("Made 1 job ready.* earlier job of its key", page)
     assert "Run now" not in page
     assert "Run all retrying" in visitor.read("/ui/jobs")
     page = visitor.read(visitor.do("/ui/jobs/run", queue="default", task="shop.charge"))
     assert "Made 3 jobs ready" in page
-    assert "level 8" not in page
     assert shop.scheduled.status().state == "delayed"
-    assert visitor.get("/ui/jobs?made_ready=1&raised=<b>").status == 400
+    assert visitor.get("/ui/jobs?made_ready=1&behind_key=<b>").status == 400

@@ -356,18 +356,6 @@ async def test_only_a_current_signed_handle_requeues_a_lease(gateway):
         assert not replica.machine._state.sessions
 
 
-@simulated
-async def test_an_older_leader_gets_the_messages_back_as_a_timeout(gateway, monkeypatch):
-    async def refuse(request, _seconds):
-        if "requeue" in request:
-            raise InvalidArgument("settle_leases has no field 'requeue'")
-
-    await gateway.admin.create_queue("q")
-    await gateway.admin.send("q", b"x")
-    spy(monkeypatch, gateway.admin._router, "call", before=refuse)
-    await receive_and_leave(gateway, monkeypatch, "q")
-    [message] = await gateway.receive("q", WaitTimeSeconds=1)
-    assert message["Attributes"]["ApproximateReceiveCount"] == "2"
 
 
 @simulated

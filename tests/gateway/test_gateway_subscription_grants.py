@@ -292,7 +292,7 @@ def test_a_worker_and_the_commands_cause_no_denial(site, topic, tmp_path):
         return done.stdout
 
     as_admin = site.admin.create_token("admin").secret
-    assert "level 7" in run(f"user grant {topic.name} receive --queues {topic.own}", as_admin)
+    run(f"user grant {topic.name} receive --queues {topic.own}", as_admin)
     own, before = f"{topic.name} -s billing", topic.of_others()
     assert "poison" in run(f"dead peek {own}")
     assert "redrove 1" in run(f"dead redrive {own} 0/0")

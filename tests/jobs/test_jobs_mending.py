@@ -60,15 +60,9 @@ async def change_all(client, action, task, **options):
     return mending
 
 
-@pytest.mark.parametrize("is_older", [False, True])
 @pytest.mark.parametrize("options", [{}, {"priorities": 10}, {"ordering": "key"}])
-def test_each_state_is_listed_once_with_its_error(world, monkeypatch, is_older, options):
-    async def unknown_operation(*_, **__):
-        return None
-
+def test_each_state_is_listed_once_with_its_error(world, monkeypatch, options):
     monkeypatch.setattr(details, "PAGE_ROWS", 2)
-    if is_older:
-        monkeypatch.setattr(MessageWalker, "_details", unknown_operation)
 
     async def scenario(client):
         await client.create_queue("q", **options)

@@ -4,7 +4,7 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 import pytest
 
@@ -106,19 +106,30 @@ def test_processes_are_reloaded_and_end_with_a_killed_reloader(project, raftq_cl
         assert "ended in new" in process.stdout.read()
 
 
-def test_only_the_applications_own_python_files_count(project, monkeypatch):
-    monkeypatch.setattr(source_files, "_PAUSE_SECONDS", 0)
-    changes = source_files.changed_sources([project])
-    assert next(changes) == []
-    for name in "shop/new.py", "shop/.#new.py", ".git/a.py", "env/pyvenv.cfg", "env/a.py", "log":
-        (project / name).parent.mkdir(exist_ok=True)
-        (project / name).touch()
-    source = project / "shop/new.py"
-    assert next(changes) == [source]
-    source.read_text()
-    assert next(changes) == []
-    source.unlink()
-    assert next(changes) == [source]
+def changed_until_quiet(changes, count=1):
+    """The files that a watcher reports, until it has reported `count` and then pauses."""
+    found = set()
+    for paths in changes:
+        if not paths and len(found) >= count:
+            break
+        found.update(paths)
+    return found
+
+
+def test_only_the_applications_own_python_files_count(project):
+    with closing(source_files.changed_sources([project, project / "missing"])) as changes:
+        assert next(changes) == []
+        for name in "env/pyvenv.cfg", "env/a.py", ".git/a.py", "log", "shop/.#new.py", "shop/new.py":
+            (project / name).parent.mkdir(exist_ok=True)
+            (project / name).touch()
+        source = project / "shop/new.py"
+        assert changed_until_quiet(changes) == {source}
+        source.read_text()
+        assert next(changes) == []
+        source.parent.rename(project / "store")
+        assert changed_until_quiet(changes) == {project / "store/new.py"}
+        (project / "store/new.py").unlink()
+        assert changed_until_quiet(changes) == {project / "store/new.py"}
 
 
 def test_a_package_elsewhere_is_found_without_importing_it(project, monkeypatch):
@@ -130,14 +141,13 @@ def test_a_package_elsewhere_is_found_without_importing_it(project, monkeypatch)
         assert package.resolve() in source_files.source_directories(name)
 
 
-def test_a_linked_package_is_watched_but_no_other_link(project, tmp_path, monkeypatch):
-    monkeypatch.setattr(source_files, "_PAUSE_SECONDS", 0)
+def test_a_linked_package_is_watched_but_no_other_link(project, tmp_path):
     for name in "shared", "data":
         (tmp_path / name).mkdir()
         (project / name).symlink_to(tmp_path / name)
     (tmp_path / "shared/cycle").symlink_to(tmp_path / "shared")
-    changes = source_files.changed_sources([project])
-    assert next(changes) == []
-    (tmp_path / "shared/__init__.py").touch()
-    (tmp_path / "data/script.py").touch()
-    assert next(changes) == [project / "shared/__init__.py"]
+    with closing(source_files.changed_sources([project])) as changes:
+        assert next(changes) == []
+        (tmp_path / "data/script.py").touch()
+        (tmp_path / "shared/__init__.py").touch()
+        assert changed_until_quiet(changes) == {project / "shared/__init__.py"}

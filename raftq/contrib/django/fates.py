@@ -68,7 +68,7 @@ def position_of(message: BaseMessage) -> TaskPosition:
 def status_at(
     cluster: BackendQueues, position: TaskPosition, *, is_declared: bool, detects_forgotten: bool = False
 ) -> MessageStatus:
-    """Return the message's status. It is "unknown" in an outage, on older nodes and in a federation.
+    """Return the message's status. It is "unknown" in an outage and in a federation.
 
     Only with `detects_forgotten`, which can cost another request, may it be `FORGOTTEN`.
     A stored record can name any queue. Unless the backend declares it, it must belong to the application.

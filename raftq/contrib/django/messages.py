@@ -5,11 +5,6 @@ from datetime import UTC, datetime
 from django.conf import settings
 from django.utils import timezone
 
-from raftq.jobs.calls.format import Call, MalformedTask
-
-__all__ = ["Call", "MalformedTask", "from_seconds", "to_seconds"]
-"""The two classes were defined here in 0.5.0, and stored results name an error by its module."""
-
 
 def to_seconds(value: datetime) -> float:
     """Return seconds since 1970. A naive time, which Django allows without `USE_TZ`, is in `TIME_ZONE`."""

@@ -49,7 +49,7 @@ class TaskRecord(msgspec.Struct, kw_only=True, weakref=True):
     original: str | None = None
     """For a deduplicated task, the `shared_id` of the original's record."""
     position: TaskPosition | None = None
-    """Where the task's message is. None before the send, in a federation, and in the records of older releases."""
+    """Where the task's message is. None before the send, in a federation, and where a record does not say."""
     is_acked_early: bool = False
     """Middleware has acknowledged the message; the queue's status then says nothing about success."""
 

@@ -21,6 +21,7 @@ import msgspec
 from raftq import MessageStatus, Receipt
 from raftq.base.endings import TTL_EXPIRED
 from raftq.client.internal.results import UNKNOWN
+from raftq.contrib.django import legacy
 from raftq.contrib.django.api import TaskResultDoesNotExist, base
 from raftq.contrib.django.declared import UnknownTask, find_task
 from raftq.contrib.django.fates import FORGOTTEN, TaskEnded, TaskPosition
@@ -179,7 +180,10 @@ def _result_of(record: TaskRecord, result_id: str, alias: str) -> Any:
         priority=record.priority,
         run_after=_datetime_of(record.run_after),
     )
-    errors = [base.TaskError(exception_class_path=path, traceback=text) for path, text in record.errors]
+    errors = [
+        base.TaskError(exception_class_path=legacy.current_class_path(path), traceback=text)
+        for path, text in record.errors
+    ]
     result = base.TaskResult(
         task=task,
         id=result_id,

@@ -7,7 +7,7 @@ a message also names the highest version so far, so a backward search knows wher
 
 A key's history is *ascending* if its versions have all arrived in order. The last message says so, and thus
 spares a search from reading the others. A writer adds that mark only if it knows the earlier messages to be
-ascending. An older release adds no mark, so after its write the history counts as unordered until it is read whole.
+ascending. After a message without the mark, the history counts as unordered until it is read whole.
 """
 
 from typing import TypeVar

@@ -197,7 +197,7 @@ class AggregateHistories:
             queue_id = events.queue_id_of(last)
             is_ascending = events.is_ascending(last)
             if not is_ascending:
-                # An older writer leaves no mark. One read of the whole history makes up for that,
+                # The last message has no mark. One read of the whole history makes up for that,
                 # and the next save then stores the mark.
                 known = self._recall(key, queue_id, history.version)
                 was_checked = known is not None and known.is_ascending

@@ -29,6 +29,7 @@ Pure translation:
 
     arguments     queue arguments
     limits        the queue arguments for fairness and for rate and concurrency limits
+    legacy        the labels of queues that earlier releases have created
     mapping       names and messages
     dead_letters  the header `x-death`
 """

@@ -15,12 +15,9 @@ from raftq.base.limits import MAX_DELIVERY_LIMIT, MAX_PRIORITIES, MIB, SECOND
 from raftq.base.queue_options import DEFAULTS
 from raftq.base.reserved_names import KOMBU_DECLARED_LABEL, KOMBU_NAME_LABEL, KOMBU_PRIORITY_LABEL
 from raftq.client.options import QueueOptions
-from raftq.contrib.kombu import limits
+from raftq.contrib.kombu import legacy, limits
 
 Lifetime = Literal["permanent", "expiring", "auto-delete", "exclusive"]
-
-_UNKNOWN_LIFETIME: Final = "true"
-"""The label of a queue that release 0.8.0 or an earlier one has created."""
 
 QUORUM_DELIVERY_LIMIT: Final = 20
 """RabbitMQ's default for quorum queues."""
@@ -177,8 +174,9 @@ def changed_options(
             continue
         if key not in before and key in _HARMLESS:
             labels[key] = str(value)
+        # The queue may have a limit as a plain option, without its label.
         elif key == _TTL and config.get("message_ttl_us") == value * 1000:
-            labels[key], options["message_ttl"] = str(value), None  # Created by release 0.2.0.
+            labels[key], options["message_ttl"] = str(value), None
         elif key == _LENGTH and config.get("max_messages") == value:
             labels[key], options["max_messages"] = str(value), None
             labels[_OVERFLOW] = "drop-head" if "overflow" in config else "reject-publish"
@@ -202,7 +200,7 @@ def changed_options(
 
 def may_be_created_as(config: Mapping[str, Any], *lifetimes: Lifetime) -> bool:
     """Whether kombu has created the queue with one of these lifetimes, or with one that it did not record."""
-    return _labels_in(config).get(KOMBU_DECLARED_LABEL) in (*lifetimes, _UNKNOWN_LIFETIME)
+    return _labels_in(config).get(KOMBU_DECLARED_LABEL) in (*lifetimes, legacy.UNKNOWN_LIFETIME)
 
 
 def may_expire(config: Mapping[str, Any]) -> bool:

@@ -297,7 +297,7 @@ class DeclaredQueues:
     async def maintain_once(self) -> None:
         self._settings.clear()
         try:
-            # Permanent queues too: release 0.8.0 begins a lease with any temporary declaration.
+            # Permanent queues too, which ends a stray lease.
             for queue, declaration in [*self._declared.items(), *self._used.items()]:
                 await self._renew(queue, declaration)
             self._suspected = Counter({lease: self._suspected[lease] + 1 for lease in await self._expired()})

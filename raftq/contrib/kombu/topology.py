@@ -116,7 +116,7 @@ class RoutingTables:
 
 
 def alternate_of(exchange: str) -> str:
-    """The entry in `bindings` that names an alternate exchange. Release 0.2.0 knows no other table."""
+    """The entry in `bindings` that names an alternate exchange."""
     return f"\0alternate:{exchange}"
 
 

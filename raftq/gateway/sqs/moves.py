@@ -284,7 +284,7 @@ class _MoveTaskRunner:
                     return "CANCELLED"
                 if not letters:
                     break
-                if not may_remove:  # This needs more grants, and can raise the feature level.
+                if not may_remove:  # This needs more grants.
                     await check_removal(client, self._source.name)
                     may_remove = True
                 for name, group in groupby(letters[:size], lambda each: self._destination(each.message)):

@@ -15,7 +15,7 @@ from raftq.base.filters import Filter, encode_filter
 from raftq.base.observability.logs import logger
 from raftq.base.reserved_names import SQS_CREATED_LABEL, SQS_LABEL_PREFIX
 from raftq.base.security.permissions import User, names_subscription
-from raftq.errors import InvalidArgument, QueueExists, QueueNotFound, UnsupportedVersion
+from raftq.errors import InvalidArgument, QueueExists, QueueNotFound
 from raftq.gateway.listing import queue_names
 from raftq.gateway.sqs import attributes, content, filter_policy, permissions, redrive, scopes, sse, subscriptions
 from raftq.gateway.sqs.call import Json, QueueRequest, RequestShape, SqsCall
@@ -145,10 +145,7 @@ async def _create(call: SqsCall, request: _CreateQueueRequest, values: dict[str,
         options["max_message_bytes"] = size
         await sse.prepare_targets(call, options["dead_letter_queue"], size, is_marked=is_marked)
     options["labels"] = labels | request.tags
-    try:
-        await call.client.create_queue(name, semantics="sqs", **options)
-    except UnsupportedVersion:  # The cluster is below feature level 3.
-        await call.client.create_queue(name, **options)
+    await call.client.create_queue(name, semantics="sqs", **options)
     call.cache.clear()
 
 

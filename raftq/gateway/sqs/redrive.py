@@ -106,7 +106,7 @@ def _allow_text(call: SqsCall, words: list[str]) -> str:
 
 
 def _given_text(call: SqsCall, queue: SqsQueue, words: list[str]) -> str:
-    """The policy as it was given, unless an older gateway has changed it since."""
+    """The policy as it was given, unless its labels have been changed since."""
     try:
         text = documents.read(queue, _ALLOW_TEXT)
         return text if text and _words(call, text) == words else ""

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from raftq import AsyncClient
-from raftq.base.limits import MIB, OFFSET_MAX, SECOND
+from raftq.base.limits import MIB, SECOND
 from raftq.client.internal.message_walk import (
     MessageStateRange,
     MessageWalker,
@@ -20,9 +20,8 @@ from raftq.client.internal.message_walk import (
     WalkedMessage,
 )
 from raftq.client.internal.messages import BaseMessage, detach
-from raftq.client.internal.requests import lacks_operation
 from raftq.client.internal.state import adaptive_timeout, outside_of
-from raftq.errors import ProtocolError, RaftqError
+from raftq.errors import RaftqError
 
 MAX_MESSAGES: Final = 50_000
 MAX_BYTES: Final = 64 * MIB
@@ -38,7 +37,6 @@ RETRYING: Final = "retrying"
 """In a choice of states, the waiting messages that have failed."""
 FINISHED: Final = "finished"
 """Settled or discarded, and still in the log."""
-UNKNOWN: Final = "unknown"
 """The leader is too old to report states. Such messages pass every choice of states."""
 
 
@@ -174,12 +172,7 @@ class MessageBrowser:
 
 async def _rows_in(states: Container[str], walk: MessageWalker, partition: int, start: int) -> StatePage:
     """Return one page of the offset ranges that are in one of `states`, from the offset `start` on."""
-    try:
-        page = await walk.states_from(partition, start, fetches_errors=False)
-    except ProtocolError as error:
-        if not lacks_operation(error):
-            raise
-        return StatePage([MessageStateRange(start, OFFSET_MAX, UNKNOWN)], OFFSET_MAX, has_more=False)
+    page = await walk.states_from(partition, start, fetches_errors=False)
     rows = [row for row in page.rows if _is_among(row, states)]
     if FINISHED in states:
         finished = await walk.finished_between(partition, range(start, page.stop), page.rows)

@@ -71,7 +71,7 @@ async def details(visit: Visit, name: str, subscription: str, found: list[Peeked
 
     async def letter(peeked: PeekedMessage) -> DeadLetter | None:
         partition, offset = peeked.message.partition, peeked.message.offset
-        if peeked.state in {"dead", "unknown"}:
+        if peeked.state == "dead":
             with suppress(RaftqError):
                 letters = await visit.client.dead_letters(
                     name,

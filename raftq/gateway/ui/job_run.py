@@ -1,7 +1,5 @@
 """The actions behind the dashboard's "Run now" buttons, which make scheduled or retrying jobs ready at once."""
 
-from raftq.base import levels
-from raftq.base.text.level_notice import level_notice
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.job_lookup import find_requested_job, selection_of
@@ -31,10 +29,7 @@ async def run_all(visit: Visit, params: Params) -> str:
     except RaftqError as error:
         if not request.changed:
             raise
-        problem = f"stopped after {request.changed} of the jobs: {error}"
-        if groups := request.raised_groups:
-            problem += f"; {level_notice(levels.WAKES, groups)}"
-        raise RaftqError(problem) from error
+        raise RaftqError(f"stopped after {request.changed} of the jobs: {error}") from error
     return jobs_url("", **_result_params(request))
 
 
@@ -43,7 +38,6 @@ def _result_params(request: RunNow) -> dict[str, object]:
         "made_ready": request.changed,
         "behind_key": len(request.waiting_for_key) or None,
         "paused": len(request.paused_queues) or None,
-        "raised": ",".join(map(str, request.raised_groups)) or None,
     }
 
 
@@ -52,11 +46,8 @@ def run_outcome(params: Params) -> Context | None:
     changed = integer(params, "made_ready")
     if changed is None:
         return None
-    numbers = [integer({"raised": text}, "raised") for text in params.get("raised", "").split(",")]
-    groups = [number for number in numbers if number is not None]
     return {
         "changed": changed,
         "behind_key": integer(params, "behind_key"),
         "is_paused": bool(params.get("paused")),
-        "level_notice": level_notice(levels.WAKES, groups) if groups else "",
     }

@@ -16,7 +16,7 @@ from raftq.client.internal.requests import ControlRequests
 async def lags_among_removed(client: AsyncClient, queue: QueueDescription) -> dict[tuple[str, int], int]:
     """Ask the leaders for the exact lags, by cursor and partition, if messages were deleted from within the log.
 
-    Leaders of release 0.6.0 report none. Raises: RaftqError.
+    Raises: RaftqError.
     """
     if not any(partition.removed for partition in queue.partitions):
         return {}

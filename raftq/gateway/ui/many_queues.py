@@ -9,7 +9,6 @@ from raftq.client.internal.requests import ControlRequests
 from raftq.client.internal.results import with_dead_letter_depth
 
 FETCHED_MAX: Final = 10_000
-"""A cluster with more queues is at feature level 4, so its nodes accept `search` and `in_use`."""
 
 
 async def fetch(client: AsyncClient, fields: ops.GetStats, enough: int | None = None) -> list[QueueStats]:

@@ -184,7 +184,7 @@ async def cancel(visit: Visit, params: Params) -> str:
     await visit.require_same_queue(name, integer(params, "queue_id"))
     refuse_plans(name)  # A workflow's message must not be cancelled once the workflow has begun.
     positions = [(partition, offset)]
-    # `ready=True` opts in to feature level 6. A scheduled message does not need that, so try without it first.
+    # `ready=True` needs the permission `receive` too. A scheduled message does not, so try without it first.
     cancelled = await visit.client.cancel(name, positions)
     if not cancelled:
         cancelled = await visit.client.cancel(name, positions, ready=True)

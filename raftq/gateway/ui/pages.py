@@ -203,7 +203,7 @@ async def queues(sampler: StatsSampler, visit: Visit, params: Params) -> Context
 
 
 async def _node_memory(visit: Visit) -> dict[str, int]:
-    """Resident bytes by node. The page must also open on an older cluster, and on one in trouble."""
+    """Resident bytes by node. The page must also open on a cluster in trouble."""
     try:
         async with asyncio.timeout(_MEMORY_SECONDS):
             reply = await ControlRequests(visit.client).call(ops.NODE_MEMORY())
@@ -277,14 +277,6 @@ def is_only_read(queue: QueueStats, subscription: str) -> bool:
     return subscription == DEFAULT_SUBSCRIPTION and without_unused_backlog(queue) is not queue
 
 
-def _consumers(findings: ops.Findings) -> list[ops.NamedConsumer]:
-    """Return the subscription's consumers. An older node names only those that a reason mentions."""
-    if "consumers" in findings:
-        return findings["consumers"]
-    facts = (each["facts"] for each in findings["reasons"])
-    return next((each["holders"] for each in facts if "holders" in each), [])
-
-
 async def queue(sampler: StatsSampler, visit: Visit, params: Params) -> Context:
     context = await queue_context(visit, params, most_urgent)
     client, name, subscription = visit.client, params["name"], context["subscription"]
@@ -293,7 +285,7 @@ async def queue(sampler: StatsSampler, visit: Visit, params: Params) -> Context:
     if context["is_only_read"]:
         context["totals"] = _totals([shown], [shown.subscriptions[subscription]])
     may_receive = visit.user.may("receive", name, subscription)
-    findings = ops.Findings(reasons=[])
+    findings = ops.Findings(reasons=[], consumers=[])
     if may_receive:
         request = ops.WHY(name=name, subscription=subscription)  # Why nothing is delivered.
         findings = await ControlRequests(client).call(request)  # `why` leaves out the consumers.
@@ -314,7 +306,7 @@ async def queue(sampler: StatsSampler, visit: Visit, params: Params) -> Context:
         shown_anyway.add("no_consumer")
     return context | {
         "banners": [banner(each) for each in reasons if each.code not in shown_anyway],
-        "holders": _consumers(findings),
+        "holders": findings["consumers"],
         "description": description,
         "settings": description and queue_settings.describe(description),
         "cursors": cursors,

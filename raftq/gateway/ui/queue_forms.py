@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
-from raftq.errors import AccessDenied, InvalidArgument, QueueExists, QueueNotFound, UnsupportedVersion
+from raftq.errors import AccessDenied, InvalidArgument, QueueExists, QueueNotFound
 from raftq.gateway.settings import ANY_QUEUE
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 from raftq.gateway.ui.forms import require_confirmation
@@ -110,7 +110,7 @@ async def _limit_new_queue(visit: Visit, name: str, options: Options) -> None:
     """SQS has no attributes for delivery limits, so they are set after the queue is created."""
     try:
         await visit.client.update_queue(name, **options)
-    except (InvalidArgument, UnsupportedVersion) as error:
+    except InvalidArgument as error:
         raise InvalidArgument(
             f"queue {name!r} was created without its limits, so edit it to set them: {error}"
         ) from error
@@ -175,9 +175,6 @@ async def delete_form(visit: Visit, params: Params) -> Context:
     summary = await visit.client.get_queue(params["name"])
     context, is_log = await queue_context(visit, params), summary.config.get("retain") == "log"
     retained = context["queue"].retained_messages
-    if is_log and retained is None and not context["queue"].unavailable_partitions:  # Older nodes.
-        found = await visit.client.describe_queue(summary.name)
-        retained = sum(each.next_offset - each.first_offset for each in found.partitions)
     return context | {"is_protected": summary.config.get("protected"), "is_log": is_log, "retained": retained or 0}
 
 

@@ -83,10 +83,6 @@ _DONE: Final = {
     "user_created": "The user was created, without permissions.",
     "user_deleted": "The user was deleted.",
     "granted": "The permissions were granted.",
-    "subscription_granted": (
-        "The permissions were granted. A grant on a subscription opts the metadata log in to feature level 7, "
-        "which tools before 0.7.0 cannot read."
-    ),
     "revoked": "The permission was revoked.",
     "password": "The password was changed.",
     "token_revoked": "The token was revoked.",

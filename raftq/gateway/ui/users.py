@@ -5,7 +5,7 @@ from urllib.parse import quote
 
 from starlette.exceptions import HTTPException
 
-from raftq.base.security.permissions import CLUSTER_PERMISSIONS, PERMISSIONS, names_subscription
+from raftq.base.security.permissions import CLUSTER_PERMISSIONS, PERMISSIONS
 from raftq.errors import InvalidArgument
 from raftq.gateway.ui.forms import integer, require_confirmation
 from raftq.gateway.ui.sessions import VisitorSessions
@@ -73,8 +73,7 @@ async def grant(visit: Visit, params: Params) -> str:
         await visit.client.grant(params["name"], of_queues, queues)
     if of_cluster := [each for each in chosen if each in CLUSTER_PERMISSIONS]:
         await visit.client.grant(params["name"], of_cluster)
-    is_opt_in = bool(of_queues) and names_subscription(queues)
-    return user_url(params["name"], "subscription_granted" if is_opt_in else "granted")
+    return user_url(params["name"], "granted")
 
 
 async def revoke(visit: Visit, params: Params) -> str:

@@ -14,7 +14,7 @@ Formats and names
     job_state    decides a job's state from its status and its records
     flow_queues  recognizes a queue of flows by its name
     seen         a job together with its message
-    task_names   two functions that earlier releases offered
+    legacy       reads what earlier releases have stored
     flows        the stored data of flows: their steps and their progress
 Listing and finding
     scan         iterates over the jobs of a queue and its dead-letter queue

@@ -18,7 +18,7 @@ from raftq.errors import Conflict, RaftqError
 from raftq.jobs.calls.job_logs import ApplicationInfo, JobLog, JobRecord, JobRef
 from raftq.jobs.calls.log_names import ABORTS_LOG
 from raftq.jobs.calls.seen import WAITING
-from raftq.worker.grants import NeededGrant, current_user, require_grants
+from raftq.worker.grants import NeededGrant, require_grants
 
 AbortState = Literal["cancelled", "requested", "ended"]
 """A "requested" job may still be running. An "ended" one has succeeded, died or expired first."""
@@ -61,7 +61,7 @@ async def grants_to_abort(log: AbortLog, queue: str, *, is_running: bool) -> lis
     needed = [NeededGrant("send", queue), NeededGrant("receive", queue)]
     if not is_running:
         return needed
-    user = await current_user(log.client)
+    user = await log.client.whoami()
     if user.may("send", log.name) and not user.may("manage", log.name) and not await log.find():
         raise await log.creation_denied(await log.client.get_queue(queue))
     return [*needed, NeededGrant("send", log.name)]

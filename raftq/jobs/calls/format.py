@@ -15,16 +15,10 @@ import msgspec
 
 from raftq.base.reserved_names import SCHEDULE_HEADER
 from raftq.client.internal.messages import BaseMessage
+from raftq.jobs.calls import legacy
 
 PRIORITY_MAX: Final = 100
 _Timestamp = Annotated[float, msgspec.Meta(ge=0, le=2**37)]
-
-_TYPED_SUFFIX: Final = " (typed arguments)"
-"""Follows the task's name in the message of a call with `typed_arguments`. A worker of release 0.6.0 would
-pass text for them. It knows no task of this name, so it leaves the call to a newer worker."""
-
-_EXTENDED_SUFFIX: Final = " (extended)"
-"""Comes before that suffix if the call `is_extended`, and does the same to a worker of release 0.7.0."""
 
 _OPTIONAL_FIELDS: Final = (
     "dedup_id",
@@ -81,7 +75,7 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     annotated_by: str | None = None
     """In a call of an `on_failure`, the task that has failed. Its annotations apply too."""
     failed_job: FailedJob | None = None
-    """In a call of an `on_failure`, the job that has failed. A worker of release 0.7.0 leaves it out."""
+    """In a call of an `on_failure`, the job that has failed."""
     flow: InFlow | None = None
     shapes: list[dict[str, Any]] | None = None
     """The *shape*, a description of the sender's annotation, of each typed argument and then each hinted one."""
@@ -126,8 +120,6 @@ def _fields(call: Call) -> dict[str, Any]:
     for name in _OPTIONAL_FIELDS:
         if fields[name] is None:
             del fields[name]
-    if call.typed_arguments:
-        fields["task"] += _suffix(call)
     return fields
 
 
@@ -190,10 +182,7 @@ def body_with_digest(call: Call) -> bytes | None:
 
 
 def shortest_body(call: Call, body: bytes) -> bytes:
-    """Return the encoded call without its shapes or their digest, if a worker can do without them.
-
-    A call that fitted its queue in release 0.7.0 must not become too large because of those fields.
-    """
+    """Return the encoded call without its shapes or their digest, if a worker can do without them."""
     name, value = ("shapes", call.shapes) if call.shapes else ("types", call.types)
     if not value or call.is_extended:
         return body
@@ -206,12 +195,8 @@ def decode(body: bytes) -> Call:
     """Return the call in a message, with its arguments as plain JSON. Raises: MalformedTask."""
     call = _parse(body)
     if call.typed_arguments:
-        return msgspec.structs.replace(call, task=call.task.removesuffix(_suffix(call)))
+        return msgspec.structs.replace(call, task=legacy.without_suffixes(call.task, is_extended=call.is_extended))
     return call
-
-
-def _suffix(call: Call) -> str:
-    return _EXTENDED_SUFFIX + _TYPED_SUFFIX if call.is_extended else _TYPED_SUFFIX
 
 
 def _parse(body: bytes) -> Call:

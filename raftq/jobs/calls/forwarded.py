@@ -32,7 +32,7 @@ from raftq.worker.grants import NeededGrant
 _RETURNED_TOGETHER: Final = 100
 """A crash between the send and the removal can duplicate this many dead letters."""
 _NO_MESSAGE: Final = (0, 1 << 60)
-"""A request for this position checks permissions and the cluster's feature level, and changes no message."""
+"""A request for this position checks permissions, and changes no message."""
 _BEHIND: Final = "an earlier message with its key is in flight, is delayed or cannot be decrypted"
 
 

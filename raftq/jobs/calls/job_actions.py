@@ -28,7 +28,7 @@ from raftq.jobs.calls.ids import JobId
 from raftq.jobs.calls.returns import Sent
 from raftq.jobs.calls.scan import JobScan, JobSelection, ScanLeg
 from raftq.jobs.calls.seen import WAITING, MessageLocation, SeenJob
-from raftq.worker.grants import NeededGrant, current_user, require_grants
+from raftq.worker.grants import NeededGrant, require_grants
 
 Action = Literal["retry", "cancel"]
 ACTS_ON: Final[dict[Action, tuple[str, ...]]] = {"retry": ("dead",), "cancel": WAITING}
@@ -101,7 +101,7 @@ class RetryOrCancel:
 
     async def _check_retries(self, scan: JobScan, legs: list[ScanLeg], selection: JobSelection) -> None:
         """Scan once without changes, because a late job can need other grants than the first (rule 5)."""
-        if (await current_user(self.client)).may("admin"):
+        if (await self.client.whoami()).may("admin"):
             return
         needed: dict[NeededGrant, None] = {}
         for leg in legs:
@@ -185,10 +185,6 @@ class RetryOrCancel:
 
     async def _cancel(self, queue: str, jobs: list[SeenJob]) -> int:
         receipts = [job.held.receipt for job in jobs]
-        # A scheduled message needs no feature level 6, so try without it first.
-        are_scheduled = all(job.state == "scheduled" for job in jobs)
-        if are_scheduled and await self.client.cancel(queue, receipts) == len(jobs):
-            return len(jobs)
         return await self.client.cancel(queue, receipts, ready=True)
 
     async def _send_back(self, queue: str, dead_letter_queue: str, jobs: list[SeenJob]) -> dict[JobId, JobId]:

@@ -11,7 +11,7 @@ from raftq.base.security.permissions import SYSTEM_QUEUES
 from raftq.jobs.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG, RESULTS_LOG, is_application_log
 
 NO_WORKER_FOR_FLOWS: Final = (
-    "no worker takes flows; start one of raftq.jobs that is newer than raftq 0.7.0, and has send "
+    "no worker takes flows; start one of raftq.jobs that has send "
     f"and receive on the application's {FLOWS_QUEUE}, {JOURNAL_LOG} and {RESULTS_LOG}, and their key"
 )
 

@@ -26,14 +26,13 @@ from raftq.jobs.calls.own_queues import OwnQueues
 from raftq.jobs.calls.reading import call_in
 from raftq.jobs.calls.records import read_records
 from raftq.worker.error_texts import without_given_up
-from raftq.worker.grants import current_user
 
 NAMED_MAX: Final = 3
 """A flow's error names this many failed members."""
 
 _ERROR_LENGTH_MAX: Final = 500
 _NAMED_MEMBER: Final = re.compile(r" \(([^\s()]{1,200})\): [a-z ]{0,40}(?=; |\Z)")
-"""Matches the text of a `FailedMember` without an error. Workers of release 0.8.0 have stored it with one."""
+"""Matches the text of a `FailedMember` without an error. One that was stored with its error is left as it is."""
 
 
 class MemberErrors:
@@ -68,7 +67,7 @@ class MemberErrors:
         try:
             job = JobId.parse(text)
             # The grants are checked first, because a refused request would fill the audit trail.
-            self._user = user = self._user or await current_user(self._client)
+            self._user = user = self._user or await self._client.whoami()
         except RaftqError:
             return ""
         status = MessageStatus("unknown")

@@ -1,8 +1,7 @@
 """Defines and reads the notes that workers write for the tools: their schedules, and where jobs have failed.
 
 Each kind has a small log with the application's prefix. Nothing that runs a job depends on a note.
-The logs have no index of keys, which would raise their Raft groups' feature level without an opt-in.
-So readers scan the newest messages.
+The logs have no index of keys, so readers scan the newest messages.
 """
 
 import sys

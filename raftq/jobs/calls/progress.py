@@ -99,7 +99,7 @@ def first_job(message: BaseMessage) -> JobRef | None:
 async def progress_owner(log: ProgressLog, job: JobRef, first: JobRef | None) -> JobRef:
     """Return the job under which this one's progress is stored. Raises: RaftqError.
 
-    A copy has a record of its own if an older worker has run it, or if another job has taken the first one's
+    A copy has a record of its own if one is stored under it already, or if another job has taken the first one's
     position, as after a restore. Anyone can work out the id of a schedule's call, so only a copy in the
     same queue shares its record.
     """

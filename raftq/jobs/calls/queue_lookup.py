@@ -7,28 +7,22 @@ from typing import Any, Final
 from raftq import QueueClient, QueueSummary
 from raftq.base.backoff import Backoff
 from raftq.base.wire import operations as ops
-from raftq.client.internal.requests import BaseClient, ControlRequests, lacks_operation
+from raftq.client.internal.requests import BaseClient, ControlRequests
 from raftq.client.internal.results import require_complete
-from raftq.errors import RaftqError
 
 _RETRY_SECONDS: Final = Backoff(first=0.01, limit=0.5)
 _CREATION_SECONDS: Final = 5.0
 
 
 async def may_exist(client: BaseClient[Any], name: str, *, accepts_stale: bool = False) -> bool:
-    """Return whether the queue exists. An old node always gives True.
+    """Return whether the queue exists.
 
     Unlike `get_queue`, this adds nothing to the node's count of errors if the queue is missing.
 
     Raises: NoQuorum if the queue is missing from metadata that may be stale, unless `accepts_stale`.
     """
     wanted = ops.GetNames(prefix=name, after="", limit=1)
-    try:
-        names = await ControlRequests(client).queue_names(wanted)
-    except RaftqError as error:
-        if not lacks_operation(error):
-            raise
-        return True
+    names = await ControlRequests(client).queue_names(wanted)
     if name in names:
         return True
     if not accepts_stale:

@@ -21,7 +21,6 @@ from raftq.jobs.calls.job_state import JobState, Status, job_state
 from raftq.jobs.calls.log_names import RESULTS_LOG
 from raftq.jobs.calls.ownership import QueuesByName, belongs_to, by_name, owner_of
 from raftq.jobs.calls.seen import MessageLocation, SeenJob
-from raftq.worker.grants import current_user
 
 _RECORDS_MAX: Final = 20
 """The newest that are read of a job. Each attempt writes one or two, and the last ones count."""
@@ -209,7 +208,7 @@ class ResultLogs:
         A list checks this first, because its refused requests would fill the audit trail.
         """
         await self.listed_queues()
-        self._user = self._user or await current_user(self._client)
+        self._user = self._user or await self._client.whoami()
         log = owner_of(queue, self._queues) + RESULTS_LOG
         return log in self._queues and self._user.may("receive", log)
 

@@ -22,13 +22,14 @@ from typing import Final, NamedTuple
 
 from raftq import QueueDescription
 from raftq.base.batch import HeaderValue, encode_headers
-from raftq.base.batch.returned import addressee_of, marker_for
+from raftq.base.batch.returned import marker_for
 from raftq.base.filters import Matcher, encode_filter
 from raftq.base.limits import SECOND
 from raftq.base.queue_options import FILTERS_KEY
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX, FOREIGN_HEADER, RETURNED_HEADER, is_copied
 from raftq.client.internal.messages import BaseMessage
 from raftq.errors import RaftqError
+from raftq.jobs.calls import legacy
 
 _DESCRIBE_SECONDS: Final = 1.0
 """Describing a queue needs all of its Raft groups, and a return must not wait for one that it does not use."""
@@ -152,12 +153,8 @@ def _subscription_of(letter: BaseMessage, queue: str) -> str | None:
 
 
 def _died_as_foreign(letter: BaseMessage, queue: str, subscription: str, existing: Collection[str]) -> bool:
-    if letter.headers.get(FOREIGN_HEADER) is True:
-        return True
-    # A node of 0.6.0 sets no flag, but forwards the marker.
-    time_us = letter.source.time_us(letter.offset)
-    addressee = addressee_of(letter.headers, queue=queue, time_us=time_us)
-    return addressee != subscription and addressee in existing
+    is_flagged = letter.headers.get(FOREIGN_HEADER) is True
+    return is_flagged or legacy.died_as_foreign(letter, queue, subscription, existing)
 
 
 async def _filters_if_available(describe: Describe, queue: str) -> _SubscriptionFilters | None:

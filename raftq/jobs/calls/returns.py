@@ -30,7 +30,7 @@ from raftq.base.reserved_names import DEAD_HEADER_PREFIX, SQS_HEADER_PREFIX
 from raftq.base.task_groups import shielded
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.settings import OVERHEAD_BYTES, Keyring
-from raftq.errors import InvalidArgument, RaftqError, UnsupportedVersion
+from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs.calls.format import level_of
 from raftq.jobs.calls.progress import first_job_header
 from raftq.jobs.calls.reading import call_in
@@ -200,8 +200,6 @@ class DeadLetterReturner:
         for receiver, own in by_receiver.items():
             try:
                 statuses = await self.client.message_status(queue, own.values(), subscription=receiver)
-            except UnsupportedVersion:
-                continue  # Such a node has no filters.
             except InvalidArgument:
                 missed |= dict.fromkeys(own, missing_refusal(queue, receiver))
                 continue

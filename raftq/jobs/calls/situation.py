@@ -32,7 +32,7 @@ from raftq.jobs.calls.seen import WAITING, SeenJob
 
 _WHY_STILL_RUNNING: Final = (
     "A plain task stops at its next report, or at once with --processes. "
-    "A worker of raftq 0.7.0, or one without a grant for the log of aborts, lets it finish."
+    "A worker without a grant for the log of aborts lets it finish."
 )
 
 _CLOCK_SECONDS: Final = 5.0

@@ -18,7 +18,7 @@ from raftq.base.security.permissions import User
 from raftq.client.internal.message_walk import MessageStateRange, MessageWalker
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
-from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound, UnsupportedVersion
+from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound
 from raftq.jobs.calls.log_names import CREATE_FLAGS, FLOWS_QUEUE, JOURNAL_LOG
 from raftq.jobs.calls.seen import died_as_job, origin_of
 from raftq.jobs.checking.backlog import Backlog, OptionalBacklog
@@ -26,7 +26,6 @@ from raftq.jobs.checking.deployment import Deployment
 from raftq.jobs.checking.plans import FlowBacklog
 from raftq.jobs.checking.results import ResultBacklog
 from raftq.jobs.core.settings import RESULTS_LOG
-from raftq.worker.grants import current_user
 
 Progress = Callable[[int, int], None]
 """Takes the number of jobs that were read so far, and their total."""
@@ -54,7 +53,7 @@ async def gather(client: QueueClient[Any], deployment: Deployment, progress: Pro
     """Read everything that `assess` needs. Raises: RaftqError."""
     facts = DeploymentFacts()
     if isinstance(client, BaseClient):
-        facts.user = await current_user(client)
+        facts.user = await client.whoami()
         facts.abandoned = await deployment.abandoned_queues(client)
         await _gather_logs(client, deployment.settings.queue_prefix, facts)
     for name in dict.fromkeys(_queues_to_look_up(deployment)):
@@ -231,7 +230,7 @@ def _depth(queue: QueueDescription, subscription: str) -> int:
 def _noting_refusal(backlog: Backlog) -> Iterator[None]:
     try:
         yield
-    except (AccessDenied, InvalidArgument, UnsupportedVersion) as error:
+    except (AccessDenied, InvalidArgument) as error:
         backlog.refusal = str(error)
 
 

@@ -13,7 +13,6 @@ from raftq.base.env import ambient
 from raftq.base.single_flight import SingleFlight
 from raftq.client.internal.requests import BaseClient
 from raftq.errors import AccessDenied, RaftqError
-from raftq.worker.grants import current_user
 from raftq.worker.logs import describe, escape, log
 
 _WARN_EVERY_SECONDS: Final = 600
@@ -22,7 +21,7 @@ _GRANT_SECONDS: Final = 10.0
 
 async def is_granted(client: BaseClient[Any], permission: str | None, queue: str) -> bool:
     """Return whether the client's user has this permission on the queue, or for None may see it. Raises: RaftqError."""
-    user = await current_user(client)
+    user = await client.whoami()
     return user.sees(queue) if permission is None else user.may(permission, queue)
 
 

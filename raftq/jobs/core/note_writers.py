@@ -49,7 +49,7 @@ from raftq.jobs.calls.ownership import labeled_prefix
 from raftq.jobs.calls.queue_lookup import may_exist
 from raftq.jobs.calls.seen import job_id_of
 from raftq.jobs.core.log_access import is_granted
-from raftq.jobs.core.own_quota import may_have_storage_quota
+from raftq.jobs.core.own_quota import has_storage_quota
 from raftq.jobs.core.queues import provide_log
 from raftq.jobs.core.settings import RESULTS_LOG, Settings
 from raftq.jobs.core.workload import TaskSchedule
@@ -118,7 +118,7 @@ class _NoteLog:
         """Refuse to create the log for a user with a storage quota (rule 5). Raises: RaftqError."""
         if await may_exist(self._client, self.name):
             return
-        if await may_have_storage_quota(self._client):
+        if await has_storage_quota(self._client):
             raise InvalidArgument(
                 "a new log could use up this user's quota; an administrator can create it, "
                 "as docs/reference/job-views.md shows"

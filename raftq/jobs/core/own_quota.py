@@ -6,10 +6,7 @@ from raftq.base.wire import operations as ops
 from raftq.client.internal.requests import BaseClient, ControlRequests
 
 
-async def may_have_storage_quota(client: BaseClient[Any]) -> bool:
-    """Return whether the client's user may have a storage quota. Raises: RaftqError.
-
-    An older node does not say, so there it is True for any user of a secured cluster.
-    """
+async def has_storage_quota(client: BaseClient[Any]) -> bool:
+    """Return whether the client's user has a storage quota. Raises: RaftqError."""
     caller = await ControlRequests(client).call(ops.WHOAMI())
-    return caller.get("has_storage_quota", caller["name"] is not None)
+    return caller["has_storage_quota"]

@@ -222,7 +222,7 @@ def _hinted_shape(value: Any, hints: Sequence[TypeHint], *, is_remote: bool) -> 
 
 
 def _read_checked(data: Any, shape: _ShapeJson | None, hints: Sequence[TypeHint], *, is_typed: bool) -> Any:
-    """Decode one argument. A sender of release 0.7.0 gives no `shape`."""
+    """Decode one argument. A call may have no `shape`, as when its message had no room for one."""
     sent = None if shape is None else msgspec.convert(shape, Shape)
     if sent is None:
         value = read(data, *hints)

@@ -22,7 +22,7 @@ from raftq.base.limits import SECOND
 from raftq.base.queue_options import DEFAULTS
 from raftq.base.task_groups import at_most, cancel_all
 from raftq.client import tracing
-from raftq.client.internal.requests import BaseClient, lacks_operation
+from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.waiting import MessageWaits
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError, StaleReceipt
 from raftq.jobs.calls.borrowed_keys import check_key
@@ -128,7 +128,7 @@ class FlowConsumer:
                 await self._wait_for_queue()
             except RaftqError as error:
                 self._is_refused = not error.retriable
-                if self._is_refused and not lacks_operation(error):  # A node that old has no flows.
+                if self._is_refused:
                     _warn(f"this worker leaves flows to others: {describe(error)}")
                 await asyncio.sleep(_REFUSED_SECONDS if self._is_refused else _POLL_SECONDS)
             except Exception:  # Rule 2.

@@ -5,6 +5,6 @@ names a class to import. The writer reads its own JSON back, and refuses a value
 shape, a JSON description of its annotation. A reader whose annotation has another shape, as after a deploy,
 first translates the JSON by the names of fields and enum members.
 
-The basic format is that of release 0.7.0. The extended format also converts paths, URLs and pydantic's times,
-and leaves out a model's unset defaults. Only a value that needs it gets it, because 0.7.0 cannot read it.
+There are two formats. The extended one also converts paths, URLs and pydantic's times, and leaves out a model's
+unset defaults. Only a value that needs it gets it, because its shape cannot be left out of a large message.
 """

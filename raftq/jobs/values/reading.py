@@ -1,6 +1,6 @@
 """Converts the JSON of a task's argument or result to the type that its annotation names.
 
-`is_extended` selects the newer of two formats, which also converts paths, URLs and pydantic's times.
+`is_extended` selects the format that also converts paths, URLs and pydantic's times.
 
 Each annotation is compiled into a function once, when the first value reaches it.
 """

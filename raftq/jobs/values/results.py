@@ -79,7 +79,7 @@ def write_result(value: Any, hint: TypeHint) -> WrittenResult:
 
 
 def read_result(data: Any, shape: dict[str, Any] | None, hint: TypeHint) -> Any:
-    """Decode a typed result. One of release 0.7.0 has no shape. Raises: Exception if it does not fit."""
+    """Decode a typed result. A stored one may have no shape. Raises: Exception if it does not fit."""
     if shape is None:
         return read(data, hint)
     if shape.keys() == {"digest"}:

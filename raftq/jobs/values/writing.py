@@ -1,6 +1,6 @@
 """Converts a task's argument or result to plain JSON data, by the value's class. `reading.py` reverses it.
 
-`is_extended` selects the newer of two formats, which also writes paths and URLs, and omits unset defaults.
+`is_extended` selects the format that also writes paths and URLs, and omits unset defaults.
 """
 
 import json

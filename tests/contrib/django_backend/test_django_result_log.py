@@ -95,9 +95,24 @@ def test_a_burst_ends_by_itself(configured, work):
         assert seen(result) == ("SUCCESSFUL", "plain")
 
 
-def test_stored_errors_name_classes_that_release_0_5_0_has():
-    path = task_error(declared.UnknownTask()).exception_class_path
-    assert path == "raftq.contrib.django.declared.UnknownTask"
+@pytest.mark.parametrize(
+    "stored",
+    [
+        "raftq.calls.format.MalformedTask",
+        "raftq.calls.format.UnknownTask",
+        "raftq.contrib.django.declared.UnknownTask",
+        "raftq.contrib.django.messages.MalformedTask",
+        "raftq.jobs.core.calls.MalformedTask",
+        "raftq.jobs.core.calls.UnknownTask",
+    ],
+)
+def test_a_stored_error_finds_its_class_by_the_path_of_any_release(configured, work, stored):
+    with configured():
+        result = work.enqueue("plain")
+        record = record_of(result, Call(task=work.module_path))
+        record.errors.append((stored, ""))
+        [error] = results._result_of(record, result.id, "default").errors
+    assert error.exception_class.__name__ == stored.rpartition(".")[2]
 
 
 def test_the_error_of_an_encrypted_task_s_template_quotes_no_value(configured, work, prefix):

@@ -17,7 +17,6 @@ from raftq.jobs.calls.log_names import FLOWS_QUEUE
 from raftq.jobs.calls.ownership import OwnerLookup
 from raftq.jobs.calls.reading import flows_in
 from raftq.jobs.calls.seen import WAITING
-from raftq.worker.grants import current_user
 
 _LOOKED_UP_MAX: Final = 20
 """Each flow costs several requests, and one retry can reach the jobs of thousands."""
@@ -63,7 +62,7 @@ async def flows_of_dead(
         if not (await client.get_queue(origin.queue)).config.get("dedup_window_us"):
             return flows  # No flow sends to such a queue.
         # A refused request would fill the audit trail.
-        user = await current_user(client)
+        user = await client.whoami()
         if origin.subscription != DEFAULT_SUBSCRIPTION or not user.may("receive", origin.queue):
             return flows
         letters = await MessageWalker.open(client, origin.queue)
@@ -103,7 +102,7 @@ async def advise_on_flows(client: AsyncClient, queues: Mapping[str, str]) -> lis
 async def _need_of(client: AsyncClient, finder: JobFinder, flow: JobId) -> str:
     try:
         # A refused request would fill the audit trail.
-        if not (await current_user(client)).may("receive", flow.queue):
+        if not (await client.whoami()).may("receive", flow.queue):
             return _UNKNOWN
         job = (await finder.by_id(flow)).seen
     except JobNotFound:

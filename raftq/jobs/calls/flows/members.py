@@ -33,7 +33,6 @@ from raftq.jobs.calls.format import Call
 from raftq.jobs.calls.ids import JobId
 from raftq.jobs.calls.reading import call_in
 from raftq.jobs.calls.seen import MessageLocation
-from raftq.worker.grants import current_user
 
 _SEND_SECONDS: Final = 120.0
 """Calls are looked for within this time of their intent. It allows for a slow send, and for the nodes' clocks."""
@@ -109,7 +108,7 @@ async def statuses_of(journal: FlowJournal, members: Iterable[FlowMember]) -> di
 
 
 async def _may_change(journal: FlowJournal, queue: str) -> bool:
-    user = await current_user(journal.client)  # A refused request would fill the audit trail.
+    user = await journal.client.whoami()  # A refused request would fill the audit trail.
     return user.may("send", queue) and user.may("receive", queue)
 
 
@@ -135,7 +134,7 @@ async def confirmed(
     """
     if not members:
         return []
-    user = await current_user(journal.client)
+    user = await journal.client.whoami()
     is_member: dict[int, bool] = {}
     for queue, claimed in by_queue(members).items():
         counts_unread = await journal.queues.has(queue)
