@@ -12,16 +12,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftq import AsyncClient
-
-if TYPE_CHECKING:
-    from raftq.base.env.loop import run
-    from raftq.embedded.launcher.processes import Processes
-else:  # Either side may be a release, and every version has these paths.
-    from raftq.base.env.loop import run
-    from raftq.embedded.launcher.processes import Processes
+from raftq.base.env.loop import run
+from raftq.embedded.launcher.processes import Processes
 
 Step = Callable[[], Awaitable[int]]
 """Does a small part of a workload, and returns the number of its messages."""

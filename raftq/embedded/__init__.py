@@ -30,12 +30,12 @@ else:
 
     def __getattr__(name: str) -> object:
         """Import on first use, so that `address` and the offline tools do not load the server."""
-        if name not in (*__all__, "cluster", "node"):
+        if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         # Now, because importing it in `client()` would stall the nodes on the caller's loop.
         import_module("raftq.client.blocking")
         module = import_module(f"{__name__}.{name.removeprefix('Blocking').lower()}")
-        return getattr(module, name) if name in __all__ else module
+        return getattr(module, name)
 
 
 __all__ = ["BlockingCluster", "BlockingNode", "Cluster", "Node"]

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from typing import Final, NoReturn
 
 from raftq.base.task_groups import together
-from raftq.broker.server import is_removal
 from raftq.embedded.runtime import NodeRuntime
 from raftq.errors import ClusterMismatch, ConnectionFailed, InvalidArgument, Outcome, RaftqError, Timeout
 
@@ -59,7 +58,7 @@ class NodeDeparture:
         try:
             await together([self._raise_end(), self._remove()])
         except ClusterMismatch as error:
-            if not is_removal(self._name, str(error)):
+            if error.reason != "node_removed":
                 raise
 
     async def _raise_end(self) -> NoReturn:

@@ -36,7 +36,6 @@ from raftq.base.env.threads import Promise, RealThread, unpatched_popen
 from raftq.base.installation import require_own_files, require_own_parent
 from raftq.base.limits import LOWEST_LIVE_LEVEL
 from raftq.base.observability.logs import configure, logger
-from raftq.broker.server import is_removal
 from raftq.embedded.address import format_address, parse_address
 from raftq.embedded.runtime import (
     ASK_SECONDS,
@@ -102,9 +101,10 @@ class ProcessRuntime:
                 self._run_once()
         except Exception as error:
             self._wording.reword(error)
+            is_removed = isinstance(error, errors.RaftqError) and error.reason == "node_removed"
             if not self._started.is_done:
                 self._started.set_exception(error)
-            elif not is_removal(self._options.name, str(error)):  # The node has logged that.
+            elif not is_removed:  # The node has logged that.
                 _log.error("node process failed", node=self._options.name, error=str(error))
             self._failed.set_result(error)
         finally:

@@ -35,7 +35,6 @@ A *task* is a declared function, and a *job* is one call of it that has been enq
 """
 
 from importlib import import_module
-from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from raftq.base.installation import require_own_client
@@ -100,8 +99,6 @@ if not TYPE_CHECKING:  # A type checker that saw this would accept any misspelt 
     def __getattr__(name: str) -> object:
         """Import all public names at the first use of one. The tools that need only `calls` then load no tasks."""
         if name not in __all__:
-            if name.isidentifier() and not name.startswith("_") and find_spec(f"{__name__}.{name}"):
-                return import_module(f"{__name__}.{name}")
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         require_own_client(__name__)
         for path, names in _MODULES.items():

@@ -18,6 +18,7 @@ from raftq.base.connection_variables import KEYS_VARIABLE, URL_VARIABLE, read_ke
 from raftq.base.env.offload import offload
 from raftq.base.env.process import process_lock
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.installation import require_own_client
 from raftq.base.text.parsing import Duration, parse_duration
 from raftq.client.internal.settings import ClientOptions
 from raftq.client.internal.threads import ClientThread
@@ -369,6 +370,8 @@ class Jobs:
         Raises:
             InvalidArgument: An option is not valid.
         """
+        if "raftq.jobs.handler" not in sys.modules:
+            require_own_client("raftq.worker")
         from raftq.jobs.handler import JobHandler  # noqa: PLC0415
 
         plan = self._plan(queues, worker_options)

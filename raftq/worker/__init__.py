@@ -64,7 +64,6 @@ Ending, whatever a handler is doing:
 """
 
 from importlib import import_module
-from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from raftq.base.installation import require_own_client
@@ -81,8 +80,6 @@ else:
         """Import on first use, so that a process that only enqueues jobs loads no worker."""
         if name == "Worker":
             return import_module(f"{__name__}.worker").Worker
-        if name.isidentifier() and not name.startswith("_") and find_spec(f"{__name__}.{name}"):
-            return import_module(f"{__name__}.{name}")
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

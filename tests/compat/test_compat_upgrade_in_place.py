@@ -148,6 +148,17 @@ def test_a_late_import_works_or_asks_for_a_restart(installed, first, late, says)
         assert installed.log().strip().endswith(says)
 
 
+@pytest.mark.parametrize("installed", ["rollback"], indirect=True)
+def test_a_sender_of_jobs_does_not_load_another_releases_worker(installed):
+    program = LATE_IMPORT.format(first="from raftq.jobs import Jobs", late="Jobs().worker()")
+    with installed.running("-c", program) as sender:
+        installed.wait_for("the imports", lambda: "running" in installed.log())
+        installed.switch()
+        print(file=sender.stdin, flush=True)
+        installed.wait_for("the late import", lambda: sender.poll() is not None)
+        assert installed.log().strip().endswith("cannot load raftq.worker; restart the process")
+
+
 @contextmanager
 def worker_of(installed, *flags):
     """Yield a worker with these flags, and a client of its queue."""

@@ -224,8 +224,6 @@ def test_a_wildcard_inside_a_word_gets_a_warning(site, name, caplog, value, coun
         assert output.count('{"warning": "the filter') == count
 
 
-
-
 def test_the_command_changes_a_filter_and_pages_keep_what_was_handled(site, name):
     site.client.create_queue(name, dedicated=True)
     site.client.subscribe(name, "billing", filter=PAID)

@@ -356,8 +356,6 @@ async def test_only_a_current_signed_handle_requeues_a_lease(gateway):
         assert not replica.machine._state.sessions
 
 
-
-
 @simulated
 async def test_a_stopping_gateway_requeues_what_it_was_leasing(gateway, monkeypatch):
     async def stop(_leases):

@@ -10,7 +10,6 @@ from support.secured_world import SecuredWorld
 from support.server_world import ServerCluster
 
 from raftq.broker.queue.administration import details
-from raftq.client.internal.message_walk import MessageWalker
 from raftq.errors import AccessDenied, InvalidArgument, JobNotFound
 from raftq.jobs.calls import census
 from raftq.jobs.calls.format import Call, encode

@@ -10,7 +10,6 @@ import pytest
 
 from raftq.client.message import Target
 from raftq.worker.channel import (
-    Abort,
     Done,
     Exit,
     HandlerLoaded,

@@ -46,7 +46,7 @@ class Source(SimpleNamespace):
 
 
 def job(confirm=None):
-    source = Source(suspicion=2 * bool(confirm), target=SimpleNamespace(queue_id=1))
+    source = Source(suspicion=2 * bool(confirm), state=None, target=SimpleNamespace(queue_id=1))
     return DispatchedJob(SimpleNamespace(source=source, partition=0, offset=0), None, bool, confirm)
 
 

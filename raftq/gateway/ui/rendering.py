@@ -13,6 +13,7 @@ from raftq.base.filters.text import filter_as_text
 from raftq.base.limits import KIB
 from raftq.base.redaction import redact
 from raftq.base.security.permissions import User, names_subscription
+from raftq.base.text.durations import rounded_duration
 from raftq.base.text.plurals import counted
 from raftq.gateway.ui.queue_settings import grouped
 from raftq.jobs.calls.flow_queues import holds_flows
@@ -79,16 +80,9 @@ def _number(value: float) -> str:
     return f"{value:,.0f}" if value >= 10 else f"{round(value, 1):g}"
 
 
-def _duration(seconds: float) -> str:
-    for unit, length in (("d", 86_400), ("h", 3600), ("min", 60)):
-        if seconds >= 2 * length:
-            return f"{_number(seconds / length)} {unit}"
-    return f"{_number(seconds)} s"
-
-
 def _from_now(timestamp: float) -> str:
     seconds = round(timestamp - time.time())
-    return f"in {_duration(seconds)}" if seconds > 0 else f"{_duration(-seconds)} ago"
+    return f"in {rounded_duration(seconds)}" if seconds > 0 else f"{rounded_duration(-seconds)} ago"
 
 
 def _utc(seconds: float) -> str:
@@ -123,7 +117,7 @@ def _templates(prefix: str) -> Environment:
         cause=cause_of_letter,
         counted=partial(counted, grouped=True),
         number=_number,
-        duration=_duration,
+        duration=rounded_duration,
         utc=_utc,
         from_now=_from_now,
         arguments=arguments_text,

@@ -9,9 +9,10 @@ from django_in_process import called, calls, working
 from support.waiting import until
 
 import raftq
-from raftq.contrib.django import declared
+from raftq.contrib.django import declared, results
 from raftq.contrib.django.api import InvalidTask, TaskResultDoesNotExist, base
-from raftq.contrib.django.records import task_error
+from raftq.contrib.django.records import decode_record, encode_record, record_of
+from raftq.jobs.calls.format import Call
 
 cluster, client, prefix, configured = here.cluster, here.client, here.prefix, here.configured
 
@@ -107,11 +108,11 @@ def test_a_burst_ends_by_itself(configured, work):
     ],
 )
 def test_a_stored_error_finds_its_class_by_the_path_of_any_release(configured, work, stored):
-    with configured():
+    with configured(results=True):
         result = work.enqueue("plain")
         record = record_of(result, Call(task=work.module_path))
         record.errors.append((stored, ""))
-        [error] = results._result_of(record, result.id, "default").errors
+        [error] = results._result_of(decode_record(encode_record(record)), result.id, "default").errors
     assert error.exception_class.__name__ == stored.rpartition(".")[2]
 
 
