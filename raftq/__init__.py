@@ -3,16 +3,12 @@
 Each name is imported on first use, so the command line starts without loading the client.
 """
 
-import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from raftq.compat import NESTED, find_moved
 from raftq.version import VERSION as __version__  # noqa: N811 - the name that Python gives it.
 
 if TYPE_CHECKING:
-    from importlib.machinery import ModuleSpec
-
     from raftq.base.security.permissions import Grant, User
     from raftq.client.administration.stats import QueueStats, SubscriptionStats
     from raftq.client.administration.users import AccessKey, Quota, SigningKey, Token
@@ -239,21 +235,11 @@ _MODULES = {
 _MODULE_OF = {name: module for module, names in _MODULES.items() for name in names.split()}
 
 
-class _ReleasedPaths:
-    """The import finder for the old paths of moved modules (`raftq.compat`)."""
-
-    def find_spec(self, name: str, _path: object, _target: object = None) -> "ModuleSpec | None":
-        return find_moved(name) if name.startswith("raftq.") else None
-
-
-# It goes first, or Python would load a module of a moved package a second time under its old name.
-sys.meta_path.insert(0, _ReleasedPaths())
-
 if not TYPE_CHECKING:  # A type checker that saw this would accept any misspelt name.
 
     def __getattr__(name: str) -> object:
-        # Programs reach these modules after only `import raftq.embedded` or `import raftq.jobs`.
-        if name in {"client", "errors", "worker"} or f"raftq.{name}" in NESTED:
+        # The manual uses these modules after only `import raftq`.
+        if name in {"client", "errors", "worker"}:
             return import_module(f"raftq.{name}")
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -47,7 +47,7 @@ class GatewayClients:
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
-        self._keys = ScopedKeys(settings.encryption_keys, self._dead_letter_targets)
+        self._keys = ScopedKeys(settings.encryption_keys)
         self.own = self.create()
         self._by_user: dict[str | None, _SharedClient] = {}
         self._sweeper = ClientSweeper(self.own, self._close_if_unused)
@@ -79,15 +79,6 @@ class GatewayClients:
         if "password" in overrides:  # Another's login replaces the gateway's own.
             options |= {"credentials": None, "token_file": None}
         return settings.client_options | options | overrides
-
-    async def _dead_letter_targets(self) -> dict[str, str]:
-        if self._settings.federation:
-            options = self._options(cluster_options=self._settings.cluster_options)
-            async with GatewayFederatedClient(**options) as federation:
-                configs = [(each.name, each.config) for each in await federation.list_queues()]
-        else:
-            configs = [(each.name, each.config) for each in await self.own.list_queues()]
-        return {name: to for name, config in configs if (to := config.get("dead_letter_queue"))}
 
     @contextmanager
     def for_user(self, user: str | None) -> Iterator[GatewayClient]:

@@ -37,7 +37,7 @@ def modules_of(command):
 
 def test_importing_the_package_loads_only_its_version():
     modules = modules_of([sys.executable, "-c", f"{REPORTING}import raftq"])
-    assert {name for name in modules if name.startswith("raftq.")} == {"raftq.compat", "raftq.version"}
+    assert {name for name in modules if name.startswith("raftq.")} == {"raftq.version"}
     assert not loaded(modules, "importlib.metadata")
 
 

@@ -17,7 +17,6 @@ from raftq.version import VERSION
 
 pytestmark = pytest.mark.cluster
 
-LAST_RELEASE = "1adfc8adc"
 HOLDER = """
 import logging, os, signal, sys, time
 from raftq.embedded import Node
@@ -101,12 +100,12 @@ def later_release(tmp_path_factory):
 
 
 @pytest.fixture(params=["upgrade", "rollback", "later", "removal"])
-def installed(request, tree_of, tmp_path):
+def installed(request, release, tmp_path):
     if request.param == "upgrade":
         sentence = f"raftq {VERSION} was installed while the parent process was running another release; restart that"
-        return Installation(tmp_path, tree_of(LAST_RELEASE), CURRENT, sentence)
+        return Installation(tmp_path, release, CURRENT, sentence)
     if request.param == "rollback":
-        second, change = tree_of(LAST_RELEASE), "replaced by 0.9.0"
+        second, change = release, "replaced by 0.9.0"
     elif request.param == "later":
         second, change = request.getfixturevalue("later_release"), "replaced by 99.0.0"
     else:

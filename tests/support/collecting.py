@@ -10,8 +10,6 @@ from importlib.machinery import PathFinder
 
 import pytest
 
-from raftq.compat import find_moved
-
 
 class ProductFinder:
     """A finder that loads raftq's modules as they are, ahead of pytest's import hook."""
@@ -20,7 +18,7 @@ class ProductFinder:
     def find_spec(name, path=None, target=None):
         if not name.startswith("raftq."):
             return None
-        return find_moved(name) or PathFinder.find_spec(name, path, target)
+        return PathFinder.find_spec(name, path, target)
 
 
 def pytest_configure(config):

@@ -101,7 +101,7 @@ async def has_ready(client: AsyncClient, queue: str, ends: Mapping[int, int]) ->
     for partition, end in ends.items():
         start, has_more = 0, True
         while has_more and start < end:
-            rows, start, has_more = await messages.states_from(partition, start, fetches_errors=False)
+            rows, start, has_more = await messages.states_from(partition, start)
             if any(row.state == "ready" and row.start < end for row in rows):
                 return True
     return False

@@ -172,7 +172,7 @@ class MessageBrowser:
 
 async def _rows_in(states: Container[str], walk: MessageWalker, partition: int, start: int) -> StatePage:
     """Return one page of the offset ranges that are in one of `states`, from the offset `start` on."""
-    page = await walk.states_from(partition, start, fetches_errors=False)
+    page = await walk.states_from(partition, start)
     rows = [row for row in page.rows if _is_among(row, states)]
     if FINISHED in states:
         finished = await walk.finished_between(partition, range(start, page.stop), page.rows)

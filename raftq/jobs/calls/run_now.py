@@ -50,11 +50,6 @@ class RunNow:
     def paused_queues(self) -> list[str]:
         return [queue for queue, waker in self._wakers.items() if waker.is_paused]
 
-    @property
-    def raised_groups(self) -> list[int]:
-        """The Raft groups whose feature level it has raised, or would raise."""
-        return sorted({group for waker in self._wakers.values() for group in waker.raised_groups})
-
     async def run_named(self, named: Sequence[JobDetails]) -> None:
         """Wake these jobs. If one of their queues refuses, none is changed."""
         by_queue: dict[str, dict[str, SeenJob]] = defaultdict(dict)

@@ -17,7 +17,7 @@ from support.affected import mentions
 SETTINGS = frozenset(("pyproject.toml", "tools/constraints.txt", "tools/install.py", "tools/setup", "tools/test"))
 """These decide what is installed and how pytest runs, so they affect every test."""
 
-TABLES = frozenset(("raftq/compat.py", "tests/support/affected/graph.py"))
+TABLES = frozenset(("tests/support/affected/graph.py",))
 """These name files without using them. Followed, their strings would tie every test to every file."""
 
 CHECKED_SUFFIXES = (".py", ".md", ".toml", ".yml")
