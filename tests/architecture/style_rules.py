@@ -136,7 +136,7 @@ def no_bare_levels(source: str) -> Iterator[Finding]:
         if isinstance(node, ast.Tuple | ast.List | ast.Set):
             return any(map(is_constant, node.elts))
         name = ast.unparse(node).rpartition(".")[2]
-        return name.isdigit() or (name.isupper() and name != "FEATURE_LEVEL")
+        return name.isdigit() or (name.isupper() and name not in {"FEATURE_LEVEL", "LOWEST_LIVE_LEVEL"})
 
     if "level" not in source:
         return

@@ -133,18 +133,13 @@ def test_each_secret_is_readable_only_by_the_program_that_uses_it():
 
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd-analyze")
-@pytest.mark.parametrize("is_rolled_back", [False, True])
-def test_systemd_accepts_the_units(tmp_path, is_rolled_back):
+def test_systemd_accepts_the_units(tmp_path):
     units = [unit for unit in UNITS.glob("raftq*") if unit.is_file()]
     for unit in units:
         # It requires the programs to exist.
         (tmp_path / unit.name).write_text(re.sub(r"/opt/\w+/bin/raftq", "true", unit.read_text()))
     for directory in UNITS.glob("*.d"):
         shutil.copytree(directory, tmp_path / directory.name)
-    if is_rolled_back:
-        for drop_in in tmp_path.glob("*.d/notify.conf"):
-            drop_in.unlink()
-        shutil.copy(UNITS / "time-sync.conf", tmp_path / "raftq.service.d")
     command = ["systemd-analyze", "verify", *(tmp_path / unit.name for unit in units)]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
     assert "raftq" not in done.stderr

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftq.base.limits import FEATURE_LEVEL
+from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL
 from raftq.base.queue_options import OPTIONS
 from raftq.sim.bugs import KNOWN_BUGS
 from raftq.sim.checks.coverage import (
@@ -98,7 +98,7 @@ def test_an_upgrade_that_finds_the_level_raised_counts_for_nothing(monkeypatch):
 
 def test_a_short_run_judges_a_recovered_copy_and_the_upgraded_primary():
     crossing = FeatureMix(APPENDS, RECOVERY)
-    plan = SimPlan(3, 5, 30, faults=0, setup=ClusterSetup(has_users=True, level=3), mix=crossing)
+    plan = SimPlan(3, 5, 30, faults=0, setup=ClusterSetup(has_users=True, level=LOWEST_LIVE_LEVEL), mix=crossing)
     result = run_plan(1, plan)
     assert result.violations == ()
     assert result.counters["copies checked"] == 3

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftq.base import levels
+from raftq.base.limits import LOWEST_LIVE_LEVEL
 from raftq.base.limits import MAX_SUBSCRIBE_RANGES
 from raftq.broker.queue.administration import operations
 from raftq.sim import bounds
@@ -50,7 +50,7 @@ def test_deep_queues_survive_an_upgrade_and_a_copy(action):
     judged = set()
     wanted = {CoveragePair(DEEP, UPGRADE), CoveragePair(DEEP, action)}
     for seed in SEEDS:
-        result = short_run(seed, action, ClusterSetup(level=levels.FULL_KEY_SCANS.level - 1))
+        result = short_run(seed, action, ClusterSetup(level=LOWEST_LIVE_LEVEL))
         assert result.violations == ()
         judged |= result.pairs
         if wanted <= judged:

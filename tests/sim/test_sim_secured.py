@@ -4,7 +4,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftq.base import levels
 from raftq.broker.server.admin import sessions
 from raftq.sim.deployment.setup import draw_setup
 from raftq.sim.failover import run_failover
@@ -18,9 +17,8 @@ pytestmark = pytest.mark.simulation
 
 def test_four_successive_seeds_have_every_combination():
     for first in range(40):
-        setups = [draw_setup(seed, levels.BACKUPS) for seed in range(first, first + 4)]
+        setups = [draw_setup(seed) for seed in range(first, first + 4)]
         assert len({(each.has_users, each.needs_upgrade) for each in setups}) == 4
-        assert all(levels.BACKUPS.at(each.level) for each in setups)
 
 
 def test_a_run_with_logins_and_an_upgrade_is_clean_and_repeatable():
