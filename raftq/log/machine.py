@@ -299,7 +299,7 @@ class PartitionRetention(NamedTuple):
     is_moving: bool = False
     """It needs all its batches for now, and `audit_micros` says nothing about the time after its move."""
     splits_first: bool = False
-    """It removes messages or has an erasure deadline, so a kept batch may be split even if its first is needed."""
+    """A kept batch may be split even if its first message is needed: from level 10, or with removal or erasure."""
     keeps_last: bool = False
     """It has `keep_last`, so its kept files are rewritten sooner."""
 

@@ -17,7 +17,7 @@ from unittest import mock
 from raftq.sim.environment.entropy import generator
 
 DEEP_TURNS: Final = (*(True, False) * 8, True)
-"""By seed, whether a run has small bounds. The others test the code for shallow queues and older feature levels."""
+"""By seed, whether a run has small bounds. The others test the code for shallow queues."""
 
 BEYOND_BOUNDS: Final = 40
 """This many messages exceed every small bound."""
@@ -29,7 +29,6 @@ _SMALL_VALUES: Final[Mapping[str, tuple[int, ...]]] = {
     "broker.queue.administration.operations._JOINED_AT_ONCE": (3, 8),
     "broker.queue.administration.tick.STEP_WORK": (16, 32),
     "broker.queue.administration.tick._RETRIES_SEARCHED": (4, 16),
-    "broker.queue.consuming.bulk_expiry.ACTIVATING_ENTRIES": (8, 16),
     "broker.queue.consuming.eviction.EVICTED_SPANS": (8, 32),
     "broker.queue.consuming.fairness.CONVERTED_BACK": (4, 32),
     "broker.queue.consuming.overdue.EXPIRED_SPANS_MAX": (2, 8),

@@ -59,7 +59,7 @@ _BACKLOG_STEPS: Final = (6, 12, 12)
 class CopyRun:
     """The clusters and operators of one run, with a method for each episode."""
 
-    def __init__(self, loop: SimLoop, seed: int, *, accepts_loss: bool) -> None:
+    def __init__(self, loop: SimLoop, seed: int) -> None:
         self.findings = Findings(loop)
         self._loop = loop
         self._choose = choose = generator(seed, "copies")
@@ -73,9 +73,7 @@ class CopyRun:
         standby = self._start_site(site)
         self._standby = StandbyOperator(primary=site, standby=standby, record=record, findings=self.findings)
         self._new_failback = partial(Failback, primary=site, standby=standby, findings=self.findings, choose=choose)
-        self._new_archive = partial(
-            BackupArchive, site, self._start_site, record, self.findings, choose, accepts_loss=accepts_loss
-        )
+        self._new_archive = partial(BackupArchive, site, self._start_site, record, self.findings, choose)
         self._archive = self._new_archive()
 
     def _start_site(self, neighbour: SimSite | None = None) -> SimSite:
@@ -267,22 +265,15 @@ def run_copies(
     seed: int,
     episodes: tuple[Episode, ...] | None = None,
     *,
-    accepts_loss: bool = True,
-    resends: bool = True,
     table: bool = False,
 ) -> SimResult:
-    """Run one seed, by default with episodes that it draws. The result has the first violation of each rule.
-
-    Without `accepts_loss`, no restore uses that option, which release 0.8.0 lacks. It also lacks what the
-    failback needs, which follows the drawn episodes if `resends` is set.
-    """
+    """Run one seed, by default with episodes that it draws. The result has the first violation of each rule."""
     if episodes is None:
         choose = generator(seed, "episodes")
         episodes = tuple(choose.choices(list(EPISODES), list(EPISODES.values()), k=_EPISODES_PER_RUN))
-        if resends:
-            episodes += (CopyRun.failback,)
+        episodes += (CopyRun.failback,)
     with simulation(seed, table=table) as loop:
-        run = CopyRun(loop, seed, accepts_loss=accepts_loss)
+        run = CopyRun(loop, seed)
         playing = watched(loop.create_task(run.play(episodes)))
         seconds = _EPISODE_SECONDS_MAX * (len(episodes) + 1)
         fatal = violations_of(loop, partial(wait_until, loop, "the episodes", seconds, playing.done))

@@ -21,13 +21,13 @@ def need(*programs):
         pytest.skip(f"needs {', '.join(missing)}; .ci/run shows how to install it")
 
 
-def extract_release(directory, *paths):
-    """Put these paths of release 0.3.0 in the directory."""
+def extract_release(directory, commit, *paths):
+    """Put these paths of a release in the directory."""
     need("git")
-    command = ["git", "archive", "--format=zip", "4ecd4dd1", *paths]
+    command = ["git", "archive", "--format=zip", commit, *paths]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
     if done.returncode:
-        pytest.skip("needs commit 4ecd4dd1 in the git history; run `git fetch --unshallow`")
+        pytest.skip(f"needs commit {commit} in the git history; run `git fetch --unshallow`")
     with zipfile.ZipFile(io.BytesIO(done.stdout)) as archive:
         archive.extractall(directory)
     return directory

@@ -77,26 +77,13 @@ def a_pod_is_down_without_lookup(scene):
         until(lambda: scene.kubelet.stops)
 
 
-def upgrade_from_the_old_chart_and_roll_back(scene):
+def upgrade_from_the_last_release_and_roll_back(scene):
     scene.deploy("install", 0, SECURED, chart=scene.release / "deploy/helm/raftq")
     with scene.load():
         scene.deploy("upgrade", 1, SECURED)
         scene.deploy("upgrade", 2, SECURED)
         scene.shop.run("helm", "rollback", "mq")
         scene.rolled_out(1)
-
-
-def a_new_pod_waits_among_those_of_the_old_chart(scene):
-    scene.deploy("install", 0, SECURED, chart=scene.release / "deploy/helm/raftq")
-    with scene.load():
-        scene.shop.apply(f"image.tag=v1,updateStrategy=OnDelete,{SECURED}")
-        scene.shop.run("kubectl", "delete", "pod", "mq-2")
-        until(lambda: (new := scene.kubelet.running.get("mq-2")) and new.is_ready)
-        scene.crash("mq-0")
-        scene.shop.run("kubectl", "delete", "pod", "mq-2", "--wait=false")
-        scene.held_back("mq-2")
-        scene.kubelet.down.clear()
-        until(lambda: len(scene.kubelet.stops) == 2)
 
 
 def upgrade_with_each_pod_down(scene):

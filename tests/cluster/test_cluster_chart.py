@@ -32,7 +32,8 @@ def shop(create_namespace, tmp_path):
 
 @pytest.fixture(scope="module")
 def old_chart(tmp_path_factory):
-    return extract_release(tmp_path_factory.mktemp("release"), "deploy/helm") / "deploy/helm/raftq"
+    """The chart of 0.3.0, whose objects and volumes have other names."""
+    return extract_release(tmp_path_factory.mktemp("release"), "4ecd4dd1", "deploy/helm") / "deploy/helm/raftq"
 
 
 def roll(shop, image, count=3):
@@ -198,11 +199,8 @@ def test_a_release_of_the_old_chart_keeps_its_objects_and_values(shop, old_chart
     roll(shop, "raftq:v1")
     assert "is named mq" in shop.refusal("fullnameOverride=other")
     shop.helm("upgrade", "image.tag=v2", "--reuse-values")
-    pods = roll(shop, "raftq:v2")
+    roll(shop, "raftq:v2")
     assert (uids(shop, "persistentvolumeclaims"), uids(shop, "services")) == before
-    assert option(shop, "--listen") == "0.0.0.0:7400"
-    shop.report(pods["mq-0"], ready=True, address="fd00::1")
-    shop.helm("upgrade", "image.tag=v2")
     assert option(shop, "--listen") == "[::]:7400"
 
 
@@ -254,8 +252,7 @@ def test_dependencies_leave_the_name_of_the_release_to_their_parent(shop, tmp_pa
     "scenario",
     [
         "a_pod_is_down_without_lookup",
-        "upgrade_from_the_old_chart_and_roll_back",
-        "a_new_pod_waits_among_those_of_the_old_chart",
+        "upgrade_from_the_last_release_and_roll_back",
         "upgrade_with_each_pod_down",
         "a_pod_goes_down_in_a_rollout_that_is_then_rolled_back",
         "scale_up_and_down",
@@ -269,6 +266,6 @@ def test_dependencies_leave_the_name_of_the_release_to_their_parent(shop, tmp_pa
 )
 def test_the_chart_with_real_nodes(tmp_path, scenario):
     need(*PROGRAMS)
-    if "old_chart" in scenario:
-        extract_release(tmp_path / "release", "deploy/helm", "raftq")
+    if "last_release" in scenario:
+        extract_release(tmp_path / "release", "1adfc8adc", "deploy/helm", "raftq")
     play(scenario, tmp_path, script="kubernetes_scenarios.py")

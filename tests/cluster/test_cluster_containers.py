@@ -177,9 +177,9 @@ def test_the_budget_for_buffers_follows_the_request_unless_there_is_a_limit(valu
 
 @pytest.mark.parametrize(
     ("values", "host"),
-    [("image.tag=latest", "[::]"), ("image.tag=0.3.0", "0.0.0.0"), ("listenHost=0.0.0.0", "0.0.0.0")],
+    [("image.tag=latest", "[::]"), ("listenHost=0.0.0.0", "0.0.0.0")],
 )
-def test_the_pods_listen_on_both_families_if_their_image_can(values, host):
+def test_the_pods_listen_on_both_families_by_default(values, host):
     specs = chart_specs(f"{values},gateway.enabled=true")
     assert {f"--listen={host}:7400", f"--admin-listen={host}:7600"} < set(specs["mq-0"]["args"])
     assert f"--listen={host}:9324" in specs["gateway"]["args"]

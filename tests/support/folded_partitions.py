@@ -1,6 +1,5 @@
 """Finds a simulated cluster's only partition, and has its settled messages folded."""
 
-from raftq.base import levels
 from raftq.log.machine import TruncationBound
 
 
@@ -20,9 +19,7 @@ def pass_all(site, audit_from=None):
         group.machine,
         TruncationBound(partition.queue, partition=0, offset=0, passed=4, arrival=0, audit_from=audit_from),
     )
-    activation = machine.activation_command(levels.KEPT_FILES)
-    for header in filter(None, (activation, machine.release_past_command(*machine.released, (bound,)))):
-        group.propose(header, b"", lambda *_: None)
-        site.run(1)
+    group.propose(machine.release_past_command(*machine.released, (bound,)), b"", lambda *_: None)
+    site.run(1)
     assert partition.bounds.passed == 4
     return partition

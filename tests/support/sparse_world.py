@@ -2,7 +2,6 @@
 
 import asyncio
 
-from raftq.base import levels
 from raftq.base.endings import KEY_DELETED
 from raftq.broker.queue.commands.removal import encode_remove_messages
 from raftq.broker.queue.replies import Removed
@@ -52,10 +51,9 @@ class SparseWorld(ServerCluster):
         group, partition = self.leading(name)
         ranges = [(offset, offset + 1) for offset in offsets]
         removal = encode_remove_messages(partition.queue, 0, 0, KEY_DELETED, ranges=ranges)
-        for header in filter(None, [group.machine.activation_command(levels.REMOVAL), removal]):
-            replies = asyncio.Queue()
-            group.propose(header, b"", lambda reply, _, put=replies.put_nowait: put(reply))
-            reply = await replies.get()
+        replies = asyncio.Queue()
+        group.propose(removal, b"", lambda reply, _: replies.put_nowait(reply))
+        reply = await replies.get()
         assert isinstance(reply, Removed), reply
 
     def stored(self, name="log"):

@@ -28,7 +28,7 @@ electionTimeout: 1s
 clusterDomain: cluster.local
 # The Services' families, such as [IPv6]. By default the Kubernetes cluster's first.
 ipFamilies: []
-# By default "[::]", which is IPv4 and IPv6. An image older than 0.4.0 needs 0.0.0.0 for IPv4.
+# By default "[::]", which is IPv4 and IPv6.
 listenHost: ""
 
 storage:

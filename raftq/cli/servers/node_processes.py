@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from raftq.base.backoff import Backoff
 from raftq.base.env.service_manager import ServiceManager
 from raftq.base.env.signals import stop_on_signal
+from raftq.base.installation import require_own_parent
 from raftq.base.observability.logs import logger
 from raftq.cli.framework.output import print_error, print_json
 from raftq.cli.servers.node_settings import NodeSettings
@@ -28,6 +29,7 @@ from raftq.embedded.launcher import local_data
 from raftq.embedded.launcher.supervisor import KILL_SECONDS, ListeningReport, SupervisedProcess, Supervisor
 from raftq.embedded.node import Node
 from raftq.errors import InvalidArgument, RaftqError
+from raftq.version import VERSION
 
 _log = logger("raftq.server")
 
@@ -42,20 +44,24 @@ class ChildAssignment(msgspec.Struct, kw_only=True):
     is_first: bool
     given_groups: int = 0
     """The value of --groups. The first process's settings have a default in place of 0."""
+    version: str | None = None
+    """The supervisor's release."""
 
 
 def read_assignment() -> ChildAssignment:
     """Read this child's settings from the first line of standard input.
 
-    Raises: InvalidArgument.
+    Raises: InvalidArgument, UnsupportedVersion.
     """
     line = b""
     while not line.endswith(b"\n") and (part := os.read(0, 65_536)):
         line += part
     try:
-        return msgspec.json.decode(line, type=ChildAssignment)
+        assignment = msgspec.json.decode(line, type=ChildAssignment)
     except msgspec.DecodeError as error:
         raise InvalidArgument(f"no settings came from a supervisor: {error}") from error
+    require_own_parent(assignment.version)
+    return assignment
 
 
 def _encode_assignment(assignment: ChildAssignment, member_url: str | None) -> bytes:
@@ -88,6 +94,7 @@ def children_of(processes: Sequence[NodeSettings], admin_password: str | None) -
             admin_password=admin_password,
             is_first=settings is processes[0],
             given_groups=processes[-1].groups,
+            version=VERSION,
         )
         child = SupervisedProcess(
             name=settings.name,

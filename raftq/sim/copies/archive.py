@@ -46,11 +46,7 @@ class BackupArchive:
         record: ClientRecord,
         findings: Findings,
         choose: random.Random,
-        *,
-        accepts_loss: bool,
     ) -> None:
-        """With `accepts_loss`, a restore that is refused for a reason is repeated with that option."""
-        self._accepts_loss = accepts_loss
         self._primary = primary
         self._start_site = start_site
         self._record = record
@@ -117,7 +113,7 @@ class BackupArchive:
         except Corrupted as error:
             if not at_risk:
                 self._findings.report("needless refusal", str(error))
-            elif self._accepts_loss:
+            else:
                 await self._restore_with_loss(backup, at_risk, client)
             return
         self._findings.count("restores despite damage" if damaged else "restores")

@@ -494,9 +494,6 @@ class Forgetful(Toy):
     def first_needed(self, queue, partition, start, stop):
         return None
 
-    def activation_command(self, rule):
-        raise AssertionError("no message is needed")
-
     def release_past_command(self, through, chain, bounds):
         raise AssertionError("no message is needed")
 

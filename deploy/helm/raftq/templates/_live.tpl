@@ -94,15 +94,3 @@ claim that may hold data, also above `replicas`.
 {{- end }}
 {{- $count }}
 {{- end }}
-
-{{/* Before 0.4.0, raftq takes [::] to mean IPv6 only. So what may be such an image on IPv4 keeps 0.0.0.0. */}}
-{{- define "raftq.listenHost" -}}
-{{- include "raftq.lookUp" . }}
-{{- $ipv4 := contains "--listen=0.0.0.0:" (list .raftq.set.spec .raftq.pods | toJson) }}
-{{- range .raftq.pods }}
-  {{- $ipv4 = and $ipv4 (not (contains ":" (.status.podIP | default ""))) }}
-{{- end }}
-{{- $tag := .Values.image.tag | default "" }}
-{{- $old := or (regexMatch `^v?0\.[0-3]\.` $tag) (and (ne $tag "") $ipv4) }}
-{{- .Values.listenHost | default (ternary "0.0.0.0" "[::]" $old) }}
-{{- end }}

@@ -15,8 +15,8 @@ containers:
       - node
       - --seeds={{ include "raftq.hosts" (list . (include "raftq.seedCount" .)) }}
       - --data=/var/lib/raftq/data
-      - --listen={{ include "raftq.listenHost" . }}:7400
-      - --admin-listen={{ include "raftq.listenHost" . }}:7600
+      - --listen={{ .Values.listenHost | default "[::]" }}:7400
+      - --admin-listen={{ .Values.listenHost | default "[::]" }}:7600
       - --replication-factor={{ .Values.replicationFactor }}
       - --election-timeout={{ .Values.electionTimeout }}
       - --log-json

@@ -32,7 +32,7 @@ spec:
           {{- include "raftq.container" . | nindent 10 }}
           args:
             - gateway
-            - --listen={{ include "raftq.listenHost" . }}:9324
+            - --listen={{ .Values.listenHost | default "[::]" }}:9324
             - --workers={{ .Values.gateway.workers }}
             - --allow-host={{ $name }}.{{ .Release.Namespace }}
             - --allow-host={{ $name }}.{{ .Release.Namespace }}.svc
