@@ -7,7 +7,7 @@ the cases of `test_compat_cases.py`. With the release as `PYTHONPATH`, and with 
 
     python compat_archive.py COMMIT
 
-Commit WRITERS has the scripts that wrote the files of the releases up to 0.9.0.
+Commit 5b921ce9d has the scripts that wrote the files of the releases up to 0.9.0.
 """
 
 import asyncio

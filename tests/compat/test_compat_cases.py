@@ -304,7 +304,8 @@ def test_the_typed_calls_of_0_7_0_keep_their_keys_and_ids_and_run(tmp_path):
             compat_shaped_tasks.check_results(tasks)
 
 
-def test_the_unique_jobs_of_0_7_0_are_shared_by_the_calls_that_suit_them(tmp_path):
+def test_the_unique_jobs_of_0_7_0_are_shared_by_the_calls_that_suit_them(tmp_path, monkeypatch):
+    monkeypatch.setattr(time, "time", lambda: time.time_ns() / 1e9)  # Senders compare due times with it.
     notes = notes_of(SEVENTH, tmp_path)["unique"]
     with opened(notes, tmp_path / "unique") as (node, _):
         app = compat_unique_tasks.Application(node.url)
@@ -313,7 +314,7 @@ def test_the_unique_jobs_of_0_7_0_are_shared_by_the_calls_that_suit_them(tmp_pat
             next_week = app.sync.using(delay="7d").enqueue("bob later")
             now = app.sync.enqueue("bob later")
             urgent = app.total.using(priority=90).enqueue("bob")
-            planned = app.sync.using(deliver_at=time.time_ns() / 1e9 + 3600).enqueue("bob")
+            planned = app.sync.using(deliver_at=time.time() + 3600).enqueue("bob")
             assert {next_week.id, now.id, urgent.id, planned.id}.isdisjoint(notes["kept"])
             app.jobs.worker(burst=True).run()
             for job_id in *notes["kept"][:3], now.id, urgent.id:

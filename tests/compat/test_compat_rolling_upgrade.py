@@ -113,31 +113,25 @@ def running(tree, url, *words):
 
 @contextmanager
 def with_tools(client, release, url, root, certificates):
-    """The release's gateway, mirrors and archiver run through the block, and its backup in each step.
+    """The release's mirrors and archiver run through the block, and its backup in each step.
 
     Yields a function that takes a message through all of them.
     """
 
     def step():
-        body = f"order {len(sent)}"
-        client.send("copied", body.encode())
-        sent.append(body.encode())
-        sqs(endpoint, "SendMessage", QueueUrl="served", MessageBody=body)
+        sent.append(b"order %d" % len(sent))
+        client.send("copied", sent[-1])
         wait_for("the mirror", lambda: west.describe_queue("mirrored").ready == len(sent))
         succeed(release, url, "backup", "create", root / "backup", "--no-users")
 
     sent = []
     root.mkdir()
     client.create_queue("copied", retain="log")
-    client.create_queue("served")
     with Nodes(root, 1, certificates=certificates) as other, ExitStack() as stack:
         other.start("n1", release)
         west = stack.enter_context(raftq.Client(other.url, timeout=WAIT_SECONDS))
         west.create_queue("mirrored")
         with ExitStack() as tools:
-            listen = ("--listen", "127.0.0.1:0", "--timeout", WAIT_SECONDS, "--json", "--auth", "none")
-            gateway = tools.enter_context(running(release, url, "gateway", *listen))
-            endpoint = json.loads(gateway.stdout.readline())["endpoint"]
             tools.enter_context(running(release, url, "archive", root / "archive", "--follow"))
             for kind in ("--target-queue", "mirrored"), ("--standby",):
                 tools.enter_context(running(release, url, "mirror", "copied", "--to", other.url, *kind))
@@ -148,11 +142,31 @@ def with_tools(client, release, url, root, certificates):
         succeed(release, other.url, "backup", "restore", root / "backup", "--queue", "copied", "--as", "restored")
         for queue in "mirrored", "copied", "restored":
             assert drain(west, queue, len(sent)) == sent, queue
-    assert drain(client, "served", len(sent)) == sent
     for tree in CURRENT, release:  # Each continues the other's archive.
         client.send("copied", b"archived")
         report = json.loads(succeed(tree, url, "archive", root / "archive", "--json"))
         assert report["entries"] > report["gaps"] == 0
+
+
+@contextmanager
+def with_gateway(release, url):
+    """Yields a function that sends a message through the release's gateway, and deletes the one before."""
+
+    def step():
+        sent.append(sqs(endpoint, "SendMessage", MessageBody="order", **queue)["MessageId"])
+        [message] = sqs(endpoint, "ReceiveMessage", WaitTimeSeconds=20, VisibilityTimeout=3_600, **queue)["Messages"]
+        assert message["MessageId"] == sent[-1]
+        if handles:
+            sqs(endpoint, "DeleteMessage", ReceiptHandle=handles.pop(), **queue)
+        handles.append(message["ReceiptHandle"])
+
+    sent, handles = [], []
+    with running(release, url, "gateway", "--listen", "127.0.0.1:0", "--timeout", WAIT_SECONDS, "--json") as gateway:
+        endpoint = json.loads(gateway.stdout.readline())["endpoint"]
+        queue = sqs(endpoint, "CreateQueue", QueueName="served")
+        yield step
+    with raftq.Client(url, timeout=WAIT_SECONDS) as client:
+        assert client.describe_queue("served").counts == raftq.SubscriptionCounts(in_flight=1, settled=len(sent) - 1)
 
 
 @contextmanager
@@ -182,12 +196,17 @@ def test_clients_of_both_releases_work_through_an_upgrade_until_the_level_is_rai
     with Nodes(tmp_path, 3) as nodes:
         start_all(nodes, release)
         with raftq.Client(nodes.url, timeout=WAIT_SECONDS) as client, with_backlog(nodes.url):
-            with with_pipeline(nodes.url, release) as (released_progress, move), under_load(nodes.url) as progress:
+            with (
+                with_pipeline(nodes.url, release) as (released_progress, move),
+                with_gateway(release, nodes.url) as use_gateway,
+                under_load(nodes.url) as progress,
+            ):
                 for name in nodes.names:
                     restart(nodes, name, CURRENT)
                     if name == "n2":  # The releases are mixed.
                         move(partition=0)
                     released_progress()
+                    use_gateway()
                     progress()
                 assert versions(nodes) == {raftq.__version__}
                 wait_for_level(nodes, LAST_LEVEL)
