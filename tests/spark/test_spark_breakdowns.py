@@ -1,7 +1,6 @@
 """A finding's table, its baseline and its advice, on incidents that no rule was written for. No JVM starts."""
 
 import asyncio
-import re
 from itertools import pairwise
 
 import pytest
@@ -157,9 +156,8 @@ def test_slow_jobs_at_a_limit_need_no_more_consumers(findings_of):
 def test_time_labels_neither_collide_nor_leave_their_chart(seconds):
     for start in range(0, 60, 7):
         timeline = [Bucket(EPOCH + start + step * seconds / 120, seconds / 120) for step in range(120)]
-        svg = charts.draw(charts.BACKLOG, timeline, shaded=[], slo_seconds=1)
-        labels = re.findall(r'<text x="([\d.]+)" y="107" text-anchor="middle">([^<]+)', svg)
+        labels = charts.draw(charts.BACKLOG, timeline, shaded=[], slo_seconds=1).time_ticks
         # A character is at most 6 units wide.
-        boxes = [(float(x) - 3 * len(text), float(x) + 3 * len(text)) for x, text in labels]
+        boxes = [(x - 3 * len(text), x + 3 * len(text)) for x, text in labels]
         assert boxes
         assert all(left[1] < right[0] for left, right in pairwise([*boxes, (280, 280)]))

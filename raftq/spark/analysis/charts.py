@@ -1,25 +1,30 @@
-"""Draws a subscription's time series as small inline SVG charts, for the HTML report of `raftq analyze`.
-
-Charts contain only numbers and times, and no user's text, so nothing here needs escaping.
-"""
+"""Lays out a subscription's time series as small charts, which `templates/chart.html` draws as inline SVG."""
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from itertools import groupby
+from itertools import chain, groupby
 from statistics import fmean
 from typing import Final, NamedTuple
 
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import Bucket
 
-_WIDTH: Final = 280
-_HEIGHT: Final = 112
 _LABEL_WIDTH: Final = 52
 """The longest time label, with a space after it. Labels are centered, so the last needs a margin."""
-_LEFT: Final = 46
-_RIGHT: Final = _WIDTH - _LABEL_WIDTH // 2
-_TOP: Final = 8
-_BOTTOM: Final = _HEIGHT - 20
+
+
+class Frame(NamedTuple):
+    """The size of a chart, and the edges of the area between its axes."""
+
+    width: int = 280
+    height: int = 112
+    left: int = 46
+    right: int = width - _LABEL_WIDTH // 2
+    top: int = 8
+    bottom: int = height - 20
+
+
+_FRAME: Final = Frame()
 
 _MINUTE: Final = 60
 _HOUR: Final = 3_600
@@ -30,7 +35,7 @@ _TICK_SECONDS: Final = (
     *(hours * _HOUR for hours in (1, 2, 3, 6, 12)),
     *(days * _DAY for days in (1, 2, 4, 7, 14, 30, 90, 365)),
 )
-_TICKS_MAX: Final = (_RIGHT - _LEFT) // _LABEL_WIDTH
+_TICKS_MAX: Final = (_FRAME.right - _FRAME.left) // _LABEL_WIDTH
 _SMOOTH_ARRIVALS: Final = 12
 _MERGED_MAX: Final = 3
 _NEGLIGIBLE: Final = 1e-6
@@ -58,6 +63,40 @@ class ShadedRange(NamedTuple):
 
     start: float
     stop: float
+
+
+class Shade(NamedTuple):
+    """Where a `ShadedRange` lies."""
+
+    left: float
+    width: float
+
+
+class AxisTick(NamedTuple):
+    """A label, and its coordinate along the axis."""
+
+    position: float
+    label: str
+
+
+class ChartPath(NamedTuple):
+    """An SVG path. `kind` and `color` are CSS classes."""
+
+    kind: str
+    color: str
+    commands: str
+
+
+class Drawing(NamedTuple):
+    """A chart in coordinates."""
+
+    chart: Chart
+    shades: Sequence[Shade]
+    value_ticks: Sequence[AxisTick]
+    time_ticks: Sequence[AxisTick]
+    paths: Sequence[ChartPath]
+    slo_y: float | None
+    frame: Frame = _FRAME
 
 
 def _mean_in_flight_seconds(bucket: Bucket) -> float | None:
@@ -96,14 +135,14 @@ class _ChartScale(NamedTuple):
 
     def x(self, time: float) -> float:
         share = (time - self.start) / (self.stop - self.start)
-        return round(_LEFT + min(max(share, 0), 1) * (_RIGHT - _LEFT), 1)
+        return round(_FRAME.left + min(max(share, 0), 1) * (_FRAME.right - _FRAME.left), 1)
 
     def y(self, value: float) -> float:
-        return round(_BOTTOM - value / self.top * (_BOTTOM - _TOP), 1)
+        return round(_FRAME.bottom - value / self.top * (_FRAME.bottom - _FRAME.top), 1)
 
 
-def draw(chart: Chart, timeline: Sequence[Bucket], *, shaded: Sequence[ShadedRange], slo_seconds: float) -> str:
-    """The chart as an HTML figure. `timeline` must not be empty."""
+def draw(chart: Chart, timeline: Sequence[Bucket], *, shaded: Sequence[ShadedRange], slo_seconds: float) -> Drawing:
+    """Lay out a chart. `timeline` must not be empty."""
     timeline = _smoothed(timeline)
     values = [line.value(bucket) for line in chart.lines for bucket in timeline]
     highest = max((value for value in values if value is not None), default=0)
@@ -111,21 +150,14 @@ def draw(chart: Chart, timeline: Sequence[Bucket], *, shaded: Sequence[ShadedRan
         highest = max(highest, slo_seconds)
     top = _round_duration_up(highest) if chart.is_duration else _round_up(highest)
     scale = _ChartScale(start=timeline[0].start, stop=timeline[-1].stop, top=top)
-    shapes = [_shade(scale, time) for time in shaded]
-    shapes += _value_axis(scale, figures.duration if chart.is_duration else _short_number)
-    shapes += _time_axis(scale)
-    for line in chart.lines:
-        shapes += _paths(scale, line, timeline, is_filled=line is chart.lines[0])
-    if chart.shows_slo:
-        y = scale.y(slo_seconds)
-        shapes.append(f'<path class="slo" d="M{_LEFT} {y}H{_RIGHT}"/>')
-    legend = "".join(f'<span class="{line.color}">{line.label}</span>' for line in chart.lines if line.label)
-    if chart.shows_slo:
-        legend += '<span class="red">SLO</span>'
-    return (
-        f"<figure><figcaption>{chart.title}{legend}</figcaption>"
-        f'<svg viewBox="0 0 {_WIDTH} {_HEIGHT}" role="img" aria-label="{chart.title}">'
-        f"{''.join(shapes)}</svg></figure>"
+    paths = (_paths(scale, line, timeline, is_filled=line is chart.lines[0]) for line in chart.lines)
+    return Drawing(
+        chart,
+        shades=[_shade(scale, time) for time in shaded],
+        value_ticks=list(_value_axis(scale, figures.duration if chart.is_duration else _short_number)),
+        time_ticks=list(_time_axis(scale)),
+        paths=list(chain.from_iterable(paths)),
+        slo_y=scale.y(slo_seconds) if chart.shows_slo else None,
     )
 
 
@@ -171,21 +203,18 @@ def _short_number(value: float) -> str:
     return f"{value / 1e3:g}k" if value >= 1e4 else f"{value:.4g}"
 
 
-def _shade(scale: _ChartScale, time: ShadedRange) -> str:
+def _shade(scale: _ChartScale, time: ShadedRange) -> Shade:
     left = scale.x(time.start)
     width = max(scale.x(time.stop) - left, 1.5)
-    return f'<rect class="bad" x="{left}" y="{_TOP}" width="{width:.1f}" height="{_BOTTOM - _TOP}"/>'
+    return Shade(left, round(width, 1))
 
 
-def _value_axis(scale: _ChartScale, write: Callable[[float], str]) -> Iterator[str]:
+def _value_axis(scale: _ChartScale, write: Callable[[float], str]) -> Iterator[AxisTick]:
     for value in (0, scale.top / 2, scale.top):
-        y = scale.y(value)
-        text = write(value) if value else "0"
-        yield f'<path class="grid" d="M{_LEFT} {y}H{_RIGHT}"/>'
-        yield f'<text x="{_LEFT - 5}" y="{y + 3.5:.1f}" text-anchor="end">{text}</text>'
+        yield AxisTick(scale.y(value), write(value) if value else "0")
 
 
-def _time_axis(scale: _ChartScale) -> Iterator[str]:
+def _time_axis(scale: _ChartScale) -> Iterator[AxisTick]:
     length = scale.stop - scale.start
     step = next((step for step in _TICK_SECONDS if length <= _TICKS_MAX * step), length / 2)
     for count in range(math.ceil(scale.start / step), math.floor(scale.stop / step) + 1):
@@ -196,12 +225,10 @@ def _time_axis(scale: _ChartScale) -> Iterator[str]:
             pattern = "%b %d"
         else:
             pattern = "%H:%M"
-        x = scale.x(time)
-        yield f'<path class="grid" d="M{x} {_BOTTOM}v4"/>'
-        yield (f'<text x="{x}" y="{_HEIGHT - 5}" text-anchor="middle">{figures.moment(time, pattern)}</text>')
+        yield AxisTick(scale.x(time), figures.moment(time, pattern))
 
 
-def _paths(scale: _ChartScale, line: ChartLine, timeline: Sequence[Bucket], *, is_filled: bool) -> Iterator[str]:
+def _paths(scale: _ChartScale, line: ChartLine, timeline: Sequence[Bucket], *, is_filled: bool) -> Iterator[ChartPath]:
     """A path for each run of buckets with values. A run of one bucket shows as a dot."""
     for has_values, run in groupby(timeline, key=lambda bucket: line.value(bucket) is not None):
         if not has_values:
@@ -211,5 +238,5 @@ def _paths(scale: _ChartScale, line: ChartLine, timeline: Sequence[Bucket], *, i
         ys = [scale.y(line.value(bucket) or 0) for bucket in buckets]
         points = "L".join(f"{x:g} {y:g}" for x, y in zip(xs, ys, strict=True))
         if is_filled:
-            yield f'<path class="area {line.color}" d="M{points}V{_BOTTOM}H{xs[0]:g}z"/>'
-        yield f'<path class="line {line.color}" d="M{points}h0"/>'
+            yield ChartPath("area", line.color, f"M{points}V{_FRAME.bottom}H{xs[0]:g}z")
+        yield ChartPath("line", line.color, f"M{points}h0")

@@ -21,7 +21,7 @@ class DuplicateFilter:
     """
 
     def __init__(self, reads: QueueReads, partition: int, on_gap: Callable[[range], None]) -> None:
-        self._duplicates = ReaderDuplicates(reads, Partition(partition), are_skipped=True)
+        self._duplicates = ReaderDuplicates(reads, Partition(partition))
         self._on_gap = on_gap
         self._recorded_from = 0
 
