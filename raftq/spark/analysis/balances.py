@@ -13,14 +13,14 @@ from typing import Final
 
 import pyarrow as pa
 
-from raftq.base.endings import COUNTED_AS_ACKED, FILTERED, FORMER_DEAD_LETTERS, REPEATED
+from raftq.base.endings import COUNTED_AS_ACKED, FILTERED, FOREIGN, FORMER_DEAD_LETTERS, REPEATED
 from raftq.past.accounting.balance import Balance, totals
 from raftq.spark.analysis.aggregates import SUBSCRIPTIONS_MAX
 from raftq.spark.analysis.columns import is_among, is_within
 from raftq.spark.datasets import Dataset, Keyed
 from raftq.spark.time_span import TimeSpan
 
-_AT_SEND: Final = (FILTERED, REPEATED)
+_AT_SEND: Final = (FILTERED, FOREIGN, REPEATED)
 _TERMS: Final = {
     **dict.fromkeys(("acked", *COUNTED_AS_ACKED), "acknowledged"),
     **dict.fromkeys(("dead", *FORMER_DEAD_LETTERS), "dead"),

@@ -28,7 +28,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from raftq.base.endings import DELIVERY_LIMIT, FILTERED, REPEATED
+from raftq.base.endings import DELIVERY_LIMIT, FILTERED, FOREIGN, REPEATED
 from raftq.broker.queue.journal import REMOVED, WAITING
 from raftq.past.events import HELD
 from raftq.past.waits import BACKLOG
@@ -331,7 +331,7 @@ class _PeriodColumns:
     def is_dropped(self, since: int) -> np.ndarray:
         """Whether a row is no period after all, or was over before `since`."""
         ranges, starts = self._ranges, self._starts
-        ends_at_publish = ranges.has_reason(REPEATED) | ranges.has_reason(FILTERED)
+        ends_at_publish = ranges.has_reason(REPEATED) | ranges.has_reason(FILTERED) | ranges.has_reason(FOREIGN)
         never_waited = self._next_is("discarded") & ends_at_publish[starts.next]
         dropped = ~self._is_attempt & (never_waited | ranges.is_fatal(starts.own, starts.next))
         dropped |= coalesce(self.times["ended_at"], ranges.time[starts.next]) < since
