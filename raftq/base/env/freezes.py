@@ -10,8 +10,6 @@ Rules
 4. Each kill doubles both limits, so any step of finite length is completed in the end.
 5. Time is counted in the observer's own checks. Otherwise a pause of the machine, or of the observer,
    would look like a freeze of all that it observes.
-6. After a rollback in place, a supervisor starts children of a release that sends no heartbeats. A child that
-   may be one of those is frozen only if it is stopped, or it would be killed in a loop.
 """
 
 from enum import Enum
@@ -57,11 +55,10 @@ class FreezeDetector:
         self._kills += 1
         self._seconds_since_kill = 0.0
 
-    def check(self, activity: Activity, *, seconds: float, is_starting: bool, may_be_older: bool = False) -> bool:
+    def check(self, activity: Activity, *, seconds: float, is_starting: bool) -> bool:
         """Count one check, and return whether the loop is frozen. `seconds` is the planned time between checks."""
         is_working = activity is Activity.WORKING
-        is_trusted = may_be_older and activity is not Activity.STOPPED
-        if self._has_heartbeat or is_trusted or (is_starting and is_working):
+        if self._has_heartbeat or (is_starting and is_working):
             self._note_progress(seconds)
             return False
         self.silent_seconds += seconds

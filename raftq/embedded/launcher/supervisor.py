@@ -14,6 +14,7 @@ Rules
    then started again by rule 3.
 7. The node is ready once a child listens, and none is still opening its data. A child that joins is not
    waited for, because joining needs a quorum.
+8. Once another release is installed, a child that exits stays down: it would come back as that release.
 """
 
 import asyncio
@@ -32,10 +33,12 @@ import msgspec
 from raftq.base.backoff import Backoff
 from raftq.base.env.freezes import HEARTBEAT_SECONDS, FreezeDetector, ThreadProbe
 from raftq.base.env.service_manager import ServiceManager
+from raftq.base.installation import require_own_files
 from raftq.base.observability.logs import logger
 from raftq.base.task_groups import cancel_all
 from raftq.embedded.launcher import local_data
 from raftq.embedded.runtime import SHUTDOWN_SECONDS
+from raftq.errors import UnsupportedVersion
 
 _log = logger("raftq.server")
 
@@ -74,8 +77,6 @@ class SupervisedProcess:
     has_failed: bool = False
     is_waiting_to_join: bool = False
     has_to_join: bool = False
-    has_sent_heartbeat: bool = False
-    """Whether the running process has. Its first heartbeat precedes its report that it listens."""
     freezes: FreezeDetector = field(default_factory=FreezeDetector)
 
     def send_signal(self, number: int) -> None:
@@ -113,6 +114,7 @@ class Supervisor:
         self._stopping = asyncio.Event()
         self._is_clean = True
         self._has_reported = False
+        self._replacement: UnsupportedVersion | None = None
         self.has_listened = False
 
     def stop(self) -> None:
@@ -146,6 +148,11 @@ class Supervisor:
             join = await self._url_to_join(child)
             if self._stopping.is_set():
                 return
+            if self._is_replaced():
+                _log.error("cannot start a process", process=child.name, error=str(self._replacement))
+                self._is_clean = False
+                self._note_failure(child)
+                return
             started_at = loop.time()
             status = await self._run_once(child, join)
             if self._stopping.is_set():
@@ -154,11 +161,8 @@ class Supervisor:
                 return
             if child.is_removed():
                 break
-            child.has_failed = True
-            self._report_if_ready()
-            if self._cannot_start():
-                self._is_clean = False
-                self.stop()
+            self._note_failure(child)
+            if self._stopping.is_set():
                 return
             if loop.time() - started_at >= STABLE_SECONDS:
                 pauses = RESTART_SECONDS.pauses()
@@ -168,6 +172,21 @@ class Supervisor:
         self._children.remove(child)
         self._report_if_ready()
         _log.warning("process was removed from the cluster, and stays down", process=child.name)
+
+    def _is_replaced(self) -> bool:
+        """Whether another release has been found installed, now or earlier."""
+        try:
+            require_own_files()
+        except UnsupportedVersion as error:
+            self._replacement = error
+        return self._replacement is not None
+
+    def _note_failure(self, child: SupervisedProcess) -> None:
+        child.has_failed = True
+        self._report_if_ready()
+        if self._cannot_start():
+            self._is_clean = False
+            self.stop()
 
     def _report_if_ready(self) -> None:
         is_listening = any(each.listening for each in self._children)
@@ -180,13 +199,13 @@ class Supervisor:
         return are_stuck and not self.has_listened
 
     async def _url_to_join(self, child: SupervisedProcess) -> str | None:
-        """Wait for a member among the children, if this one needs it. A stop ends the wait."""
+        """Wait for a member among the children, if this one needs it. A stop, or rule 8, ends the wait."""
         if child.is_first or child.is_member():
             return None
         child.has_to_join = True
         child.is_waiting_to_join = True
         try:
-            while not self._stopping.is_set():
+            while not self._stopping.is_set() and self._replacement is None:
                 for other in self._children:
                     if other.listening is not None and other.is_member():
                         return other.listening.url
@@ -220,13 +239,11 @@ class Supervisor:
             return await process.wait()
         finally:
             child.listening = None
-            child.has_sent_heartbeat = False
             process.stdin.close()
             await cancel_all([watching])
 
     def _read_report(self, child: SupervisedProcess, line: bytes) -> None:
         if line.rstrip() == HEARTBEAT_LINE.encode():
-            child.has_sent_heartbeat = True
             child.freezes.note_heartbeat()
             return
         try:
@@ -247,12 +264,7 @@ async def _kill_when_frozen(child: SupervisedProcess, pid: int) -> None:
     while True:
         await asyncio.sleep(HEARTBEAT_SECONDS)
         is_starting = child.listening is None
-        if child.freezes.check(
-            probe.activity(),
-            seconds=HEARTBEAT_SECONDS,
-            is_starting=is_starting,
-            may_be_older=not is_starting and not child.has_sent_heartbeat,
-        ):
+        if child.freezes.check(probe.activity(), seconds=HEARTBEAT_SECONDS, is_starting=is_starting):
             break
     seconds = child.freezes.silent_seconds
     _log.error("process is frozen; killing it", process=child.name, seconds=seconds)

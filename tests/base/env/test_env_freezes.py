@@ -44,17 +44,6 @@ def test_the_limit_follows_what_the_silent_process_does(activity, is_starting, e
     assert seconds_until_frozen(FreezeDetector(), activity, is_starting=is_starting) == expected
 
 
-@pytest.mark.parametrize("is_starting", [False, True])
-@pytest.mark.parametrize("activity", Activity)
-def test_a_child_that_may_send_no_heartbeats_is_frozen_only_if_stopped(activity, is_starting):
-    detector = FreezeDetector()
-    verdicts = [
-        detector.check(activity, seconds=1, is_starting=is_starting, may_be_older=True)
-        for _ in range(2 * int(BUSY_SECONDS))
-    ]
-    assert any(verdicts) == (activity is Activity.STOPPED)
-
-
 def test_a_rare_heartbeat_is_enough():
     detector = FreezeDetector()
     for _ in range(100):
