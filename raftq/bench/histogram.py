@@ -1,4 +1,4 @@
-"""Stores the benchmarks' latencies as HDR histograms, which, unlike percentiles, can be merged across rounds."""
+"""Stores the benchmarks' latencies as HDR histograms, which, unlike percentiles, can be merged."""
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -9,6 +9,46 @@ from raftq.bench.extra import library
 _MICROS_MAX: Final = 3_600_000_000
 _DIGITS: Final = 3
 """Significant digits."""
+_LOAD_MICROS_MAX: Final = 7 * 24 * _MICROS_MAX
+_LOAD_DIGITS: Final = 2
+"""A load makes and sends several histograms a second, so they are small. A bucket is less than 1% wide."""
+
+PERCENTILES: Final = {"p50": 50, "p90": 90, "p99": 99, "p999": 99.9, "max": 100}
+"""Those that a load reports, by name."""
+
+
+class Histogram:
+    """The latencies of a load. It can be pickled, unlike the library's own."""
+
+    def __init__(self, encoded: bytes | None = None) -> None:
+        self._micros = library("hdrh.histogram").HdrHistogram(1, _LOAD_MICROS_MAX, _LOAD_DIGITS)
+        if encoded is not None:
+            self._micros.decode_and_add(encoded)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Histogram, (self._micros.encode() if self.count else None,)
+
+    @property
+    def count(self) -> int:
+        return int(self._micros.get_total_count())
+
+    def record(self, seconds: float, count: int = 1) -> None:
+        self._micros.record_value(int(max(seconds, 0) * 1e6), count)
+
+    def add(self, other: "Histogram") -> None:
+        if other.count:
+            self._micros.add(other._micros)  # noqa: SLF001 - of this class.
+
+    def percentile_ms(self, percentile: float) -> float | None:
+        """Return the latency at a percentile from 0 to 100, or None if nothing was recorded."""
+        return percentile_ms(self._micros, percentile) if self.count else None
+
+    def row(self) -> dict[str, Any]:
+        """Return the percentiles, and each bucket as its highest milliseconds and its count."""
+        percentiles = {f"{name}_ms": self.percentile_ms(at) for name, at in PERCENTILES.items()}
+        recorded = self._micros.get_recorded_iterator()
+        buckets = [[each.value_iterated_to / 1_000, each.count_at_value_iterated_to] for each in recorded]
+        return {"count": self.count, **percentiles, "histogram": buckets}
 
 
 def _empty() -> Any:

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from raftq.bench.load.histogram import Histogram
+from raftq.bench.histogram import Histogram
 from raftq.bench.load.ledger import ConsumerLedger, Ledger
 from raftq.bench.load.meter import Meter
 from raftq.bench.load.protocol import Share
@@ -49,7 +49,8 @@ def test_merged_histograms_give_the_percentiles_of_all_latencies_and_never_less(
     merged, other = Histogram(), Histogram()
     for each in micros:
         (merged if each < 5_000 else other).record((each + 0.5) / 1e6)
-    merged.add(other)
+    merged.add(pickle.loads(pickle.dumps(other)))
+    assert sum(count for _, count in merged.row()["histogram"]) == merged.count == len(micros)
     micros.sort()
     for percentile, rank in (50, 5_000), (99, 9_900), (99.9, 9_990), (100, 10_000):
         exact_ms = micros[rank - 1] / 1_000

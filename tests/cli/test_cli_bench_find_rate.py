@@ -12,8 +12,8 @@ from types import SimpleNamespace
 import pytest
 from cli_process import raftq
 
+from raftq.bench.histogram import Histogram
 from raftq.bench.load.bottleneck import NodeStrain, find_bottleneck, strains_between
-from raftq.bench.load.histogram import Histogram
 from raftq.bench.load.meter import Strain
 from raftq.bench.load.rate_search import Attempt, highest_held, next_rate
 from raftq.bench.load.report import Report

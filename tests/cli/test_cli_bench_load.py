@@ -165,7 +165,7 @@ def test_a_frozen_node_delays_every_message_that_was_scheduled_meanwhile(node):
     for latency in report.acknowledge, report.receive:
         assert latency.percentile_ms(100) >= 1_400
         # Of the 60 messages that were due meanwhile, 40 waited for more than half a second.
-        assert sum(count for micros, count in latency.counts.items() if micros > 500_000) >= 38
+        assert sum(count for millis, count in latency.row()["histogram"] if millis > 500) >= 38
 
 
 def test_a_slow_generator_is_named_as_the_limit(node, monkeypatch):

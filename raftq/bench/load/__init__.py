@@ -10,7 +10,7 @@ It polls them for their figures, and compares their ledgers at the end.
     generator               one process's share of the work
     sending, receiving      a producer and a consumer
     bodies                  a message's body, which names its producer and its scheduled time
-    meter, histogram        what a generator measures
+    meter                   what a generator measures
     ledger                  which messages were lost, duplicated or reordered
     report, charts          the merged figures
     find_rate, rate_search  the search for the highest rate, and the rates that it tries

@@ -14,8 +14,8 @@ from typing import Final
 
 from raftq.base.env.process import thread_times
 from raftq.base.limits import SECOND
+from raftq.bench.histogram import Histogram
 from raftq.bench.load.bodies import UNSCHEDULED
-from raftq.bench.load.histogram import Histogram
 from raftq.bench.load.ledger import Ledger
 
 Clock = Callable[[], float]

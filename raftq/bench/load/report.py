@@ -3,7 +3,7 @@
 from dataclasses import asdict, dataclass
 from typing import Any, Final, NamedTuple
 
-from raftq.bench.load.histogram import Histogram
+from raftq.bench.histogram import Histogram
 from raftq.bench.load.meter import Flow, Strain, Tally
 from raftq.bench.load.workload import Workload
 

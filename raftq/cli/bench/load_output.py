@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftq.base.text.plurals import counted
-from raftq.bench.load.histogram import PERCENTILES, Histogram
+from raftq.bench.histogram import PERCENTILES, Histogram
 from raftq.bench.load.report import Report, Second
 from raftq.cli.framework.output import print_json, print_note, print_text
 from raftq.client.transport.url import parse_url
