@@ -25,7 +25,6 @@ The layers, highest first. Each component gets the `NodeContext` and the lower c
     subscriptions/       creates, deletes and expires a subscription in all its partitions
     stats/               metrics, group health and the node status table
     replicas/            this node's replicas on disk; recovery from quorum loss
-    compat/              what exists only for earlier releases and lower feature levels
     routing/             requests, forwarding to leaders, the dispatcher of operations
     buffers/             the memory budget for requests and responses
     context.py           configuration and shared state

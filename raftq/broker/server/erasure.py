@@ -10,17 +10,15 @@ another replica's node has. Other groups cost nothing.
 
 Rules:
 
-1. Nothing is sent until every node supports erasure, because an older one does not know the operation.
-2. A leader reads a round's cutoff before it confirms its leadership. A deposed leader could otherwise
+1. A leader reads a round's cutoff before it confirms its leadership. A deposed leader could otherwise
    name a time before which its successor has deleted messages that the replica has not heard of.
-3. A leader forgets a node's reports when the link to it breaks. That node may restart, and its
+2. A leader forgets a node's reports when the link to it breaks. That node may restart, and its
    `erased_before` is then unknown. So a replica reports again after a broken link or an election.
 """
 
 from asyncio import TimerHandle, sleep
 from typing import Final, NamedTuple
 
-from raftq.base import levels
 from raftq.base.ids import METADATA_GROUP, GroupId, Micros, Partition, QueueId, ReplicaId, Term
 from raftq.base.limits import SECOND
 from raftq.base.observability.logs import logger
@@ -49,9 +47,6 @@ _IDLE_STEP_MICROS: Final = SECOND
 """The interval between the steps of a replica that has no round in progress."""
 _REPEAT_MICROS: Final = 30 * SECOND
 """An unchanged report is sent again after this long, in case the leader has forgotten it."""
-_WARNING_DELAY_MICROS: Final = 10 * SECOND
-"""A new cluster takes a moment to agree on its feature level, which is no reason for a warning."""
-_BELOW_LEVEL: Final = f"{levels.ERASURE.requirement}; upgrade every node"
 
 
 class ReplicaErasure(NamedTuple):
@@ -95,7 +90,6 @@ class ErasureDriver:
         self._own_micros = context.config.tuning.erase_within_micros
         self._replicas: dict[GroupId, _ErasingReplica] = {}
         self._timer: TimerHandle | None = None
-        self._warn_at: int | None = context.now() + _WARNING_DELAY_MICROS
         context.events.tick.listen(self._tick)
         context.events.deposed.listen(self._deposed)
         context.events.link_lost.listen(self._link_lost)
@@ -106,8 +100,6 @@ class ErasureDriver:
         within_micros = self._period(group)
         if not within_micros:
             return None
-        if not self._is_supported:
-            return GroupErasure(within_micros, erased_before=None, blocker=_BELOW_LEVEL)
         replica = self._replica_of(group)
         replica.reports.add(group.replica, replica.eraser.report(self._own_micros))
         status = replica.reports.summary(within_micros, _members(group))
@@ -135,10 +127,6 @@ class ErasureDriver:
             for number, replica in self._replicas.items()
         ]
 
-    @property
-    def _is_supported(self) -> bool:
-        return levels.ERASURE.at(self._context.host.identity.level)
-
     def _period(self, group: Group) -> int:
         """The recorded period, or else this node's own, which the group has yet to record."""
         return machine_of(group).erase_within_us or self._own_micros
@@ -153,17 +141,13 @@ class ErasureDriver:
 
     # --- Events ---------------------------------------------------------------------------------
 
-    def _tick(self, now: Micros) -> None:
+    def _tick(self, _now: Micros) -> None:
         self._replicas = {
             number: self._replica_of(group)
             for number, group in self._context.host.groups.items()
             if number != METADATA_GROUP and self._period(group)
         }
-        if self._is_supported:  # Rule 1.
-            self._step_all()
-        elif self._replicas and self._warn_at is not None and now >= self._warn_at:
-            self._warn_at = None
-            _log.warning("nothing is erased yet", reason=_BELOW_LEVEL)
+        self._step_all()
 
     def _deposed(self, group: Group) -> None:
         if (replica := self._replicas.get(group.group)) is not None:
@@ -171,7 +155,7 @@ class ErasureDriver:
             replica.due_times = ErasureDueTimes(group)
 
     def _link_lost(self, node: str) -> None:
-        for replica in self._replicas.values():  # Rule 3.
+        for replica in self._replicas.values():  # Rule 2.
             members = _members(replica.group)
             replica.reports.retain({each: name for each, name in members.items() if name != node})
             replica.sent = None
@@ -296,7 +280,7 @@ class ErasureDriver:
         if fields["begins_round"]:
             # The round does not erase what becomes due while the leadership is confirmed.
             replica.due_times.note_round(Micros(cutoff - lead_micros))
-            await call.read()  # Rule 2.
+            await call.read()  # Rule 1.
         return {"cutoff": cutoff, "lead_us": lead_micros, "last_index": group.raft.last_index, "term": group.raft.term}
 
     def _serve_reports(self, replica: _ErasingReplica) -> None:
@@ -310,8 +294,7 @@ class ErasureDriver:
             group.maintenance.retention.truncate_soon(reports.truncate_through)
         period = reports.period(machine.erase_within_us, members)
         if period != machine.erase_within_us:
-            command = machine.activation_command(levels.ERASURE) or machine.erasure_command(period)
-            self._propose(replica, command)
+            self._propose(replica, machine.erasure_command(period))
         elif reports.needs_entry_after(group.raft.last_index):
             self._propose(replica, machine.tick_command())
 
@@ -319,7 +302,7 @@ class ErasureDriver:
         def done(reply: object, _position: object) -> None:
             replica.is_proposing = False
             if replica.group.leading and not isinstance(reply, Exception):
-                # The period follows the activation of its feature level, and a report may have come.
+                # A report may have come meanwhile.
                 self._context.loop.call_soon(self._serve_if_leading, replica)
 
         if not replica.is_proposing:

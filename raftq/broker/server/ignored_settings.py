@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from raftq.base import levels
 from raftq.base.env.offload import offload
 from raftq.base.ids import Micros
 from raftq.base.observability.logs import logger
@@ -24,7 +23,6 @@ _log = logger("raftq.server")
 
 _ADMIN_USER: Final = "admin"
 _CHECK_SECONDS: Final = 1.0
-_RAISE_LEVEL: Final = "upgrade every node and start it without --max-feature-level"
 
 
 class Treatment(Enum):
@@ -66,7 +64,7 @@ def _replication_factor(compared: Comparison) -> Iterator[str]:
     yield (
         f"the cluster keeps {counted(factor, 'replica')} of each group, but {compared.node} has "
         f"--replication-factor {wanted}, which applies only to a new cluster; start it with "
-        f"--replication-factor {factor}, or {_configure(cluster, steps)} --replication-factor {wanted}"
+        f"--replication-factor {factor}, or {_configure(steps)} --replication-factor {wanted}"
     )
 
 
@@ -82,7 +80,7 @@ def _groups(compared: Comparison) -> Iterator[str]:
     if wanted > count:
         yield (
             f"{text}, which applies only to a new cluster; start it without --groups, or "
-            f"{_configure(cluster, steps)} --groups {wanted}"
+            f"{_configure(steps)} --groups {wanted}"
         )
     else:
         yield (f"{text}; joining nodes add groups, and groups cannot be removed, so start it without --groups")
@@ -94,27 +92,14 @@ def _nodes_to_add(cluster: MetadataMachine, factor: int) -> list[str]:
     return [f"add {counted(lacking, 'node')}"] if lacking > 0 else []
 
 
-def _configure(cluster: MetadataMachine, steps: list[str]) -> str:
+def _configure(steps: list[str]) -> str:
     """Return the advice to run `raftq cluster configure`, after the steps that must come first."""
-    if not levels.SCALING.at(cluster.level):
-        steps = [_RAISE_LEVEL, *steps]
     return ", then ".join([*steps, "run: raftq cluster configure"])
-
-
-def _peer_address(compared: Comparison) -> Iterator[str]:
-    wanted, dialed = compared.given.peer_address, compared.context.peer_address()
-    if wanted is not None and wanted != dialed:
-        yield (
-            f"{compared.node} keeps its stored peer address {dialed} and ignores {wanted}, because it "
-            f"started below feature level {levels.SCALING.level}; {_RAISE_LEVEL}, and then restart this node"
-        )
 
 
 def _peer_port(compared: Comparison) -> Iterator[str]:
     wanted, context = compared.given.peer_port, compared.context
-    if compared.given.peer_address is not None:
-        yield from _peer_address(compared)
-    elif wanted is not None and wanted != context.peer_listen().port:
+    if compared.given.peer_address is None and wanted is not None and wanted != context.peer_listen().port:
         stored = context.peer_address()
         yield (
             f"{compared.node} keeps its stored peer address {stored} and ignores port {wanted} of "

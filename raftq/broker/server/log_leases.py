@@ -34,7 +34,6 @@ from raftq.base.wire import cbor
 from raftq.base.wire import operations as ops
 from raftq.errors import Corrupted
 from raftq.log.host import Group, Host
-from raftq.log.host.snapshots.kept_files import KeptSplit
 from raftq.log.storage import small_file
 from raftq.log.storage.sizes import Sizes
 
@@ -86,8 +85,6 @@ class LogLease:
     """Whether it also keeps all entries of the groups that `after` does not name."""
     snapshots: dict[GroupId, list[Index]] = field(default_factory=dict)
     """The snapshots that each group had when the lease first covered it."""
-    splits: dict[GroupId, KeptSplit] = field(default_factory=dict)
-    """What the listings of an older reader wait for (`compat.old_tables`)."""
 
     @property
     def expires_at(self) -> int:
@@ -219,13 +216,6 @@ class LogLeases:
 
     # --- Administration -------------------------------------------------------------------------
 
-    def prolong_archivers(self, ttl_us: int) -> None:
-        """Let the archivers' log leases last this long, until they are set again."""
-        for lease in self._leases.values():
-            if lease.is_archivers:
-                lease.ttl_us = ttl_us
-        self._save()
-
     def revoke(self, keys: list[LogLeaseKey], reason: str) -> None:
         """End these log leases against their holders' will."""
         for key in keys:
@@ -300,7 +290,7 @@ class LogLeases:
             self._tombstones[key] = _Tombstone(asked_at=now, ttl_us=ttl_us)
 
     def _file_content(self) -> dict[str, list[list[Any]]]:
-        """Return what is saved. Older releases need four values in each row of `leases`, and ignore new keys."""
+        """Return what is saved."""
         return {
             "leases": [
                 [key.user_id, key.number, lease.holder, lease.ttl_us]

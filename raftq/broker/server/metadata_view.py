@@ -187,7 +187,7 @@ class MetadataView:
 
     def closed_error(self, queue: QueueId) -> QueueNotFound | Busy:
         if queue in self._departed:
-            return QueueNotFound(f"queue {queue} has moved to another cluster")
+            return QueueNotFound(f"queue {queue} has moved to another cluster", reason="moved")
         found = self._machine.queue_by_id(queue) if self._machine else None
         if found and (backup := self.restoring_from(found)):
             return Busy(ops.unfinished_restore(found.name, backup), retry_after=0.1)
@@ -257,6 +257,7 @@ class MetadataView:
                     raise moved_error(departure)
             raise QueueNotFound(
                 f"queue {name!r} does not exist; create it ({queue_command('create', name)}), or "
-                "check the spelling (raftq queue list)"
+                "check the spelling (raftq queue list)",
+                reason="missing",
             )
         return found

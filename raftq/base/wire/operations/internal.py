@@ -7,7 +7,6 @@ to the group leaders, and joins their replies. A subscription's *copy* is its sh
 from collections.abc import Collection
 from typing import Annotated, Literal, NotRequired, TypedDict
 
-from raftq.base import levels
 from raftq.base.ids import GroupId, Index, Micros, NodeIncarnation, Partition, QueueId, ReplicaId, Term
 from raftq.base.limits import KIB
 from raftq.base.wire.operations.cluster import Roster
@@ -43,15 +42,15 @@ GROUP_PROPOSE = Operation("group_propose", ProposeCommand, Count, "node", "parti
 if the queue has grown beyond that many partitions. `reads_all` is that of `commit_cursor`."""
 
 Swept = TypedDict("Swept", {"done": bool, "counts": dict[str, int] | None})
-GROUP_SWEEP = Operation("group_sweep", Propose, Swept, "node", "partition leader", needs=levels.SWEEPS)
+GROUP_SWEEP = Operation("group_sweep", Propose, Swept, "node", "partition leader")
 """Like `group_propose`, for the command that starts, polls or closes a purge or redrive. Returns the
-messages taken so far, by dead-letter reason. Needs feature level 3."""
+messages taken so far, by dead-letter reason."""
 
 InGroup = TypedDict("InGroup", {"group": GroupId, "queue": QueueId, "partitions": list[int]})
 
 GROUP_BACKLOG = Operation("group_backlog", InGroup, Count, "node", "group leader", linearizable=True)
 """The messages that a change of `semantics`, or of a FIFO queue's `delay`, would visit. Counting may stop
-above the limit. Needs feature level 3."""
+above the limit."""
 GROUP_ADOPTED = Operation("group_adopted", InGroup, Count, "node", "group leader", linearizable=True)
 """Like `group_backlog`, for switching a queue that is ordered by key to `fair` or a limit per key."""
 
@@ -63,7 +62,7 @@ class KeysInGroup(InGroup):
 
 GroupKeys = TypedDict("GroupKeys", {"keys": list[KeyCounts], "is_subscribed": bool})
 GROUP_KEYS = Operation("group_keys", KeysInGroup, GroupKeys, "node", "group leader", linearizable=True)
-"""One group's part of `largest_keys`. Needs feature level 3."""
+"""One group's part of `largest_keys`."""
 
 
 class DescribeInGroup(InGroup, total=False):
@@ -167,13 +166,13 @@ class GetSamples(TypedDict):
 
 Samples = TypedDict("Samples", {"queues": list[QueueSample], "outdated": NotRequired[bool]})
 GROUP_STATS = Operation("group_stats", GetSamples, Samples, "node", "group leader")
-"""One group's part of `queue_stats`. It may cover only the first of the queues. From feature level 3,
+"""One group's part of `queue_stats`. It may cover only the first of the queues.
 `partitions` lists those to count for each queue, and `outdated` says that one has left the group."""
 
 GetInUse = TypedDict("GetInUse", {"group": GroupId, "after": int})
 InUse = TypedDict("InUse", {"queues": list[QueueId], "has_more": bool})
 GROUP_IN_USE = Operation("group_in_use", GetInUse, InUse, "node", "group leader")
-"""The lowest ids above `after` of the group's queues with messages or traffic. From feature level 4."""
+"""The lowest ids above `after` of the group's queues with messages or traffic."""
 
 
 SubscriptionGoal = Literal["create", "complete", "delete", "expire", "recover"]
@@ -185,7 +184,6 @@ _Spec = (
     | Annotated[tuple[str, int, str], "name, expires_after, filter"]
     | Annotated[tuple[str, int, str, int, list[int]], "name, expires_after, filter, revision, former"]
 )
-_RULE = levels.QUEUE_WIDE_SUBSCRIPTIONS
 
 
 class ChangeSubscription(TypedDict):
@@ -197,12 +195,10 @@ class ChangeSubscription(TypedDict):
     is_implicit: NotRequired[bool]
 
 
-CHANGE_SUBSCRIPTION = Operation(
-    "change_subscription", ChangeSubscription, Subscription, "node", "group leader", needs=_RULE
-)
+CHANGE_SUBSCRIPTION = Operation("change_subscription", ChangeSubscription, Subscription, "node", "group leader")
 """Coordinates a change of a subscription, in the group of partition 0. `expire` deletes the subscription if it
 is idle in every group, `complete` creates it only if some partition has it, and `recover` only finishes an
-interrupted change. Needs feature level 5. From level 7, `is_implicit` marks the creation by a receive, which is
+interrupted change. `is_implicit` marks the creation by a receive, which is
 refused for a name that has had a filter."""
 
 
@@ -221,11 +217,10 @@ class SubscriptionSurvey(TypedDict):
 
 SURVEY_SUBSCRIPTION = Operation(
     "survey_subscription", OfCopies, SubscriptionSurvey, "node", "group leader",
-    needs=_RULE, linearizable=True,
+    linearizable=True,
 )  # fmt: skip
 """The subscription's copy, which is its state, in each of the partitions. A copy with a token is pending: it is
-being created or deleted. The request fails with Busy if the queue has grown beyond `count` partitions. Needs
-feature level 5."""
+being created or deleted. The request fails with Busy if the queue has grown beyond `count` partitions."""
 
 
 class SurveyFilter(OfCopies):
@@ -240,11 +235,11 @@ class FilterSurvey(TypedDict):
 
 SURVEY_FILTER = Operation(
     "survey_filter", SurveyFilter, FilterSurvey, "node", "group leader",
-    needs=levels.FILTER_CHANGES, linearizable=True,
+    linearizable=True,
 )  # fmt: skip
 """The partitions that have the subscription, each with an index into `specs`, and the group's feature level. It
 fails with Busy if a copy is pending or the queue has grown, and with InvalidArgument if partition 0 has no
-capacity for the `wanted` filter. Needs feature level 8."""
+capacity for the `wanted` filter."""
 
 
 class SubscriptionStep(OfCopies):
@@ -255,12 +250,12 @@ class SubscriptionStep(OfCopies):
     starts: list[str | int]
 
 
-STEP_SUBSCRIPTION = Operation("step_subscription", SubscriptionStep, Empty, "node", "group leader", needs=_RULE)
+STEP_SUBSCRIPTION = Operation("step_subscription", SubscriptionStep, Empty, "node", "group leader")
 """Applies one step of a subscription's change. It fails with Busy unless the partitions still have these
-`copies`. Needs feature level 5."""
+`copies`."""
 
-DROP_MARKERS = Operation("drop_markers", InGroup, Empty, "node", "group leader", needs=_RULE)
-"""Deletes the pending markers of subscriptions that the partitions do not have. Needs feature level 5."""
+DROP_MARKERS = Operation("drop_markers", InGroup, Empty, "node", "group leader")
+"""Deletes the pending markers of subscriptions that the partitions do not have."""
 
 
 class Subscribed(TypedDict):
@@ -272,7 +267,7 @@ GROUP_SUBSCRIPTIONS = Operation("group_subscriptions", InGroup, Subscribed, "nod
 """What the new partitions of a growing queue must start with."""
 OfQueueId = TypedDict("OfQueueId", {"queue": QueueId})
 OLD_CONSUMERS = Operation("old_consumers", OfQueueId, Count, "node")
-"""The node's clients that would not notice a queue's growth into another group."""
+"""Always 0. The last release asks before a queue grows."""
 
 
 class OpenForwarder(OpenProducer, total=False):
@@ -303,7 +298,7 @@ FEDERATION_PAGE = Operation(
 )
 """`federation`, before it is filtered by the caller's permissions. `version` becomes `revision`, and `gone`
 becomes `deleted`. `history` is the metadata group's highest replica id. It changes with a forced recovery,
-after which versions may be used again. Release 0.3.0 ignores `since`, and has none of the three. A cluster with
+after which versions may be used again. A cluster with
 a shard map returns only the records that it serves, or the clusters to query `elsewhere`. With `start`, the
 page has up to `limit` records from that name on, and `next_name` starts the next one."""
 
@@ -346,7 +341,7 @@ class RoundStart(TypedDict):
 ERASURE_REPORT = Operation("erasure_report", ErasureReport, RoundStart, "node", "group leader")
 """A replica's progress in erasure, its node's `--erase-within` or 0, and what it needs from the leader.
 With `begins_round`, the leader confirms that no entry after `last_index` is older than the log time
-`cutoff`, which is `lead_us` ahead of the wall clock. Needs feature level 6."""
+`cutoff`, which is `lead_us` ahead of the wall clock."""
 
 StopNotice = TypedDict("StopNotice", {"is_leaving": bool | None})
 STOP_NOTICE = Operation("stop_notice", StopNotice, StopNotice, "node")

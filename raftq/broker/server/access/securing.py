@@ -8,7 +8,6 @@ import asyncio
 from contextlib import suppress
 from typing import Final, Literal
 
-from raftq.base import levels
 from raftq.base.ids import METADATA_GROUP, NodeIncarnation
 from raftq.base.limits import MIB
 from raftq.base.observability.logs import logger
@@ -73,7 +72,7 @@ class SecuritySetup:
     async def create_admin(self, name: str, verifier: str, mode: Literal["first", "reset"]) -> None:
         """Create the administrator or reset its password.
 
-        Raises: Busy unless the cluster is secured, or all its nodes are up and upgraded.
+        Raises: Busy unless the cluster is secured, or all its nodes are up.
         """
         prepared = []
         given_up: list[NodeIncarnation] = []
@@ -86,8 +85,6 @@ class SecuritySetup:
                 peers = []
             if down := [peer for peer in peers if peer not in self._context.host.links.up()]:
                 raise Busy(f"securing a cluster needs every node; start {', '.join(down)}")
-            if not levels.USERS.at(machine.level):
-                raise Busy(f"{levels.USERS.requirement}; upgrade every node")
             prepared = [self._prepare()]
             for peer in peers:
                 prepared.append(await self._calls.peer(peer, ops.PREPARE_ACCESS_CONTROL()))

@@ -11,7 +11,6 @@ from typing import Any, Final, TypeVar, cast
 
 from msgspec.structs import asdict, replace
 
-from raftq.base import levels
 from raftq.base.security import scram
 from raftq.base.security.expiry import deletable_until, superseded_tokens
 from raftq.base.security.permissions import User, check_revocable, check_user_name, make_grants, names_subscription
@@ -28,9 +27,8 @@ from raftq.broker.server.context import NodeContext
 from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.confirmation import MetadataConfirmation
 from raftq.broker.server.routing.dispatcher import serves
-from raftq.broker.server.routing.executors import require
 from raftq.broker.server.routing.server_call import ServerCall
-from raftq.errors import InvalidArgument, UnsupportedVersion
+from raftq.errors import InvalidArgument
 
 _ACCESS_KEY_ID: Final = re.compile(r"RQ[A-Z2-7]{18}")
 _PAGE_ITEMS: Final = 500
@@ -61,8 +59,6 @@ class UserOperations:
 
     async def _confirm(self, call: ServerCall, fields: Mapping[str, Any]) -> User:
         """Check the request, bring the policy up to date, and return the caller."""
-        if not levels.USERS.at(self._context.host.identity.level):
-            raise InvalidArgument(f"{levels.USERS.requirement}; upgrade every node")
         if fields.get("verifier") is not None:  # Clients send a SCRAM verifier, never a password.
             scram.parse_verifier(fields["verifier"])
         if not await self._confirmation.confirmed():  # A linearizable read of the metadata.
@@ -120,9 +116,6 @@ class UserOperations:
     async def _grant(self, call: ServerCall, fields: ops.ChangeGrants) -> ops.Empty:
         await self._confirm(call, fields)
         permissions = tuple(fields["permissions"].split(","))
-        if names_subscription(fields["queues"]):
-            # A leader of an earlier release would call the pattern malformed.
-            require(self._context, levels.SUBSCRIPTION_GRANTS, self._context.host.identity.level)
         command = commands.GrantPermissions(fields["user"], permissions, fields["queues"])
         await self._calls.propose(command)
         return {}
@@ -138,7 +131,6 @@ class UserOperations:
             grants = account.user.grants
             if fields.get("keep_subscriptions"):
                 grants = tuple(each for each in grants if not names_subscription(each.queues))
-                # With nothing to keep, the flag would raise the log's level for no reason.
                 keeps_any = len(grants) < len(account.grants)
             check_revocable(User(account.name, grants), make_grants(permissions, fields["queues"]))
         command = commands.RevokePermissions(
@@ -256,10 +248,6 @@ class UserOperations:
             producers=fields.get("producers") or 0,
             sessions=fields.get("sessions") or 0,
         )
-        assert self._context.metadata.machine is not None
-        if command.required_level() > self._context.metadata.machine.level:
-            # A leader of an earlier release could not even decode the command.
-            raise UnsupportedVersion(f"{levels.TENANTS.requirement}; upgrade every node")
         await self._calls.propose(command)
         return {}
 

@@ -4,10 +4,7 @@ A cursor is a reader's stored position, like a committed offset in Kafka. When a
 gains partitions, `growth.py` gives such readers a cursor in each new one.
 
 The record is a marker: a second cursor in partition 0, which that partition's leader writes and deletes.
-It travels with the partition in moves, backups and standbys, and needs no feature level.
-
-Markers share the name prefix of the cursors that mark pending subscriptions. Nodes of release 0.5.0
-therefore hide and delete them, instead of listing them as readers or keeping them after their cursors are gone.
+It travels with the partition in moves, backups and standbys.
 """
 
 from collections.abc import Collection
@@ -39,7 +36,7 @@ def marked(cursors: Collection[str]) -> list[str]:
 
 
 async def cursors_of_all_readers(cluster: NodeCalls, queue: Queue) -> list[str]:
-    """Fetch the marked cursors from partition 0's leader. An older one reports none. Raises: WireError."""
+    """Fetch the marked cursors from partition 0's leader. Raises: WireError."""
     request = ops.GROUP_CURSORS(group=queue.groups[0], queue=queue.queue, partitions=[0])
     [reply] = await cluster.gather([request])
     return reply.get("reading_all", [])
@@ -68,8 +65,8 @@ async def apply_with_marker(call: ServerCall, command: SetCursor, *, reads_all: 
     cursors = _cursors(call, command)
     is_drop = command.offset is None
     is_new = not is_drop and command.cursor not in cursors
-    # A drop deletes the marker first, so that an interrupted one leaves none behind. An older leader
-    # may have left one all the same, and a new cursor of that name must not inherit it.
+    # A drop deletes the marker first, so that an interrupted one leaves none behind. Stored data
+    # may have one all the same, and a new cursor of that name must not inherit it.
     if marker in cursors and (is_drop or is_new):
         await _set(call, command, marker, None)
     elif is_new and len(cursors) >= _NEARLY_FULL:
@@ -79,7 +76,6 @@ async def apply_with_marker(call: ServerCall, command: SetCursor, *, reads_all: 
     if not reads_all or marker in cursors:
         return
     if len(cursors) < _NEARLY_FULL:
-        # At the highest offset, no older release takes the marker for a reader that lags.
         await _set(call, command, marker, OFFSET_MAX)
     else:
         _warn_unmarked(command, command.cursor)
@@ -88,7 +84,7 @@ async def apply_with_marker(call: ServerCall, command: SetCursor, *, reads_all: 
 async def _make_room(call: ServerCall, command: SetCursor, cursors: Collection[str]) -> None:
     """Free a slot for a reader's cursor by deleting the least needed of raftq's own cursors, if there is one.
 
-    That is a marker whose cursor an older leader has dropped, or else a federation's note of a
+    That is a marker whose cursor is gone, or else a federation's note of a
     subscription, which only helps while a cluster is down. A marker in use protects messages, so it goes last.
     """
     readers = marked(cursors)

@@ -33,7 +33,7 @@ def consumers_in_group(
 
 
 def joined_consumers(
-    parts: Mapping[GroupId, ops.GroupPart], subscription: str, reported: Mapping[tuple[int, int], str]
+    parts: Mapping[GroupId, ops.GroupPart], reported: Mapping[tuple[int, int], str]
 ) -> list[ops.NamedConsumer]:
     """The consumers of all groups, by their number of unacknowledged messages.
 
@@ -42,7 +42,7 @@ def joined_consumers(
     """
     in_flight = Counter(dict.fromkeys(reported.values(), 0))
     for group, part in parts.items():
-        for name, session, messages in _rows(part, subscription):
+        for name, session, messages in part.get("consumers", ()):
             unnamed = unnamed_consumer(session)
             in_flight[name or reported.get((group, session), unnamed)] += messages
     names = sorted(in_flight, key=lambda name: (-in_flight[name], name))
@@ -51,12 +51,3 @@ def joined_consumers(
 
 def unnamed_consumer(session: int) -> str:
     return f"session {session}" if session else LEASE_CLIENT
-
-
-def _rows(part: ops.GroupPart, subscription: str) -> list[ops.ConsumerRow]:
-    """Return a group's consumers. An older leader reports only the sessions with the most messages in flight."""
-    if "consumers" in part:
-        return part["consumers"]
-    status = part["outlooks"].get(subscription)
-    holders = status["holders"] if status else []
-    return [("", session, messages) for _, session, messages, _ in holders]

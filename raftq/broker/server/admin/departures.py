@@ -8,7 +8,6 @@ from typing import Any
 
 import msgspec
 
-from raftq.base import levels
 from raftq.base.ids import QueueId
 from raftq.base.placement.federation import Destination
 from raftq.base.wire import operations as ops
@@ -74,9 +73,8 @@ async def _configure(call: ServerCall, fields: ops.ConfigureImport) -> ops.Empty
     if queue is None or not rows or rows[-1].phase != "copying":
         return {}  # A late request must not undo a later update.
     old, new = old_and_new_config(queue, fields["config"])
-    is_recorded = levels.FORWARDING_USERS.at(metadata.level) and user_id
     # Dead letters are forwarded with this user's permissions.
-    user = user_id if is_recorded and new.dead_letter_queue else msgspec.UNSET
+    user = user_id if user_id and new.dead_letter_queue else msgspec.UNSET
     if new.dead_letter_queue == old.dead_letter_queue:
         user = msgspec.UNSET
     await call.change(commands.UpdateQueue(queue.name, new.to_map(), queue.version, user))

@@ -10,7 +10,6 @@ from raftq.broker.server.admin.moved_erasure import add_groups_of_moves
 from raftq.broker.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
 from raftq.broker.server.admin.queues import stored_config
 from raftq.broker.server.admin.subscription_status import joined_by_name
-from raftq.broker.server.compat import old_federations
 from raftq.broker.server.deleted_data import add_pending_erasure
 from raftq.broker.server.metadata_view import is_arriving
 from raftq.broker.server.routing.dispatcher import serves
@@ -29,7 +28,7 @@ class DescribeOperation:
     @serves(ops.DESCRIBE_QUEUE)
     async def _describe_queue(self, call: ServerCall, fields: ops.Describe) -> ops.Described:
         queue, view = call.queue(fields["name"]), call.context.metadata
-        if is_arriving(queue):  # Federated clients of release 0.2.0 then ask the source.
+        if is_arriving(queue):
             raise QueueNotFound(f"queue {queue.name!r} is still arriving from another cluster")
         after, subscription = fields.get("after"), fields.get("subscription")
         if queue.queue in view.restoring:  # From a backup.
@@ -58,8 +57,6 @@ class DescribeOperation:
         for reply in replies:
             if "filters" in reply:
                 described.setdefault("filters", {}).update(reply["filters"])
-        if "filters" in described and not call.request.knows_filters:
-            old_federations.check_description(fields)
         if lag := view.standby_fields(queue, call.context.environment.clock.wall()):
             described["standby_lag_us"] = lag["standby_lag_us"]
         if backup := view.restoring_from(queue):

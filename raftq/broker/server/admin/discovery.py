@@ -241,7 +241,7 @@ class SeedDiscovery:
             return ClusterMismatch(
                 f"{seed.host} leads to node {status['node']!r} with the peer address {peer}, "
                 f"not to the seed {seed.name}={Address(seed.host, seed.port)}. If it is that seed, "
-                "start it with the same --seeds, on a release after 0.8.0"
+                "start it with the same --seeds"
             )
         return status
 

@@ -27,14 +27,13 @@ from raftq.broker.queue.replies import Purged, Redriven, Swept
 from raftq.broker.server.admin.all_readers import apply_with_marker, concerns_markers, cursor_command, marked
 from raftq.broker.server.dead_letters.read import dead_letter_reply
 from raftq.broker.server.handlers.read import offset_at
-from raftq.broker.server.routing.activation import activate_for_command, activate_for_refusal
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.locks import KeyedLocks
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.broker.server.stats.hosted import check_available, check_count, check_readable, hosted
 from raftq.broker.server.stats.logs import cursor_lags
 from raftq.broker.server.subscriptions.cancels import with_matches
-from raftq.errors import Busy, InvalidArgument, ProtocolError, QueueFull
+from raftq.errors import Busy, InvalidArgument, ProtocolError
 
 DEAD_PAGE_BYTES = 512 * 1024
 """The total size of the batches in one page of dead letters. The first batch may exceed it."""
@@ -74,16 +73,10 @@ async def _propose(call: ServerCall, fields: ops.Propose) -> ops.Count:
         if is_repeat(call.machine, fields["header"]):
             _check_partition_count(call.machine, fields)
             return {"count": 0}
-    # Raises the feature level, if the command needs that.
-    await activate_for_command(call, fields["header"])
     if fields["header"].startswith(bytes([CANCEL_READY])):
         # Apply cannot read messages, so the leader adds the filters that each one matches.
         fields = fields | {"header": await with_matches(call.group, fields["header"])}
-    try:
-        reply = await _apply(call, fields)
-    except (InvalidArgument, QueueFull) as refusal:
-        await activate_for_refusal(call, fields["header"], refusal)
-        raise
+    reply = await _apply(call, fields)
     # Not getattr: every reply is a tuple, and has a `count` method.
     return {"count": reply.count if isinstance(reply, Purged | Redriven) else 0}
 

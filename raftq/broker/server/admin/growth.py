@@ -66,7 +66,6 @@ class QueueGrowth:
 async def _add_partitions(cluster: NodeCalls, queue: Queue, cursors: list[str]) -> None:
     replies = await cluster.gather([ops.GROUP_SUBSCRIPTIONS(**part) for part in by_group(queue)])
     subscriptions = newest_of_each(SubscriptionSpec.of_row(row) for reply in replies for row in reply["subscriptions"])
-    # A node of release 0.2.0 reports no holds.
     targets = dict(pair for reply in replies for pair in reply.get("holds", ()))
     config = QueueConfig.from_map(queue.config)
     creations = []

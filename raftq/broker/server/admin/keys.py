@@ -8,7 +8,6 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.batch import Batch
 from raftq.base.ids import Offset
 from raftq.base.limits import MAX_ADOPTED_MESSAGES, MIB
@@ -31,8 +30,6 @@ _READ_BYTES_MAX: Final = 32 * MIB
 async def _largest_keys(call: ServerCall, fields: ops.GetKeys) -> ops.Keys:
     await call.catch_up_on(fields["name"])
     queue, name, limit = call.queue(fields["name"]), fields["subscription"], fields["limit"]
-    if not levels.FAIR_QUEUES.at(call.metadata.level):
-        return {"keys": []}
     parts = [ops.GROUP_KEYS(**part, subscription=name, limit=limit) for part in by_group(queue)]
     replies = await call.cluster.gather(parts)
     if not any(reply["is_subscribed"] for reply in replies):

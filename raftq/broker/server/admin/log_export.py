@@ -9,22 +9,18 @@ import re
 from contextlib import closing
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.ids import GroupId, Index, Micros, Offset, Partition, QueueId
 from raftq.base.limits import REPAIR_RESPONSE_BYTES, SNAPSHOT_CHUNK_BYTES
 from raftq.base.wire import operations as ops
-from raftq.broker.server.compat import old_audits, old_replays, old_tables
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.controller.feature_level import applied_level
 from raftq.broker.server.log_leases import LogLeaseKey
-from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.read_budget import ReadBudget
 from raftq.broker.server.routing.server_call import ServerCall
-from raftq.errors import Corrupted, InvalidArgument, MomentOutOfRange, ReplicaDamaged
+from raftq.errors import Corrupted, InvalidArgument, MomentOutOfRange, ReplicaDamaged, UnsupportedVersion
 from raftq.log.host import Group
 from raftq.log.host.history import history_since, replay_starts
-from raftq.log.host.identity import PATH as IDENTITY_PATH
 from raftq.log.host.identity import group_directory
 from raftq.log.storage.kept.entries import as_entry
 from raftq.log.storage.segment import segment_name
@@ -42,25 +38,15 @@ _NAMES_MAX: Final = 10_000
 class LogExport:
     """Serves the `log_*` operations on one node."""
 
-    def __init__(self, context: NodeContext, calls: NodeCalls) -> None:
-        self._calls = calls
+    def __init__(self, context: NodeContext) -> None:
         self._context = context
         self._budget = ReadBudget(context)
-        # The `old_` modules adapt to tools of earlier releases.
-        old_replays.prolong_stored_leases(
-            context.log_leases,
-            agreed_level=context.host.identity.level,
-            supported_level=context.config.max_feature_level,
-        )
 
     @serves(ops.LOG_LEASE)
     async def _set_log_lease(self, call: ServerCall, fields: ops.SetLease) -> ops.LeaseReply:
         if not fields["holder"].isprintable():
             raise InvalidArgument("holder of log_lease must be printable")
         key = LogLeaseKey(user_id=call.request.user_id, number=fields["lease"])
-        if not call.request.knows_levels:  # An old tool, which replays logs of any feature level.
-            supported_level = self._context.config.max_feature_level
-            fields["ttl_us"] = old_replays.lease_micros(fields, supported_level)
         metadata = self._context.metadata.machine
         revision = 0
         if metadata is not None:
@@ -85,20 +71,9 @@ class LogExport:
         number = fields.get("group")
         return None if number is None else self._context.host.groups.get(number)
 
-    async def _prepare_for_old_table(self, call: ServerCall, fields: ops.ListFiles) -> None:
-        group = self._replica(fields)
-        key = self._log_lease(call, fields)
-        if group is None or fields.get("after") or group.log.listings.get(key):
-            return
-        log_lease = None if key is None else self._context.log_leases.leases[key]
-        await old_tables.split_before_listing(group, log_lease, self._calls)
-
     @serves(ops.LOG_FILES)
     async def _list_files(self, call: ServerCall, fields: ops.ListFiles) -> ops.FileNames:
         await self._budget.admit(call)
-        # An old tool, which does not know that stored batches can be split.
-        if not call.request.knows_singles:
-            await self._prepare_for_old_table(call, fields)
         directory, allowed = _exported(fields.get("group"))
         host, after = self._context.host, fields.get("after") or ""
         group, log_lease = self._replica(fields), self._log_lease(call, fields)
@@ -117,9 +92,6 @@ class LogExport:
                         group.log.listings.add(log_lease, names, tail)
             except OSError as error:
                 raise ReplicaDamaged(f"cannot list {directory!r}: {error.strerror}") from error
-        number = fields.get("group")
-        if names and number is not None and not call.request.knows_levels:
-            await old_replays.check_listed(number, group, host.identity.level)
         names = [name for name in names if name > after]
         return {
             "node": host.identity.name,
@@ -148,16 +120,7 @@ class LogExport:
         data, size = b"", None
         try:
             with closing(self._context.environment.disk.open(path)) as file:
-                if path == IDENTITY_PATH:
-                    stored = bytes(file.read(0, file.size()))
-                    log_levels = [
-                        old_audits.log_level(applied_level(each), each.log)
-                        for each in self._context.host.groups.values()
-                    ]
-                    whole = old_audits.identity_file(stored, log_levels)
-                    data, size = whole[fields["position"] :][: fields["length"]], len(whole)
-                else:
-                    data, size = file.read(fields["position"], fields["length"]), file.size()
+                data, size = file.read(fields["position"], fields["length"]), file.size()
         except FileNotFoundError:
             pass
         except OSError as error:
@@ -175,20 +138,20 @@ class LogExport:
         if not starts:
             raise ReplicaDamaged(f"no snapshot of group {group.group} can be read here")
         last = group.applied_index
-        reply: ops.LogExtent = {
+        level = applied_level(group)
+        # A tool that lacks a rule of the log would show, or archive, a state that never existed.
+        if (fields.get("level") or 0) < level:
+            raise UnsupportedVersion(
+                f"the log of group {group.group} needs a tool for feature level {level}; "
+                "upgrade raftq where this command runs"
+            )
+        return {
             "starts": starts,
             "since": history_since(log) or Micros(0),
             "last": last,
             "until": max(group.raft.log_time(), log.log_time(last) or Micros(0)),
+            "level": level,
         }
-        level = applied_level(group)
-        # From this feature level on, tools state the level that they support. An older tool skips the
-        # commands that it does not know, so it would show, or archive, a state that never existed.
-        if levels.FILTERS.at(level):
-            if (fields.get("level") or 0) < level:
-                raise old_replays.refusal(group.group, level)
-            reply["level"] = level
-        return reply
 
     @serves(ops.LOG_ENTRIES)
     async def _entries(self, call: ServerCall, fields: ops.GetEntries) -> ops.Entries:

@@ -15,7 +15,7 @@ from raftq.broker.metadata.users import no_such_user
 from raftq.broker.server.log_leases import LogLeaseKey
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
-from raftq.errors import InvalidArgument, ProtocolError, RaftqError
+from raftq.errors import InvalidArgument, RaftqError
 
 _ID: Final = re.compile(r"(?P<user_id>[0-9]{1,10})-(?P<number>[0-9]{1,20})")
 
@@ -120,7 +120,5 @@ async def _ask_member(call: ServerCall, name: str, request: ops.Call[ops.NodeLog
         if name == call.context.config.name:
             return await call.cluster.call(request)
         return await call.cluster.peer(name, request)
-    except ProtocolError:
-        return "its release cannot list or end log leases; upgrade it"
     except RaftqError as error:
         return str(error)

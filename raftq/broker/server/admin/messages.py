@@ -1,6 +1,5 @@
 """Serves the operations on the contents of a queue: purge or trim it, and list and redrive its dead letters."""
 
-from raftq.base import levels
 from raftq.base.endings import DEAD_LETTER_REASONS
 from raftq.base.ids import Offset
 from raftq.base.wire import control
@@ -12,7 +11,6 @@ from raftq.broker.server.admin.all_readers import cursors_of_all_readers
 from raftq.broker.server.admin.group_operations import DEAD_PAGE_BYTES
 from raftq.broker.server.admin.offsets import known_queue
 from raftq.broker.server.admin.sweep import SweepCall
-from raftq.broker.server.compat import single_step
 from raftq.broker.server.handlers.standbys import check_in_service
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.executors import check_partitions
@@ -39,10 +37,6 @@ async def _purge_dead(call: ServerCall, fields: ops.PurgeDead) -> ops.Purged:
 async def _purge(call: ServerCall, fields: ops.PurgeQueue | ops.PurgeDead, action: int) -> ops.Purged:
     queue = call.queue(fields["name"])
     name = fields.get("subscription") or control.DEFAULT_SUBSCRIPTION
-    # A sweep does the work in bounded steps. Lower feature levels use a single command.
-    if not levels.SWEEPS.at(call.metadata.level):
-        is_dead = action == sweep.PURGE_DEAD
-        return {"purged": await single_step.purge(call.cluster, queue, name, dead=is_dead)}
     counts, is_running = await SweepCall(call, fields, queue, name, action).run()
     purged = sum(counts.values())
     return {"purged": purged, "running": True} if is_running else {"purged": purged}
@@ -117,12 +111,9 @@ async def _redrive(call: ServerCall, fields: ops.Redrive) -> ops.Redriven:
     }
     if not selection:
         return {"redriven": 0, "by_reason": {}}
-    if levels.SWEEPS.at(call.metadata.level):
-        action = sweep.COUNT_DEAD if fields["dry_run"] else sweep.REDRIVE
-        work = SweepCall(call, fields, queue, fields["subscription"], action, reason, selection)
-        counts, is_running = await work.run()
-    else:
-        counts, is_running = (await single_step.redrive(call.cluster, queue, fields, selection), False)
+    action = sweep.COUNT_DEAD if fields["dry_run"] else sweep.REDRIVE
+    work = SweepCall(call, fields, queue, fields["subscription"], action, reason, selection)
+    counts, is_running = await work.run()
     reply: ops.Redriven = {"redriven": sum(counts.values()), "by_reason": counts}
     return reply | {"running": True} if is_running else reply
 

@@ -8,7 +8,6 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
-from raftq.base import levels
 from raftq.base.ids import Partition
 from raftq.base.placement.federation import subscription_note_prefix
 from raftq.base.queue_options import SubscriptionSpec
@@ -22,7 +21,7 @@ from raftq.broker.queue.commands import SESSIONLESS
 from raftq.broker.queue.commands.offsets import encode_cancel, encode_set_cursor
 from raftq.broker.server.admin.paging import PAGE_CURSOR_PARTITIONS
 from raftq.broker.server.routing.dispatcher import serves
-from raftq.broker.server.routing.executors import check_partitions, require
+from raftq.broker.server.routing.executors import check_partitions
 from raftq.broker.server.routing.fan_out import by_group, each_partition
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.broker.server.stats.hosted import open_partition
@@ -82,7 +81,6 @@ async def _subscribe(call: ServerCall, fields: ops.Subscribe) -> ops.Subscriptio
     if filter_text := fields.get("filter"):
         check_filtered(fields)
         spec = spec._replace(filter=canonical_filter(filter_text))
-        require(call.context, levels.FILTERS, call.context.host.identity.level)
     try:
         check_reachable(call.cluster, queue, spec.name)
         return await _create_subscription(call, queue, spec, fields["start"])
@@ -123,8 +121,6 @@ async def _cancel(call: ServerCall, fields: ops.Cancel) -> ops.Cancelled:
         chosen.setdefault(Partition(partition), []).append(offset)
     check_partitions(queue, chosen)
     ready = bool(fields.get("ready"))  # Without it, only scheduled messages are cancelled.
-    if ready:
-        require(call.context, levels.READY_CANCELS, call.context.host.identity.level)
     encode = partial(encode_cancel, SESSIONLESS, queue=queue.queue, ready=ready)
     parts = [
         ops.GROUP_PROPOSE(group=queue.groups[at], header=encode(partition=at, offsets=offsets))

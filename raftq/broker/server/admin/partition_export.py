@@ -76,8 +76,8 @@ class StateReader:
 class _StateStream(StateReader):
     """The encoded state of a fenced partition, and how far the mover has read it."""
 
-    def __init__(self, group: Group, number: int, export: DetachedPartition, level: int) -> None:
-        encoded = state_stream.encode(compat.for_level(export, level))
+    def __init__(self, group: Group, number: int, export: DetachedPartition) -> None:
+        encoded = state_stream.encode(export)
         super().__init__(excusing_gaps(group, export.partition, encoded))
         self.number, self.export = number, export
 
@@ -110,25 +110,13 @@ class PartitionExport:
         # While the partition is fenced, clients wait for the copy.
         if start < end and export is None:
             await self._budget.admit(call)  # Waits for bandwidth.
-        old_import = None
-        # An external move goes to another cluster, whose older release may need other batches (`old_import`).
-        if command.is_external and start < end:
-            node_level = call.context.host.identity.level
-            old_import = old_import_of(group, partition, node_level=node_level)
-        found, stop = read_piece(
-            group, partition, range(start, end), copied=fields["start"], check=self._damage, old_import=old_import
-        )
+        found, stop = read_piece(group, partition, range(start, end), copied=fields["start"], check=self._damage)
         data = pieces.encode(found, fields["start"]) if found else b""
         self._budget.spent(len(data) // _BUDGET_DIVISOR)
         reply = ops.ExportedBatches(data=data, stop=stop, end=end, log_time=group.raft.log_time())
-        if command.is_external and levels.SPARED_REDRIVES.at(call.machine.level):
+        if command.is_external:
             reply["source_level"] = call.machine.level
-        needed = state_stream.level_for(partition)
-        if command.is_external and levels.KEPT_FILES.at(needed):
-            reply["level"] = needed
-        # `excusing_gaps` gives the state of a log with gaps the format of feature level 5.
-        elif command.is_external and _gaps(group, partition):
-            reply["level"] = levels.KEPT_FILES.level
+            reply["level"] = state_stream.level_for(partition)
         return reply
 
     @serves(ops.FENCE_PARTITION)
@@ -141,7 +129,7 @@ class PartitionExport:
 
     @serves(ops.EXPORT_STATE)
     async def _state(self, call: ServerCall, fields: ops.ExportState) -> ops.ExportedState:
-        command = move_command(call, fields, is_source=True)
+        move_command(call, fields, is_source=True)  # Refuses a move that has ended.
         if (export := _fenced(call.group, fields)) is None:
             raise InvalidArgument(f"move {fields['move']} has not fenced this partition")
         key = (call.group.group, fields["queue"], fields["partition"])
@@ -149,9 +137,7 @@ class PartitionExport:
         wanted = (fields["stream"], fields["position"])
         if stream is None or stream.export is not export or (stream.number, stream.position) != wanted:
             number = call.context.environment.entropy.bits(63) + 1
-            # Within the cluster, the import raises the target's group to the level that the state needs.
-            level = (fields.get("level") or 0) if command.is_external else call.machine.level
-            stream = self._streams[key] = _StateStream(call.group, number, export, level)
+            stream = self._streams[key] = _StateStream(call.group, number, export)
         position, (data, done) = stream.position, stream.read()
         return {
             "stream": stream.number,
@@ -190,14 +176,10 @@ def read_piece(
     *,
     copied: int,
     check: DamageCheck,
-    old_import: OldImport | None = None,
-) -> tuple[list[pieces.BatchFields], int]:
     """The first batches with these offsets that fill a request, and the offset at which to go on.
 
     The receiver already has the offsets below `copied`. If that is inside a batch, it has got singles from a
-    replica that had split the batch, and it gets the rest as singles too. An older release would drop a
-    batch that overlaps its copy, and so skip live messages. A piece for another cluster follows the rules
-    of `old_import`, and its `offsets` must reach to the partition's end.
+    replica that had split the batch, and it gets the rest as singles too.
 
     Raises: Busy, Corrupted, NotInstalled, ReplicaDamaged.
     """
@@ -213,12 +195,10 @@ def read_piece(
     while not found or (len(found) < PIECE_BATCHES and room > 0 and read_bytes < FRAGMENT_BYTES):
         read = _read_batches(group, partition, range(start, offsets.stop), min(limit, room), check)
         if not read:
-            return _as_piece(found, offsets, old_import)
+            return _as_piece(found, offsets)
         read_bytes += sum([len(batch.data) for batch in read])
         batches: Iterable[StoredBatch] = read
-        if old_import is not None:
-            batches = chain.from_iterable(map(old_import.parts, read, repeat(copied)))
-        elif read[0].base_offset < copied:
+        if read[0].base_offset < copied:
             batches = chain(_singles(read[0], start, offsets.stop), read[1:])
         start = read[-1].base_offset + read[-1].count
         for number, batch in enumerate(batches):
@@ -227,9 +207,7 @@ def read_piece(
                 break  # The piece is full, which also ends the outer loop.
             found.append(batch)
         limit = max(limit, limit * PIECE_BATCHES // len(read) // 2)
-    if group.log.below.concerns(partition.queue, partition.number, found[-1].base_offset):
-        found = _without_last_singles(found)
-    return _as_piece(found, offsets, old_import)
+    return _as_piece(found, offsets)
 
 
 def _read_batches(
@@ -258,26 +236,15 @@ def _singles(whole: StoredBatch, start: int, stop: int) -> Iterator[StoredBatch]
         yield whole.single(single.base_offset, single.data)
 
 
-def _without_last_singles(found: list[StoredBatch]) -> list[StoredBatch]:
-    """Leave the singles at the end of a full piece to the next one, unless it has nothing else.
-
-    More singles of their batch may follow. If the next leader has that batch whole, an import into an older
-    release drops it, and must have all its live messages by then.
-    """
-    entry = found[-1].index
-    for position in reversed(range(len(found))):
-        if found[position].count > 1 or found[position].index != entry:
-            return found[: position + 1]
-    return found
 
 
 def _as_piece(
-    found: list[StoredBatch], offsets: range, old_import: OldImport | None
+    found: list[StoredBatch], offsets: range
 ) -> tuple[list[pieces.BatchFields], int]:
     if not found:
         return [], offsets.stop
     last = found[-1]
-    stop = last.base_offset + last.count if old_import is None else old_import.claimed_stop(last)
+    stop = last.base_offset + last.count
     return [(batch.base_offset, batch.log_time, batch.data) for batch in found], stop
 
 

@@ -9,7 +9,6 @@ unit; a large one arrives in fragments. A `transit` is the group's record of one
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.batch import Header, read_header
 from raftq.base.ids import GroupId, Micros
 from raftq.base.limits import KIB, MIB, SECOND
@@ -18,16 +17,15 @@ from raftq.broker.partition_copy import FRAGMENT_BYTES
 from raftq.broker.presence import StatusTableRow
 from raftq.broker.presence.facts import load_of
 from raftq.broker.queue.commands import move
-from raftq.broker.queue.moving import pieces, state_stream
+from raftq.broker.queue.moving import pieces
 from raftq.broker.queue.state.transit import COPYING, GONE, VERIFIED, TransitRecord
 from raftq.broker.server.admin.move_steps import move_command
 from raftq.broker.server.admin.partition_export import PIECE_BATCHES
 from raftq.broker.server.context import NodeContext, machine_of
-from raftq.broker.server.routing.activation import activate
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.router import Router
 from raftq.broker.server.routing.server_call import ServerCall
-from raftq.errors import Busy, InvalidArgument, StorageFull
+from raftq.errors import InvalidArgument, StorageFull
 from raftq.log.host import Group
 from raftq.log.raft import Command
 
@@ -145,8 +143,7 @@ class PartitionImport:
     @serves(ops.VERIFY_IMPORT)
     async def _verify(self, call: ServerCall, fields: ops.VerifyImport) -> ops.ImportProgress:
         command = move_command(call, fields, is_source=False)
-        if (transit := _transit(call, command)) is not None:
-            await activate_for(call, command, transit.parts)
+        transit = _transit(call, command)
         is_quick = transit is None or transit.loaded or transit.size <= _VERIFIED_AT_ONCE_BYTES
         action = move.VERIFY if is_quick else move.LOAD
         command = command._replace(action=action, stream=fields["stream"], shift=fields["shift"])
@@ -183,16 +180,6 @@ def _first_singles(whole: pieces.CopiedBatch, start: int, stop: int) -> list[tup
             break
         singles.append((single, read_header(single.data)))
     return singles
-
-
-async def activate_for(call: ServerCall, command: move.Move, state: list[bytes]) -> None:
-    """Raise the group's feature level if this state needs it. If the cluster cannot, the group refuses it."""
-    rule = state_stream.needed_rule(state)
-    if rule is levels.BASE:
-        return
-    is_active = await activate(call, rule)
-    if not is_active and not command.is_external:
-        raise Busy("this node does not know the cluster's feature level yet; retry")
 
 
 def _transit(call: ServerCall, command: move.Move) -> TransitRecord | None:

@@ -5,7 +5,6 @@ skips the ids in doubt. This check is for a group 0 that has gone back unnoticed
 server's directory. It sees only the replicas that run on the metadata leader.
 """
 
-from raftq.base import levels
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.errors import Busy
@@ -13,8 +12,6 @@ from raftq.errors import Busy
 
 def check_next_is_unused(call: ServerCall) -> None:
     """Check that no replica here has the next queue id. Raises: Busy, because a new leader may only be behind."""
-    if not levels.WIDE_RECOVERIES.at(call.metadata.level):
-        return  # A recovery skips no ids yet, so it would not help.
     next_queue = call.metadata.next_queue
     for number, group in call.context.host.groups.items():
         if isinstance(group.machine, QueueMachine) and group.machine.has_queue(next_queue):

@@ -11,7 +11,6 @@ from typing import Final, cast
 
 import msgspec
 
-from raftq.base import levels
 from raftq.base.ids import METADATA_GROUP, GroupId, Partition, QueueId
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Queue
@@ -23,7 +22,7 @@ from raftq.broker.server.stats.failures import is_failing
 from raftq.broker.server.stats.hosted import numbers_in
 from raftq.broker.server.stats.node_stats import NodeStats
 from raftq.broker.server.stats.queues import ConsumerCounts, QueueSample, sample_queue
-from raftq.errors import Busy, UnsupportedVersion
+from raftq.errors import Busy
 
 PAGE_PARTITIONS: Final = 200
 SOURCES_MAX: Final = 20
@@ -153,10 +152,8 @@ async def _page(call: ServerCall, fields: ops.GetStats) -> tuple[list[Queue], in
 async def _in_use(call: ServerCall, after: int) -> tuple[list[Queue], int | None]:
     """The next queues in use, and the id up to which those are all, unless that is the end.
 
-    Raises: UnsupportedVersion, Busy.
+    Raises: Busy.
     """
-    if not levels.MANY_QUEUES.at(call.context.host.identity.level):
-        raise UnsupportedVersion(f"`in_use` needs feature level {levels.MANY_QUEUES.level}; upgrade every node")
     groups = [each.group for each in call.metadata.groups() if each.group != METADATA_GROUP]
     replies = await call.cluster.each([ops.GROUP_IN_USE(group=g, after=after) for g in groups])
     ids, ends = set[QueueId](), []
@@ -178,7 +175,6 @@ def _parts(call: ServerCall, page: list[Queue]) -> list[ops.Call[ops.Samples]]:
     parts = []
     for group, queues in in_group.items():
         fields = ops.GetSamples(group=group, queues=[each.queue for each in queues])
-        if levels.PARTITION_MOVES.at(call.metadata.level):
-            fields["partitions"] = [numbers_in(each, group) for each in queues]
+        fields["partitions"] = [numbers_in(each, group) for each in queues]
         parts.append(ops.GROUP_STATS(**fields))
     return parts

@@ -13,8 +13,6 @@ from typing import Any, cast
 from msgspec import UNSET, UnsetType, ValidationError, convert
 from msgspec.structs import replace
 
-from raftq.base import levels
-from raftq.base.ids import QueueId
 from raftq.base.limits import MAX_ADOPTED_MESSAGES, MAX_RECONFIGURED_MESSAGES, SECOND
 from raftq.base.placement.plan import NodeState
 from raftq.base.security.permissions import SYSTEM_QUEUES
@@ -40,7 +38,7 @@ from raftq.broker.server.admin.declared_config import with_records_of
 from raftq.broker.server.admin.paging import PAGE_BYTES, SLICE_QUEUES
 from raftq.broker.server.admin.queue_names import list_names
 from raftq.broker.server.admin.tenants import creator_of
-from raftq.broker.server.compat.old_clients import OldClients
+from raftq.broker.server.admin.unread import check_cursors
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.controller.new_groups import surplus_nodes
 from raftq.broker.server.routing.dispatcher import serves
@@ -58,7 +56,6 @@ class QueueOperations:
     """Handles operations on queue definitions."""
 
     health: GroupHealth
-    old_clients: OldClients  # Knows whether clients of an older release are connected.
     pacer: CreatePacer
     node_states: Callable[[MetadataMachine], Sequence[NodeState]]
 
@@ -92,12 +89,12 @@ class QueueOperations:
             await self._wait_for_turn(call)
             # A user who may only send to a queue must not share its dedicated groups.
             colocation.check_neighbor(metadata, request.principal, config)
-        creator = creator_of(request, metadata)
+        creator = creator_of(request)
         if (named := fields.get("creator")) is not None:
             if creator and not request.principal.may("admin"):
                 raise AccessDenied("naming the creator of a queue needs the admin permission")
             if not creator or named not in metadata.directory.accounts:
-                raise InvalidArgument(f"a creator needs feature level {levels.TENANTS.level} and a user {named!r}")
+                raise InvalidArgument(f"the creator must be a user, and there is no user {named!r}")
             creator = named
         command = CreateQueue(
             name=name,
@@ -127,8 +124,6 @@ class QueueOperations:
 
     async def _to_avoid(self, call: ServerCall, config: dict[str, Any]) -> AvoidList | UnsetType:
         """The groups and nodes that new partitions of a queue with this `config` must avoid."""
-        if not levels.ABANDONED_GROUPS.at(call.metadata.level):
-            return UNSET
         dead, host = await self.health.unusable(), call.context.host
         up = {host.identity.name, *host.links.up()}
         nodes = [each.name for each in host.identity.members if each.name not in up]
@@ -160,18 +155,17 @@ class QueueOperations:
         # This keeps raftq's own label of the subscription names that have had a filter.
         config = filter_label.with_names_of(new.to_map(), present.config)
         user = _forwarding_user(call, changes)
-        if levels.FAIR_QUEUES.at(call.metadata.level):
-            await _check_cost(call, present, old, new)
+        await _check_cost(call, present, old, new)
         if old.index_keys and old.is_log and not new.is_log:
             await _check_withholding(call, present)
         command: Command = UpdateQueue(name, config, present.version, user)
         if config.get("partitions") != present.config.get("partitions"):
             avoid = await self._to_avoid(call, config)
-            same_groups = await self.old_clients.would_miss_new_group(call, present)
-            guests: tuple[QueueId, ...] = ()  # Colocated queues that must not keep it from growing.
-            if levels.PARTITION_MOVES.at(call.metadata.level):
-                guests = colocation.guests(call.metadata, call.request.principal, present)
-            command = GrowQueue(name, config, present.version, same_groups, avoid, user, ignored=guests or UNSET)
+            # Colocated queues that must not keep it from growing.
+            guests = colocation.guests(call.metadata, call.request.principal, present)
+            command = GrowQueue(
+                name, config, present.version, avoid=avoid, forwarding_user=user, ignored=guests or UNSET
+            )
             _check_new_groups(call, command)
         try:
             reply = await call.change(command, QueueReply)
@@ -197,7 +191,9 @@ class QueueOperations:
         is_copy = is_exported or present.queue in call.context.metadata.standbys
         if present.config.get("protected") and not is_copy:
             raise InvalidArgument(f"queue {name!r} is protected; update it with protected=False (--unprotected) first")
-        command = DeleteQueue(name=name, force=fields["force"], queue=only)
+        if not fields["force"]:
+            await check_cursors(call, present)
+        command = DeleteQueue(name=name, force=fields["force"], queue=present.queue)
         reply = await call.change(command, QueueReply)
 
         def is_gone_or_refused() -> bool:
@@ -220,9 +216,9 @@ class QueueOperations:
 
 
 def _forwarding_user(call: ServerCall, changes: dict[str, Any]) -> int | UnsetType:
-    """The caller, if the request names a dead-letter queue and the cluster can record that."""
-    is_recorded, user = levels.FORWARDING_USERS.at(call.metadata.level), call.request.user_id
-    return user if is_recorded and user and changes.get("dead_letter_queue") else UNSET
+    """The caller, if the request names a dead-letter queue."""
+    user = call.request.user_id
+    return user if user and changes.get("dead_letter_queue") else UNSET
 
 
 async def _check_cost(call: ServerCall, queue: Queue, old: QueueConfig, new: QueueConfig) -> None:
@@ -347,12 +343,8 @@ def queue_map(queue: Queue) -> ops.QueueDefinition:
     }
     if not queue.creator:
         del found["creator"]
-    # `placement` counts partition moves. Clients that do not follow those use `homes`, the original groups.
-    if queue.placement:
+    if queue.placement:  # It counts the moves of partitions.
         found["placement"] = queue.placement
-        for route, home in zip(found["partitions"], queue.homes, strict=True):
-            if home != route["group"]:
-                route["home"] = home
     return found
 
 

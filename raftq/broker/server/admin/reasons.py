@@ -30,7 +30,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
-from raftq.base import levels
 from raftq.base.filters import describe_filter
 from raftq.base.filters.near_misses import NearMiss
 from raftq.base.limits import MAX_FAILED_SPANS, SECOND
@@ -43,7 +42,6 @@ from raftq.broker.presence.facts import Consumer
 from raftq.broker.queue.administration.queries import HOLDERS_MAX
 from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.broker.queue.ordering.message_groups import SEARCH_WINDOW
-from raftq.broker.queue.ordering.per_key import WINDOW
 from raftq.broker.queue.state.throttle import PAUSED
 from raftq.broker.server.admin.limit_reasons import limit_reasons
 from raftq.broker.server.admin.topic_reasons import near_miss_text, queue_full_text
@@ -234,7 +232,7 @@ class _SubscriptionTotals:
         self.deliverable = status.get("deliverable", 0)
         self.limits = [QueueReason(*each) for each in limit_reasons(state.queue, state.config, status, self.ready)]
         self.is_sqs = state.config.is_sqs
-        self.full_window = _full_window(state.config, status, self.delayed)
+        self.full_window = _full_window(state.config, status)
         self.unscanned = status.get("unscanned", 0)  # Messages not yet sorted by key.
         self.holders = [each for each in state.consumers if each["messages"]][:HOLDERS_MAX]
         self.failures = state.failures or RecentFailures()
@@ -496,27 +494,18 @@ def _key_blocked(total: _SubscriptionTotals) -> QueueReason:
     return QueueReason("key_blocked", text, facts | {"blocked": blocked})
 
 
-def _full_window(config: QueueConfig, status: ops.SubscriptionStatus, delayed: int) -> int:
-    """Return how many waiting messages the queue looks at, if that limit keeps free keys waiting; else 0."""
-    if config.needs_keys or not status["blocked"]:
+def _full_window(config: QueueConfig, status: ops.SubscriptionStatus) -> int:
+    """Return how many waiting messages an SQS FIFO queue looks at, if that limit keeps free keys waiting; else 0."""
+    if not config.is_sqs or config.needs_keys or not status["blocked"]:
         return 0
-    window = SEARCH_WINDOW if config.is_sqs else WINDOW
-    may_be_full = any(messages + delayed > window for *_, messages in status["blocked"])
-    return window if status.get("is_window_full", may_be_full) else 0
+    return SEARCH_WINDOW if status["is_window_full"] else 0
 
 
 def _window_text(total: _SubscriptionTotals) -> str:
-    if total.is_sqs:
-        return (
-            f"As in SQS, a FIFO queue looks only at the first {total.full_window:,} waiting messages "
-            "of a partition. All are delayed or behind a hot key, so later message groups wait too. "
-            "Settle that message, speed up the group's handler, or use more groups"
-        )
     return (
-        f"Free keys wait too: below feature level {levels.FULL_KEY_SCANS.level}, a queue looks only "
-        f"at the first {total.full_window:,} waiting messages of a partition, and all are scheduled "
-        "for later or behind a hot key. Upgrade every node and remove --max-feature-level; the "
-        "queue then continues by itself"
+        f"As in SQS, a FIFO queue looks only at the first {total.full_window:,} waiting messages "
+        "of a partition. All are delayed or behind a hot key, so later message groups wait too. "
+        "Settle that message, speed up the group's handler, or use more groups"
     )
 
 

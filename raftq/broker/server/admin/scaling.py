@@ -9,7 +9,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raftq.base import levels
 from raftq.base.ids import METADATA_GROUP, GroupId
 from raftq.base.placement.partitions import BundleMove, PartitionBundle
 from raftq.base.text.plurals import counted
@@ -21,7 +20,6 @@ from raftq.broker.server.controller.cluster import ClusterController
 from raftq.broker.server.controller.move_control import MoveControl
 from raftq.broker.server.controller.planning import ClusterView, impact, obstacle, plan
 from raftq.broker.server.routing.dispatcher import serves
-from raftq.broker.server.routing.executors import require
 from raftq.broker.server.routing.leaders import voter_nodes
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.broker.server.stats.group_health import GroupHealth
@@ -51,8 +49,6 @@ class ScalingOperations:
     @serves(ops.REBALANCE)
     async def _rebalance(self, call: ServerCall, fields: ops.Rebalance) -> ops.RebalancePlan:
         view, machine, force = self._view(call), call.metadata, bool(fields.get("force"))
-        if force or fields.get("cancel"):
-            require(call.context, levels.PARTITION_MOVES, machine.level)
         if fields.get("cancel"):
             problems = ("it was cancelled on request",)
             report = ReportRebalance(machine.rebalance.number, problems, is_finished=True)
@@ -60,9 +56,6 @@ class ScalingOperations:
             return {"steps": []}
         # A requested rebalance tries every node again.
         steps = _steps(view._replace(filled=frozenset()), balance=True)
-        if not levels.PARTITION_MOVES.at(machine.level):
-            await _commit(call, ConfigureCluster(rebalancing=True), fields)
-            return {"steps": steps}
         # The partition moves are a forecast: they are planned again once the replicas are in place.
         # Only groups "on the ring" take part: those that all queues share.
         groups = {g.group: g.planned_nodes for g in view.groups.values() if g.is_on_ring}

@@ -6,7 +6,6 @@ each gets the calling user as its owner.
 
 from collections.abc import Iterator
 
-from raftq.base import levels
 from raftq.base.ids import Offset
 from raftq.base.wire import operations as ops
 from raftq.broker.queue import commands
@@ -24,11 +23,8 @@ HELD_RANGES_MAX = 5_000
 
 @serves(ops.OPEN_SESSION)
 async def _open_session(call: ServerCall, _fields: ops.GroupRequest) -> ops.Session:
-    user = call.request.user_id
-    header, claimant = _opening_for(call, user, "sessions", commands.encode_open_session())
+    header = _opening_for(call, call.request.user_id, "sessions", commands.encode_open_session())
     opened = await call.propose(header, SessionOpened)
-    if claimant:
-        await call.propose(encode_claim(claimant, opened.session))
     # The attachment rises each time that the session is bound to a new connection, and fences older ones.
     return {"session": opened.session, "attachment": 0}
 
@@ -75,10 +71,8 @@ async def _open_as(call: ServerCall, owner: int, fields: ops.OpenProducer) -> op
         opener=fields["opener"],  # A random number that tells a retry from another client.
         min_sequence=fields.get("min_sequence") or 0,
     )
-    header, claimant = _opening_for(call, owner, "producers", header)
+    header = _opening_for(call, owner, "producers", header)
     reply = await call.propose(header, ProducerOpened)
-    if claimant and reply.opened:
-        await call.propose(encode_claim(claimant, fields["producer"], *call.partition))
     state: ops.ProducerState = {
         "opened": reply.opened,
         "epoch": reply.epoch,
@@ -89,16 +83,12 @@ async def _open_as(call: ServerCall, owner: int, fields: ops.OpenProducer) -> op
     return state | {"evicted_time": reply.evicted_time} if reply.evicted_time >= 0 else state
 
 
-def _opening_for(call: ServerCall, owner: int, table: Table, header: bytes) -> tuple[bytes, int]:
-    """Return the command that opens a session or producer for `owner`, and the user who must claim it, or 0.
-
-    Where the feature level allows, `header` is wrapped so that `owner` owns it, under that user's quota, at
-    once. Otherwise the user becomes the owner by a second command, the claim.
-    """
-    if owner and levels.TENANTS.at(call.machine.level):
-        tenant = tenant_of(call.metadata.directory, call.machine.owners, owner, table)
-        return encode_open_as(tenant, header), 0
-    return header, call.request.user_id
+def _opening_for(call: ServerCall, owner: int, table: Table, header: bytes) -> bytes:
+    """Wrap a command that opens a session or producer, so that `owner` owns it, under that user's quota."""
+    if not owner:
+        return header
+    tenant = tenant_of(call.metadata.directory, call.machine.owners, owner, table)
+    return encode_open_as(tenant, header)
 
 
 def _first_ranges(deliveries: tuple[Delivery, ...]) -> Iterator[Delivery]:

@@ -142,8 +142,7 @@ def _joined(parts: list[ops.SubscriptionStatus]) -> ops.SubscriptionStatus:
         joined["filter"] = filter_text
     if unscanned := sum(part.get("unscanned", 0) for part in parts):
         joined["unscanned"] = unscanned
-    if all("is_window_full" in part for part in parts):  # An older leader does not say.
-        joined["is_window_full"] = any(part["is_window_full"] for part in parts)
+    joined["is_window_full"] = any(part["is_window_full"] for part in parts)
     return joined
 
 

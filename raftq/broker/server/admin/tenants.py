@@ -5,9 +5,7 @@ A queue group cannot read the metadata, so the user's quota is put into the comm
 
 from typing import Literal
 
-from raftq.base import levels
 from raftq.base.security.records import SecurityTables
-from raftq.broker.metadata import MetadataMachine
 from raftq.broker.queue.administration.owners import OwnerLookup
 from raftq.broker.queue.commands.tenant import DELETED_USERS_MAX, Tenant
 from raftq.broker.server.routing.request import Request
@@ -16,12 +14,12 @@ from raftq.errors import Busy
 Table = Literal["sessions", "producers"]
 
 
-def creator_of(request: Request, metadata: MetadataMachine) -> str:
-    """The name to record for what a request creates: empty without users or below feature level 3.
+def creator_of(request: Request) -> str:
+    """The name to record for what a request creates: empty without users.
 
     Raises: Busy.
     """
-    if not levels.TENANTS.at(metadata.level) or not request.user_id:
+    if not request.user_id:
         return ""
     if request.principal.name is None:
         raise Busy("the user is missing from this node's metadata; retry", retry_after=0.1)

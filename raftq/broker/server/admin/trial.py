@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from raftq.base import levels
 from raftq.base.limits import SECOND
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
@@ -87,8 +86,7 @@ class TrialOperations:
     def _links(self) -> dict[str, int]:
         """The peers to try, each with the epoch of its link, which changes when the peer restarts."""
         host = self._context.host
-        # A peer would take a probe without a lineage for a new link, and drop the one in use.
-        if host.identity.state != "active" or not levels.LINEAGE.at(host.identity.level):
+        if host.identity.state != "active":
             return {}
         names = [name for name in host.links.direct() if host.identity.member(name)]
         return {name: host.links.link(name).epoch for name in names}

@@ -6,7 +6,6 @@ It runs on the partition's leader.
 import asyncio
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.ids import Offset
 from raftq.base.limits import DELAY_MICROS_MAX
 from raftq.base.wire import operations as ops
@@ -19,7 +18,6 @@ from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.queue.structures.ranges import union
 from raftq.broker.server.admin.offsets import known_queue
 from raftq.broker.server.replicas.batches import batch_at
-from raftq.broker.server.routing.activation import activate
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.broker.server.stats.hosted import open_partition
@@ -58,10 +56,7 @@ async def _end_delays(call: ServerCall, name: str, offsets: list[int], wanted_co
         for offset, each in standings_at(partition, subscription, offsets).items()
         if each.delivery_count == wanted_count and _state(call.group, partition, each) == DELAYED
     ]
-    if not chosen:
-        return  # A request that changes nothing must not raise the group's feature level.
     together = _WOKEN_TOGETHER // len(partition.subscriptions)
-    await activate(call, levels.WAKES)
     for start in range(0, len(chosen), together):
         ranges = tuple(union(chosen[start : start + together]))
         command = Wake(partition.queue, partition.number, name, wanted_count, ranges)

@@ -115,9 +115,6 @@ async def _log(call: ServerCall, queue: Queue, replies: list[Reply]) -> LogReten
             if not is_internal_cursor(queue=queue.name, cursor=cursor):
                 row = rows[number]
                 lag = cursor_lag(offset, first=row["first_offset"], end=row["next_offset"])
-                if row.get("removed"):
-                    # A leader of 0.6.0 reports only the largest lag.
-                    lag = min(lag, row["log"]["cursor_lag"] or 0)
                 lags[cursor] += exact.get((number, cursor), lag)
     return LogRetention(
         sum(row["next_offset"] - row["first_offset"] - row.get("removed", 0) for row in rows.values()),
@@ -148,8 +145,7 @@ class _SituationCollector:
             if isinstance(reply, dict):
                 rows += reply["partitions"]
                 group_statuses.append(reply["outlooks"])  # The status of each subscription.
-                # An older node ignores `only` and sends the status of every subscription.
-                names.update(reply.get("subscriptions") or reply["outlooks"])
+                names.update(reply.get("subscriptions", ()))
             elif isinstance(reply, Busy | QueueNotFound):
                 raise reply
             else:
@@ -187,7 +183,7 @@ class _SituationCollector:
             sorted(row["partition"] for row in rows if row.get("moving")),
             QueueConfig.from_map(self.queue.config),
             self._slow(groups),
-            consumers=joined_consumers(replies, subscription, reported),
+            consumers=joined_consumers(replies, reported),
             failures=_failures(replies.values()),
             fullest=full,
             near_miss=_near_miss(replies.values()),

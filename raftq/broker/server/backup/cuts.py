@@ -9,12 +9,11 @@ the groups. It then reads the captured states and their batches, and ends the cu
 import asyncio
 from typing import Final
 
-from raftq.base import batch, levels
+from raftq.base import batch
 from raftq.base.ids import GroupId, Partition, QueueId
-from raftq.base.limits import SECOND
+from raftq.base.limits import LOWEST_LIVE_LEVEL, SECOND
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.commands import layout
-from raftq.broker.queue.commands.packing import OFFSET_MAX
 from raftq.broker.queue.moving import pieces, state_stream
 from raftq.broker.queue.moving.backups import BackupCaptures
 from raftq.broker.queue.replies import no_partition
@@ -22,15 +21,13 @@ from raftq.broker.queue.state.partition import Partition as PartitionState
 from raftq.broker.queue.state.revisions import PartitionRevisions
 from raftq.broker.server.admin.damage_check import DamageCheck
 from raftq.broker.server.admin.partition_export import StateReader, excusing_gaps, find_partition, read_piece
-from raftq.broker.server.compat.old_imports import old_import_of
-from raftq.broker.server.compat.old_standbys import StandbyLevels, postpone_folding
 from raftq.broker.server.context import NodeContext, machine_of
 from raftq.broker.server.dead_letters.forwarder import producer_of
 from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.read_budget import ReadBudget
 from raftq.broker.server.routing.server_call import ServerCall
-from raftq.errors import Busy, InvalidArgument, SessionExpired, StorageFull, UnsupportedVersion
+from raftq.errors import InvalidArgument, SessionExpired, StorageFull
 from raftq.log.host import Group
 
 _BUDGET_DIVISOR: Final = 4
@@ -56,8 +53,8 @@ _PASSING: Final = frozenset(
 class _CapturedPartition:
     """One partition at the cut."""
 
-    def __init__(self, group: Group, captures: BackupCaptures, partition: PartitionState, now: int, level: int) -> None:
-        captures.add(partition, now, level=level)
+    def __init__(self, group: Group, captures: BackupCaptures, partition: PartitionState, now: int) -> None:
+        captures.add(partition, now)
         self.partition = partition
         # The messages below `released` are truncated.
         self.released, self.end = partition.bounds.released, partition.next_offset
@@ -122,7 +119,6 @@ class BackupCuts:
         self._budget = ReadBudget(context)
         self._cuts: dict[int, _GroupCut] = {}
         self._revisions: dict[GroupId, PartitionRevisions] = {}
-        self._standby_levels = StandbyLevels()
         self._damage = DamageCheck(context, calls)
         context.events.deposed.listen(self._deposed)
         context.events.closed.listen(self._end_all)
@@ -133,7 +129,6 @@ class BackupCuts:
 
     def _deposed(self, group: Group) -> None:
         self._revisions.pop(group.group, None)
-        self._standby_levels.forget(group.group)
         for cut in [each for each in self._cuts.values() if each.group is group]:
             cut.end()
 
@@ -148,10 +143,6 @@ class BackupCuts:
     async def _read_revisions(self, call: ServerCall, fields: ops.GetRevisions) -> ops.Revisions:
         group = call.group
         found = [find_partition(group, *key) for key in fields["partitions"]]
-        level = fields.get("level") or 0
-        self._standby_levels.note(group.group, level)
-        # Folding replaces the records of finished messages by totals, which an older standby cannot load.
-        postpone_folding(call, filter(None, found), level)
         rows = [(self._revision(group, each), each.next_offset) if each else (0, 0) for each in found]
         return {"partitions": rows, "log_time": group.raft.log_time()}
 
@@ -166,8 +157,6 @@ class BackupCuts:
     @serves(ops.BACKUP_HOLD)
     async def _hold(self, call: ServerCall, fields: ops.HoldGroup) -> ops.HeldGroup:
         group, machine = call.group, call.machine
-        if not levels.BACKUPS.at(machine.level):
-            raise Busy(f"group {group.group} has not activated feature level {levels.BACKUPS.level}", retry_after=0.1)
         if group.log.is_full:
             raise StorageFull(f"the disk of group {group.group}'s leader is full; free some space")
         # The leader chooses the number, so that a late duplicate cannot revive an interrupted freeze.
@@ -200,15 +189,9 @@ class BackupCuts:
         # Only a mirror sends `known`, the revisions that it has copied.
         is_followed = fields.get("known") is not None
         revisions = [self._revision(group, each) if is_followed else 0 for each in found]
-        level = fields.get("level")
-        # A mirror names its standby's feature level, not its own, and leaves out the queues that need more.
-        if level is None or not is_followed:
-            _refuse_old_tool(call, found, level or 0)
-        if level is None:
-            level = self._standby_levels.lowest(group.group) if is_followed else 0
         for at, (key, partition) in enumerate(zip(keys, found, strict=True)):
             if revisions[at] != known.get(at):
-                cut.captured[key] = _CapturedPartition(group, cut.states, partition, now, level)
+                cut.captured[key] = _CapturedPartition(group, cut.states, partition, now)
         producers = [found[at].producers.get(number) for at, number in fields["producers"]]
         return {
             "bounds": [(each.bounds.released, each.next_offset) for each in found],
@@ -234,7 +217,6 @@ class BackupCuts:
     async def _batches(self, call: ServerCall, fields: ops.BackupBatches) -> ops.BackedUpBatches:
         await self._budget.admit(call)
         group, partition = call.group, _live(call, fields["queue"], fields["partition"])
-        _refuse_old_tool(call, [partition], fields.get("level") or 0)
         truncated_to, end = partition.bounds.released, partition.next_offset
         if fields["cut"]:
             captured = _captured(self._find(group, fields), fields)
@@ -245,15 +227,7 @@ class BackupCuts:
         found: list[pieces.BatchFields] = []  # A piece is the run of batches in one response.
         stop = offsets.stop
         if offsets.start < stop:
-            old_import = None
-            # Only a standby's copying has neither a cut nor a `stop`. A cut needs no such rules, because
-            # it ends with its leader, and they would leave out messages that were settled after it.
-            if not fields["cut"] and fields["stop"] > OFFSET_MAX:
-                node_level = self._context.host.identity.level
-                old_import = old_import_of(group, partition, node_level=node_level)
-            found, stop = read_piece(
-                group, partition, offsets, copied=fields["start"], check=self._damage, old_import=old_import
-            )
+            found, stop = read_piece(group, partition, offsets, copied=fields["start"], check=self._damage)
         data = pieces.encode(found) if found else b""
         self._budget.spent(len(data) // _BUDGET_DIVISOR)
         reply: ops.BackedUpBatches = {
@@ -264,43 +238,16 @@ class BackupCuts:
             "term": group.raft.term,
             "run": self._context.host.guard.run,
             "audit_from": partition.bounds.audit_from,
+            "level": max(state_stream.level_for(partition), LOWEST_LIVE_LEVEL),
         }
         if partition.bounds.lost:
             reply["lost"] = list(partition.bounds.lost)[-_LOST_RANGES_MAX:]
-        needed = state_stream.level_for(partition)
-        if levels.REMOVAL.at(needed):
-            reply["level"] = needed
         return reply
 
     @serves(ops.BACKUP_STATE)
     async def _state(self, call: ServerCall, fields: ops.BackupState) -> ops.BackedUpState:
         data, done = _captured(self._find(call.group, fields), fields).read(fields["position"])
         return {"data": data, "done": done}
-
-
-def _refuse_old_tool(call: ServerCall, partitions: list[PartitionState], tool_level: int) -> None:
-    """Refuse a tool that does not know a feature to which one of the partitions has opted in.
-
-    It could not read the state. A tool from before feature level 6 names no level, and has 0 here. Its
-    standby would also compare a batch with a split-off copy of its first message, and stop as diverged.
-
-    Raises: UnsupportedVersion.
-    """
-    for partition in partitions:
-        if partition.has_changed_filter and not levels.FILTER_CHANGES.at(tool_level):
-            features = "changes of a filter"
-        elif partition.has_filtered and not levels.FILTERS.at(tool_level):
-            features = levels.FILTERS.subject
-        elif partition.is_opted_in and not levels.REMOVAL.at(tool_level):
-            features = "keep_last, forget_keys, delete_key or --erase-within"
-        else:
-            continue
-        record = call.metadata.queue_by_id(partition.queue)
-        name = repr(record.name) if record else partition.queue
-        raise UnsupportedVersion(
-            f"queue {name} has used {features}, which need a tool for feature level "
-            f"{state_stream.level_for(partition)}; upgrade raftq where this command runs"
-        )
 
 
 def _captured(cut: _GroupCut, fields: ops.OfCutPartition) -> _CapturedPartition:

@@ -6,7 +6,6 @@ proposes it.
 
 from functools import partial
 
-from raftq.base import levels
 from raftq.base.ids import GroupId, Micros, QueueId
 from raftq.base.limits import SECOND
 from raftq.broker.metadata import MetadataMachine
@@ -27,7 +26,7 @@ class GroupCleanup:
 
     def _tick(self, now: Micros) -> None:
         host, metadata = self._context.host, self._context.metadata.machine
-        if now < self._next_round or metadata is None or not levels.CLEANUP.at(host.identity.level):
+        if now < self._next_round or metadata is None:
             return
         self._next_round = now + SECOND
         are_deleted = partial(_are_deleted, metadata)

@@ -9,17 +9,15 @@ memory, by every node, such as how long a node has been down; a restart can dela
 
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.ids import METADATA_GROUP, GroupId, Micros
 from raftq.base.limits import SECOND
 from raftq.base.observability.logs import logger
-from raftq.base.placement.plan import NodeState, hosts_matter, with_racks_of_hosts
+from raftq.base.placement.plan import NodeState, with_racks_of_hosts
 from raftq.base.placement.quorum import reached_from
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Command, ConfigureCluster, CreateGroup, MetadataMachine, MoveGroup, RemoveNode, encode
 from raftq.broker.metadata.commands import ReportRebalance
 from raftq.broker.server.context import NodeContext
-from raftq.broker.server.controller.planner_versions import PlannerVersions
 from raftq.broker.server.controller.planning import ClusterView, PlanStep, full_targets, obstacle, plan
 from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.leaders import voter_nodes
@@ -52,8 +50,6 @@ class ClusterController:
         self._router = router
         self._calls = calls
         self._stats = stats
-        # Whether the peers' planners know that nodes may share a host.
-        self._planners = PlannerVersions(calls)
         self._last_up: dict[str, Micros] = {}
         self._up: set[str] = set()
         self._changed_at = self._joined_at = self._ticked_at = context.now()
@@ -96,15 +92,7 @@ class ClusterController:
         nodes = self.node_states(machine)
         late = (number for number, since in self._creating_since.items() if self._ticked_at - since >= START_MICROS)
         overdue = frozenset(number for number in late if number in groups and groups[number].state == "creating")
-        awaits_upgrade = self._awaits_upgrade(nodes)
-        return ClusterView(nodes, groups, leaders, machine.settings, awaits_upgrade, overdue, self._filled)
-
-    def _awaits_upgrade(self, nodes: tuple[NodeState, ...]) -> bool:
-        identity = self._context.host.identity
-        if levels.HOST_PLANNING.at(identity.level) or not hosts_matter(nodes):
-            return False
-        peers = (node.name for node in nodes if node.name != identity.name and not node.has_failed)
-        return not self._planners.all_know_hosts(peers)
+        return ClusterView(nodes, groups, leaders, machine.settings, overdue, self._filled)
 
     def _tick(self, now: Micros) -> None:
         self._watch_nodes(now)
@@ -112,17 +100,14 @@ class ClusterController:
         if machine is not None:
             self._watch_racks(machine, now)
             self._watch_groups(machine, now)
-        if leader is None or machine is None or not levels.SCALING.at(machine.level) or self._in_flight:
+        if leader is None or machine is None or self._in_flight:
             return
         view, settings = self.view(machine), machine.settings
         if view.filled and machine.rebalance.is_running:
             problems = tuple(f"a replica filled the disk of {name}" for name in sorted(view.filled))
             self._propose(leader, ReportRebalance(machine.rebalance.number, problems, is_finished=False))
-        if view.awaits_upgrade:
-            self._planners.request(self._context.host.links.up())
-        is_rolling = view.awaits_upgrade or self._is_gaining_racks(now)
         is_calm = now - self._changed_at >= self._context.config.tuning.calm_micros
-        may_start = settings.auto_rebalance and is_calm and not is_rolling
+        may_start = settings.auto_rebalance and is_calm and not self._is_gaining_racks(now)
         balance = settings.rebalancing or may_start
         if self._planned is None or self._planned[:2] != (view, balance):
             self._planned = (view, balance, plan(view, balance=balance))
@@ -157,7 +142,6 @@ class ClusterController:
         up = {host.identity.name, *host.links.up()}
         if up != self._up:
             self._up, self._changed_at = up, now
-            self._planners.keep_only(up)
         names = [member.name for member in host.identity.members]
         if any(name not in self._last_up for name in names):
             self._joined_at = self._changed_at = now

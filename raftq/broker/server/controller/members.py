@@ -7,7 +7,7 @@ nodes cannot route yet are resent.
 
 The local metadata may lag, especially after a restart, and list members that were replaced long
 ago. Replica ids only rise, so metadata whose highest id in group 0 is below the one stored in this
-node's identity are stale, and ignored. From feature level 2 the stored members also carry their
+node's identity are stale, and ignored. The stored members also carry their
 metadata version (`log/host/roster.py`).
 
 The lag can be permanent: a node that was down while another was replaced rejects the new
@@ -19,7 +19,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import cast
 
-from raftq.base import levels
 from raftq.base.ids import METADATA_GROUP, NodeIncarnation, ReplicaId
 from raftq.base.limits import SECOND
 from raftq.base.observability.logs import logger
@@ -27,8 +26,8 @@ from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WireError
 from raftq.broker.metadata import Command, MetadataMachine, ReplicaLost, ReplicasLeft
 from raftq.broker.metadata.commands import RelocateCluster
-from raftq.broker.server.compat import member_lists
 from raftq.broker.server.context import NodeContext
+from raftq.broker.server.controller.legacy import member_lists
 from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
@@ -62,7 +61,7 @@ class MembershipController:
 
     def _follow_nodes(self, machine: MetadataMachine) -> None:
         host, now = self._context.host, self._context.now()
-        if not levels.SCALING.at(machine.level):  # Feature level 2.
+        if member_lists.is_unversioned(machine):
             member_lists.adopt(host, *_members(machine))
         elif (identity := self.current(machine)) is not host.identity:
             host.change_members(identity)
@@ -113,7 +112,7 @@ class MembershipController:
         machine = self._context.metadata.machine
         replicas, incarnations = _members(machine) if machine is not None else ({}, {})
         identity = self._context.host.identity
-        if machine is not None and levels.SCALING.at(machine.level):
+        if machine is not None and not member_lists.is_unversioned(machine):
             identity = self.current(machine)
         if identity.roster_version:
             return cast("ops.Members", encode_roster(identity))

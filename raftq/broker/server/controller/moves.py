@@ -4,7 +4,6 @@ The controller has recorded the target nodes in the metadata, and the reconciler
 the configuration matches. Moves of partitions between groups are something else (`partition_moves.py`).
 """
 
-from raftq.base import levels
 from raftq.broker.metadata import MetadataMachine, ReplicasLeft, ReplicasPromoted
 from raftq.broker.server.controller.members import Report
 from raftq.broker.server.controller.planning import ClusterView
@@ -13,7 +12,7 @@ from raftq.log.host import Group
 from raftq.log.host.moves import MembershipGoal, caught_up, committed_membership, highest_id, pursue
 
 
-def advance_move(machine: MetadataMachine, group: Group, report: Report, agreed_level: int) -> bool:
+def advance_move(machine: MetadataMachine, group: Group, report: Report) -> bool:
     """Take the next step for a queue group; returns whether it is moving."""
     record = machine.group(group.group)
     if record is None:
@@ -32,7 +31,7 @@ def advance_move(machine: MetadataMachine, group: Group, report: Report, agreed_
         remove=departing,
     )
     # A successor votes only later. Demoting the old voters now would leave too few until then.
-    if levels.JOINT_MOVES.at(agreed_level) and replacing.isdisjoint(record.planned_nodes):
+    if replacing.isdisjoint(record.planned_nodes):
         unplanned = [each.replica for each in record.replicas if each not in planned]
         goal = goal._replace(relieve=unplanned + departing)
     if (present := committed_membership(group)) is not None:
@@ -46,10 +45,10 @@ def advance_move(machine: MetadataMachine, group: Group, report: Report, agreed_
     return True
 
 
-def advance_metadata_group(machine: MetadataMachine, group: Group, view: ClusterView, agreed_level: int) -> bool:
+def advance_metadata_group(machine: MetadataMachine, group: Group, view: ClusterView) -> bool:
     """Keep every member a learner or voter of the metadata group; returns whether that is changing."""
     record = machine.group(group.group)
-    if record is None or not levels.SCALING.at(machine.level) or group.replica not in record.nodes:
+    if record is None or group.replica not in record.nodes:
         return False
     hosts = record.nodes
     voters = [name for name in voter_nodes(group) if name in hosts.values()]
@@ -63,6 +62,5 @@ def advance_metadata_group(machine: MetadataMachine, group: Group, view: Cluster
         demote=[r for r, name in hosts.items() if name not in wanted and r not in successors],
         remove=[replica for replica in group.raft.membership.members() if replica not in hosts],
     )
-    if levels.JOINT_MOVES.at(agreed_level):
-        goal = goal._replace(relieve=goal.demote)
+    goal = goal._replace(relieve=goal.demote)
     return pursue(group, goal) or list(wanted) != voters

@@ -1,8 +1,8 @@
 """Finishes a forced recovery: offers the replicas that were recovered on this node to the metadata group.
 
 After a group has lost its quorum, an operator runs `raftq cluster recover` on a stopped node with a surviving
-replica. That replica does not run until the metadata group has accepted it. From feature level 3
-the node first asks all others for their replicas of the group (`replica_search.py`):
+replica. That replica does not run until the metadata group has accepted it. The node first
+asks all others for their replicas of the group (`replica_search.py`):
 
     the group works without it        it is moved aside, and the node gets a new replica
     a running node has a newer log    that node recovers its replica instead
@@ -14,7 +14,6 @@ The offer then stands until those members are replaced or removed, or the group 
 
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.ids import METADATA_GROUP, GroupId, ReplicaId
 from raftq.base.limits import SECOND
 from raftq.base.wire import operations as ops
@@ -81,8 +80,6 @@ class RecoveryOffers:
     def _searched(self, groups: list[GroupId]) -> tuple[list[GroupId], ReplicaFindings]:
         """The groups that have new findings, and those findings. Starts a search when one is due."""
         nothing = ReplicaFindings([], [], {})
-        if not levels.REPLICA_SURVEYS.at(self._context.host.identity.level):
-            return groups, nothing
         is_due = self._search_at is not None and self._search_at <= self._context.now()
         if is_due and self._findings is None:
             self._search_at = None
@@ -114,7 +111,7 @@ class RecoveryOffers:
         # that do not vote yet, and those that were given up.
         former = tuple(dict.fromkeys((*entry.former, *unpromoted(record), *self._removed(machine, record))))
         newer = machine.newer_replicas(group, former)
-        if self._works_without(machine, record, newer, findings):
+        if findings.is_led(group) and findings.has_quorum(group):  # The group works without it.
             store.note_void(group, newer or record.created)  # Reports the recovery as invalid.
             store.discard(group, machine)
         elif findings.is_led(group) or findings.has_quorum(group) or self._awaits(record, findings):
@@ -134,16 +131,6 @@ class RecoveryOffers:
         up = {self._context.config.name, *self._context.host.links.up()}
         lost = {node.name for node in machine.nodes() if node.departure == "remove"} - up
         return [replica for replica in record.created if record.nodes[replica] in lost]
-
-    def _works_without(
-        self, machine: MetadataMachine, record: Group, newer: tuple[ReplicaId, ...], findings: ReplicaFindings
-    ) -> bool:
-        host = self._context.host
-        if not levels.REPLICA_SURVEYS.at(machine.level) and host.identity.name not in record.nodes.values():
-            return True
-        if not levels.REPLICA_SURVEYS.at(host.identity.level):
-            return any(record.nodes[replica] in host.links.up() for replica in newer)
-        return findings.is_led(record.group) and findings.has_quorum(record.group)
 
     def _awaits(self, record: Group, findings: ReplicaFindings) -> bool:
         """Whether a replica that has not responded may be about to."""

@@ -29,8 +29,6 @@ class ClusterView(NamedTuple):
     groups: dict[GroupId, Group]
     leaders: dict[GroupId, GroupLeadership]
     settings: Settings
-    awaits_upgrade: bool = False
-    """Whether nodes share hosts, and a member may have a planner that disregards that."""
     overdue: frozenset[GroupId] = frozenset()
     """The new groups that should have started by now."""
     filled: frozenset[str] = frozenset()
@@ -53,12 +51,11 @@ class ClusterView(NamedTuple):
 
     def wanted_voters(self, voters: Sequence[str], *, balance: bool = False) -> tuple[str, ...]:
         """The nodes that should vote in group 0. A change copies nothing, so it is not put off."""
-        is_automatic = self.settings.auto_rebalance and not self.awaits_upgrade
         return plan_metadata_voters(
             self.nodes,
             voters,
             factor=self.settings.replication_factor,
-            over_hosts=balance or self.settings.rebalancing or is_automatic,
+            over_hosts=balance or self.settings.rebalancing or self.settings.auto_rebalance,
         )
 
 

@@ -2,39 +2,33 @@
 
 Logs refer to queues by id, so audits and replays need that table to name a deleted queue.
 
-After an upgrade, the controller replays the metadata log in short steps and records the queues it finds.
-From then on it asks the connected nodes where their logs begin, and removes the deleted queues that
+The controller asks the connected nodes where their logs begin, and removes the deleted queues that
 none of those logs refers to. A node that is down keeps the names in its own copy of the metadata.
 """
 
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from typing import Final, NamedTuple
 
-from raftq.base import levels
 from raftq.base.ids import METADATA_GROUP, GroupId, Index, Micros
 from raftq.base.limits import KIB, SECOND
 from raftq.base.observability.logs import logger
 from raftq.base.wire import operations as ops
-from raftq.broker.metadata import MetadataMachine, history
+from raftq.broker.metadata import MetadataMachine
 from raftq.broker.metadata.commands import MAX_HISTORY_ROWS, ForgetQueues, RecordQueues
 from raftq.broker.metadata.records import QueueHistory
 from raftq.broker.server.context import NodeContext
+from raftq.broker.server.controller.legacy import past_queues
 from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.router import Router
 from raftq.broker.server.routing.server_call import ServerCall
-from raftq.errors import Busy, Corrupted, RaftqError
+from raftq.errors import RaftqError
 from raftq.log.host import Group
-from raftq.log.machine import Meta, Retaining
-from raftq.log.raft.entry import COMMANDS, commands
+from raftq.log.machine import Retaining
 
 _log = logger("raftq.server")
 
-_STEP_BYTES: Final = 16 * KIB
-"""The log bytes replayed without yielding to the event loop."""
-_STEP_PAUSE_SECONDS: Final = 0.002
 _COMMAND_BYTES: Final = 256 * KIB
 
 
@@ -60,7 +54,7 @@ class QueueHistoryController:
 
     def _tick(self, now: Micros) -> None:
         machine, leader = self._context.metadata.machine, self._router.leading(METADATA_GROUP)
-        if machine is None or leader is None or not levels.QUEUE_HISTORY.at(machine.level):
+        if machine is None or leader is None:
             self._checked = None
         elif now >= self._next_round and (self._task is None or self._task.done()):
             pause = self._context.config.tuning.expire_micros
@@ -69,7 +63,7 @@ class QueueHistoryController:
 
     async def _round(self, machine: MetadataMachine, leader: Group) -> None:
         try:
-            if not machine.is_self_contained:  # The table lacks the queues from before the upgrade.
+            if not machine.is_self_contained:  # The table lacks the queues from before feature level 3.
                 await self._backfill(leader)
             # Only a deleted queue's row has a `definition`.
             elif any(row.definition for row in machine.queue_history.values()):
@@ -78,28 +72,10 @@ class QueueHistoryController:
             _log.info("queue history will be updated later", reason=str(error))
 
     async def _backfill(self, leader: Group) -> None:
-        rows = await self._replay(leader)
+        rows = await past_queues.replay(leader, self._context.host.identity)
         for batch in _batches(rows.values()):
             await self._calls.propose(RecordQueues(batch))
         await self._calls.propose(RecordQueues((), completes_backfill=True))
-
-    async def _replay(self, leader: Group) -> history.Rows:
-        """The history of the queues up to the activation of the feature level."""
-        log, identity = leader.log, self._context.host.identity
-        machine = MetadataMachine(identity.first_cluster, identity.first_members())
-        index = Index(log.first_index - 1)
-        if index:
-            index = _restore_oldest(leader, machine)
-        rows = machine.collect_history()
-        while not levels.QUEUE_HISTORY.at(machine.level):
-            if not leader.leading or leader.stopped:
-                raise Busy("this node no longer leads the metadata group")
-            for entry in log.held(Index(index + 1), Index(leader.applied_index + 1), _STEP_BYTES):
-                index = entry.index
-                if entry.kind == COMMANDS:
-                    machine.apply_all(Meta(index, entry.term, entry.log_time, 0), commands(entry))
-            await asyncio.sleep(_STEP_PAUSE_SECONDS)
-        return rows
 
     async def _forget(self, machine: MetadataMachine) -> None:
         # Taken first, so that every deletion in it is older than the ranges that the nodes report.
@@ -146,20 +122,6 @@ class QueueHistoryController:
             for number, group in self._context.host.groups.items()
             if isinstance(group.machine, Retaining) and group.quarantined is None
         ]
-
-
-def _restore_oldest(leader: Group, machine: MetadataMachine) -> Index:
-    """Restore the oldest snapshot from which the log is complete, and return its index.
-
-    Raises: Corrupted.
-    """
-    log = leader.log
-    for meta in log.snapshots.good:
-        if meta.index >= log.first_index - 1:
-            with suppress(Corrupted):
-                machine.restore(log.snapshots.slices(meta.index))
-                return meta.index
-    raise Corrupted("no snapshot of the metadata group can be read")
 
 
 def _with_ends(rows: Sequence[QueueHistory], ends: Mapping[GroupId, Index]) -> Iterator[QueueHistory]:

@@ -1,7 +1,7 @@
 """Asks every connected node which replicas of some groups it has, and how far their logs reach.
 
 After a loss of quorum the metadata cannot tell that. Forced recovery (`offers.py`), abandoning a group and the
-repair of partitions decide by these reports. It needs feature level 3.
+repair of partitions decide by these reports.
 """
 
 from collections.abc import Collection, Iterator

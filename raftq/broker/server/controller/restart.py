@@ -7,9 +7,9 @@ They open each partition empty, with the subscriptions that the queue has in oth
 import asyncio
 from typing import Final
 
-from raftq.base.filters.revisions import newest_of_each, rule_of_filters
+from raftq.base.filters.revisions import newest_of_each
 from raftq.base.ids import Partition
-from raftq.base.limits import SECOND
+from raftq.base.limits import LOWEST_LIVE_LEVEL, SECOND
 from raftq.base.observability.logs import logger
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.broker.metadata import Group, MetadataMachine, Queue, ReplicaWork
@@ -55,10 +55,7 @@ class GroupRestarts:
         if (found := self._findings[work.replica]) is None:
             return None
         del self._findings[work.replica]
-        level = machine.level
-        if rule := rule_of_filters([spec for specs in found.subscriptions.values() for spec in specs]):
-            # A filter does not raise the metadata's feature level, but its partition needs the higher one.
-            level = max(level, rule.level)
+        level = max(machine.level, LOWEST_LIVE_LEVEL)  # This node's metadata may still be replaying.
         headers = [encode_activate_level(level)]
         for queue in queues:
             subscriptions = found.subscriptions.get(queue.queue)

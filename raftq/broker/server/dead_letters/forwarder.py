@@ -37,7 +37,7 @@ from typing import Any, Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from raftq.base import batch, levels
+from raftq.base import batch
 from raftq.base.backoff import Backoff
 from raftq.base.batch.returned import addressee_of
 from raftq.base.ids import GroupId, Partition, ProducerId, QueueId
@@ -380,12 +380,9 @@ class _SubscriptionForwarder:
         opener = self._context.environment.entropy.bits(64)
         fields = ops.OfProducer(queue=queue, partition=partition, producer=self._producer_id, opener=opener)
         own = self._metadata.queue_by_id(self._source[0])
-        has_owners = levels.FORWARDER_OWNERS.at(self._machine.level)
         reply = ops.ProducerState(opened=False, epoch=0, last_sequence=-1, last_offset=-1)
         while not reply["opened"]:
-            if not has_owners:
-                request = ops.OPEN_PRODUCER(**fields, epoch=reply["epoch"])
-            elif own is None or own.forwarder is None:
+            if own is None or own.forwarder is None:
                 request = ops.OPEN_NODE_PRODUCER(**fields, epoch=reply["epoch"])
             else:
                 user = own.forwarder.user

@@ -3,7 +3,7 @@
 A dead letter that is sent back from a dead-letter queue reaches every subscription, but is for only one of
 them. In the others it is foreign. A consumer that meets such messages calls this instead of receiving them.
 
-The leader receives them in a session of its own, with ordinary commands, so this needs no feature level.
+The leader receives them in a session of its own, with ordinary commands.
 
 Rules:
 1. It asks for exactly as many messages as a preview of the next delivery shows to be foreign. Requeuing a
@@ -24,7 +24,6 @@ from itertools import count, groupby
 from typing import Final
 from weakref import WeakValueDictionary
 
-from raftq.base import levels
 from raftq.base.ids import GroupId, Partition, QueueId, SessionId
 from raftq.base.limits import SECOND
 from raftq.base.wire import operations as ops
@@ -112,8 +111,7 @@ class _PassRequest:
         self._subscription = fields["subscription"]
         self._state = subscription
         self._run = run  # Previews and reads the messages, to tell which are foreign.
-        self._prefetch = levels.PREFETCH.at(call.machine.level)
-        self._may_guess = may_guess and self._prefetch
+        self._may_guess = may_guess
         self._passed = 0
         self._stats = stats
         self._has_receives = has_receives
@@ -178,7 +176,7 @@ class _PassRequest:
             max_messages=size,
             visibility_us=_VISIBILITY_MICROS,
             partitions=(self._partition,),
-            prefetch=self._prefetch,
+            prefetch=True,
         )
         reply = await self._call.propose(commands.encode_deliver([taker]), Delivered)
         [result] = reply.results

@@ -27,7 +27,6 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.ids import GroupId, Index, Micros, QueueId
 from raftq.base.limits import APPLY_BUDGET_MICROS
 from raftq.base.wire import requests
@@ -382,8 +381,7 @@ class ReceiveDispatcher:
     def _command(
         self, chosen: list[WaitingReceive], entry: OwnEntry | None = None
     ) -> tuple[bytes, list[commands.DeliverRequest], Done]:
-        level = chosen[0].waiters.machine.level
-        takers = [_taker(waiter, level) for waiter in chosen]
+        takers = [_taker(waiter) for waiter in chosen]
         applied = partial(self._applied, chosen, entry)
         done = PreparingCallback(applied, partial(self._predicted, chosen, entry), is_urgent=True)
         return commands.encode_deliver(takers), takers, done
@@ -475,11 +473,11 @@ def _waiting_with(waiter: WaitingReceive) -> OrderedDict[WaitingReceive, None]:
     return waiter.waiters.watches if waiter.receive.notify_only else waiter.waiters.credits
 
 
-def _taker(waiter: WaitingReceive, level: int) -> commands.DeliverRequest:
+def _taker(waiter: WaitingReceive) -> commands.DeliverRequest:
     receive = waiter.receive
     return commands.DeliverRequest(
         receive.session, receive.attachment, receive.number, receive.wanted, receive.queue,
         receive.subscription, waiter.share if waiter.is_capped else receive.max_messages,
         waiter.max_bytes, receive.visibility_us, receive.partitions,
-        receive.prefetch and levels.PREFETCH.at(level),
+        receive.prefetch,
     )  # fmt: skip

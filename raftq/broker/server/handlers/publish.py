@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
-from raftq.base import batch, levels
+from raftq.base import batch
 from raftq.base.batch.conditions import AppendCondition
 from raftq.base.ids import NEVER, GroupId, Micros, Offset, QueueId
 from raftq.base.limits import DELAY_MICROS_MAX, SECOND
@@ -26,7 +26,6 @@ from raftq.broker.server.handlers.overload.admission import WriteAdmission
 from raftq.broker.server.handlers.pacing import SPACED_BYTES_MIN, SPACING_MICROS_MAX, PacedPublish, PublishPacer
 from raftq.broker.server.handlers.standbys import check_in_service
 from raftq.broker.server.routing.answering import answer_with
-from raftq.broker.server.routing.executors import require
 from raftq.broker.server.routing.request import Request
 from raftq.broker.server.routing.router import Router
 from raftq.broker.server.stats.node_stats import NodeStats
@@ -74,9 +73,6 @@ class PublishHandler:
     def handle(self, request: Request) -> None:
         publish = requests.decode_publish(request.body)
         header = batch.read_header(publish.batch)
-        if publish.gap:  # The producer leaves out this many sequence numbers.
-            # An older node, to which this one might forward the request, could not decode it.
-            require(self._context, levels.SEQUENCE_GAPS, self._context.host.identity.level)
         group_id = group_of(self._context, header)
         if self._router.leading(group_id) is None and self._admission.must_wait(
             request, group_id, sender=header.producer, timeout_ms=publish.timeout_ms

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from raftq.base import levels
 from raftq.base.ids import GENERATION_OFFSETS, GroupId, Partition, QueueId
 from raftq.base.limits import MAX_RECEIVE_BYTES, MAX_RECEIVE_MESSAGES, MAX_WAIT_MICROS, VISIBILITY_MICROS_MAX
 from raftq.base.observability.histogram import Histogram
@@ -75,19 +74,9 @@ class ReceiveHandler:
     def handle(self, request: Request) -> None:
         receive = requests.decode_receive(request.body)
         request.is_long_poll |= receive.wait_us > 0  # A request may start over without its wait.
-        # The flag asks for each delivery's failure counts.
-        if receive.failures and not levels.FAILURE_COUNTS.at(self._context.host.identity.level):
-            # The request may pass to a node that is too old for the flag.
-            receive = receive._replace(failures=False)
-            request.body = memoryview(*requests.encode_receive(receive))
         group = self._router.leading(self._router.queue_group(receive.group))
         if group is None:
             request.receives = receive
-            metadata = self._context.metadata.machine
-            if receive.prefetch and (metadata is None or not levels.PREFETCH.at(metadata.level)):
-                # The leader may be too old for the flag.
-                receive = receive._replace(prefetch=False)
-                request.body = memoryview(*requests.encode_receive(receive))
             self._forwarded.forward(request, receive)
             return
         request.free_memory()  # It may have reserved for forwarding before this node was elected.
@@ -154,10 +143,10 @@ class ReceiveHandler:
         if not receive.existing or (receive.notify_only and not receive.wait_us):
             self._ended.pop(key, None)
             return True
-        # It can also vanish without being deleted: by a partition's own timer, or when a lost group restarts empty.
+        # It can also vanish without being deleted, when a lost group restarts empty.
         partitions = machine_of(group).partitions_of(receive.queue)
         was_restarted = any(each.next_offset >= GENERATION_OFFSETS for each in partitions)
-        return (was_restarted or not self.upkeep.is_queue_wide) and key not in self._ended
+        return was_restarted and key not in self._ended
 
     def _receive(self, group: Group, request: Request, receive: requests.Receive) -> None:
         machine = machine_of(group)

@@ -7,7 +7,6 @@ what the metadata does not know yet is reported.
 from collections.abc import Sequence
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.batch import KEYS, Header
 from raftq.base.batch.conditions import AppendCondition
 from raftq.base.ids import QueueId
@@ -38,7 +37,7 @@ def reach_of(acks: Sequence[SubscriptionAcks], batches: Sequence[Header | Append
 
 
 class TransactionUseReporter:
-    """Reports the transactions that a queue group's leader commits, from feature level 3 on."""
+    """Reports the transactions that a queue group's leader commits."""
 
     def __init__(self, context: NodeContext, calls: NodeCalls) -> None:
         self._context = context
@@ -47,7 +46,7 @@ class TransactionUseReporter:
 
     def committed(self, acks: Sequence[SubscriptionAcks], batches: Sequence[Header | AppendCondition]) -> None:
         machine = self._context.metadata.machine
-        if machine is None or not levels.TRANSACTION_RECORDS.at(machine.level):
+        if machine is None:
             return
         queues = sorted({each.queue for each in acks} | {each.queue for each in batches})
         reach = reach_of(acks, batches)

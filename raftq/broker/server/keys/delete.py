@@ -12,8 +12,8 @@ Rules:
    their batches are scanned. They do not count in the result.
 6. The key's leftovers, the removed messages that a subscription still has, are found from the
    subscriptions. The index has dropped those that expired or were removed earlier.
-7. A leftover that was redriven is cancelled, because a removal ignores what is removed already. From feature
-   level 9 it is removed first, or it would be delivered again after a nack.
+7. A leftover that was redriven is cancelled, because a removal ignores what is removed already. It is
+   removed first, or it would be delivered again after a nack.
 """
 
 from collections.abc import Callable

@@ -20,7 +20,6 @@ Rules:
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from raftq.base import levels
 from raftq.base.batch import read_header
 from raftq.base.ids import Micros, Offset
 from raftq.base.limits import KIB
@@ -244,10 +243,9 @@ class KeyIndexer:
         for group in stopped:
             self._replicas.pop(group).close()
         for group in self._context.host.groups.values():
-            machine = group.machine
-            # Below this feature level, no queue of the group can have `index_keys`.
-            may_have_keys = isinstance(machine, QueueMachine) and levels.KEY_INDEX.at(machine.level)
-            if may_have_keys and not group.stopped and group.log.below.is_replayed():  # Rule 3.
+            if (
+                isinstance(group.machine, QueueMachine) and not group.stopped and group.log.below.is_replayed()
+            ):  # Rule 3.
                 with suppress(OSError):  # The next tick tries again.
                     for key in self.of(group).changed():
                         self._due[_IndexWork(group, key)] = None

@@ -24,7 +24,6 @@ from functools import partial
 from itertools import chain, starmap
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.backoff import Backoff
 from raftq.base.endings import KEY_DELETED, SUPERSEDED
 from raftq.broker.queue.administration import removal
@@ -120,17 +119,11 @@ class KeyRemoval:
         """Remove these ascending offsets for `delete_key`, and return how many were not removed before."""
         count = 0
         for ranges in removal.in_steps(self._partition, offsets):
-            await self._activate_level()
             command = encode_remove_messages(*self._partition_key, KEY_DELETED, ranges=ranges)
             (reply,) = await self._propose([command])
             assert isinstance(reply, Removed)
             count += reply.messages
         return count
-
-    async def _activate_level(self) -> None:
-        activation = machine_of(self._group).activation_command(levels.REMOVAL)
-        if activation is not None:
-            await self._propose([activation])
 
     async def withhold_settled(self, below: int) -> None:
         """Keep the settled messages below an offset from readers, on every replica."""
@@ -184,7 +177,6 @@ class KeyRemoval:
         command = decode(header)
         assert isinstance(command, Cancel)
         if waiting_everywhere(partition, command):
-            await self._activate_level()
             await self._propose([header])
 
     async def supersede(self, window: ExaminedWindow) -> None:

@@ -18,7 +18,6 @@ Rules:
 from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
-from raftq.base import levels
 from raftq.base.ids import Micros, QueueId
 from raftq.base.ids import Partition as PartitionNumber
 from raftq.base.limits import SECOND
@@ -110,8 +109,6 @@ class KeyUpkeep:
         for group in self._context.host.groups.values():
             machine = group.machine
             if not group.leading or group.stopped or not isinstance(machine, QueueMachine):
-                continue
-            if not levels.REMOVAL.at(machine.level):
                 continue
             changed = machine.take_changed(reader="key upkeep")
             jobs = earlier.get(group)

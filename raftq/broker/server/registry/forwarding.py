@@ -11,14 +11,13 @@ from typing import Final
 
 import msgspec
 
-from raftq.base import levels
 from raftq.base.placement.federation import ClusterRecord, QueueRecord
 from raftq.base.placement.shards import ShardMap
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
 from raftq.broker.server.admin.federation import fill
 from raftq.broker.server.registry.links import PeerCluster, ShardLinks, peers_of
-from raftq.errors import Busy, InvalidArgument, UnsupportedVersion
+from raftq.errors import Busy
 
 _BEFORE_ALL: Final = 1
 """No queue has this revision, because its cluster was registered first."""
@@ -60,7 +59,7 @@ async def locate(links: ShardLinks, page: ops.RegistryPage, fields: ops.GetRegis
 async def gather(links: ShardLinks, first: ops.RegistryPage, after: int) -> ops.RegistryPage:
     """Merge the next page of all shards' queues after a revision. `first` is one cluster's page. Raises: Busy."""
     merged: ops.RegistryPage = {**first, "queues": [], "next": _BEFORE_ALL}
-    if not after:  # Older clients read this page to connect, which must not need every shard.
+    if not after:  # Clients read this page to connect, which must not need every shard.
         return merged
     pages = await _all_pages(links, first, ops.SHARD_PAGE(after=after))
     end = min((page["next"] for page in pages if page["next"] is not None), default=None)
@@ -77,16 +76,10 @@ async def gather(links: ShardLinks, first: ops.RegistryPage, after: int) -> ops.
 async def gather_names(
     links: ShardLinks, first: ops.RegistryPage, fields: ops.GetRegistryPage
 ) -> tuple[list[str], str | None]:
-    """The names of all shards from `start` on, and the next start. Raises: Busy, UnsupportedVersion."""
-    too_old = UnsupportedVersion(f"{levels.REGISTRY_NAMES.requirement}; upgrade every shard")
-    try:
-        pages = [await locate(links, first, fields) if "elsewhere" in first else first]
-        if is_sharded(pages[0]):
-            pages = await _all_pages(links, pages[0], ops.SHARD_PAGE(**fields))
-    except InvalidArgument as error:
-        raise too_old from error
-    if not all("next_name" in page for page in pages):
-        raise too_old
+    """The names of all shards from `start` on, and the next start. Raises: Busy."""
+    pages = [await locate(links, first, fields) if "elsewhere" in first else first]
+    if is_sharded(pages[0]):
+        pages = await _all_pages(links, pages[0], ops.SHARD_PAGE(**fields))
     end = min(filter(None, (page["next_name"] for page in pages)), default=None)
     names = (row[0] for page in pages for row in page["queues"])
     return sorted(name for name in names if end is None or name < end), end

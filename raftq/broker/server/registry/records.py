@@ -103,7 +103,7 @@ class RegistryOperations:
 
     @serves(ops.PUT_FEDERATION_QUEUE)
     async def _put_queue(self, call: ServerCall, fields: ops.PutQueue) -> ops.Revision:
-        creator = creator_of(call.request, call.metadata)
+        creator = creator_of(call.request)
         given = {**fields, "creator": creator} if creator else fields
         command = command_of(ops.PUT_FEDERATION_QUEUE.name, given)
         selection: ops.GetRegistry = {"name": fields["name"]}

@@ -114,7 +114,7 @@ class ShardOperations:
     async def _remove(self, call: ServerCall, fields: ops.ClusterRequest) -> ops.Empty:
         await call.read()
         self._links.check_original()
-        if call.metadata.shard_role is None:  # Its log may also lack the command's feature level.
+        if call.metadata.shard_role is None:
             raise no_shards_error()
         await call.change(command_of(ops.REMOVE_SHARD.name, fields))
         return {}

@@ -7,7 +7,6 @@ dispatcher        runs the handler of a CONTROL operation on the right node (`ex
 server_call       what such a handler can do, with `metadata_changes`; `eager` runs it
 confirmation      shows that this node's metadata is current; `freshness` bounds a read's wait for that
 locks             locks by key, for handlers that must not overlap
-activation        raises a queue group's feature level for a request
 read_budget       paces the handlers that read a log in bulk
 response_sizes    estimates the memory that a request must reserve
 calls             the node's own requests, which `fan_out` splits by group or partition

@@ -3,7 +3,6 @@
 Such a node hears of no election through Raft. It keeps the announcements in its `LeaderDirectory`.
 """
 
-from raftq.base import levels
 from raftq.base.wire import operations as ops
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.routing.calls import NodeCalls
@@ -27,8 +26,6 @@ class LeaderAnnouncements:
     def _announce(self, _event: object) -> None:
         """Send each peer the queue groups led here in which it has no vote, if they have changed."""
         host = self._host
-        if not levels.LEADER_ANNOUNCEMENTS.at(host.identity.level):
-            return
         rows = [
             (group.group, group.raft.term, voter_nodes(group))
             for group in host.groups.values()

@@ -7,14 +7,13 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from raftq.base.ids import METADATA_GROUP
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WireError
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.routing.calls import NodeCalls
-from raftq.errors import ProtocolError
 from raftq.log.host.delays.monitor import AdaptiveTimer
 
 CONFIRMED_MICROS: Final = 1_700_000
@@ -70,18 +69,12 @@ class MetadataConfirmation:
         timer = delays.call_after(_TIMEOUT_SECONDS, lambda: self._finish(False), needed)
         current = self._round = _ConfirmationRound(self._context.now(), self._waiting, timer)
         self._waiting = []
-        self._send(current, ops.METADATA_VERSION())
 
-    def _send(self, current: _ConfirmationRound, request: ops.Call[Any]) -> None:
         def arrived(reply: ops.Version | WireError) -> None:
-            if isinstance(reply, ProtocolError) and request["do"] != ops.METADATA.name:
-                # A leader of release 0.1.0 reports its version only with the routes.
-                self._send(current, ops.METADATA(fresh=True))
-            else:
-                # Waiters make proposals, so leave the group's Ready loop first.
-                self._context.loop.call_soon(self._answered, current, reply)
+            # Waiters make proposals, so leave the group's Ready loop first.
+            self._context.loop.call_soon(self._answered, current, reply)
 
-        self._calls.send(request, arrived)
+        self._calls.send(ops.METADATA_VERSION(), arrived)
 
     def _answered(self, asked: _ConfirmationRound, reply: ops.Version | WireError) -> None:
         if isinstance(reply, WireError):

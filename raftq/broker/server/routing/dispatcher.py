@@ -88,7 +88,7 @@ class OperationDispatcher:
     def __init__(self, context: NodeContext, router: Router, cluster: NodeCalls) -> None:
         self.handlers: dict[str, tuple[ops.AnyOperation, Handler[Any, Any]]] = {}
         # Keeps metadata commands that change nothing out of the log.
-        changes = ChangeFilter(lambda: context.host.identity.level)
+        changes = ChangeFilter()
         self.confirmation = MetadataConfirmation(context, cluster)
         freshness = MetadataFreshness(context, router, self.confirmation)
         waiters = MetadataWaiters(context)

@@ -7,9 +7,7 @@ calls `route` before each handler. It also refuses an operation that needs a hig
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NoReturn
 
-from raftq.base import levels
 from raftq.base.ids import METADATA_GROUP, Partition, QueueId
-from raftq.base.limits import LOG_LEVEL
 from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Queue
@@ -19,59 +17,32 @@ from raftq.broker.queue.commands.offsets import Cancel, SetCursor
 from raftq.broker.queue.commands.reader import decode
 from raftq.broker.queue.commands.set_filter import SetFilter
 from raftq.broker.queue.commands.sweep import Sweep
-from raftq.broker.server.context import NodeContext
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.errors import Busy, InvalidArgument, ProtocolError, QueueNotFound, UnsupportedVersion
 
 _OF_PARTITION: Final = (
     Cancel | Purge | PurgeDead | Redrive | SetCursor | SetFilter | SetHold | Subscribe | Sweep | Unsubscribe
 )
+_LEADERS: Final = frozenset({"metadata leader", "group leader", "partition leader"})
 _OF_ANY_LOG: Final = {each.name for each in (ops.LOG_EXTENT, ops.LOG_ENTRIES, ops.LOG_SNAPSHOT)}
 
 
 def route(call: ServerCall, operation: ops.AnyOperation, fields: Mapping[str, Any]) -> None:
     """Check the feature level, and return only on the executor. Elsewhere, forward and end the handler."""
     rule, executor = operation.needs, operation.executor
-    if rule is not None:
-        # The executor may be too old to know the operation, so this cannot be left to it.
-        _check_members(call.context, rule, unknown_level=rule.level)
+    # The executor may be too old to know the operation, so this cannot be left to it.
+    if rule is not None and not rule.at(call.context.host.identity.level):
+        raise UnsupportedVersion(f"{rule.requirement}; `raftq cluster status` shows what the level waits for")
     if executor == "metadata leader" or (operation.name in _OF_ANY_LOG and not fields["group"]):
         call.lead(METADATA_GROUP)
     elif executor == "group leader":
         call.lead(call.router.queue_group(fields["group"]))
     elif executor == "partition leader":
         _lead_partition(call, fields)
-    # Logs go above `LOG_LEVEL` only on demand, so there the level that the nodes have agreed on counts.
-    if rule is not None and not rule.at(LOG_LEVEL):
-        require(call.context, rule, call.context.host.identity.level)
-    elif rule is not None:
-        is_in_group = executor in {"group leader", "partition leader"}
-        require(call.context, rule, (call.machine if is_in_group else call.metadata).level)
-
-
-def require(context: NodeContext, rule: levels.Rule, level: int) -> None:
-    """Refuse what a state machine at `level` cannot do.
-
-    Raises: UnsupportedVersion, or Busy if the cluster has agreed on the level and is activating it.
-    """
-    if not rule.at(level):
-        _check_members(context, rule, unknown_level=1)
-        raise Busy("the feature level is being activated", retry_after=0.1)
-
-
-def _check_members(context: NodeContext, rule: levels.Rule, *, unknown_level: int) -> None:
-    """Refuse with UnsupportedVersion if a node is too old for `rule`.
-
-    `unknown_level` is assumed for a member that is not connected.
-    """
-    if rule.at(context.host.identity.level):
-        return
-    supported = context.host.levels.supported()
-    if behind := [name for name, level in supported.items() if not rule.at(level or unknown_level)]:
-        raise UnsupportedVersion(
-            f"{rule.requirement}, which waits for {', '.join(behind)}; upgrade every node, "
-            "remove --max-feature-level, and replace nodes that are lost"
-        )
+    if rule is not None and executor in _LEADERS:
+        machine = call.metadata if call.group.group == METADATA_GROUP else call.machine
+        if not rule.at(machine.level):
+            raise Busy("the feature level is being activated", retry_after=0.1)
 
 
 def check_partitions(queue: Queue, numbers: Iterable[int]) -> None:
@@ -118,8 +89,5 @@ def _partition_of(call: ServerCall, fields: Mapping[str, Any]) -> tuple[QueueId,
         return fields["queue"], Partition(fields["partition"])
     if type(fields["header"]) is not bytes:
         raise ProtocolError("the header of a command must be bytes")
-    metadata = call.context.metadata.machine
-    if metadata is None or not levels.PARTITION_MOVES.at(metadata.level):
-        return None
     command = decode(fields["header"])
     return (command.queue, command.partition) if isinstance(command, _OF_PARTITION) else None

@@ -16,7 +16,7 @@ from raftq.broker.server.routing.request import Request
 from raftq.broker.server.routing.router import Router
 
 LISTING_SECONDS: Final = 0.8
-"""Most elections are over by then, and an earlier release's client with a timeout of 1 s still gets its list."""
+"""Most elections are over by then, and a client with a timeout of 1 s still gets its list."""
 
 LOOKUP_SECONDS: Final = 0.25
 """The wait of a lookup that has found its queue. It is short because sends and receives wait for it."""

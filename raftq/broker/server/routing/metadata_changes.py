@@ -3,10 +3,6 @@
 Only a command that changes something enters the log. A rejected or duplicate command gets its
 reply from the applied state, after a linearizable read.
 
-The metadata log stays at `LOG_LEVEL`, the feature level at which older releases' tools can replay it,
-until a command is refused there and would succeed at a level that the nodes have agreed on. The lowest such
-level is activated first.
-
 A command that affects other groups (create, delete) gets its response once they have applied it:
 the metadata leader waits until the queue's state in the metadata shows that.
 """
@@ -15,14 +11,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.ids import METADATA_GROUP
-from raftq.broker.metadata import ActivateLevel, MetadataMachine, encode
+from raftq.broker.metadata import MetadataMachine
 from raftq.broker.metadata.draft import DraftTables
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.routing.eager import EagerSignal
 from raftq.broker.server.routing.request import Request
-from raftq.errors import Busy, RaftqError, UnsupportedVersion
+from raftq.errors import Busy, RaftqError
 from raftq.log.host import Done, Group, LogPosition
 
 _WAIT_SECONDS: Final = 2.0
@@ -36,8 +31,7 @@ LEADERLESS: Final = (
 class ChangeFilter:
     """Keeps commands that change nothing out of the log."""
 
-    def __init__(self, agreed_level: Callable[[], int]) -> None:
-        self._agreed_level = agreed_level
+    def __init__(self) -> None:
         self._draft: DraftTables | None = None
         """The state after the proposals in flight, if any. Replies never come from it."""
         self._deferred: list[Callable[[], None]] = []
@@ -78,32 +72,12 @@ class ChangeFilter:
                 return
             draft = _draft_of(leader)
             outcome = draft.attempt(header)
-            is_refused = isinstance(outcome.reply, RaftqError)
-            if outcome.is_change or (is_refused and self._activate_for(leader, header, draft)):
+            if outcome.is_change:
                 self._append(leader, header, done, draft)
-            elif isinstance(outcome.reply, UnsupportedVersion):
-                # The draft is at the agreed level now, where the reason may be another one.
-                done(draft.attempt(header).reply, position)
             else:
                 done(outcome.reply, position)
 
         leader.read(confirmed)
-
-    def _activate_for(self, leader: Group, header: bytes, draft: DraftTables) -> bool:
-        """Propose the lowest agreed level at which the refused command is a change, if any."""
-        # The reconciler takes the log as far as `LOG_LEVEL`, which came with the queue history.
-        if not levels.QUEUE_HISTORY.at(draft.level):
-            return False
-        for level in range(draft.level + 1, self._agreed_level() + 1):
-            activation = encode(ActivateLevel(level=level))
-            if draft.attempt(activation).is_change and draft.attempt(header).is_change:
-                break
-        else:
-            return False
-        if self._draft is None or self._draft.level < level:  # Otherwise one is in flight.
-            # If this proposal fails, so does the command behind it, which reports the error.
-            leader.propose(activation, b"", lambda _reply, _position: None, reserve=True)
-        return True
 
 
 def _draft_of(leader: Group) -> DraftTables:

@@ -53,9 +53,6 @@ class Request:
         "is_internal",
         "is_long_poll",
         "kind",
-        "knows_filters",
-        "knows_levels",
-        "knows_singles",
         "name_queues",
         "on_cancel",
         "on_outgrown",
@@ -75,12 +72,6 @@ class Request:
         self.body = body
         self.hops = hops
         """How often it has been forwarded between nodes."""
-        self.knows_filters = True
-        """False if it comes straight from a client that is older than subscription filters."""
-        self.knows_levels = True
-        """False if it comes straight from a client that replays logs without checking their feature level."""
-        self.knows_singles = True
-        """False if it comes straight from a client that is older than the splitting of stored batches."""
         self.group: GroupId | None = None
         """The group that it was last forwarded to, or that has its partition."""
         self.is_internal = hops > 0

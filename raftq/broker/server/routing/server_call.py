@@ -211,10 +211,7 @@ class ServerCall:
         _checked(await self.submit(header, body, reserve=reserve, rest=rest), object)
 
     async def change(self, command: Command | bytes, kind: type[_Reply] = object) -> _Reply:  # type: ignore[assignment]
-        """Like `propose`, for the metadata. Only a command that changes it enters the log.
-
-        If the command needs a feature level above `LOG_LEVEL` that the nodes have agreed on, this activates it.
-        """
+        """Like `propose`, for the metadata. Only a command that changes it enters the log."""
         header = command if isinstance(command, bytes) else encode(command)
         leader, outcome = self.lead(METADATA_GROUP), EagerSignal[object](loop=self.context.loop)
         self._shared.changes.submit(leader, header, lambda reply, _: outcome.set(reply))

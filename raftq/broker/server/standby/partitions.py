@@ -20,7 +20,7 @@ from raftq.broker.queue.moving.standby import run_has_ended
 from raftq.broker.queue.state.standby import StandbyState
 from raftq.broker.queue.state.transit import TransitRecord
 from raftq.broker.queue.structures.ranges import union
-from raftq.broker.server.admin.partition_import import PartitionImport, activate_for
+from raftq.broker.server.admin.partition_import import PartitionImport
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
@@ -102,8 +102,7 @@ class StandbyPartitions:
     @serves(ops.SAVE_STATE)
     async def _save(self, call: ServerCall, fields: ops.SaveState) -> ops.SavedState:
         command, generation = _run_command(call, fields), fields["generation"]
-        if (incoming := _standby(call, command)[1].incoming) is not None:
-            await activate_for(call, command, incoming.parts)
+        incoming = _standby(call, command)[1].incoming
         is_quick = incoming is None or incoming.loaded or incoming.size <= _SAVED_AT_ONCE_BYTES
         command = command._replace(
             action=move.SAVE if is_quick else move.PREPARE,

@@ -7,7 +7,6 @@ primary was in the state of the last one.
 
 from msgspec import UNSET, UnsetType, ValidationError, convert
 
-from raftq.base import levels
 from raftq.base.ids import METADATA_GROUP, QueueId
 from raftq.base.wire import cbor
 from raftq.base.wire import operations as ops
@@ -19,7 +18,6 @@ from raftq.broker.server.admin.departures import is_active_or_gone, old_and_new_
 from raftq.broker.server.admin.paging import PAGE_BYTES, take_page
 from raftq.broker.server.admin.queues import queue_map, ties_of
 from raftq.broker.server.routing.dispatcher import serves
-from raftq.broker.server.routing.executors import require
 from raftq.broker.server.routing.request import Request
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.errors import InvalidArgument, QueueExists, QueueNotFound
@@ -64,7 +62,6 @@ async def _list(call: ServerCall, fields: ops.GetStandbys) -> ops.StandbyPage:
         call.lead(METADATA_GROUP)
         await call.read()
     freshness = await call.catch_up()
-    require(call.context, levels.STANDBYS, call.metadata.level)
     numbers = (each for each in sorted(call.metadata.standbys) if each > fields["after"])
     statuses = (_status(call, each) for each in numbers)
     rows = (row for row in statuses if call.request.principal.sees(row["name"]))

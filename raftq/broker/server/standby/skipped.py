@@ -130,6 +130,5 @@ def _commands(partition: Partition, unmarked: list[tuple[int, int]]) -> list[byt
     truncated = [(start, stop) for start, stop in markers(partition) if stop <= partition.bounds.released]
     outdated = truncated[:-_OLD_MARKERS]
     deletions = [encode(cursor=marker(start, stop), offset=None) for start, stop in outdated]
-    # At the highest offset, no older release takes a marker for a reader that lags.
     additions = [encode(cursor=marker(start, stop), offset=OFFSET_MAX) for start, stop in unmarked]
     return deletions + additions

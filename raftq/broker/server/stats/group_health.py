@@ -9,7 +9,6 @@ The result is advisory. It steers new work and readiness, and no guarantee depen
 
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.ids import METADATA_GROUP, GroupId, Micros
 from raftq.base.limits import SECOND
 from raftq.base.observability.logs import logger
@@ -85,14 +84,7 @@ class GroupHealth:
         return [each for each in groups if each.group and each.state == "active"]
 
     def _without_leader(self) -> list[Group]:
-        identity = self._context.host.identity
-        return [
-            group
-            for group in self._queue_groups()
-            if self._router.leaders.of(group.group) is None
-            # At feature level 1, leaders do not announce themselves to nodes without a replica.
-            and (levels.LEADER_ANNOUNCEMENTS.at(identity.level) or group.replica_on(identity.name) is not None)
-        ]
+        return [group for group in self._queue_groups() if self._router.leaders.of(group.group) is None]
 
     async def _find_dead(self, overdue: list[GroupId]) -> None:
         report = await self.query_nodes()

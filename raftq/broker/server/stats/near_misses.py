@@ -7,7 +7,6 @@ such as "7" for 7. That is usually a bug in the sender, and would otherwise go u
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
-from raftq.base import levels
 from raftq.base.filters.near_misses import Headers, NearMiss, explain_miss
 from raftq.base.ids import QueueId
 from raftq.base.limits import SECOND
@@ -55,8 +54,6 @@ class RecentNearMisses:
 
         A follower drops its near misses. Otherwise it would report them as new when it is elected.
         """
-        if not levels.FILTERS.at(machine.level):
-            return
         changed = machine.take_changed("near misses")
         for queue in machine.queues() if changed is None else changed:
             partitions = machine.partitions_of(queue)

@@ -24,7 +24,6 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.filters.revisions import newest
 from raftq.base.ids import Partition, QueueId
 from raftq.base.queue_options import SubscriptionSpec
@@ -33,7 +32,6 @@ from raftq.base.wire.errors import WIRE_ERRORS, NotLeader, WireError
 from raftq.broker.metadata import Queue
 from raftq.broker.metadata.commands import UpdateQueue
 from raftq.broker.queue.administration.operations import no_room_to_subscribe, still_joining
-from raftq.broker.server.compat.subscriptions import change_directly
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.routing.calls import NodeCalls, whole_error
 from raftq.broker.server.routing.dispatcher import serves
@@ -43,6 +41,7 @@ from raftq.broker.server.routing.server_call import ServerCall
 from raftq.broker.server.subscriptions import filter_label, plan
 from raftq.broker.server.subscriptions.filtered import check_not_federated, check_same_filter
 from raftq.broker.server.subscriptions.plan import ChangeStep, SubscriptionCopy
+from raftq.broker.server.subscriptions.unmarked import change_directly
 from raftq.errors import RETRY_SOON_SECONDS, Busy, InvalidArgument, NoQuorum, QueueNotFound, RaftqError
 from raftq.log.host import Group
 
@@ -74,22 +73,14 @@ async def change_subscription(
     change = ops.ChangeSubscription(
         group=queue.groups[0], queue=queue_id, goal=goal, spec=spec.row(), starts=list(starts)
     )
-    if is_implicit and levels.FILTERS.at(context.host.identity.level):
+    if is_implicit:
         change["is_implicit"] = True
-    # Below this feature level, some nodes may not know markers. The change is then made without them,
-    # and a half-deleted subscription looks like a half-created one, so none is completed (rule 3).
-    is_queue_wide = levels.QUEUE_WIDE_SUBSCRIPTIONS.at(context.host.identity.level)
-    if goal == "complete" and not is_queue_wide:
-        raise ended_error(queue_id, spec.name)
     check_reachable(cluster, queue, spec.name)  # Rule 2.
     try:
-        if is_queue_wide:
-            [reply] = await cluster.gather([ops.CHANGE_SUBSCRIPTION(**change)])
-            return reply
-        await change_directly(cluster, queue, change, range(partition_count))
+        [reply] = await cluster.gather([ops.CHANGE_SUBSCRIPTION(**change)])
     except NotLeader:
         raise _leaderless_error(queue_id, spec.name) from None
-    return {}
+    return reply
 
 
 def check_reachable(cluster: NodeCalls, queue: Queue, name: str) -> None:
@@ -259,7 +250,7 @@ class _SubscriptionChange:
             self.reply["sooner_expiry"] = existing.expires_us
 
     def _check_room(self) -> None:
-        """Refuse a filter past the queue's limits before it changes the label and the feature level for good."""
+        """Refuse a filter past the queue's limits before it changes the label for good."""
         first = self._call.machine.partition_state(self._queue.queue, Partition(0))
         if first is None or self.spec.name in first.subscriptions:
             return
@@ -299,7 +290,7 @@ class _SubscriptionChange:
     def _like_existing(self, reports: Sequence[ops.SubscriptionSurvey]) -> ops.ChangeSubscription:
         """Return the request with the settings of an existing copy, if there is one, so that all copies agree.
 
-        An earlier release may have left copies in only some partitions.
+        A change without markers may have left copies in only some partitions.
         """
         spec = _existing_spec(reports) or self.spec
         change = self._fields.copy()

@@ -35,7 +35,6 @@ from raftq.broker.queue.commands import SESSIONLESS, encode_subscribe, encode_un
 from raftq.broker.queue.commands.offsets import encode_set_cursor
 from raftq.broker.queue.state import sweeps
 from raftq.broker.queue.state.partition import Partition
-from raftq.broker.server.routing.activation import activate_for_command, activate_for_refusal
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.locks import KeyedLocks
 from raftq.broker.server.routing.server_call import ServerCall
@@ -223,11 +222,8 @@ async def _apply(call: ServerCall, headers: Sequence[bytes]) -> None:
 
     This waits for every command, even after a failure, so that none is in flight once the lock is free.
     """
-    if headers:
-        await activate_for_command(call, headers[0])  # The commands are all of one kind.
     outcomes = [call.submit(header) for header in headers]
     replies = [await outcome for outcome in outcomes]
-    for header, reply in zip(headers, replies, strict=True):
+    for reply in replies:
         if isinstance(reply, RaftqError):
-            await activate_for_refusal(call, header, reply)
             raise reply.with_traceback(None)

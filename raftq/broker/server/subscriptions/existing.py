@@ -7,7 +7,6 @@ otherwise. A copy is confirmed only once every partition has one, and none is de
 pending. So a confirmed copy shows that the groups which do not respond have theirs too.
 """
 
-from raftq.base import levels
 from raftq.base.filters.revisions import newest
 from raftq.base.ids import GroupId
 from raftq.base.queue_options import SubscriptionSpec
@@ -23,8 +22,6 @@ from raftq.broker.server.subscriptions.plan import SubscriptionCopy
 
 async def renew_if_complete(call: ServerCall, queue: Queue, wanted: SubscriptionSpec) -> bool:
     """Return whether the subscription is known to be complete. If so, this counts as its use. Raises: WireError."""
-    if not levels.QUEUE_WIDE_SUBSCRIPTIONS.at(call.context.host.identity.level):
-        return False  # No copy is ever pending, so an interrupted change looks finished.
     name = wanted.name
     confirmed = await _confirmed_specs(call, queue, name)
     if confirmed:

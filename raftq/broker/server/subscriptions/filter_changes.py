@@ -14,7 +14,6 @@ Rules:
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from raftq.base import levels
 from raftq.base.filters.revisions import newest, with_filter
 from raftq.base.ids import GroupId, Partition
 from raftq.base.queue_options import SubscriptionSpec
@@ -41,7 +40,6 @@ class _PartitionFilter(NamedTuple):
     """The subscription's first offset."""
     spec: SubscriptionSpec
     group: GroupId
-    group_level: int
 
 
 @serves(ops.UPDATE_SUBSCRIPTION)
@@ -67,11 +65,10 @@ async def _update_subscription(call: ServerCall, fields: ops.UpdateSubscription)
         except WIRE_ERRORS as error:
             is_refused = isinstance(error, InvalidArgument)
             raise whole_error(error, may_have_effect=not is_refused) from None
-    raised = {copy.group for copy in behind if not levels.FILTER_CHANGES.at(copy.group_level)}
     return {
         "previous": present.filter,
         "revision": present.revision,
-        "raised_groups": sorted(raised),
+        "raised_groups": [],
         "is_done": proceeds or not behind,
     }
 
@@ -118,7 +115,7 @@ async def _query_copies(cluster: NodeCalls, queue: Queue, name: str, wanted: str
     for report in await cluster.gather(requests):
         specs = [SubscriptionSpec.of_row(row) for row in report["specs"]]
         copies += [
-            _PartitionFilter(Partition(number), start, specs[index], queue.groups[number], report["level"])
+            _PartitionFilter(Partition(number), start, specs[index], queue.groups[number])
             for number, start, index in report["copies"]
         ]
     return sorted(copies)
@@ -138,7 +135,6 @@ async def _report_filter(call: ServerCall, fields: ops.SurveyFilter) -> ops.Filt
         if token_of(partition, name):  # Only a pending copy has a fencing token.
             text = f"subscription {name!r} is being created or deleted; retry"
             raise Busy(text, retry_after=RETRY_SOON_SECONDS)
-        # The command would be refused too, but only after it had raised the group's feature level for good.
         checks_limits = partition.number == 0 and wanted
         if checks_limits and (refusal := over_limits(partition, wanted, replacing=name)):
             raise refusal

@@ -12,7 +12,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from raftq.base import levels
 from raftq.base.ids import RECOVERY_TERMS, Micros, QueueId
 from raftq.base.limits import SECOND
 from raftq.base.wire.errors import WIRE_ERRORS
@@ -64,11 +63,9 @@ class FilterUpkeep:
         context.events.deposed.listen(lambda group: self._comparisons.pop(group, None))
 
     def _tick(self, now: Micros) -> None:
-        if not levels.FILTER_CHANGES.at(self._context.host.identity.level):
-            return
         for group in self._context.host.groups.values():
             machine = group.machine
-            if not isinstance(machine, QueueMachine) or not levels.FILTERS.at(machine.level):
+            if not isinstance(machine, QueueMachine):
                 continue
             # Followers take the changes too, so that they do not accumulate.
             changed = machine.take_changed("filters")

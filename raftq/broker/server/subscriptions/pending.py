@@ -5,8 +5,7 @@ marker is stored as a cursor, the named offset in which a reader keeps its posit
 it. Instead of an offset it has the change's fencing token, by which a newer coordinator overrules an older
 one (`plan.py`).
 
-A cursor survives a failover, stays with its partition in moves, backups and standbys, and needs no new
-command. So the tools of earlier releases can still replay the log of a queue with subscriptions.
+A cursor survives a failover, and stays with its partition in moves, backups and standbys.
 """
 
 from collections.abc import Iterable

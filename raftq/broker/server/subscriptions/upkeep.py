@@ -16,8 +16,7 @@ Rules:
 3. No receive is served at a pending copy, because the change may end in its deletion.
 4. A change whose coordinator has failed would block receives for ever. So a leader that sees a copy stay
    pending has the change recovered, whether or not anyone receives.
-5. All this needs the feature level `QUEUE_WIDE_SUBSCRIPTIONS`. Below it no copy is pending, and the
-   state machine expires each copy by a timer of its own.
+5. A stored copy may still have a timer in the state machine, which would expire it alone. It is renewed at once.
 6. Expiry waits until the dead letters are forwarded, because it would destroy them. Those that died after the
    subscription's time ran out do not count, or a steady flow of expiring messages would keep it for ever.
 """
@@ -26,7 +25,6 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 
-from raftq.base import levels
 from raftq.base.ids import GroupId, Micros, QueueId
 from raftq.base.limits import SECOND
 from raftq.base.queue_options import SubscriptionSpec
@@ -138,11 +136,6 @@ class SubscriptionUpkeep:
         context.events.tick.listen(self._tick)
         context.events.deposed.listen(lambda group: self._leaderships.pop(group, None))
 
-    @property
-    def is_queue_wide(self) -> bool:
-        """Whether the cluster's feature level has pending copies, and expiry for a whole queue."""
-        return levels.QUEUE_WIDE_SUBSCRIPTIONS.at(self._context.host.identity.level)
-
     # --- Receivers ----------------------------------------------------------------------------
 
     def needs(self, group: Group, queue: QueueId, name: str) -> Work | None:
@@ -162,8 +155,6 @@ class SubscriptionUpkeep:
                 work = "recover"  # Rule 3.
             elif subscription.expires_us and work is None:
                 work = "renew"
-        if work is None or not self.is_queue_wide:
-            return None
         if work == "renew":
             is_record_due = self._note_poll(group, queue, name)
             if not is_record_due:
@@ -199,7 +190,7 @@ class SubscriptionUpkeep:
     async def prepare(self, group: Group, queue: QueueId, name: str) -> None:
         """Wait until a receiver that must not create its subscription may be served. Raises: RaftqError."""
         work = self.needs(group, queue, name)
-        if work is None or not self.is_queue_wide:
+        if work is None:
             return
         if not _with_copy(group, queue, name):
             return  # The caller's own command finds that this group lacks the subscription.
@@ -301,8 +292,6 @@ class SubscriptionUpkeep:
         return self._leaderships[group]
 
     def _tick(self, now: Micros) -> None:
-        if not self.is_queue_wide:  # Rule 5.
-            return
         for group in self._context.host.groups.values():
             if not isinstance(group.machine, QueueMachine):
                 continue

@@ -7,7 +7,6 @@ transaction and requeue its messages.
 
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.ids import Partition
 from raftq.base.wire import operations as ops
 from raftq.base.wire import requests
@@ -68,10 +67,7 @@ class GuestOperations:
         missing = hosted if self._upkeep.needs(group, queue, name) else []
         delivered = []
         if received:
-            delivered = requests.encode_delivered(
-                stored(group, received, self._recent),
-                with_failures=levels.FAILURE_COUNTS.at(call.context.host.identity.level),
-            )
+            delivered = requests.encode_delivered(stored(group, received, self._recent), with_failures=True)
         return {
             "hosted": hosted,
             "ready": [each for each in machine.ready_in(queue, name) if each in asked],

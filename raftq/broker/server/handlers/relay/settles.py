@@ -57,7 +57,8 @@ async def settle_away(
     stale = await finish_all(map(send, parts))
     if gone:  # A federated client sends only these items to the queue's new cluster.
         failed = tuple(at for at, item in enumerate(settle.items) if item.partition in gone)
-        raise QueueNotFound(str(gone[min(gone)]), failed=failed)
+        first = gone[min(gone)]
+        raise QueueNotFound(str(first), failed=failed, reason=first.reason)
     return [item for some in stale for item in some]
 
 

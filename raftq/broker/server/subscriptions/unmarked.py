@@ -1,9 +1,8 @@
 """Creates or deletes a subscription with one command for each partition, which is not atomic.
 
-`subscriptions/coordinator.py` normally marks each partition's copy as pending first, with a hidden cursor.
-This module serves clusters below feature level 5, whose nodes may not know those markers, and groups that
-cannot store another cursor. Nothing changes while a group is down, but a group that fails during the change
-leaves it half done until the call is repeated.
+`coordinator.py` normally marks each partition's copy as pending first, with a hidden cursor. This module serves
+the groups that cannot store another cursor. Nothing changes while a group is down, but a group that fails
+during the change leaves it half done until the call is repeated.
 """
 
 from collections.abc import Container
@@ -35,7 +34,7 @@ async def change_directly(
         )  # fmt: skip
 
     if goal != "recover":
-        # Every release serves this read, and only with a quorum.
+        # This read needs a quorum in every group.
         await cluster.gather([ops.GROUP_CURSORS(**p | {"partitions": []}) for p in by_group(queue)])
         requests = enumerate(each_partition(queue, header))
         await cluster.gather([request for number, request in requests if number in partitions], writes=True)

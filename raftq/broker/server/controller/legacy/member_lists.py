@@ -1,19 +1,29 @@
-"""Keeps this node's member list current at feature level 1, where the list has no version.
+"""Follows the member lists that were stored at feature level 1, which have no version.
 
-It is then only a list of the metadata group's replicas. Replica ids only rise, so a list whose highest id is
+A node meets one while it replays that level, or from a peer whose members have not changed since. A node that
+was down during a replacement at that level could not otherwise link to the new member.
+
+Such a list names only the metadata group's replicas. Replica ids only rise, so a list whose highest id is
 below the stored one is stale, and ignored.
 """
 
 from collections.abc import Mapping
 from dataclasses import replace
 
+from raftq.base import levels
 from raftq.base.ids import METADATA_GROUP, NodeIncarnation, ReplicaId
 from raftq.base.observability.logs import logger
 from raftq.base.wire import operations as ops
+from raftq.broker.metadata import MetadataMachine
 from raftq.log.host import Host
 from raftq.log.host.changes import route
 
 _log = logger("raftq.server")
+
+
+def is_unversioned(machine: MetadataMachine) -> bool:
+    """Whether the replica is still replaying the entries of that level."""
+    return not levels.SCALING.at(machine.level)
 
 
 def adopt(host: Host, replicas: Mapping[ReplicaId, str], incarnations: Mapping[str, NodeIncarnation]) -> bool:
