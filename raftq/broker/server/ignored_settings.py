@@ -132,7 +132,7 @@ def _admin_password(compared: Comparison) -> Iterator[str]:
 TREATMENTS: Final[dict[str, Treatment | Callable[[Comparison], Iterator[str]]]] = {
     "replication_factor": _replication_factor,
     "groups": _groups,
-    "peer_advertise": _peer_address,
+    "peer_advertise": Treatment.APPLIED,
     "peer_listen": _peer_port,
     "seeds": _seeds,
     "admin_password": _admin_password,

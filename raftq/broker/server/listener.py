@@ -33,9 +33,6 @@ from raftq.base.wire.requests import Receive
 from raftq.broker.server.access.guard import AccessServices, ConnectionGuard, NeedsConfirmation
 from raftq.broker.server.access.login_throttle import LoginDelayed
 from raftq.broker.server.buffers.requests import RequestUpload, is_exempt
-from raftq.broker.server.compat import homes
-from raftq.broker.server.compat.old_clients import ClientAge
-from raftq.broker.server.compat.waits_for_memory import WaitsForMemory
 from raftq.broker.server.connection.deadline import InputDeadline
 from raftq.broker.server.connection.profile import ClientProfile
 from raftq.broker.server.connection.sessions import AttachedSessions
@@ -62,7 +59,7 @@ _UPLOAD_BYTES: Final = 16 * 1024
 """A read of this size is likely to have more behind it, even if it ends with a frame."""
 _SESSION_OPERATIONS = (ops.OPEN_SESSION.name, ops.ATTACH.name)
 _SHORT_OPERATION_BYTES_MAX = 512
-"""Session operations and leases are short. Longer requests are decoded only once, by their handler."""
+"""Session operations are short. Longer requests are decoded only once, by their handler."""
 
 
 def error_frame(error: RaftqError) -> bytes:
@@ -255,10 +252,6 @@ class ClientConnection(BufferedProtocol):
 
         self._client = ClientProfile()
         """The optional features that the client announced (`takes_...`)."""
-        self.age = ClientAge()
-        """Which newer features, such as partitions that move between groups, the client is too old to handle."""
-        self._waits: WaitsForMemory | None = None
-        """Limits an old client's waits for buffer memory; None if the client cancels them itself."""
         self.sessions = AttachedSessions(disconnect_handler)
         self.receiver: ConsumerActivity | None = None
         """Its row in the list of consumers; None until it requests messages."""
@@ -304,7 +297,7 @@ class ClientConnection(BufferedProtocol):
         self._refuse(Busy("too many connections are logging in to this node", retry_after=0.1))
 
     def _timed_out(self) -> None:
-        error: RaftqError = ProtocolError("the handshake or a frame was not finished in time")
+        error: RaftqError = ProtocolError("the handshake or a frame was not finished in time", reason="too_slow")
         if self._guard.is_logging_in:
             error = Busy("the login was not finished in time")  # The client retries.
         self._refuse(error, "timeout")
@@ -473,7 +466,6 @@ class ClientConnection(BufferedProtocol):
         hello = handshake.decode_hello(frame.body)
         version = handshake.choose_version(hello.versions)
         last_release.check_client(hello.client, hello.features)
-        self.age = ClientAge(hello.features)
         try:
             is_complete, scram = self._guard.greet(hello, confirmed)
         except NeedsConfirmation:
@@ -496,8 +488,6 @@ class ClientConnection(BufferedProtocol):
         if last_release.is_client(hello.client, hello.features):
             self._context.old_clients[self._number] = self.client_name()
             self._context.meet_old_client()
-        if handshake.CANCELS not in hello.features:
-            self._waits = WaitsForMemory(self._context.loop)
         welcome = handshake.Welcome(
             version=version,
             features=(
@@ -548,8 +538,6 @@ class ClientConnection(BufferedProtocol):
     def _request(self, frame: Frame) -> None:
         request = self._new_request(frame)
         self._router.admit(request)
-        if self._waits is not None:
-            self._waits.routed(request)
         if request.receives is not None:
             self._track_receive(frame.stream, request.receives, is_waiting=not request.is_answered)
 
@@ -558,12 +546,9 @@ class ClientConnection(BufferedProtocol):
         fields = _short_operation(frame) if frame.kind == FrameKind.CONTROL else None
         is_of_session = fields is not None and fields.get("do") in _SESSION_OPERATIONS
         session_operation = fields if is_of_session else None
-        hides_moves = self.age.ignores_moves and homes.is_affected(frame)
 
         def answer(kind: int, parts: tuple[Buffer, ...]) -> None:
             self._requests.pop(stream, None)
-            if hides_moves:
-                parts = homes.hide_moves(kind, parts)
             operation = request.operation or OPERATION_OF_KIND.get(request.kind, "other")
             arrived_at = self._arrivals.pop(stream, None)
             self._registry.request_stats.answered(
@@ -597,29 +582,16 @@ class ClientConnection(BufferedProtocol):
 
         request = self._requests[stream] = Request(frame.kind, frame.body, answer)
         request.flush = self._writer.flush
-        request.knows_filters = self.age.knows_filters
-        request.knows_levels = self.age.knows_levels
-        request.knows_singles = self._client.takes_removed
         request.recipient = self._writer.recipient
         if not self._access.policy.is_open:
             request.user_id, request.principal = self._guard.user_id, self._guard.user
-        if fields is not None and fields.get("do") == ops.LEASE.name:
-            self._track_lease(request, fields.get("queue"))
         return request
-
-    def _track_lease(self, request: Request, queue: object) -> None:
-        if not isinstance(queue, int):
-            return  # The handler reports the error.
-        self.age.receives_from(queue)
-        if self._waits is not None:
-            self._waits.limit_lease(request)
 
     def _track_receive(self, stream: int, receive: Receive, *, is_waiting: bool) -> None:
         if self.receiver is None:
             self.receiver = ConsumerActivity(self.client_name())
         now = self._context.environment.clock.wall()
         self.receiver.requested(stream, receive, now, is_waiting=is_waiting)
-        self.age.receives_from(receive.queue)
 
     # --- Output ---------------------------------------------------------------------------------
 

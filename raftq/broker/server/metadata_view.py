@@ -61,10 +61,8 @@ class MetadataView:
         """The queues that are being restored, and the ids of their backups."""
         self.standbys: set[QueueId] = set()
         """The standbys, which are copies of another cluster's queues, that are not promoted."""
-        self.homes: dict[QueueId, tuple[GroupId, ...]] = {}
-        """For each queue whose partitions have moved, the groups in which old clients still expect them."""
         self.placements: dict[QueueId, int] = {}
-        """For the same queues, how often one of their partitions has changed groups (`Queue.placement`)."""
+        """For each queue whose partitions have moved, how often one has changed groups (`Queue.placement`)."""
 
     def attach(self, machine: MetadataMachine) -> None:
         self._machine = machine
@@ -128,7 +126,7 @@ class MetadataView:
             del self._deleted_names[next(iter(self._deleted_names))]
 
     def _index(self, machine: MetadataMachine, queue: QueueId) -> None:
-        for index in (self._departed, self._sized, self.homes, self.placements):
+        for index in (self._departed, self._sized, self.placements):
             index.pop(queue, None)
         self.closed -= {queue}
         self.standbys -= {queue}
@@ -144,7 +142,7 @@ class MetadataView:
         if _SIZED in row.config:
             self._sized[queue] = row
         if row.placement:
-            self.homes[queue], self.placements[queue] = row.homes, row.placement
+            self.placements[queue] = row.placement
 
     def _index_restores(self, machine: MetadataMachine) -> None:
         self.restoring = {

@@ -63,7 +63,6 @@ from raftq.broker.server.admin.trial import TrialOperations
 from raftq.broker.server.admin.why import WhyOperation
 from raftq.broker.server.backup.catalog import BackupCatalog
 from raftq.broker.server.backup.cuts import BackupCuts
-from raftq.broker.server.compat.old_clients import OldClients
 from raftq.broker.server.context import NodeConfig, NodeContext
 from raftq.broker.server.controller.cleanup import GroupCleanup
 from raftq.broker.server.controller.cluster import ClusterController
@@ -72,7 +71,6 @@ from raftq.broker.server.controller.feature_level import LastReleaseWatch, activ
 from raftq.broker.server.controller.leader_balance import LeaderBalancer
 from raftq.broker.server.controller.members import MembershipController
 from raftq.broker.server.controller.move_control import MoveControl
-from raftq.broker.server.controller.needed_level import NeededLevels
 from raftq.broker.server.controller.offers import RecoveryOffers
 from raftq.broker.server.controller.partition_moves import PartitionMover
 from raftq.broker.server.controller.queue_history import QueueHistoryController
@@ -313,15 +311,13 @@ class Node:
         self.reconciler = Reconciler(context, router, calls, replicas, members, controller, offers, restarts)
         add(QueueHistoryController(context, router, calls))
         GroupCleanup(context)
-        NeededLevels(context)
         growth.QueueGrowth(context, router, calls)
         self.partition_mover = PartitionMover(context, router, calls)
 
         for module in _HANDLER_MODULES:
             add(module)
-        old = add(OldClients(lambda: (each.age for each in self.listener.connections.values())))
         pacer = CreatePacer(self._neighbours.has_steady_traffic)
-        add(QueueOperations(health, old, pacer, controller.node_states))
+        add(QueueOperations(health, pacer, controller.node_states))
         add(ScalingOperations(controller, health, moves))
         add(StopNotices(calls))
         add(LevelRequests(calls))
@@ -338,7 +334,7 @@ class Node:
         )
         add(QueueStatsOperation(stats))
         add(WhyOperation(stats, health))
-        add(LogExport(context, calls))
+        add(LogExport(context))
         add(PartitionMoveOperations(moves.watch, moves.loads, self.partition_mover))
         add(PartitionExport(context, router, calls))
         imports = add(PartitionImport(context, router, stats.rows))

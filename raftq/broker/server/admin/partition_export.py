@@ -9,24 +9,22 @@ split a mostly settled batch into singles, so two replicas can store the same me
 """
 
 from collections.abc import Iterable, Iterator
-from itertools import chain, repeat
+from itertools import chain
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.ids import GroupId, Micros, Offset, Partition, QueueId
 from raftq.base.limits import KIB
 from raftq.base.wire import operations as ops
 from raftq.broker.partition_copy import FRAGMENT_BYTES
 from raftq.broker.queue.administration.skipped import skipped
 from raftq.broker.queue.commands import move
-from raftq.broker.queue.moving import compat, pieces, state_stream
+from raftq.broker.queue.moving import pieces, state_stream
 from raftq.broker.queue.moving.guests import origin_of
 from raftq.broker.queue.replies import no_partition
 from raftq.broker.queue.state.export import DetachedPartition
 from raftq.broker.queue.state.partition import Partition as PartitionState
 from raftq.broker.server.admin.damage_check import DamageCheck
 from raftq.broker.server.admin.move_steps import move_command
-from raftq.broker.server.compat.old_imports import OldImport, old_import_of
 from raftq.broker.server.context import NodeContext, machine_of
 from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.dispatcher import serves
@@ -176,6 +174,7 @@ def read_piece(
     *,
     copied: int,
     check: DamageCheck,
+) -> tuple[list[pieces.BatchFields], int]:
     """The first batches with these offsets that fill a request, and the offset at which to go on.
 
     The receiver already has the offsets below `copied`. If that is inside a batch, it has got singles from a
@@ -236,11 +235,7 @@ def _singles(whole: StoredBatch, start: int, stop: int) -> Iterator[StoredBatch]
         yield whole.single(single.base_offset, single.data)
 
 
-
-
-def _as_piece(
-    found: list[StoredBatch], offsets: range
-) -> tuple[list[pieces.BatchFields], int]:
+def _as_piece(found: list[StoredBatch], offsets: range) -> tuple[list[pieces.BatchFields], int]:
     if not found:
         return [], offsets.stop
     last = found[-1]

@@ -45,7 +45,7 @@ class QueueStatsOperation:
         freshness = await (call.catch_up() if name is None else call.catch_up_on(name))
         for tries_left in reversed(range(_OUTDATED_TRIES + 1)):
             page, cursor = await _page(call, fields)
-            parts = _parts(call, page)
+            parts = _parts(page)
             replies = await call.cluster.each(parts)
             if not any(isinstance(reply, dict) and reply.get("outdated") for reply in replies):
                 break
@@ -167,14 +167,14 @@ async def _in_use(call: ServerCall, after: int) -> tuple[list[Queue], int | None
     return [each for each in found if each is not None], end
 
 
-def _parts(call: ServerCall, page: list[Queue]) -> list[ops.Call[ops.Samples]]:
+def _parts(page: list[Queue]) -> list[ops.Call[ops.Samples]]:
     in_group: dict[GroupId, list[Queue]] = {}
     for queue in page:
         for group in dict.fromkeys(queue.groups):
             in_group.setdefault(group, []).append(queue)
-    parts = []
-    for group, queues in in_group.items():
-        fields = ops.GetSamples(group=group, queues=[each.queue for each in queues])
-        fields["partitions"] = [numbers_in(each, group) for each in queues]
-        parts.append(ops.GROUP_STATS(**fields))
-    return parts
+    return [
+        ops.GROUP_STATS(
+            group=group, queues=[each.queue for each in queues], partitions=[numbers_in(each, group) for each in queues]
+        )
+        for group, queues in in_group.items()
+    ]

@@ -15,7 +15,6 @@ queues only the last step below runs at once.
 from asyncio import TimerHandle
 from collections.abc import Callable
 
-from raftq.base import levels
 from raftq.base.ids import METADATA_GROUP, Partition, QueueId
 from raftq.base.limits import MAX_REASON_BYTES
 from raftq.base.observability.logs import logger
@@ -206,10 +205,9 @@ class Reconciler:
             self._arm(_RETRY_SECONDS if self._in_flight or is_changing else _IDLE_SECONDS)
 
     def _advance_move(self, machine: MetadataMachine, group: Group) -> bool:
-        level = self._context.host.identity.level
         if group.group == METADATA_GROUP:
-            return advance_metadata_group(machine, group, self._controller.view(machine), level)
-        return advance_move(machine, group, self._report, level)
+            return advance_metadata_group(machine, group, self._controller.view(machine))
+        return advance_move(machine, group, self._report)
 
     # --- Commands, at most one in flight per key ------------------------------------------------
 
@@ -349,11 +347,8 @@ class Reconciler:
             elif not _awaits_repair(machine, group, *partition):
                 ready = PartitionReady(queue=work.queue, partition=work.partition, version=work.version)
                 config = QueueConfig.from_map(work.config)
-                if config.index_keys:
-                    rule = levels.REMOVAL if config.removes_keys else levels.KEY_INDEX
-                    self._activate_rule(group, rule)
-                    if not config.is_log:
-                        self._withhold_expired(group, work)
+                if config.index_keys and not config.is_log:
+                    self._withhold_expired(group, work)
                 # A seal, the first step of an unforced deletion, makes the partition refuse publishes.
                 header = commands.encode_configure(*partition, work.version, config, sealed=isinstance(work, Seal))
                 self._execute(group, work, header, ready)
@@ -363,13 +358,6 @@ class Reconciler:
         partition = machine_of(group).partition_state(work.queue, work.partition)
         if partition is not None and (header := withholding_command(partition, partition.bounds.floor)):
             self._propose(group, ("withhold", work.queue, work.partition), header, lambda _: None)
-
-    def _activate_rule(self, group: Group, rule: levels.Rule) -> None:
-        """Raise a group's feature level for a queue's option. The metadata has that level already."""
-        header = machine_of(group).activation_command(rule)
-        if header is not None:
-            # Admission defers later commands behind the activation.
-            self._propose(group, ("rule", rule.level, group.group), header, lambda _: None)
 
     def _execute(self, group: Group, work: Configure | Seal | Drop, header: bytes, report: Command) -> None:
         """Propose the command to the group, then report its result to group 0."""
@@ -394,7 +382,7 @@ class Reconciler:
 
     def _with_index(self, report: Command, group: Group) -> Command:
         """Add the log index to a drop's report: the queue's name is kept until the log is truncated past it."""
-        if isinstance(report, PartitionDropped) and levels.QUEUE_HISTORY.at(self._router.metadata().level):
+        if isinstance(report, PartitionDropped):
             return PartitionDropped(report.queue, report.partition, group.applied_index)
         return report
 

@@ -85,8 +85,7 @@ class ReceiveHandler:
         if receive.queue in self._context.metadata.restoring:
             raise Busy(f"queue {receive.queue} is moving into its group; retry", retry_after=0.1)
         request.receives = receive
-        # `homes` has the queues whose partitions have ever moved.
-        if machine_of(group).has_moves or receive.queue in self._context.metadata.homes:
+        if machine_of(group).has_moves or receive.queue in self._context.metadata.placements:
             self._relayed.handle(group, request, receive)
         else:
             self._serve(group, request, receive)

@@ -69,10 +69,9 @@ class TransactionHandler:
             if not (headers and self._admission.must_wait(request, group_id, sender=decoded.session)):
                 self._router.forward(request, group_id)
             return
-        # `homes` has the queues whose partitions have moved.
-        homes, machine = self._context.metadata.homes, machine_of(group)
-        has_moved = bool(homes) and (
-            any(each.queue in homes for each in parts) or any(each.queue in homes for each in decoded.acks)
+        moved, machine = self._context.metadata.placements, machine_of(group)
+        has_moved = bool(moved) and (
+            any(each.queue in moved for each in parts) or any(each.queue in moved for each in decoded.acks)
         )
         if not (has_moved or machine.has_moves):
             self._commit(group, request, decoded, headers)

@@ -18,6 +18,7 @@ from functools import partial
 from types import ModuleType
 from typing import Any, Final, Generic, TypeVar, overload
 
+from raftq.base import last_release
 from raftq.base.observability.logs import logger
 from raftq.base.security.permissions import NODE_USER
 from raftq.base.wire import cbor, errors
@@ -94,6 +95,8 @@ class OperationDispatcher:
         waiters = MetadataWaiters(context)
         self._shared = CallDependencies(context, router, cluster, changes, waiters, freshness)
         self._tasks = EagerTasks(context.loop)  # Each runs at once, up to its first wait.
+        for name in last_release.OLD_CLIENT_COUNTS:
+            self.handlers[name] = (ops.OPERATIONS | ops.NODE_OPERATIONS)[name], _count_none
         router.serve(FrameKind.CONTROL, self.handle)
         context.events.closed.listen(self._tasks.cancel)
 
@@ -162,6 +165,10 @@ class OperationDispatcher:
                 call.context.loop.call_exception_handler(report)
         else:
             request.answer_map(reply)
+
+
+async def _count_none(_call: ServerCall, _fields: object) -> ops.Count:
+    return {"count": 0}
 
 
 def _page_need(call: ServerCall, operation: ops.AnyOperation) -> MemoryNeed:

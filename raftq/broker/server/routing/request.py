@@ -197,23 +197,19 @@ class Request:
 
         self._answer = observed
 
-    def replace_response(self, replace: Callable[[int, tuple[Buffer, ...]], Response]) -> None:
-        """Send what `replace` makes of the response's kind and parts."""
-        answer = self._answer
-        assert answer is not None, "the request has no response yet"
-        self._answer = lambda kind, parts: answer(*replace(kind, parts))
-
     def replace_error(self, replace: Callable[[errors.WireError], errors.WireError]) -> None:
         """If the response is an error, send `replace(error)` instead."""
+        answer = self._answer
+        assert answer is not None, "the request has no response yet"
 
-        def replacing(kind: int, parts: tuple[Buffer, ...]) -> Response:
+        def replacing(kind: int, parts: tuple[Buffer, ...]) -> None:
             if kind == FrameKind.ERROR:
                 error = errors.decode_error(b"".join(parts))
                 if (other := replace(error)) is not error:
                     parts = (errors.encode_error(other),)
-            return kind, parts
+            answer(kind, parts)
 
-        self.replace_response(replacing)
+        self._answer = replacing
 
     def cancel(self) -> None:
         """Cancel the request. If it is waiting for messages, it gets an empty response."""

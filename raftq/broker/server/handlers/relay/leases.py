@@ -2,8 +2,8 @@
 
 Leases have no session, so they need no guest sessions. A request's `placement` is the version of the
 partitions' assignment to groups that its sender knows. A request that has one, as every relayed request
-does, is served from its group's own partitions only. An old client sends none, and knows only each
-partition's home, its group before any move.
+does, is served from its group's own partitions only. A settlement or a purge without one follows the partitions
+that have left the group. A lease fails with Moved unless its placement is current.
 """
 
 from collections.abc import Awaitable, Callable
@@ -45,11 +45,7 @@ class RelayedLeases:
             queue = self._relay.queue(fields["queue"])
             if _is_outdated(fields, queue) or self._call.request.is_cancelled:
                 return None
-            targets, problem = self._groups(fields, queue)
-            here, homes = self._group.group, self._relay.homes(queue)
-            if not fields.get("placement") and here in homes:
-                # A client that asked a group twice with one request id would get its leases twice.
-                targets = [each for each in targets if here == _entry_group(queue, homes, each)]
+            targets, problem = self._groups(queue, follows=False)
             seed = xxh3_64_intdigest(fields["request_id"].encode())
             for target in sorted(targets, key=lambda each: xxh3_64_intdigest(b"%d" % each, seed)):
                 try:
@@ -106,10 +102,10 @@ class RelayedLeases:
         async def attempt() -> None:
             nonlocal purged, found
             queue = self._relay.queue(fields["queue"])
-            targets, fenced = self._groups(fields, queue)
+            targets, fenced = self._groups(queue, follows=not fields.get("placement"))
             if fenced is not None:
                 raise fenced
-            if _is_outdated(fields, queue):
+            if fields.get("placement") and _is_outdated(fields, queue):
                 raise Moved
             for target in targets:
                 reply = await self._send_to(ops.PURGE_LEASES, target, fields, queue)
@@ -118,11 +114,14 @@ class RelayedLeases:
         await self._relay.retry(attempt)
         return {"purged": purged, "found": min(found, MAX_LEASES)}
 
-    def _groups(self, fields: ops.OfLeases, queue: Queue) -> tuple[list[GroupId], Busy | None]:
-        """The groups to send to, and the error for partitions that are changing groups."""
+    def _groups(self, queue: Queue, *, follows: bool) -> tuple[list[GroupId], Busy | None]:
+        """The groups to send to, and the error for partitions that are changing groups.
+
+        With `follows`, the partitions that have left this group count too.
+        """
         relay, group = self._relay, self._group
         partitions = relay.own_partitions(group, queue)
-        if not fields.get("placement"):
+        if follows:
             partitions += relay.former_partitions(group, queue)
         places, fenced = relay.places(group, queue.queue, partitions)
         return list(places), fenced
@@ -143,11 +142,4 @@ class RelayedLeases:
 
 
 def _is_outdated(fields: ops.OfLeases, queue: Queue) -> bool:
-    return 0 < (fields.get("placement") or 0) < queue.placement
-
-
-def _entry_group(queue: Queue, homes: tuple[GroupId, ...], target: GroupId) -> GroupId:
-    """The one group through which a client that knows only the homes reaches `target`."""
-    if target in homes or target not in queue.groups:
-        return target
-    return homes[queue.groups.index(target)]
+    return (fields.get("placement") or 0) < queue.placement

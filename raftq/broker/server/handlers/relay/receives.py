@@ -1,14 +1,13 @@
 """Serves a RECEIVE for a queue whose partitions are moving or have moved to other groups.
 
-A request's `placement` is the version of the partitions' assignment to groups that its client knows. An old
-client sends none, and knows only each partition's home, its group before any move. The home group takes
-messages for it from other groups, where guest sessions stand in for its session. A watch is a receive that
-only asks to be notified of a message.
+A request's `placement` is the version of the partitions' assignment to groups that its client knows. A consumer
+that must stay in one group names partitions instead. That group takes messages for it from other groups, where
+guest sessions stand in for its session. A watch is a receive that only asks to be notified of a message.
 
 Rules:
 
-1. A request without a placement is for the partitions whose home is its group, wherever they are now.
-   So an old client gets each message from the group where it expects it.
+1. A request that names partitions and no placement is for those, wherever they are now. Any other is for its
+   group's own partitions, and fails with Moved if its placement is outdated.
 2. Before it takes anything from another group, a receive looks there for what an earlier attempt with the
    same request number got.
 3. One response has the messages of one group, so that a transaction can acknowledge all of them.
@@ -113,7 +112,7 @@ class RelayedReceives:
         wanted = self._wanted(group, receive, queue)
         # `fenced` is the error for the partitions that no group serves just now.
         by_group, fenced = self._relay.places(group, queue.queue, wanted)
-        is_elsewhere = not receive.placement and any(each != group.group for each in by_group)
+        is_elsewhere = _follows_partitions(receive) and any(each != group.group for each in by_group)
         waits = bool(receive.wait_us or receive.notify_only)
         if is_elsewhere and receive.notify_only:
             self._relay.serve(request, partial(self._notify, group, request, receive))
@@ -121,21 +120,14 @@ class RelayedReceives:
             self._serve_later(self._receive, group, request, receive)
         elif fenced and not waits:
             raise fenced
-        elif queue.placement and not receive.placement:
-            self._serve_here(group, request, receive._replace(partitions=tuple(wanted)))
         else:
             self._serve_here(group, request, receive)
 
     def _wanted(self, group: Group, receive: Receive, queue: Queue) -> list[Partition]:
-        if receive.placement:
-            own = self._relay.own_partitions(group, queue)
-            return [each for each in own if not receive.partitions or each in receive.partitions]
-        if receive.partitions:
+        if _follows_partitions(receive):
             return list(receive.partitions)
-        homes = [Partition(at) for at, home in enumerate(self._relay.homes(queue)) if home == group.group]
-        if homes:
-            return homes
-        return self._relay.own_partitions(group, queue) + machine_of(group).away(queue.queue)
+        own = self._relay.own_partitions(group, queue)
+        return [each for each in own if not receive.partitions or each in receive.partitions]
 
     # --- Deliveries ---------------------------------------------------------------------------
 
@@ -184,7 +176,7 @@ class RelayedReceives:
             self._incomplete_until.pop(key, None)
         elif keeps_waiting and now >= waits_until:
             self._incomplete_until[key], keeps_waiting = now + _LEFT_OUT_MICROS, False
-        elif keeps_waiting and not receive.placement and queue.placement:
+        elif keeps_waiting and _follows_partitions(receive) and queue.placement:
             raise problem  # An earlier attempt may have taken messages there.
         for target, partitions in self._candidates(group, receive, states):
             relayed = receive._replace(group=target, partitions=partitions, placement=queue.placement, wait_us=0)
@@ -311,7 +303,11 @@ async def _body(sent: Subrequest) -> memoryview:
 
 
 def _is_outdated(receive: Receive, queue: Queue) -> bool:
-    return 0 < receive.placement < queue.placement
+    return receive.placement < queue.placement and not _follows_partitions(receive)
+
+
+def _follows_partitions(receive: Receive) -> bool:
+    return bool(receive.partitions) and not receive.placement
 
 
 def _is_guest(group: Group, receive: Receive) -> bool:

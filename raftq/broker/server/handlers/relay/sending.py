@@ -2,8 +2,7 @@
 
 The client's session stays in the group that it addressed. In the partition's new group a *guest session*
 stands in for it, and is opened on first use. During the move itself the partition is fenced: no group serves
-it, and the request is retried for a short time. A partition's `home` is its group before any move, where old
-clients still expect it.
+it, and the request is retried for a short time.
 """
 
 import asyncio
@@ -102,8 +101,8 @@ class RequestRelay:
     ) -> None:
         """Like `serve`, for a command that arrived while its client was the one attached to the session.
 
-        The client may attach again while the command waits. It is then told to retry: older clients
-        react to SessionExpired by attaching once more, which would fail their other waiting commands in turn.
+        The client may attach again while the command waits. It is then told to retry: after SessionExpired
+        it might attach once more, which would fail its other waiting commands in turn.
         """
 
         def retry_if_overtaken(error: errors.WireError) -> errors.WireError:
@@ -121,7 +120,7 @@ class RequestRelay:
     def is_moving(self, group: Group, queue: QueueId) -> bool:
         """Whether partitions of an existing queue have moved, or are moving into or out of the group."""
         metadata, machine = self.context.metadata, machine_of(group)
-        if queue in metadata.homes:
+        if queue in metadata.placements:
             return True
         # A transit is the group's record of a partition that is moving in or out, or has left.
         is_away = machine.transits and machine.away(queue)
@@ -145,12 +144,6 @@ class RequestRelay:
         if transit.destination or transit.phase == VERIFIED or found == group.group:
             raise transit.error()
         return found
-
-    def is_from(self, group: Group, queue: QueueId, partition: Partition) -> bool:
-        """Whether a client may expect the partition in this group because of a move."""
-        homes = self.context.metadata.homes.get(queue, ())
-        is_home = partition < len(homes) and homes[partition] == group.group
-        return is_home or machine_of(group).transit(queue, partition) is not None
 
     def places(
         self, group: Group, queue: QueueId, partitions: Iterable[Partition]
@@ -178,12 +171,9 @@ class RequestRelay:
         return sorted(found)
 
     def former_partitions(self, group: Group, queue: Queue) -> list[Partition]:
-        """The partitions for which `is_from` holds."""
+        """The partitions that a client may expect in the group because of a move."""
         numbers = map(Partition, range(len(queue.groups)))
-        return [each for each in numbers if self.is_from(group, queue.queue, each)]
-
-    def homes(self, queue: Queue) -> tuple[GroupId, ...]:
-        return self.context.metadata.homes.get(queue.queue, queue.groups)
+        return [each for each in numbers if machine_of(group).transit(queue.queue, each) is not None]
 
     def queue(self, queue: QueueId) -> Queue:
         """Return the queue's row in the metadata. Raises: QueueNotFound."""
