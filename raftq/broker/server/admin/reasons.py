@@ -35,6 +35,7 @@ from raftq.base.filters.near_misses import NearMiss
 from raftq.base.limits import MAX_FAILED_SPANS, SECOND
 from raftq.base.reserved_names import LONG_RUNNING_EXPLANATION, is_long_running
 from raftq.base.text.commands import queue_command, raftq_command
+from raftq.base.text.durations import rounded_duration
 from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
 from raftq.base.wire.operations.internal import FullPartition
@@ -612,8 +613,4 @@ def _clock(timestamp: int) -> str:
 
 
 def _duration(micros: int) -> str:
-    seconds = max(micros, 0) // SECOND
-    for name, length in (("days", 86_400), ("h", 3_600), ("min", 60)):
-        if seconds >= 2 * length:
-            return f"{seconds // length} {name}"
-    return f"{seconds} s"
+    return rounded_duration(max(micros, 0) // SECOND)

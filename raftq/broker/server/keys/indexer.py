@@ -243,9 +243,8 @@ class KeyIndexer:
         for group in stopped:
             self._replicas.pop(group).close()
         for group in self._context.host.groups.values():
-            if (
-                isinstance(group.machine, QueueMachine) and not group.stopped and group.log.below.is_replayed()
-            ):  # Rule 3.
+            has_queues = isinstance(group.machine, QueueMachine)
+            if has_queues and not group.stopped and group.log.below.is_replayed():  # Rule 3.
                 with suppress(OSError):  # The next tick tries again.
                     for key in self.of(group).changed():
                         self._due[_IndexWork(group, key)] = None

@@ -23,7 +23,6 @@ from raftq.log.host import Redirect
 from raftq.log.machine import Buffer
 
 Answer = Callable[[int, tuple[Buffer, ...]], None]
-Response = tuple[int, tuple[Buffer, ...]]
 """A frame's kind, and the parts of its body."""
 
 _STORED_KINDS: Final = frozenset({FrameKind.PUBLISH, FrameKind.COMMIT})
