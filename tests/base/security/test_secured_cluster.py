@@ -75,7 +75,7 @@ def test_the_runbook_interrupts_no_application(tmp_path, monkeypatch, by_restart
 def test_one_command_creates_a_user_with_grants_and_a_token(tmp_path):
     token = tmp_path / "token"
     create = f"user create shop --save-token {token}"
-    with Node(data=tmp_path / "data", max_feature_level=6) as node:
+    with Node(data=tmp_path / "data") as node:
         url = node.url
         assert "is open" in run(create, url, {}, status=1)
         run("user create early --staged --no-password --grant send", url, {})
@@ -83,7 +83,6 @@ def test_one_command_creates_a_user_with_grants_and_a_token(tmp_path):
         assert "not a permission" in run(f"{create} --grant sned", url, status=1)
         assert "cannot write" in run(f"{create}/below", url, status=1)
         run(f"{create} --queues orders", url, status=2)
-        assert "level 7" in run(f"{create} --grant receive --queues 'a~b'", url, status=1)
         assert "shop" not in run("user list", url)
 
         run(f"{create} --grant Send,receive --queues 'shop.*'", url)

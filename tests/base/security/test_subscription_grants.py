@@ -9,7 +9,7 @@ from support.secured_world import SecuredWorld, verifier
 from support.server_world import NAMES, bodies_of, receive_request
 
 from raftq import AccessDenied, Grant, InvalidArgument, RaftqError, User
-from raftq.base import batch, levels
+from raftq.base import batch
 from raftq.base.security.permissions import check_revocable, make_grants
 from raftq.base.security.records import Account
 from raftq.base.wire import operations as ops
@@ -201,18 +201,15 @@ def test_narrowing_keeps_the_subscription_and_revoking_ends_its_waiting_receive(
 
 
 @pytest.mark.parametrize("way", ["grant", "restore"])
-@pytest.mark.usefixtures("upgraded_clusters")
-def test_only_a_stored_grant_raises_the_metadata_log(way):
+def test_a_valid_grant_is_stored_by_a_request_or_a_restore(way):
     with SecuredWorld("n1", groups=1) as world:
         world.add_user("billing", receive="orders")
-        metadata, admin = world.group("n1", 0).machine, world.login()
-        before = metadata.level
+        admin = world.login()
         for user, permission in ("billing", "send"), ("missing", "receive"):
             with pytest.raises(InvalidArgument):
                 admin.control(do="grant", user=user, permissions=permission, queues="orders~billing")
         world.call(lambda it: it.revoke("billing", ["receive"], "orders", keep_subscriptions=True))
         world.call(lambda it: it.revoke("billing", ["receive"], "orders~billing"))
-        assert metadata.level == before < levels.SUBSCRIPTION_GRANTS.level
         if way == "grant":
             world.add_user("new", receive="orders~billing")
         else:
@@ -220,7 +217,6 @@ def test_only_a_stored_grant_raises_the_metadata_log(way):
             saved = {"account": account, "tokens": [], "access_keys": [], "quota": None}
             data = msgspec.json.encode(saved | {"master_keys": {}})
             admin.control(do="restore_user", user="new", data=data)
-        assert metadata.level == levels.SUBSCRIPTION_GRANTS.level
         assert world.call(lambda it: it.whoami(), "new").may("receive", "orders", "billing")
 
 

@@ -15,7 +15,7 @@ from raftq.broker.server.controller.partition_moves import PartitionMover
 from raftq.broker.server.controller.restart import GroupRestarts
 from raftq.broker.server.replicas import manifest
 from raftq.broker.server.replicas.store import ReplicaStore
-from raftq.errors import Busy, InvalidArgument, OffsetOutOfRange, StaleReceipt, UnsupportedVersion
+from raftq.errors import Busy, InvalidArgument, OffsetOutOfRange, StaleReceipt
 
 
 @pytest.fixture
@@ -164,11 +164,6 @@ def test_each_generation_starts_higher_and_survives_a_restart(world):
     world.kill(*world.names)
     world.start()
     assert world.drain() == [b"1", b"2", b"x"]
-
-
-def test_abandon_needs_feature_level_3():
-    with Disaster(1, max_feature_level=2) as world, pytest.raises(UnsupportedVersion):
-        abandon(world)
 
 
 def test_the_log_of_an_abandoned_group_is_truncated_like_any_other():

@@ -244,19 +244,6 @@ def test_a_revocation_holds_beyond_a_cut_within_two_seconds(is_tunnel_lost):
             shop.try_control(do="create_queue", name="after", config={})
 
 
-def test_a_cluster_below_level_five_sends_no_tunnel_frames(monkeypatch):
-    frames = []
-    monkeypatch.setattr(Tunnels, "received", lambda *frame: frames.append(frame))
-    with SecuredWorld(groups=1, start=False) as world:
-        world.settings = {"max_feature_level": 4}
-        world.start()
-        world.leader(1)
-        world.fabric.partition(["n1"], ["n2"])
-        world.run(3)
-        assert not link(world, "n1", "n2").is_up
-    assert frames == []
-
-
 @pytest.mark.parametrize("body", [b"", b"\x09\0\0\0", b"\1\0\5\0n1", b"\1\0\1\0\xff"])
 def test_a_malformed_frame_is_refused(body):
     with pytest.raises(ProtocolError):

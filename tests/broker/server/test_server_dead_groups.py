@@ -8,15 +8,11 @@ from scraping import Scraper
 from support.damaged_world import FIVE, Damaged
 from support.growing_world import Growing
 from support.recovery_world import Disaster
-from support.server_world import PEER_PORT
 
-from raftq.broker.metadata import CreateQueue, encode
-from raftq.broker.metadata.commands import AvoidList
 from raftq.broker.server.replicas.store import amnesia_path
 from raftq.cli.cluster.commands import unavailable
 from raftq.embedded.readiness import not_ready
-from raftq.errors import Busy, InvalidArgument, NoQuorum, RaftqError, UnsupportedVersion
-from raftq.log.host import Member
+from raftq.errors import Busy, InvalidArgument, NoQuorum, RaftqError
 from raftq.log.storage import small_file
 from raftq.sim.faults.mutations import planted
 
@@ -124,18 +120,6 @@ def test_no_dedicated_group_is_begun_without_a_majority_of_its_nodes():
         with pytest.raises(Busy, match="n2 is down"):
             world.call(world.client.create_queue("own", dedicated=True))
         assert [queue.name for queue in world.call(world.client.list_queues())] == ["q"]
-
-
-def test_below_feature_level_3_no_command_names_groups_to_avoid():
-    with Damaged(start=False) as world:
-        members = tuple(Member(name, name, PEER_PORT) for name in world.names)
-        for name in world.names:
-            world.boot(name, join=None, members=members, max_feature_level=2)
-        world.prepare().kill("n3")
-        world.call(world.client.create_queue("other"))
-        world.call(world.client.update_queue("other", partitions=2))
-        command = encode(CreateQueue(name="new", config={}, avoid=AvoidList(groups=(1,))))
-        assert isinstance(world.group("n1", 0).machine.draft().attempt(command).reply, UnsupportedVersion)
 
 
 async def send_in_every_way(client, named, tag):

@@ -5,24 +5,14 @@ import asyncio
 import pytest
 from support.server_world import ServerCluster
 
-from raftq.base import levels
-from raftq.base.limits import AUTOMATIC_LEVEL, LOG_LEVEL
 from raftq.broker.queue.administration import operations, tick
-from raftq.broker.queue.consuming import bulk_expiry
 from raftq.broker.server.subscriptions import copies
 
 
 @pytest.fixture
 def world():
     with ServerCluster() as world:
-        nodes = world.nodes.values()
-        world.until(lambda: all(node.host.identity.level >= AUTOMATIC_LEVEL for node in nodes))
         yield world
-
-
-def highest_level(world):
-    groups = [group for node in world.nodes.values() for group in node.host.groups.values()]
-    return max(group.machine.level for group in groups if group.group)
 
 
 @pytest.mark.parametrize(
@@ -30,7 +20,6 @@ def highest_level(world):
     [({"ordering": "key"}, "subscribe"), ({"fair": True}, "receive"), ({"max_messages": 200}, "without markers")],
     ids=str,
 )
-@pytest.mark.usefixtures("upgraded_clusters")
 def test_a_subscription_joins_beside_scattered_reminders(world, monkeypatch, options, way):
     monkeypatch.setattr(operations, "MAX_SUBSCRIBE_RANGES", 4)
     if way == "without markers":
@@ -43,19 +32,16 @@ def test_a_subscription_joins_beside_scattered_reminders(world, monkeypatch, opt
         while handled := await client.receive("jobs", max_messages=60, wait=1):
             await client.ack(handled)
         await client.subscribe("jobs", "recent", start="latest")
-        assert highest_level(world) == LOG_LEVEL
         if way != "receive":
             await client.subscribe("jobs", "billing")
         received = []
         while len(received) < 30:
             received += await client.receive("jobs", subscription="billing", max_messages=60, wait=5)
         assert sorted(message.body for message in received) == bodies[::2]
-        assert highest_level(world) == levels.SCATTERED_JOINS.level
 
     world.carry_out(scenario)
 
 
-@pytest.mark.usefixtures("upgraded_clusters")
 def test_a_bounded_queue_with_a_filter_asks_no_room_for_settled_messages(world, monkeypatch):
     monkeypatch.setattr(operations, "MAX_SUBSCRIBE_RANGES", 4)
 
@@ -65,25 +51,21 @@ def test_a_bounded_queue_with_a_filter_asks_no_room_for_settled_messages(world, 
         for _ in range(8):
             await client.send_many("jobs", [b"x"] * 10, delay=[600] + [None] * 9)
             await client.ack(await client.receive("jobs", max_messages=9, wait=1))
-        assert highest_level(world) == levels.FILTERS.level
         await client.subscribe("jobs", "billing")
-        assert highest_level(world) == levels.SCATTERED_JOINS.level
+        assert (await client.describe_queue("jobs", subscription="billing")).delayed == 8
 
     world.carry_out(scenario)
 
 
-@pytest.mark.usefixtures("upgraded_clusters")
-def test_many_overdue_expiries_raise_the_level(world, monkeypatch):
-    monkeypatch.setattr(bulk_expiry, "ACTIVATING_ENTRIES", 50)
+def test_many_overdue_expiries_do_not_hold_up_a_fresh_message(world, monkeypatch):
     monkeypatch.setattr(tick, "STEP_WORK", 2)
 
     async def scenario(client):
         await client.create_queue("jobs")
-        for count, level in (40, LOG_LEVEL), (400, levels.BULK_EXPIRY.level):
+        for count in 40, 400:
             lifetimes = [1 + number % 2 / 1_000 for number in range(count)]
             await client.send_many("jobs", [b"old"] * count, ttl=lifetimes)
             await asyncio.sleep(5)
-            assert highest_level(world) == level
         await client.send("jobs", b"fresh")
         assert [message.body for message in await client.receive("jobs", wait=30)] == [b"fresh"]
 

@@ -10,7 +10,6 @@ from prometheus_client.parser import text_string_to_metric_families
 from support.server_moves import call, cancel, finished, groups_of, held_at_fence, move, start_move
 from support.server_world import NAMES, SECOND, SHORT_LOGS, ServerCluster
 from support.standby_world import Sites, sync
-from support.waiting import until_async
 
 from raftq.base.ids import NEVER
 from raftq.base.wire import operations as ops
@@ -748,18 +747,6 @@ def test_the_flag_of_one_node_holds_for_its_groups_until_that_node_drops_it():
         (partition,) = describe(world).partitions
         assert partition.erase_within is None
         assert partition.erased_before is None
-
-
-def test_a_cluster_below_its_feature_level_says_so():
-    async def scenario(client):
-        await client.create_queue("q")
-        await until_async(world.nodes["n1"].erasure.replicas)
-        (partition,) = (await client.describe_queue("q")).partitions
-        assert "needs feature level 6" in partition.erasure_blocker
-
-    with ServerCluster("n1", tuning=ERASING, max_feature_level=5) as world:
-        world.carry_out(scenario)
-        assert world.group("n1", 1).machine.erase_within_us == 0
 
 
 # --- Deleted data that is still stored ------------------------------------------------------------

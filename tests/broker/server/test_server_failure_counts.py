@@ -3,8 +3,7 @@
 import pytest
 from relay_world import Caller
 
-from raftq.base import levels
-from raftq.base.wire import handshake, requests
+from raftq.base.wire import requests
 
 
 @pytest.mark.parametrize("is_moved", [False, True])
@@ -22,26 +21,21 @@ def test_only_a_receive_that_asks_gets_failures(client, is_moved, asks):
     client.control(do="delete_queue", name="q", force=True)
 
 
-@pytest.mark.parametrize("cluster", ["current", "old-node", "old-level"])
-def test_requeues_are_not_failures_and_a_redrive_resets_them(world, monkeypatch, cluster):
-    if cluster == "old-node":
-        monkeypatch.setattr(handshake, "FAILURES", "unknown to the client")
-    if cluster == "old-level":
-        monkeypatch.setattr(levels, "FAILURE_COUNTS", levels.Rule(99, "failure counts"))
+def test_requeues_are_not_failures_and_a_redrive_resets_them(world):
     seen = []
 
     async def scenario(client):
-        await client.create_queue(cluster)
-        await client.send(cluster, b"job")
+        await client.create_queue("jobs")
+        await client.send("jobs", b"job")
         for how in ({"count": False}, {}, {"count": False}, {"reject": True}, {}):
-            [message] = await client.receive(cluster, wait=5)
+            [message] = await client.receive("jobs", wait=5)
             seen.append(message.failures)
             await message.nack(**how)
-            await client.redrive(cluster)
-        await client.delete_queue(cluster, force=True)
+            await client.redrive("jobs")
+        await client.delete_queue("jobs", force=True)
 
     world.carry_out(scenario)
-    assert seen == ([0, 0, 1, 1, 0] if cluster == "current" else [0, 1, 2, 3, 4])
+    assert seen == [0, 0, 1, 1, 0]
 
 
 def test_a_lease_has_the_failures_too(world):

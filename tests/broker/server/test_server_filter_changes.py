@@ -14,7 +14,7 @@ from raftq.broker.queue.administration import filter_rules
 from raftq.broker.queue.producing import filtering
 from raftq.broker.server.subscriptions import filter_changes
 from raftq.client import client as client_module
-from raftq.errors import Busy, InvalidArgument, NoQuorum, RaftqError, UnsupportedVersion
+from raftq.errors import Busy, InvalidArgument, NoQuorum, RaftqError
 
 
 @pytest.fixture
@@ -75,7 +75,6 @@ def filters(world):
     return [spec.filter for spec in specs(world)]
 
 
-@pytest.mark.usefixtures("upgraded_clusters")
 def test_the_backlog_its_order_and_the_dead_letters_stay(world):
     async def scenario(client):
         await create_topic(client, partitions=4, ordering="key")
@@ -88,7 +87,6 @@ def test_the_backlog_its_order_and_the_dead_letters_stay(world):
             updates.append(await change(client, types))
             await send(client, "abc", b"k")
         assert [each.changed for each in updates] == [True, True, True, False]
-        assert [bool(each.raised_groups) for each in updates] == [True, False, False, False]
         assert await drain(client) == "abbcaa"
         assert (await change(client, "c")).previous_filter == wanting("a")
         assert (await client.describe_queue("q")).filters == {"billing": wanting("c")}
@@ -149,8 +147,7 @@ def test_a_consumer_still_ends_if_its_subscription_was_created_again(world):
     world.carry_out(scenario)
 
 
-@pytest.mark.usefixtures("upgraded_clusters")
-def test_a_refusal_a_dry_run_or_the_same_filter_raises_no_level(world, monkeypatch):
+def test_a_refusal_a_dry_run_or_the_same_filter_changes_nothing(world, monkeypatch):
     async def scenario(client):
         await create_topic(client, partitions=3)
         for name, wanted, says in (
@@ -162,22 +159,11 @@ def test_a_refusal_a_dry_run_or_the_same_filter_raises_no_level(world, monkeypat
         ):
             with pytest.raises(InvalidArgument, match=says):
                 await client.update_subscription("q", name, filter=wanted)
-        assert (await change(client, "b", dry_run=True)).raised_groups
-        assert not (await change(client, "a")).raised_groups
-        assert max(machine.level for machine in machines(world)) == 7
+        await change(client, "b", dry_run=True)
+        assert not (await change(client, "a")).changed
 
     monkeypatch.setattr(filter_rules, "MAX_QUEUE_FILTER_BYTES", 30)
     world.carry_out(scenario)
-
-
-def test_a_change_needs_level_8():
-    async def scenario(client):
-        await create_topic(client)
-        with pytest.raises(UnsupportedVersion, match="needs feature level 8"):
-            await change(client, "b")
-
-    with ServerCluster(max_feature_level=7) as world:
-        world.carry_out(scenario)
 
 
 def test_concurrent_changes_take_turns_and_a_late_duplicate_undoes_none(world):

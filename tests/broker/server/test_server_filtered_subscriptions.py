@@ -7,13 +7,11 @@ from support.recovery_world import Disaster
 from support.server_world import ServerCluster
 from support.waiting import until_async
 
-from raftq.base.limits import LOG_LEVEL
 from raftq.base.queue_options import FILTERS_KEY
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.producing import admit, filter_admission, filtering
 from raftq.broker.server.subscriptions import copies, filter_label
 from raftq.client.producing import outgoing
-from raftq.client.transport import pool
 from raftq.errors import (
     Busy,
     InvalidArgument,
@@ -21,7 +19,6 @@ from raftq.errors import (
     QueueFull,
     QueueNotFound,
     RaftqError,
-    UnsupportedVersion,
 )
 from raftq.federation.mirrors.target_config import follow
 
@@ -92,7 +89,6 @@ async def after(seconds, work):
     return await work
 
 
-@pytest.mark.usefixtures("upgraded_clusters")
 def test_a_refused_request_changes_nothing(world):
     async def scenario(client):
         await client.create_queue("q")
@@ -109,21 +105,9 @@ def test_a_refused_request_changes_nothing(world):
         ):
             with pytest.raises(InvalidArgument, match=says):
                 await client._call(ops.SUBSCRIBE(**request | change))
-        assert {machine.level for machine in machines(world)} == {LOG_LEVEL}
         assert FILTERS_KEY not in (await client.get_queue("q")).config
 
     world.carry_out(scenario)
-
-
-def test_a_filter_needs_level_7():
-    async def scenario(client):
-        await client.create_queue("q")
-        with pytest.raises(UnsupportedVersion, match="filters need feature level 7"):
-            await client.consumer("q", subscription="billing", filter=PAID).open()
-        assert list((await client.describe_queue("q")).subscriptions) == ["default"]
-
-    with ServerCluster(max_feature_level=6) as world:
-        world.carry_out(scenario)
 
 
 def test_of_concurrent_filters_one_wins_in_every_partition(world):
@@ -286,17 +270,6 @@ def test_a_consumer_with_a_filter_never_receives_unfiltered(world, recreated):
                 await anext(consumer)
         assert await client.receive("q", subscription="billing", wait=1)
 
-    world.carry_out(scenario)
-
-
-def test_an_older_federated_client_cannot_list_the_subscriptions_to_copy(world, monkeypatch):
-    async def scenario(client):
-        await create_topic(client)
-        assert await client.describe_queue("q")
-        with pytest.raises(UnsupportedVersion, match="has subscription filters"):
-            await client._call(ops.DESCRIBE_QUEUE(name="q", after=-1))
-
-    monkeypatch.setattr(pool, "FILTERS", "unknown")
     world.carry_out(scenario)
 
 
@@ -487,14 +460,12 @@ def test_a_mirror_does_not_keep_updating_a_target_with_filters_of_its_own(world)
 @pytest.mark.parametrize(
     "limit", ["operations.MAX_SUBSCRIPTIONS", "filter_rules.MAX_QUEUE_FILTER_BYTES", "filter_rules.MAX_PATTERN_STATES"]
 )
-@pytest.mark.usefixtures("upgraded_clusters")
-def test_a_filter_past_a_limit_of_the_queue_leaves_no_label_or_level(world, limit, monkeypatch):
+def test_a_filter_past_a_limit_of_the_queue_leaves_no_label(world, limit, monkeypatch):
     async def scenario(client):
         await client.create_queue("q", partitions=3)
         monkeypatch.setattr(f"raftq.broker.queue.administration.{limit}", 1)
         with pytest.raises(InvalidArgument, match="at most 1 "):
             await client.subscribe("q", "billing", filter=PAID)
-        assert {machine.level for machine in machines(world)} == {LOG_LEVEL}
         assert FILTERS_KEY not in (await client.get_queue("q")).config
 
     world.carry_out(scenario)

@@ -1,9 +1,8 @@
 """A folded partition is read, moved, restored and followed; groups clean up after deleted queues."""
 
 import asyncio
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import partial
-from unittest.mock import patch
 
 import pytest
 from support import server_world
@@ -12,12 +11,11 @@ from support.folded_partitions import groups, hosted, pass_all
 from support.kept_files import TUNING
 from support.standby_world import Sites, sync
 
-from raftq.base.wire import operations as ops
+from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL
 from raftq.broker.queue.administration import cleanup
-from raftq.copies.backup import cut
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
-from raftq.errors import OffsetOutOfRange, UnsupportedVersion
+from raftq.errors import OffsetOutOfRange
 
 
 async def fill(east, _west):
@@ -50,8 +48,12 @@ async def remaining(client):
 
 
 @pytest.mark.parametrize("travel", [moved, restored, promoted])
-@pytest.mark.usefixtures("upgraded_clusters")
-def test_the_target_activates_the_level(travel):
+@pytest.mark.parametrize("held", ["e1", "w1"])
+def test_a_folded_queue_travels_between_the_live_levels(monkeypatch, travel, held):
+    def config(real, name, *rest, **options):
+        return real(name, *rest, **options, max_feature_level=LOWEST_LIVE_LEVEL if name == held else FEATURE_LEVEL)
+
+    monkeypatch.setattr(server_world, "NodeConfig", partial(config, server_world.NodeConfig))
     with Sites() as sites:
         sites.run(fill)
         if travel is promoted:
@@ -60,65 +62,13 @@ def test_the_target_activates_the_level(travel):
         sites.run(travel)
         site = sites.east if travel is moved else sites.west
         assert sites.run(remaining, site) == [b"a", b"c"]
-        group, partition = hosted(site)
-        assert (group.machine.level, list(partition.bounds.folded)) == (5, [(1, 3)])
-
-
-@pytest.fixture
-def older_west(monkeypatch):
-    def config(real, name, *rest, **options):
-        return real(name, *rest, **options, max_feature_level=4 if name == "w1" else 5)
-
-    monkeypatch.setattr(server_world, "NodeConfig", partial(config, server_world.NodeConfig))
-    with Sites() as sites:
-        sites.run(fill)
-        yield sites
-
-
-def test_an_older_standby_postpones_folding(older_west):
-    older_west.run(sync)
-    assert not pass_all(older_west.east).bounds.is_folded
-    older_west.run(promoted)
-    assert older_west.run(remaining, older_west.west) == [b"a", b"c"]
-
-
-def test_an_older_standby_begins_to_follow_a_folded_queue(older_west):
-    assert pass_all(older_west.east).bounds.is_folded
-    older_west.run(promoted)
-    assert older_west.run(remaining, older_west.west) == [b"a", b"c"]
-
-
-def without_level(cluster, request, _level):
-    return cluster.call(request)
-
-
-@pytest.fixture
-def captures_without_level(monkeypatch):
-    """As the backups and mirrors of releases 0.4.0 and 0.5.0 make them."""
-    monkeypatch.setattr(cut, "_call_with_level", without_level)
-
-
-@pytest.mark.usefixtures("captures_without_level")
-@pytest.mark.parametrize("travel", [restored, promoted])
-def test_an_older_tool_copies_a_folded_queue_to_an_older_cluster(older_west, travel):
-    assert pass_all(older_west.east).bounds.is_folded
-    older_west.run(travel)
-    assert older_west.run(remaining, older_west.west) == [b"a", b"c"]
-
-
-@pytest.mark.usefixtures("captures_without_level")
-@pytest.mark.usefixtures("upgraded_clusters")
-def test_a_mirror_that_names_its_level_only_for_revisions_gets_folded_state():
-    with Sites() as sites:
-        sites.run(fill)
-        pass_all(sites.east)
-        sites.run(promoted)
-        assert list(hosted(sites.west)[1].bounds.folded) == [(1, 3)]
+        assert list(hosted(site)[1].bounds.folded) == [(1, 3)]
+        assert hosted(sites.east)[0].machine.level == (LOWEST_LIVE_LEVEL if held == "e1" else FEATURE_LEVEL)
 
 
 @pytest.mark.soak
-def test_older_and_current_tools_take_turns_while_a_queue_folds_moves_and_fails_over():
-    """Each backup builds on the other tool's, and the standby gets folded and unfolded states in turn."""
+def test_copies_go_on_while_a_queue_folds_moves_and_fails_over():
+    """Each backup builds on the one before."""
 
     def is_folded(offset):
         machines = [g.machine for node in east.nodes.values() for n, g in node.host.groups.items() if n]
@@ -147,31 +97,21 @@ def test_older_and_current_tools_take_turns_while_a_queue_folds_moves_and_fails_
         assert await redriven(target, name) == dead
         await sync(source, target)
 
-    def with_level_0(cluster, request, _level):
-        return cluster.call(ops.Call(request, level=0))
-
     with Sites(nodes=3, groups=(2, 1), tuning=TUNING) as sites:
         east, repository, dead = sites.east, new_repository(), []
         options = {"ordering": "key", "delivery_limit": 1, "audit_retention": 0, "compression": "none"}
         sites.run(lambda client: client.create_queue("q", **options), east)
-        for is_older in True, False, True:
+        for moves in True, False, True:
             sites.run(age, east)
-            if is_older:
+            if moves:
                 sites.run(moved)
             else:
                 name = east.leader(east.nodes["e1"].metadata.queue("q").groups[0])
                 east.kill(name)
                 east.start(name)
-            with patch.object(cut, "_call_with_level", with_level_0) if is_older else nullcontext():
-                sites.run(copy)
+            sites.run(copy)
         sites.run(lambda client: client.cluster.promote("q"), sites.west)
         assert sites.run(lambda client: redriven(client, "q"), sites.west) == dead
-
-
-def test_an_older_cluster_refuses_folded_state(older_west):
-    pass_all(older_west.east)
-    with pytest.raises(UnsupportedVersion, match="level 5"):
-        older_west.run(restored)
 
 
 def test_passed_messages_fold_when_they_are_settled_later():

@@ -9,10 +9,9 @@ import pytest
 from support.growing_world import BODIES, Growing
 from support.server_world import SHORT_LOGS
 
-from raftq.base.limits import LOG_LEVEL, SECOND
+from raftq.base.limits import SECOND
 from raftq.broker.metadata import CreateGroup, MoveGroup, ReplicaCreated, ReplicaLost, ReplicasPromoted
 from raftq.broker.server import Address, NodeConfig
-from raftq.broker.server.admin import status
 from raftq.broker.server.controller.cluster import ClusterController
 from raftq.broker.server.controller.reconcile import Reconciler
 from raftq.client.client import AsyncClient
@@ -106,14 +105,12 @@ def placed_blindly(names, *, auto_rebalance=True, **options):
 
 
 @pytest.mark.parametrize(("names", "factor"), [(EVEN, 3), (EVEN, 5), (UNEVEN, 3)])
-@pytest.mark.usefixtures("upgraded_clusters")
 def test_a_new_cluster_is_safe_without_a_move(names, factor):
     with SharedHosts(*names, replication_factor=factor) as world:
         world.run(2)
         assert world.exposed() == []
         assert len(set(world.metadata.queue_by_name("q").groups)) == 6
         world.check_nothing_moves()
-        assert world.metadata.level == LOG_LEVEL
         world.check_survives("a")
 
 
@@ -165,19 +162,6 @@ def test_without_automatic_rebalancing_only_a_request_repairs():
         world.grow()
         assert world.exposed() == []
         world.check_nothing_moves()
-
-
-def test_a_held_cluster_is_repaired_once_no_earlier_release_is_left(monkeypatch):
-    monkeypatch.setattr(status, "VERSION", "0.7.0")
-    with placed_blindly(UNEVEN, max_feature_level=7) as world:
-        world.check_nothing_moves()
-        monkeypatch.undo()
-        for name in UNEVEN:
-            world.kill(name)
-            world.run(1)
-            world.start(name)
-            world.run(1)
-        world.wait_for_repair()
 
 
 def test_a_replaced_node_takes_the_place_of_the_lost_one():
@@ -265,11 +249,9 @@ def test_a_host_may_fail_while_a_vote_moves_within_it(number):
         world.check_survives(host)
 
 
-@pytest.mark.parametrize("level", [7, 8])
 @pytest.mark.parametrize("number", [0, 1])
-def test_a_joint_change_demotes_a_voter_only_from_level_8_on(number, level):
-    """Release 0.7.0 knows no membership in which a learner is also an outgoing voter."""
-    with SharedHosts(*EVEN, groups=1, max_feature_level=level) as world:
+def test_a_joint_change_demotes_a_voter(number):
+    with SharedHosts(*EVEN, groups=1) as world:
         world.run(2)
         source, *_, witness = world.voters()[number]
         raft = world.nodes[witness].host.groups[number].raft
@@ -277,7 +259,7 @@ def test_a_joint_change_demotes_a_voter_only_from_level_8_on(number, level):
         world.client_process.spawn(world.admin.drain(source))
         world.until(lambda: raft.membership.voters != before)
         demoted = set(raft.membership.learners) & set(raft.membership.outgoing)
-        assert bool(demoted) == (level == 8)
+        assert demoted
 
 
 def test_a_move_can_be_cancelled_after_the_vote_has_moved(monkeypatch):

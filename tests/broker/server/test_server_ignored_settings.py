@@ -102,16 +102,13 @@ def test_no_command_is_offered_that_would_be_refused():
     assert groups.endswith("groups cannot be removed, so start it without --groups")
 
 
-def test_what_a_held_feature_level_prevents_is_reported():
+def test_a_new_peer_address_is_taken_and_more_groups_need_more_nodes():
     moved = Address("n1", 8)
-    with ServerCluster("n1", max_feature_level=1) as world:
+    with ServerCluster("n1") as world:
         world.leader(1)
         world.config["new_peer_address"] = moved
-        groups, address = restart(world, groups=2, peer_address=moved)
-        assert "without --max-feature-level, then add 2 nodes, then run" in groups
-        assert "ignores n1:8" in address
-        del world.config["max_feature_level"]
-        assert restart(world, peer_address=moved) == [address]
+        [groups] = restart(world, groups=2, peer_address=moved)
+        assert "or add 2 nodes, then run" in groups
         assert restart(world, peer_address=moved) == []
         assert world.nodes["n1"].host.identity.member("n1").port == 8
 

@@ -258,16 +258,6 @@ def test_bad_deletions_are_refused(world):
     run(world, scenario)
 
 
-def test_delete_key_is_refused_below_its_feature_level():
-    async def scenario(client):
-        await client.create_queue("log", **LOG)
-        with pytest.raises(raftq.UnsupportedVersion, match="delete_key"):
-            await client.delete_key("log", b"a")
-
-    with ServerCluster("n1", groups=1, max_feature_level=5) as world:
-        run(world, scenario)
-
-
 # --- keep_last ----------------------------------------------------------------------------------
 
 

@@ -12,10 +12,8 @@ from support.server_world import SHORT_LOGS, ServerCluster
 
 from raftq import AccessDenied, InvalidArgument, QueueNotEmpty
 from raftq.base.limits import MAX_CURSORS
-from raftq.base.wire import handshake
 from raftq.base.wire import operations as ops
 from raftq.broker.server.admin.group_description import GroupDescription
-from raftq.client.transport.routing import Router
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
 
@@ -359,35 +357,6 @@ def test_records_that_an_older_leader_has_left_are_hidden_and_take_no_room():
         readers = [client.reader("events", cursor=f"c{number}") for number in range(MAX_CURSORS)]
         await asyncio.gather(*(each.commit() for each in readers))
         assert len(await client.cursors("events")) == MAX_CURSORS
-
-    with ServerCluster("n1") as world:
-        world.carry_out(scenario)
-
-
-def test_a_reader_of_all_costs_an_older_leader_no_more_commits_and_is_recorded_after_the_upgrade():
-    commits, call = [], Router.call
-
-    async def as_with_an_older_node(router, request, *arguments, **options):
-        if request["do"] == ops.COMMIT_CURSOR.name:
-            commits.append(request)
-            if request.get("reads_all"):
-                raise InvalidArgument("commit_cursor has no field 'reads_all'")
-        return await call(router, request, *arguments, **options)
-
-    async def scenario(client):
-        await client.create_queue("events", retain="log")
-        reader = client.reader("events", partition="all", cursor="report", follow=False)
-        assert [each async for each in reader] == []
-        [connection] = client._router._connections.values()
-        with (
-            patch.object(Router, "call", as_with_an_older_node),
-            patch.object(connection, "features", set(connection.features) - {handshake.SKIPPED}),
-        ):
-            for _ in range(3):
-                await reader.commit()
-        assert len(commits) == 1
-        await reader.commit()
-        assert await refused_trims(client, await grow(client, 2)) == [0, 1]
 
     with ServerCluster("n1") as world:
         world.carry_out(scenario)

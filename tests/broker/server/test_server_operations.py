@@ -91,11 +91,11 @@ def test_every_node_forwards_to_the_declared_executor(world, client, monkeypatch
     assert isinstance(result(world, "n1", ops.OPEN_SESSION(group=0)), InvalidArgument)
 
 
-def test_a_missing_level_is_refused_with_the_nodes_that_lack_it(world, client, monkeypatch):
+def test_a_missing_level_is_refused(world, client, monkeypatch):
     client.control(do="list_queues")
     future = replace(ops.CLUSTER_PROGRESS, needs=levels.Rule(FEATURE_LEVEL + 1, "flying"))
     serve(monkeypatch, world, future, whereabouts)
-    with pytest.raises(UnsupportedVersion, match=r"flying needs feature level \d.*n1, n2, n3"):
+    with pytest.raises(UnsupportedVersion, match=r"flying needs feature level \d+; `raftq cluster status`"):
         client.try_control(do="cluster_progress")
 
 
@@ -253,3 +253,13 @@ def test_a_failed_request_is_freed_without_the_garbage_collector(monkeypatch, st
         monkeypatch.setattr(gc, "collect", lambda *_: 0)
         assert isinstance(result(world, "n1", ops.OPEN_SESSION(group=1)), RaftqError)
         assert [each() for each in payloads] == [None]
+
+
+def test_the_last_release_finds_no_old_clients(world):
+    node = world.nodes["n1"]
+    for request in ops.OLD_CONSUMERS(queue=1), ops.NODE_OLD_RECEIVERS(id=1):
+        replies = []
+        node.calls.send(request, replies.append, node="n2")
+        world.until(lambda replies=replies: replies)
+        assert replies == [{"count": 0}]
+    assert world.connect().control(do="old_receivers", id=1) == {"count": 0}

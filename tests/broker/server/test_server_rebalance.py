@@ -7,7 +7,6 @@ from unittest.mock import patch
 import pytest
 from moving_world import Moving
 from support.growing_world import BODIES, Growing
-from support.recovery_world import Disaster
 
 from raftq.base.limits import MIB
 from raftq.broker.partition_copy import PartitionCopy
@@ -19,7 +18,6 @@ from raftq.errors import (
     QueueFull,
     QueueNotFound,
     StorageFull,
-    UnsupportedVersion,
 )
 
 
@@ -294,15 +292,6 @@ def test_a_move_is_listed_measured_and_cancelled(moving):
     ):
         with pytest.raises(error):
             moving.call(call)
-
-
-def test_moves_need_feature_level_3():
-    with Disaster(1, max_feature_level=2, groups=2) as world:
-        admin = world.client.cluster
-        for call in (admin.move_partition("q", 0, 2), admin.partition_moves(), admin.rebalance(force=True)):
-            with pytest.raises(UnsupportedVersion):
-                world.call(call)
-        assert world.call(admin.rebalance()) == {"steps": []}
 
 
 @pytest.mark.parametrize(

@@ -371,12 +371,10 @@ def test_a_replica_that_was_still_arriving_does_not_prevent_recovering_the_other
         assert [world.leader(group) for group in held] == ["n1"] * len(held)
 
 
-@pytest.mark.parametrize("level", [7, 8])
-def test_a_replica_that_was_leaving_but_still_a_member_is_recovered(monkeypatch, level):
+def test_a_replica_that_was_leaving_but_still_a_member_is_recovered(monkeypatch):
     pursue = moves.pursue
     monkeypatch.setattr(moves, "pursue", lambda group, goal: goal.remove or pursue(group, goal))
-    # From level 8 on, a replica usually stops voting before it is marked as leaving.
-    with Growing(max_feature_level=level) as world:
+    with Growing() as world:
         world.fill().boot("n4")
         world.run(0.5)
         world.call(world.admin.rebalance())
@@ -422,8 +420,8 @@ def test_a_replica_that_a_cancelled_move_has_demoted_is_recovered(monkeypatch):
         world.check_messages()
 
 
-@pytest.mark.parametrize(("level", "newer_votes"), [(7, False), (8, False), (8, True)])
-def test_a_learner_that_never_voted_is_recovered_only_by_name(monkeypatch, capsys, level, newer_votes):
+@pytest.mark.parametrize("newer_votes", [False, True])
+def test_a_learner_that_never_voted_is_recovered_only_by_name(monkeypatch, capsys, newer_votes):
     """A demoted replica looks the same once its log has been compacted."""
     pursue = moves.pursue
 
@@ -431,7 +429,7 @@ def test_a_learner_that_never_voted_is_recovered_only_by_name(monkeypatch, capsy
         promote = sorted(goal.promote)[-1:] if newer_votes else []
         return pursue(group, goal._replace(promote=promote, relieve=()))
 
-    with Growing(groups=1, max_feature_level=level) as world:
+    with Growing(groups=1) as world:
         world.fill().boot("n4")
         world.boot("n5")
         world.run(2)

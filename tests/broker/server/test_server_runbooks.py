@@ -80,18 +80,15 @@ def one_group_stops(world):
 
 
 @pytest.mark.parametrize(
-    ("order", "level"),
+    "order",
     [
-        ("replace, recover", 3),
-        pytest.param("replace, recover", 2, marks=pytest.mark.soak),
-        pytest.param("recover, remove", 3, marks=pytest.mark.soak),
-        pytest.param("recover, replace", 3, marks=pytest.mark.soak),
-        pytest.param("recover, replace", 2, marks=pytest.mark.soak),
-        pytest.param("recover, remove", 2, marks=pytest.mark.soak),
+        "replace, recover",
+        pytest.param("recover, remove", marks=pytest.mark.soak),
+        pytest.param("recover, replace", marks=pytest.mark.soak),
     ],
 )
-def test_one_group_is_recovered_whenever_the_lost_nodes_are_dealt_with(order, level):
-    with Disaster(5, max_feature_level=level) as world:
+def test_one_group_is_recovered_whenever_the_lost_nodes_are_dealt_with(order):
+    with Disaster(5) as world:
         lost, survivors = one_group_stops(world)
         for step in order.split(", "):
             if step == "recover":
@@ -263,21 +260,6 @@ def test_any_node_of_four_is_enough_even_the_learner_of_group_0(survivor):
         world.lose(*lost)
         assert len(world.follow_runbook(lost).abandoned) == 1
         world.check_works(without=set(world.sent) - kept)
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("level", [1, 2])
-def test_survivors_rejoin_below_feature_level_3(level):
-    with Disaster(3, max_feature_level=level) as world:
-        world.send()
-        world.run(1)
-        world.kill(*world.names)
-        world.lose("n3")
-        world.recover("n1", [0, 1])
-        world.recover("n2", [2, 3], rejoins=True)
-        world.new_client()
-        world.replace("n2", "n3")
-        world.check_works()
 
 
 @pytest.mark.soak

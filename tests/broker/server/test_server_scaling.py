@@ -78,7 +78,7 @@ def test_refused_joins_change_nothing(three):
     with pytest.raises(ClusterMismatch, match="already has a node named 'n2'"):
         three.boot("twin", name="n2")
     with pytest.raises(UnsupportedVersion, match=f"needs feature level {FEATURE_LEVEL}"):
-        three.boot("old", max_feature_level=1)
+        three.boot("old", max_feature_level=FEATURE_LEVEL - 1)
     three.boot("other", join=None)
     three.run(1)
     three.kill("other")

@@ -137,19 +137,6 @@ def test_a_batch_whose_first_message_is_live_stays_whole():
         assert stored(world) == WHOLE
 
 
-def test_nothing_is_split_until_the_nodes_are_at_level_6():
-    with ServerCluster("n1", groups=1, tuning=PASSES_ALL, max_feature_level=5) as world:
-        age(world)
-        world.until(lambda: stored(world) == WHOLE, 30)
-        world.run(3)
-        assert stored(world) == WHOLE
-        world.kill("n1")
-        world.config = {}
-        world.start()
-        world.leader(1)
-        world.until(lambda: stored(world) == SINGLES, 30)
-
-
 def test_a_single_is_retried_forwarded_and_explained():
     async def postpone(client):
         await client.create_queue("failed", partitions=1)

@@ -5,8 +5,6 @@ import asyncio
 import pytest
 from support.server_world import QUIET, ServerCluster
 
-from raftq.base import levels
-from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.wire.errors import NotLeader
 from raftq.broker.queue.administration import operations
 from raftq.broker.queue.administration import sweeps as steps
@@ -198,8 +196,7 @@ def test_a_refused_redrive_says_whether_it_did_anything(world, is_partial, outco
     world.carry_out(scenario, timeout=0.5)
 
 
-@pytest.mark.parametrize("in_steps", [False, True])
-def test_a_purge_that_misses_a_partition_has_an_unknown_outcome(world, monkeypatch, in_steps):
+def test_a_purge_that_misses_a_partition_has_an_unknown_outcome(world, monkeypatch):
     send = NodeCalls.send
 
     def without_last_leader(self, fields, done=lambda _: None, *, node=None):
@@ -214,8 +211,6 @@ def test_a_purge_that_misses_a_partition_has_an_unknown_outcome(world, monkeypat
         with monkeypatch.context() as patch:
             patch.setattr(NodeCalls, "send", without_last_leader)
             patch.setattr(sweep, "_RETRY_MICROS", 0)
-            if not in_steps:
-                patch.setattr(levels, "SWEEPS", levels.Rule(FEATURE_LEVEL + 1, "sweeps"))
             with pytest.raises(RaftqError) as failed:
                 await client.purge_queue("jobs")
         assert 0 < (await client.describe_queue("jobs")).ready < 20

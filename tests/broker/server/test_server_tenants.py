@@ -8,7 +8,7 @@ import pytest
 from support.secured_world import SecuredWorld
 from support.server_world import NAMES, SECOND
 
-from raftq import AccessDenied, InvalidArgument, QueueFull, Quota, Throttled, UnsupportedVersion
+from raftq import AccessDenied, InvalidArgument, QueueFull, Quota, Throttled
 from raftq.embedded.metrics import NodeCollector
 
 
@@ -421,16 +421,3 @@ def test_refusals_are_counted_by_the_node_that_was_asked(world):
     for node in NAMES:
         counts = refusals(world, node)
         assert [counts[each] for each in ("permission", "quota", "limit")] == [node == "n2"] * 3
-
-
-def test_below_level_3_no_creator_is_recorded_and_new_limits_are_refused():
-    class Older(SecuredWorld):
-        async def _run(self, name, environment, config):
-            self.settings["max_feature_level"] = 2
-            await super()._run(name, environment, config)
-
-    with Older(groups=1) as world:
-        assert world.call(lambda admin: admin.create_queue("jobs")).creator is None
-        with pytest.raises(UnsupportedVersion):
-            limit(world, "admin", queues=1)
-        limit(world, "admin", connections=5)

@@ -7,7 +7,7 @@ from support.server_moves import move
 from support.server_world import ServerCluster
 from support.standby_world import Sites, sync
 
-from raftq.base.limits import DELAY_MICROS_MAX, LOG_LEVEL, SECOND
+from raftq.base.limits import DELAY_MICROS_MAX, SECOND
 from raftq.client.internal.waking import MessageWaker
 from raftq.errors import AccessDenied, InvalidArgument, RaftqError
 from raftq.jobs.calls.format import Call, encode
@@ -35,10 +35,7 @@ async def fill(client):
     return [*retries, *await client.send_many("q", [b"2", b"3"], delay=HOUR)]
 
 
-@pytest.mark.usefixtures("upgraded_clusters")
-def test_only_a_change_raises_the_level_and_only_in_its_group(world):
-    def log_levels():
-        return sorted(world.group("n1", group).machine.level for group in (1, 2))
+def test_only_a_delayed_message_is_woken_also_after_a_move(world):
 
     async def scenario(client):
         receipts = await fill(client)
@@ -48,11 +45,8 @@ def test_only_a_change_raises_the_level_and_only_in_its_group(world):
         left = await first.wake([ready, parked, (0, 2**64 - 1)])
         assert [each.state for each in left] == ["ready", "parked", "unknown"]
         assert all(each.is_woken for each in await dry.wake(receipts))
-        assert log_levels() == [LOG_LEVEL] * 2
         await first.wake([receipts[2], parked])
         await second.wake([receipts[0]])
-        assert log_levels() == [LOG_LEVEL, 8]
-        assert dry.raised_groups == first.raised_groups != second.raised_groups == set()
         assert await drain(client, "q") == [b"0", b"2", b"ready"]
         await move(client, "q")
         assert await woken(client, [*receipts, parked]) == [False, True, False, True, False]

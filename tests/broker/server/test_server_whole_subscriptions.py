@@ -6,7 +6,7 @@ from contextlib import nullcontext
 import pytest
 from support.server_world import ServerCluster
 
-from raftq.base.limits import LOG_LEVEL, MAX_CURSORS
+from raftq.base.limits import MAX_CURSORS
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.administration import operations
 from raftq.broker.queue.state import sweeps
@@ -59,15 +59,13 @@ def down(monkeypatch):
     return groups
 
 
-@pytest.mark.usefixtures("upgraded_clusters")
-def test_a_first_receive_subscribes_every_partition_without_raising_a_log(world):
+def test_a_first_receive_subscribes_every_partition(world):
     async def scenario(client):
         await client.create_queue("q", partitions=6)
         await client.send_many("q", KEYS, keys=KEYS)
         await client.ack(await client.receive("q", subscription="billing"))
         await client.send_many("q", KEYS, keys=KEYS)
         assert (await drain(client, "default"), await drain(client, "billing")) == (120, 119)
-        assert {group.machine.level for group in leaders(world)} == {LOG_LEVEL}
         assert not any(each.cursors for each in partitions(world))
 
     world.carry_out(scenario)

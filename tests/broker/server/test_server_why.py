@@ -151,14 +151,6 @@ def reasons_behind(world, messages, *, config=None, **options):
     return client.try_control(do="why", name="q2", subscription="default")["reasons"]
 
 
-@pytest.mark.parametrize("options", [{}, {"delay_us": 3_600 * SECOND}])
-def test_a_full_window_names_the_held_level(options):
-    with ServerCluster("n1", groups=1, max_feature_level=7) as world:
-        reason, _ = reasons_behind(world, 70_000, **options)
-    assert (reason["code"], reason["facts"]["window"]) == ("key_blocked", 65_536)
-    assert "below feature level 8" in reason["text"]
-
-
 def test_an_sqs_fifo_queue_names_its_own_window(world):
     reason, _ = reasons_behind(world, 124_000, config={"semantics": "sqs"})
     assert "120,000" in reason["text"]
