@@ -54,7 +54,6 @@ from raftq.broker.server.buffers import read_buffer_memory
 from raftq.broker.server.context import NodeConfig
 from raftq.broker.server.node import Node
 from raftq.log.host import Member
-from raftq.log.host.roster import is_removal
 from raftq.log.host.tuning import read_tuning
 
-__all__ = ["SEED_SECONDS", "Address", "Member", "Node", "NodeConfig", "is_removal", "read_buffer_memory", "read_tuning"]
+__all__ = ["SEED_SECONDS", "Address", "Member", "Node", "NodeConfig", "read_buffer_memory", "read_tuning"]

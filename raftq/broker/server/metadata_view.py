@@ -14,11 +14,12 @@ from raftq.base.limits import DEFAULT_MESSAGE_BYTES
 from raftq.base.reserved_names import MOVE_LABEL, RESTORE_LABEL
 from raftq.base.text.commands import queue_command, raftq_command
 from raftq.base.wire import operations as ops
+from raftq.base.wire.errors import WireError
 from raftq.broker.metadata import MetadataMachine, Queue
 from raftq.broker.metadata.departures import moved_error
 from raftq.broker.metadata.records import OUTSIDE, QueueDeparture
 from raftq.broker.metadata.watched import ABSENT, PreviousRows
-from raftq.errors import Busy, QueueNotFound
+from raftq.errors import Busy, QueueNotFound, RaftqError, Reason
 
 DELETED_NAMES_MAX: Final = 1_000
 """The number of deleted queues whose names are kept for error messages."""
@@ -36,6 +37,10 @@ _OTHER: Final = re.compile(r"<queue (\d+)>")
 def is_arriving(queue: Queue) -> bool:
     """Whether the queue is the target of a move between clusters, and not yet in service."""
     return _ARRIVING in queue.config
+
+
+def _reworded(error: RaftqError, text: str, reason: Reason) -> RaftqError:
+    return type(error)(text, outcome=error.outcome, retry_after=error.retry_after, failed=error.failed, reason=reason)
 
 
 class MetadataView:
@@ -214,27 +219,33 @@ class MetadataView:
         found = self._machine.group(group) if self._machine is not None else None
         return list(found.nodes.values()) if found is not None else []
 
-    def name_queues(self, text: str, sees: Callable[[str], bool] = bool, error: object = None) -> str:
+    def with_cause(self, error: WireError, sees: Callable[[str], bool]) -> WireError:
+        """Return an error that says so if this one comes from a restore, or from a move to another cluster."""
+        departures = self._machine.departures if self._machine else {}
+        number = _NUMBERED.search(str(error)) if departures or self.restoring else None
+        if number is None or not isinstance(error, RaftqError):
+            return error
+        queue = QueueId(int(number[1]))
+        if error.reason == "moving" and queue in self.restoring and (name := self.name_of(queue)) and sees(name):
+            return _reworded(error, ops.unfinished_restore(name, self.restoring[queue]), "moving")
+        row = departures.get(queue)
+        if row is None or not sees(row.name):
+            return error
+        if row.has_left and isinstance(error, QueueNotFound):
+            return _reworded(error, str(moved_error(row)), "moved")
+        if row.move and error.reason == "moving":
+            text = (
+                f"queue {row.name!r} is paused while it moves to {row.destination}; if that "
+                f"lasts, repeat `{raftq_command('federation move', row.name)}` or run it with --cancel"
+            )
+            return _reworded(error, text, "moving")
+        return error
+
+    def name_queues(self, text: str, sees: Callable[[str], bool] = bool) -> str:
         """Replace queue ids in an error text with names; queue groups know only ids ("queue 7").
 
-        An error may quote the request, so only queues that the user may see are named. If the
-        `error` comes from a queue's move to another cluster or from a restore, the text says so.
+        An error may quote the request, so only queues that the user may see are named.
         """
-        departures = self._machine.departures if self._machine else {}
-        number = _NUMBERED.search(text) if departures or self.restoring else None
-        if number and isinstance(error, Busy) and " is moving" in text:
-            queue = QueueId(int(number[1]))
-            if queue in self.restoring and (name := self.name_of(queue)) and sees(name):
-                return ops.unfinished_restore(name, self.restoring[queue])
-        row = departures.get(QueueId(int(number[1]))) if number else None
-        if row is not None and sees(row.name):
-            if row.has_left and isinstance(error, QueueNotFound):
-                return str(moved_error(row))
-            if row.move and isinstance(error, Busy) and " is moving" in text:
-                return (
-                    f"queue {row.name!r} is paused while it moves to {row.destination}; if that "
-                    f"lasts, repeat `{raftq_command('federation move', row.name)}` or run it with --cancel"
-                )
 
         def named(found: re.Match[str]) -> str:
             name = self.name_of(QueueId(int(found[1])))

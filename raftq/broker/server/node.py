@@ -78,7 +78,6 @@ from raftq.broker.server.controller.reconcile import Reconciler
 from raftq.broker.server.controller.replica_search import ReplicaSearch
 from raftq.broker.server.controller.restart import GroupRestarts
 from raftq.broker.server.dead_letters.forwarder import DeadLetterForwarder
-from raftq.broker.server.dead_letters.passing import PassLettersOperation
 from raftq.broker.server.erasure import ErasureDriver
 from raftq.broker.server.events import NodeEvents
 from raftq.broker.server.handlers.awaited import AwaitedMessages
@@ -268,9 +267,7 @@ class Node:
         add(SubscriptionCoordinator(upkeep.renew))
         FilterUpkeep(context, calls)
         add(GuestOperations(relay, upkeep))  # Guests stand in for sessions of other groups.
-        leases = add(LeaseOperations(context, stats, relay, upkeep))
-        receives = self.receive_handler.dispatcher
-        add(PassLettersOperation(stats, receives.is_delivering, leases.is_leasing))
+        add(LeaseOperations(context, stats, relay, upkeep))
         self.access = AccessControl(context, router, self.dispatcher, calls)
         rights = add(ForwardingAccess(self.access.services))
         self.dead_letter_forwarder = DeadLetterForwarder(context, calls, self.health, rights, stats.deaths)

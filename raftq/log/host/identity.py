@@ -218,14 +218,6 @@ def _version(level: int) -> int | str:
     return f"{level}: the data is intact but needs feature level {level}; upgrade raftq"
 
 
-def limit_level(payload: bytes, level: int) -> bytes:
-    """The payload of an identity file, changed to require at most `level`."""
-    fields: dict[str, Any] = cbor2.loads(payload)
-    if fields.get("level", 1) <= level:
-        return payload
-    return cbor2.dumps(fields | {"version": _version(level), "level": level})
-
-
 def check_supported(level: int, supported: int) -> None:
     """Raise UnsupportedVersion if a data directory at feature `level` is too new for this node."""
     if level > supported:

@@ -1,4 +1,4 @@
-"""A hand-written client that knows nothing of moves, and the moves that happen to it."""
+"""A hand-written client that stays in its first group, and the moves that happen to it."""
 
 from contextlib import contextmanager
 
@@ -43,7 +43,7 @@ def fenced(wire, queue, group, partition=0, *, cancel=False):
 
 
 class Caller:
-    """One session in the home of two of a new queue's four partitions."""
+    """One session in the first group of two of a new queue's four partitions."""
 
     def __init__(self, wire, name, **config):
         self.wire = wire
@@ -65,7 +65,14 @@ class Caller:
         self.wire.publish(self.queue, bodies, partition=self.moving if partition is None else partition)
 
     def receive(self, **changes):
-        return self.wire.receive(self.session, self.queue, **changes)
+        return self.wire.receive(self.session, self.queue, **self._wanting(changes))
+
+    def ask_receive(self, **changes):
+        return self.wire.ask_receive(self.session, self.queue, **self._wanting(changes))
+
+    def _wanting(self, changes):
+        """Without a placement, a receive names its two partitions, and so follows them."""
+        return changes if "placement" in changes else {"partitions": (self.moving, self.staying), **changes}
 
     def bodies(self, **changes):
         return sorted(bodies_of(self.receive(**changes)))

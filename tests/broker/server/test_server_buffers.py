@@ -430,7 +430,7 @@ def test_a_cancelled_receive_leaves_the_line_of_the_group_that_its_partition_mov
         session = client.open_session(caller.home)
         responses.local_bytes += responses.limit
         responses.reserve.used += responses.limit
-        heard = client.ask_receive(session, caller.queue)
+        heard = client.ask_receive(session, caller.queue, partitions=(caller.moving,))
         world.until(lambda: responses.waiting)
         client.transport.writelines(client.wire.cancel(heard.stream))
         assert client.delivered(heard, seconds=0.5).deliveries == ()

@@ -13,7 +13,6 @@ from raftq.broker.queue.administration import leftovers
 from raftq.broker.server import deleted_data
 from raftq.broker.server.dead_letters import forwarder
 from raftq.broker.server.keys import delete
-from raftq.client.reading.requests import QueueReads
 from raftq.federation.mirrors.mirror import Mirror
 from raftq.spark.logs.absent import absent_from
 
@@ -147,31 +146,6 @@ def test_a_message_in_flight_is_reported_and_can_be_purged_later(world, caplog):
     [warning] = warnings(caplog)
     assert "1 message that is in flight" in warning
     assert "secret" not in warning
-
-
-def test_an_older_node_refuses_the_purge_and_still_causes_a_warning(world, monkeypatch, caplog):
-    key_page = QueueReads.key_page
-
-    async def older_page(reads, partition, request):
-        if "dead_letters" in request:
-            raise raftq.InvalidArgument("delete_key has no field 'dead_letters'")
-        page = await key_page(reads, partition, request)
-        return {name: page[name] for name in ("before", "removed", "next")}
-
-    async def scenario(client):
-        await client.create_queue("log", retain="log", index_keys=True)
-        await send(client, "ab")
-        await reject_all(client)
-        with pytest.raises(raftq.InvalidArgument, match="True or False"):
-            await client.delete_key("log", b"a", dead_letters="no")
-        with pytest.raises(raftq.UnsupportedVersion):
-            await client.delete_key("log", b"a", dead_letters=True)
-        assert await client.delete_key("log", b"a") == 1
-
-    monkeypatch.setattr(QueueReads, "key_page", older_page)
-    world.play(scenario)
-    [warning] = warnings(caplog)
-    assert "2 dead letters" in warning
 
 
 def test_the_removals_in_a_backlog_do_not_slow_the_search_for_leftovers(world):

@@ -4,6 +4,7 @@ from functools import cache, partial
 from itertools import product
 
 import pytest
+from stored_levels import logs_held_at
 from support.kept_files import EVENTS, TUNING, age, check_all_is_there, find
 from support.server_world import ServerCluster
 from support.stopped_cluster import StoppedCluster, force, leaderless, stored_entries
@@ -40,7 +41,8 @@ def stopped(size, *, is_packed=False):
     """Below feature level 5, the log is packed into patches, and there are no kept files."""
     names = ("n1", "n2", "n3")[:size]
     if is_packed:
-        return StoppedCluster(names, age, tuning=TUNING, max_feature_level=4)
+        with logs_held_at(3, groups={1}):
+            return StoppedCluster(names, age, tuning=TUNING)
     # Timing decides whether a truncation passes OLD, and whether a spare is ready. The copies run with seed 2.
     for seed in range(1, 100, 2):
         if has_every_place(cluster := filled(names, seed)):

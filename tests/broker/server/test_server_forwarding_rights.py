@@ -1,10 +1,10 @@
 """Dead-letter forwarding has the current rights and quotas of the user who set it up."""
 
 import asyncio
-from dataclasses import replace
 from itertools import count
 
 import pytest
+from msgspec import UNSET
 from support.secured_world import SecuredWorld
 
 from raftq import AccessDenied, QueueNotFound, RaftqError
@@ -101,25 +101,11 @@ def test_forwarding_counts_against_quotas_and_usage(world, subject):
     assert sum(row["sent"] for row in usage if (row["user"], row["queue"]) == (name, inbox)) == 50
 
 
-class UpgradedWorld(SecuredWorld):
-    level = 2
-
-    async def _run(self, name, environment, config):
-        await super()._run(name, environment, replace(config, max_feature_level=self.level))
-
-    def upgrade(self):
-        self.level = 3
-        for name in self.names:
-            self.kill(name)
-            self.start(name)
-        self.run(8)
-        assert self.call(lambda admin: admin.status())["feature_level"] == 3
-
-
-def test_forwarding_that_was_set_up_below_level_3_is_exempt():
-    with UpgradedWorld(groups=1) as world:
-        name, inbox = forwarding_user(world)
-        world.upgrade()
+def test_forwarding_that_was_stored_without_a_user_is_exempt(monkeypatch):
+    with SecuredWorld(groups=1) as world:
+        with monkeypatch.context() as patch:
+            patch.setattr("raftq.broker.server.admin.queues._forwarding_user", lambda *_: UNSET)
+            name, inbox = forwarding_user(world)
         world.call(lambda admin: admin.delete_user(name))
         send(world, name, 3)
         assert ready(world, inbox) == 3
@@ -129,7 +115,7 @@ def read_with_scoped_keys(world, user, queue, source):
     async def read(client):
         return [each.body async for each in client.reader(queue, follow=False)]
 
-    return world.call(read, user, encryption_keys=ScopedKeys({source: [bytes(32)]}, None))
+    return world.call(read, user, encryption_keys=ScopedKeys({source: [bytes(32)]}))
 
 
 def test_a_source_key_opens_dead_letters_while_the_forwarding_user_may_read_the_source(world):

@@ -8,7 +8,6 @@ from support.secured_world import SecuredWorld
 from raftq.base.limits import KIB, MIB
 from raftq.base.wire import operations as ops
 from raftq.errors import InvalidArgument, NoQuorum, QueueFull, StorageFull, Throttled
-from raftq.sim.environment.slow_link import SimSlowLink
 
 BODY = bytes(128 * KIB)
 
@@ -111,17 +110,6 @@ def test_a_small_body_is_not_resent_to_a_full_queue(method):
         world.fill()
         world.check_refused(lambda client: getattr(client, method)("q", [body]), QueueFull, copies=1)
         assert world.uploaded < 3 * len(body)
-
-
-@pytest.mark.parametrize(("call", "copies"), [(send_many, 4), (transact, 11)])
-def test_an_older_node_gets_one_body_after_each_long_pause(call, copies, monkeypatch):
-    forget_batches(monkeypatch)
-    with CountingWorld("n1", max_messages=4) as world:
-        world.fill()
-        world.fabric.lines["client", "n1"] = SimSlowLink(delay_micros=500, bytes_per_second=MIB, buffer_bytes=256 * KIB)
-        world.check_refused(call, QueueFull, copies=copies)
-        for tenths in range(20, 30):
-            world.check_refused(call, QueueFull, copies=copies, timeout=tenths / 10)
 
 
 @pytest.mark.parametrize("call", [send_many, transact])

@@ -6,7 +6,7 @@ from support.leased_logs import TUNING, churn, deferred
 from support.secured_world import SecuredWorld
 from support.server_world import NAMES, SECOND, ServerCluster
 
-from raftq import AccessDenied, InvalidArgument, ProtocolError, UnsupportedVersion
+from raftq import AccessDenied, InvalidArgument
 from raftq.base.wire import cbor
 from raftq.broker.server import log_leases
 from raftq.log.storage import small_file
@@ -231,27 +231,6 @@ def test_a_node_that_is_down_is_reported(world):
     world.run(3)
     assert end(world, owner="tool")["problems"] == {}
     assert [lease["owner"] for lease in listed(world)["leases"]] == ["admin"]
-
-
-def test_an_older_node_is_reported_even_if_it_is_the_one_in_the_url():
-    async def refuse(*_):
-        raise ProtocolError("no operation is called that; upgrade the older side")
-
-    def downgrade(name):
-        handlers = world.nodes[name].dispatcher.handlers
-        for key, (operation, _) in handlers.items():
-            if key.endswith("log_leases"):
-                handlers[key] = operation, refuse
-
-    with SecuredWorld("n1", "n2", secured=False, groups=1) as world:
-        take(world.connect("n2"))
-        downgrade("n1")
-        result = listed(world, node="n1")
-        assert len(result["leases"]) == 1
-        assert "upgrade" in result["problems"]["n1"]
-        downgrade("n2")
-        with pytest.raises(UnsupportedVersion):
-            listed(world)
 
 
 @one_node

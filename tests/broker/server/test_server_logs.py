@@ -13,19 +13,11 @@ from support.server_world import SHORT_LOGS, ServerCluster
 from raftq import AccessDenied, InvalidArgument, QueueNotEmpty
 from raftq.base.limits import MAX_CURSORS
 from raftq.base.wire import operations as ops
-from raftq.broker.server.admin.group_description import GroupDescription
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
 
 MARKERS = ("raftq-mirror-1-2", "raftq-origin-1-2", "raftq-slot-0-of-1-order-0")
 KEYS = [b"%d" % number for number in range(20)]
-
-
-@pytest.fixture(params=["current", "older"])
-def nodes(request, monkeypatch):
-    if request.param == "older":
-        monkeypatch.setattr(GroupDescription, "_rows", lambda self, call, found: [self._row(call, e) for e in found])
-    return request.param
 
 
 async def fill(client, lags, name="events", **options):
@@ -49,7 +41,6 @@ async def codes(client, **options):
     return [each.code for each in await client.why("events", **options)]
 
 
-@pytest.mark.usefixtures("nodes")
 @pytest.mark.parametrize(
     ("lags", "options", "refusal"),
     [
@@ -73,6 +64,8 @@ def test_a_log_is_kept_while_a_cursor_is_behind(lags, options, refusal):
         if refusal:
             with pytest.raises(QueueNotEmpty, match=refusal):
                 await client.delete_queue("events")
+            with pytest.raises(QueueNotEmpty, match=refusal):
+                await client._call(ops.DELETE_QUEUE(name="events", force=False))
         await client.delete_queue("events", force=bool(refusal))
         assert await client.list_queues() == []
 
@@ -80,21 +73,22 @@ def test_a_log_is_kept_while_a_cursor_is_behind(lags, options, refusal):
         world.carry_out(scenario)
 
 
-def test_the_operation_ignores_cursors_and_protection_comes_first():
+def test_protection_comes_before_the_cursors():
     async def scenario(client):
         await fill(client, {("a", 0): 3}, retain="log", protected=True)
         await consume(client)
         with pytest.raises(InvalidArgument, match="is protected"):
             await client.delete_queue("events")
         await client.update_queue("events", protected=False)
-        await client._call(ops.DELETE_QUEUE(name="events", force=False))
-        assert await client.list_queues() == []
+        with pytest.raises(QueueNotEmpty, match="log 'events' has a cursor that is behind"):
+            await client._call(ops.DELETE_QUEUE(name="events", force=False))
+        assert len(await client.list_queues()) == 1
 
     with ServerCluster("n1") as world:
         world.carry_out(scenario)
 
 
-def test_the_check_needs_only_the_manage_permission(nodes, caplog):
+def test_the_check_needs_only_the_manage_permission():
     def delete(user):
         world.call(lambda client: client.delete_queue("events"), user)
 
@@ -106,10 +100,9 @@ def test_the_check_needs_only_the_manage_permission(nodes, caplog):
         with pytest.raises(AccessDenied):
             delete("reader")
         with pytest.raises(QueueNotEmpty, match="3 of 20"):
-            delete("owner" if nodes == "current" else "admin")
+            delete("owner")
         world.call(lambda client: client.drop_cursor("events", "a"))
         delete("owner")
-        assert ("cannot check the cursors" in caplog.text) == (nodes == "older")
 
 
 def test_a_log_that_is_only_read_reports_its_size_and_lag():
@@ -339,21 +332,19 @@ def test_a_restored_cursor_still_reads_all():
         world.carry_out(scenario)
 
 
-async def as_an_older_leader(operation):
-    """It keeps no record of reading all partitions, and does not hide one."""
+async def without_markers(operation):
+    """The leader keeps no record of reading all partitions, as in some stored data."""
     with (
         patch("raftq.broker.server.admin.group_operations.cursor_command", lambda _: None),
-        patch("raftq.broker.server.admin.group_operations.node_only_prefix", lambda cursor: None),
-    ):
         return await operation
 
 
-def test_records_that_an_older_leader_has_left_are_hidden_and_take_no_room():
+def test_stored_records_without_a_cursor_are_hidden_and_take_no_room():
     async def scenario(client):
         await client.create_queue("events", retain="log")
         await read_all(client, partition="all")
-        assert list(await as_an_older_leader(client.cursors("events"))) == ["report"]
-        await as_an_older_leader(client.drop_cursor("events", "report"))
+        assert list(await client.cursors("events")) == ["report"]
+        await without_markers(client.drop_cursor("events", "report"))
         readers = [client.reader("events", cursor=f"c{number}") for number in range(MAX_CURSORS)]
         await asyncio.gather(*(each.commit() for each in readers))
         assert len(await client.cursors("events")) == MAX_CURSORS

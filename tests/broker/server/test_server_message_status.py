@@ -7,9 +7,7 @@ from support.server_world import ServerCluster
 
 import raftq
 from raftq import MessageStatus
-from raftq.base.wire import operations as ops
 from raftq.broker.queue.state.deliveries import Deliveries
-from raftq.errors import ProtocolError
 
 
 @pytest.fixture(scope="module")
@@ -106,23 +104,5 @@ def test_a_send_that_was_acknowledged_early_is_seen(world):
             await client.message_status("early", [(0, 0)], subscription="none")
         with pytest.raises(raftq.QueueNotFound):
             await client.message_status("none", [(0, 0)])
-
-    world.carry_out(scenario)
-
-
-def test_an_older_node_is_named_as_such(world, monkeypatch):
-    check = ops.check_request
-
-    def check_as_older(fields):
-        if fields["do"] == "message_status":
-            raise ProtocolError("no operation is called 'message_status'")
-        return check(fields)
-
-    monkeypatch.setattr(ops, "check_request", check_as_older)
-
-    async def scenario(client):
-        await client.create_queue("old")
-        with pytest.raises(raftq.UnsupportedVersion, match="upgrade every node"):
-            await client.message_status("old", [(0, 0)])
 
     world.carry_out(scenario)

@@ -4,6 +4,7 @@ import asyncio
 from dataclasses import replace
 
 import pytest
+from stored_levels import logs_held_at
 from support.growing_world import Growing
 from support.lost_majority import Offline, lose_all_but
 from support.node_files import whats, written
@@ -15,6 +16,8 @@ from support.stopped_cluster import stored_entries
 
 from raftq.base.wire import cbor
 from raftq.base.wire.frames import FrameKind
+from raftq.broker.server.controller.queue_history import QueueHistoryController
+from raftq.broker.server.controller.reconcile import Reconciler
 from raftq.client.client import AsyncClient
 from raftq.errors import QueueNotFound
 from raftq.log.host import Group
@@ -32,15 +35,11 @@ TINY = replace(SMALL, snapshot_entries=20)
 
 
 class Churning(Growing):
-    """One queue group. `level` is the highest feature level of the nodes that start next."""
+    """One queue group."""
 
-    def __init__(self, *names, level=3):
-        self.level = level
+    def __init__(self, *names):
         super().__init__(*names, groups=1, tuning=TINY)
         self.leader(1)
-
-    async def _run(self, name, environment, config):
-        await super()._run(name, environment, replace(config, max_feature_level=self.level))
 
     def churn(self, rounds):
         wire = self.connect(self.leader(0))
@@ -307,14 +306,17 @@ def test_a_cluster_is_recovered_from_a_truncated_log(world, tmp_path):
     assert catalog(written(world, tmp_path) / "n3").names[2] == "jobs"
 
 
-def test_queues_deleted_before_an_upgrade_are_kept_and_then_forgotten(tmp_path):
-    with Churning(level=2) as world:
+def test_queues_deleted_before_an_upgrade_are_kept_and_then_forgotten(tmp_path, monkeypatch):
+    with logs_held_at(2, groups={0}), monkeypatch.context() as patch:
+        patch.setattr(Reconciler, "_with_index", lambda _self, report, _group: report)
+        patch.setattr(QueueHistoryController, "_round", lambda *_: asyncio.sleep(0))
+        world = Churning()
         world.pin()
         moment = world.pass_by("jobs", delivery_limit=7)
         world.churn(20)
+    with world:
         assert not any(map(world.base, world.names))
         assert not world.remembered()
-        world.level = 3
         world.restart()
         world.until(lambda: all(world.base(name) > 40 for name in world.names))
         world.run(2)
@@ -384,15 +386,3 @@ def test_a_replica_catches_up_in_steps_but_replays_its_own_log_at_once(monkeypat
 def test_a_deleted_queue_leaves_nothing_in_the_index_of_work(alone):
     alone.churn(3)
     assert alone.nodes["n1"].metadata.machine._index.waiting_for(1) == []
-
-
-def test_many_commands_that_need_level_4_activate_it_once(monkeypatch):
-    monkeypatch.setattr("raftq.broker.metadata.queues.FORMER_MAX_QUEUES", 1)
-    with Churning(level=4) as world:
-        world.run(2)
-        create_at_once(world, ["first"])
-        group = world.group(world.leader(0), 0)
-        before = group.applied_index
-        create_at_once(world, [f"q{number}" for number in range(12)])
-        assert group.machine.level == 4
-        assert group.applied_index - before < 10

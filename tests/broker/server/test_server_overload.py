@@ -1,7 +1,6 @@
 """Clients that offer more than a group can commit, with whole nodes in the simulator."""
 
 import asyncio
-from collections import Counter
 from unittest import mock
 
 import pytest
@@ -99,16 +98,6 @@ def test_submitted_messages_all_arrive_in_order_through_an_overload():
         tally = world.finish(produce_all())
         assert world.nodes[world.leading].context.buffers.requests.refused
     assert sorted(tally.stored) == list(range(48))
-
-
-def test_a_write_goes_ahead_if_the_leader_is_too_old_to_be_asked(monkeypatch):
-    monkeypatch.delitem(ops.OPERATIONS, ops.WAIT_FOR_ROOM.name)
-    with OverloadWorld(buffer_bytes=2 * MIB) as world:
-        world.slow_links()
-        tally = world.finish(world.offer(send, size=SIZE, seconds=1, patience=10))
-        assert world.nodes[world.leading].context.buffers.requests.refused
-    assert tally.counts == Counter(stored=16)
-    tally.check_outcomes()
 
 
 def test_a_node_that_is_briefly_silent_under_overload_keeps_its_connections():

@@ -11,7 +11,7 @@ from raftq.base.wire import cbor
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.administration.operations import MAX_SUBSCRIPTIONS
 from raftq.broker.server.admin import paging
-from raftq.client.transport.paging import fetch_pages, fetch_status
+from raftq.client.transport.paging import fetch_status
 
 
 @pytest.fixture
@@ -78,19 +78,6 @@ def test_why_fetches_only_the_subscription_in_question(world, monkeypatch):
     assert reason["facts"].get("ready") == 7
     with pytest.raises(InvalidArgument, match="only default, s0, s1"):
         admin.control(do="why", name="wide", subscription="typo")
-
-
-def test_an_older_node_in_the_middle_of_a_listing_supplies_all_of_it():
-    replies = [{"queues": [1], "next": 1}, None, {"queues": [1, 2]}]
-
-    async def call(request):
-        reply = replies.pop(0)
-        if reply is None:
-            raise InvalidArgument("list_queues has no field 'after'")
-        assert ("after" in request) == ("next" in reply)
-        return reply
-
-    assert asyncio.run(fetch_pages(call, {"do": "list_queues"})) == [{"queues": [1, 2]}]
 
 
 def test_a_status_comes_from_one_node():

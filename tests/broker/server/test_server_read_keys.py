@@ -12,7 +12,7 @@ from raftq.base.limits import KIB, MIB
 from raftq.base.wire import cbor
 from raftq.base.wire import operations as ops
 from raftq.broker.server.keys import read
-from raftq.errors import AccessDenied, InvalidArgument, ProtocolError, ReplicaDamaged
+from raftq.errors import AccessDenied, InvalidArgument, ReplicaDamaged
 
 LOG = {"retain": "log", "index_keys": True}
 KEYS = [b"%d" % number for number in range(60)]
@@ -108,30 +108,6 @@ def test_a_key_that_cannot_be_read_fails_no_other(world, monkeypatch):
         found = await asyncio.gather(*reads, return_exceptions=True)
         assert isinstance(found.pop(20), ReplicaDamaged)
         assert list(map(bodies, found)) == [[key] for key in KEYS if key != b"20"]
-
-    world.carry_out(scenario)
-
-
-def test_an_older_node_is_asked_again_only_after_a_while(world, asked, monkeypatch):
-    check = ops.check_request
-
-    def older_check(fields):
-        operation = check(fields)
-        if operation is ops.READ_KEYS:
-            raise ProtocolError("no operation is called 'read_keys'")
-        return operation
-
-    async def scenario(client):
-        await fill(client)
-        with monkeypatch.context() as patch:
-            patch.setattr(ops, "check_request", older_check)
-            await check_all(client)
-            await check_all(client)
-        assert asked.count("read_keys") == 1
-        await asyncio.sleep(31)
-        asked.clear()
-        await check_all(client)
-        assert (asked.count("read_keys"), asked.count("read_key")) == (1, 1)
 
     world.carry_out(scenario)
 

@@ -9,7 +9,6 @@ from support.server_world import ServerCluster, Session, bodies_of, read_bodies
 from raftq.base.wire import leases, requests
 from raftq.base.wire.errors import Moved
 from raftq.base.wire.frames import FrameKind
-from raftq.base.wire.handshake import PLACEMENT
 from raftq.broker.queue.moving.guests import guest_id, origin_of
 from raftq.errors import AccessDenied, Busy, QueueNotFound, SessionExpired, TransactionAborted
 
@@ -84,12 +83,12 @@ def test_an_ack_waits_out_a_fence_or_is_repeated(caller, world, cancel):
 
 @pytest.mark.parametrize("cancel", [False, True])
 def test_commands_that_an_attach_overtakes_at_a_fence_are_retried(caller, world, cancel):
-    """Released clients replace their session, and lose its deliveries, after two SessionExpired."""
+    """Clients replace their session, and lose its deliveries, after two SessionExpired."""
     caller.publish(b"acked", b"committed", b"received")
     acked, committed = caller.receive(max_messages=1), caller.receive(max_messages=1)
 
     def ask():
-        received = caller.wire.ask_receive(caller.session, caller.queue)
+        received = caller.ask_receive()
         return caller.ask_settle(acked), caller.ask_commit(committed), received
 
     with caller.fenced(cancel=cancel):
@@ -211,15 +210,11 @@ def test_a_commit_is_applied_once(caller, route, first_attempt):
 
 def test_a_commit_waits_out_a_fence_and_names_its_group(caller, world):
     output = (output_of(caller), caller.moving)
-    wire = world.connect("n2", greet=False)
-    wire.greet(PLACEMENT)
-    released = caller.wire
-    caller.reconnect(wire)
+    caller.reconnect(world.connect("n2"))
     with caller.fenced():
         heard = caller.ask_commit(None, output)
     assert caller.committed(heard).group == caller.other
-    caller.reconnect(released)
-    assert caller.again().commit(None, output).group is None
+    assert caller.again().commit(None, output).group == caller.other
 
 
 def test_a_separated_transaction_is_aborted_for_good(caller):
@@ -288,40 +283,21 @@ def test_a_transaction_receives_more_through_a_group_that_is_not_the_home(caller
 # --- Receiving ----------------------------------------------------------------------------------
 
 
-def test_old_clients_are_told_the_homes(caller, world):
+def test_the_routes_have_the_present_groups_and_count_the_moves(caller):
     caller.move(caller.other)
-    current = world.connect("n2", greet=False)
-    current.greet(PLACEMENT)
     for name in caller.queue["name"], output_of(caller)["name"]:
-        (old,) = caller.wire.control(do="metadata", queue=name, fresh=True)["queues"]
-        (new,) = current.control(do="metadata", queue=name, fresh=True)["queues"]
-        assert old["partitions"] == caller.queue["partitions"]
-        route = {"partition": caller.moving, "group": caller.other, "home": caller.home}
-        assert (new["partitions"][caller.moving], new["placement"]) == (route, 1)
-    caller.move(caller.home)
-    assert "placement" not in caller.wire.control(do="metadata", queue="q", fresh=True)["queues"][0]
+        (queue,) = caller.wire.control(do="metadata", queue=name, fresh=True)["queues"]
+        assert queue["partitions"][caller.moving] == {"partition": caller.moving, "group": caller.other}
+        assert queue["placement"] == 1
 
 
 @routes
-def test_only_the_home_serves_a_receive_without_a_placement(caller, route):
+def test_a_receive_that_names_its_partitions_follows_them(caller, route):
     travel(caller, route)
     caller.publish(b"a", b"b")
-    for group in caller.other, caller.third:
-        assert not caller.wire.receive(caller.wire.open_session(group), caller.queue).deliveries
     held = caller.receive()
     assert bodies_of(held) == [b"a", b"b"]
     assert caller.settle(held) == ()
-
-
-def test_a_queue_that_was_colocated_after_a_move_is_served_by_its_home(caller):
-    caller.move(caller.other)
-    caller.queue = output_of(caller)
-    caller.publish(b"a", b"b")
-    assert caller.settle(caller.receive(max_messages=1)) == ()
-    caller.commit(caller.receive(), (caller.queue, caller.moving))
-    assert caller.bodies() == [b"out"]
-    caller.wire.transport.abort()
-    caller.wire.world.until(lambda: caller.counts() == (1, 0))
 
 
 @pytest.mark.soak_cases("0-onward", "1-back", "1-cancelled")
@@ -354,29 +330,30 @@ def test_an_outdated_placement_is_refused(caller):
     caller.move(caller.other)
     caller.move(caller.third)
     for changes in {}, WATCH:
-        with pytest.raises(Moved):
-            caller.receive(placement=1, **changes)
+        for placement in 0, 1:
+            with pytest.raises(Moved):
+                caller.receive(placement=placement, **changes)
     caller.publish(b"elsewhere")
     assert caller.bodies(placement=2) == []
 
 
-def test_a_move_ends_waiting_receives_and_an_old_watch_then_covers_the_new_group(caller, world):
-    wire, session, queue = caller.wire, caller.session, caller.queue
+def test_a_move_ends_waiting_receives_and_a_watch_then_covers_the_new_group(caller, world):
+    wire, queue = caller.wire, caller.queue
     for group in caller.other, caller.third:
-        waiting = [wire.ask_receive(session, queue, **each) for each in (WATCH, {"wait_us": 20 * SECOND})]
+        waiting = [caller.ask_receive(**each) for each in (WATCH, {"wait_us": 20 * SECOND})]
         caller.move(group)
         for heard in waiting:
             with pytest.raises(Moved):
                 wire.reply(heard, seconds=1)
-    watch = wire.ask_receive(session, queue, **WATCH)
+    watch = caller.ask_receive(**WATCH)
     foreign = next(at for at, each in enumerate(queue["partitions"]) if each["group"] == caller.third)
-    caller.publish(b"of another home", partition=foreign)
+    caller.publish(b"of another partition", partition=foreign)
     world.run(0.5)
     assert not watch
     caller.publish(b"news")
     assert wire.delivered(watch, seconds=1) == FrameKind.READY
     assert caller.bodies() == [b"news"]
-    credit = wire.ask_receive(session, queue, wait_us=20 * SECOND)
+    credit = caller.ask_receive(wait_us=20 * SECOND)
     world.run(0.5)
     caller.publish(b"more")
     assert bodies_of(wire.delivered(credit, seconds=1)) == [b"more"]
@@ -385,8 +362,9 @@ def test_a_move_ends_waiting_receives_and_an_old_watch_then_covers_the_new_group
 def test_credit_of_the_new_groups_own_clients_does_not_hold_up_a_relayed_watch(caller, world):
     wire, queue = caller.wire, caller.queue
     caller.move(caller.other)
-    credit = wire.ask_receive(wire.open_session(caller.other), queue, wait_us=20 * SECOND)
-    watch = wire.ask_receive(caller.session, queue, **WATCH)
+    own = tuple(at for at, each in enumerate(queue["partitions"]) if each["group"] == caller.other)
+    credit = wire.ask_receive(wire.open_session(caller.other), queue, wait_us=20 * SECOND, partitions=own, placement=1)
+    watch = caller.ask_receive(**WATCH)
     world.run(0.1)
     caller.publish(b"news")
     assert wire.delivered(watch, seconds=1) == FrameKind.READY
@@ -400,7 +378,7 @@ def test_a_cancelled_watch_ends_in_every_group(caller, world):
         return sum(len(each.watches) for each in found if each.queue == caller.queue["id"])
 
     caller.move(caller.other)
-    caller.wire.ask_receive(caller.session, caller.queue, **WATCH)
+    caller.ask_receive(**WATCH)
     world.until(lambda: watches() == 2)
     caller.wire.transport.abort()
     world.until(lambda: watches() == 0, 1)
@@ -409,7 +387,7 @@ def test_a_cancelled_watch_ends_in_every_group(caller, world):
 def test_a_receive_waits_out_a_short_fence_and_serves_the_rest_during_a_long_one(caller):
     caller.publish(b"first")
     with caller.fenced():
-        heard = caller.wire.ask_receive(caller.session, caller.queue)
+        heard = caller.ask_receive()
     assert bodies_of(caller.wire.delivered(heard)) == [b"first"]
     caller.other = caller.third
     with caller.fenced():
@@ -449,7 +427,8 @@ def test_any_group_settles_a_moved_lease(caller, route, through):
     caller.publish(b"staying", partition=caller.staying)
     handles = lease(caller, caller.home, "r")
     travel(caller, route)
-    again = lease(caller, caller.home, "r")
+    placement = caller.wire.control(do="metadata", queue="q", fresh=True)["queues"][0].get("placement")
+    again = lease(caller, caller.home, "r", placement=placement)
     assert again
     assert set(again) <= set(handles)
     forged = handles[0][:-1] + bytes([handles[0][-1] ^ 1])
@@ -459,16 +438,16 @@ def test_any_group_settles_a_moved_lease(caller, route, through):
     assert caller.counts() == (0, 0)
 
 
-def test_old_groups_lease_and_purge_each_message_once(caller, client):
+def test_a_former_group_refuses_a_lease_and_relays_a_purge(caller, client):
     caller.queue = queue = client.create("leased-alone", visibility_timeout=600)
     home = queue["partitions"][0]["group"]
     client.publish(queue, [b"a", b"b"])
     for group in home % 3 + 1, (home + 1) % 3 + 1:
         move(client, queue, group)
-    handles = lease(caller, home, "r")
-    assert (len(handles), lease(caller, home, "r"), lease(caller, home, "s")) == (2, handles, [])
-    with pytest.raises(Moved):
-        lease(caller, home % 3 + 1, "t", placement=1)
+    for former, placement in (home, None), (home % 3 + 1, 1):
+        with pytest.raises(Moved):
+            lease(caller, former, "r", placement=placement)
+    assert len(lease(caller, (home + 1) % 3 + 1, "r", placement=2)) == 2
     assert lease_call(caller, "purge_leases", home) == {"purged": 2, "found": 2}
 
 
@@ -480,10 +459,10 @@ def test_a_lease_at_a_long_fence_does_not_report_an_empty_queue(caller, client):
         lease(caller, home, "r")
 
 
-def test_a_client_that_polls_two_homes_gets_a_lease_once(caller):
+def test_a_client_that_polls_every_group_gets_a_lease_once(caller):
     caller.move(caller.other)
     caller.publish(b"a")
-    assert sum(len(lease(caller, group, "r")) for group in (1, 2, 3)) == 1
+    assert sum(len(lease(caller, group, "r", placement=1)) for group in (1, 2, 3)) == 1
 
 
 # --- Access -------------------------------------------------------------------------------------

@@ -1,14 +1,17 @@
 """A recovery keeps the newest snapshot, the unbroken log after it, and every intact body."""
 
 import random
+from dataclasses import replace
 from functools import cache
 
 import pytest
+from stored_levels import logs_held_at
 from support.kept_files import EVENTS, TUNING, age, check_all_is_there, find
 from support.lost_majority import Offline
 from support.replacing import ask, restore
 from support.stopped_cluster import StoppedCluster, find_body, force, lose_durable_end, stored_entries
 
+from raftq.base.limits import LOWEST_LIVE_LEVEL
 from raftq.broker.server.replicas import manifest, recover
 from raftq.broker.server.replicas.survivors import SurvivorReport, share_of, survivor
 from raftq.errors import Corrupted, InvalidArgument, RaftqError
@@ -100,24 +103,6 @@ def test_the_message_after_a_lost_entry_is_kept():
         assert offsets(report.losses.ranges) == [(4, 6)]
         world.start()
         expect_orders(world, without(4, 5))
-
-
-@pytest.mark.parametrize("has_ids", [False, True])
-def test_the_report_warns_that_a_lost_message_keeps_its_dedup_id(has_ids):
-    async def send(client):
-        await client.create_queue("orders", dedup_window="1h")
-        for number, body in enumerate(ORDERS):
-            await client.send("orders", body, dedup_id=str(number) if has_ids or number > 6 else None)
-
-    with StoppedCluster(("n1",), send, tuning=BACKLOG, max_feature_level=8).copy() as world:
-        for number in 5, 6:
-            destroy(world.machines["n1"].disk, number)
-        _, report = force(world, "n1", accepts_loss=True)
-        warning = (
-            "send these again under new dedup ids, because their old ones still count as duplicates: "
-            "queue 'orders' (id 1), partition 0: offsets 5 to 6 (2 in all)"
-        )
-        assert [each for each in report.problems if "dedup" in each] == [warning] * has_ids
 
 
 def test_a_lost_message_can_be_sent_again_with_its_dedup_id():
@@ -332,13 +317,16 @@ def test_a_recovered_replica_survives_the_loss_of_either_snapshot():
             expect_orders(world, without(5))
 
 
-def test_a_directory_below_level_5_is_raised_to_it():
-    with backlog(max_feature_level=4).copy() as world:
+def test_a_directory_below_the_live_levels_is_raised():
+    with logs_held_at(3, groups={0, 1}):
+        stopped = backlog.__wrapped__()
+    with stopped.copy() as world:
         disk = world.machines["n1"].disk
+        identities.save(disk, replace(identities.stored(disk, boot=0), level=4))
         destroy(disk, 5)
         _, report = force(world, "n1", accepts_loss=True)
-        assert "raises the feature level to 5" in report.problems[-1]
-        assert identities.stored(disk, boot=0).level == 5
+        assert f"raises the feature level to {LOWEST_LIVE_LEVEL}" in report.problems[-1]
+        assert identities.stored(disk, boot=0).level == LOWEST_LIVE_LEVEL
         world.start()
         expect_orders(world, without(5))
 

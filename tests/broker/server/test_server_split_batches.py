@@ -13,6 +13,7 @@ from raftq.base.limits import MIB
 from raftq.broker.queue.commands.holds import SetHold, encode_set_hold
 from raftq.log.host.history import AuditHistory
 from raftq.log.host.tuning import Tuning
+from raftq.log.storage.kept import splitting
 from raftq.log.storage.kept.format import PlacementKey
 from raftq.log.storage.kept.writer import KeptWriter
 from raftq.log.storage.sizes import Sizes
@@ -330,7 +331,7 @@ def test_a_large_entry_is_copied_in_several_steps(monkeypatch):
     assert max(copied.values()) <= 160
 
 
-def test_split_messages_behave_like_those_of_whole_batches():
+def test_split_messages_behave_like_those_of_whole_batches(monkeypatch):
     """Each batch has every column. Its live messages are redriven, delayed, expired and forwarded."""
     count = 40
 
@@ -392,15 +393,16 @@ def test_split_messages_behave_like_those_of_whole_batches():
         note(forwarded)
         assert len(forwarded) == len(letters)
 
-    observations = []
-    for level in 5, 6:
+    observations, is_sparse = [], splitting.is_sparse
+    for splits in False, True:
         seen = []
-        with ServerCluster("n1", groups=1, tuning=PASSES_ALL, max_feature_level=level) as world:
+        monkeypatch.setattr(splitting, "is_sparse", is_sparse if splits else lambda *_: False)
+        with ServerCluster("n1", groups=1, tuning=PASSES_ALL) as world:
             world.carry_out(send_and_settle)
             world.carry_out(fill_log)
             world.until(lambda: stored(world), 30)
             world.run(3)
-            assert max(size for _, size in stored(world)) == (count if level == 5 else 1)
+            assert max(size for _, size in stored(world)) == (1 if splits else count)
             world.carry_out(observe)
         observations.append(seen)
     whole, split = observations

@@ -119,14 +119,15 @@ def _joined(parts: list[ops.SubscriptionStatus]) -> ops.SubscriptionStatus:
         known[2:] = known[2] + messages, min(known[3], deadline)
     joined: ops.SubscriptionStatus = {
         "now": max(part["now"] for part in parts),
-        "expires_after_us": max(part.get("expires_after_us", 0) for part in parts),
+        "expires_after_us": max(part["expires_after_us"] for part in parts),
         # One consumer waits at every group, so these are not added up.
         "waiting": max(part["waiting"] for part in parts),
-        "lease_holders": sum(part.get("lease_holders", 0) for part in parts),
-        "is_polled": any(part.get("is_polled") for part in parts),
-        "failed_spans": max(part.get("failed_spans", 0) for part in parts),
-        "deliverable": sum(part.get("deliverable", 0) for part in parts),
-        "limited": [row for part in parts for row in part.get("limited", ())][:BLOCKED_MAX],
+        "lease_holders": sum(part["lease_holders"] for part in parts),
+        "is_polled": any(part["is_polled"] for part in parts),
+        "failed_spans": max(part["failed_spans"] for part in parts),
+        "deliverable": sum(part["deliverable"] for part in parts),
+        "limited": [row for part in parts for row in part["limited"]][:BLOCKED_MAX],
+        "is_window_full": any(part["is_window_full"] for part in parts),
         "oldest_ready_at": _first(part["oldest_ready_at"] for part in parts),
         "next_due": _first(part["next_due"] for part in parts),
         "next_expiry": _first(part["next_expiry"] for part in parts),
@@ -142,7 +143,6 @@ def _joined(parts: list[ops.SubscriptionStatus]) -> ops.SubscriptionStatus:
         joined["filter"] = filter_text
     if unscanned := sum(part.get("unscanned", 0) for part in parts):
         joined["unscanned"] = unscanned
-    joined["is_window_full"] = any(part["is_window_full"] for part in parts)
     return joined
 
 

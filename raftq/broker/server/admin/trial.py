@@ -24,7 +24,6 @@ from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.eager import EagerSignal
 from raftq.broker.server.routing.server_call import ServerCall
-from raftq.errors import RaftqError
 
 DEADLINE_MICROS: Final = 10 * SECOND
 """How long a step may take. On a node that has measured delays, it is up to twice as long."""
@@ -59,14 +58,9 @@ class TrialOperations:
 
     @serves(ops.CLUSTER_TRIAL)
     async def _cluster_trial(self, _call: ServerCall, _fields: ops.Empty) -> ops.ClusterTrial:
-        nodes: dict[str, ops.NodeTrial | None] = {}
         names = [*self._context.host.links.up(), self._context.config.name]
-        for name, reply in (await self._calls.on_nodes(names, ops.NODE_TRIAL())).items():
-            if isinstance(reply, dict):
-                nodes[name] = reply
-            elif isinstance(reply, RaftqError) and ops.is_unknown_operation(reply):
-                nodes[name] = None
-        return {"nodes": nodes}
+        replies = await self._calls.on_nodes(names, ops.NODE_TRIAL())
+        return {"nodes": {name: reply for name, reply in replies.items() if isinstance(reply, dict)}}
 
     @serves(ops.NODE_TRIAL)
     async def _node_trial(self, _call: ServerCall, _fields: ops.Empty) -> ops.NodeTrial:

@@ -94,11 +94,6 @@ class ReceiveDispatcher:
         subscriptions = queues.get(queue) if queues else None
         return subscriptions.get(name) if subscriptions else None
 
-    def is_delivering(self, group: GroupId, queue: QueueId, name: str) -> bool:
-        """Whether a receive of this subscription is in a DELIVER that has not been applied."""
-        waiters = self.find(group, queue, name)
-        return waiters is not None and bool(waiters.delivering)
-
     def subscriptions(self, only: Collection[QueueId] | None = None) -> Iterator[SubscriptionWaiters]:
         """Yield the waiters of each subscription: of all queues, or `only` of these."""
         for queues in self._groups.values():

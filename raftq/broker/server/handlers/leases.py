@@ -4,13 +4,12 @@ They work like SQS's receipt handles, so that any gateway can settle what anothe
 does not wait: clients wait for messages with an ordinary notify-only RECEIVE.
 """
 
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from hashlib import blake2b
 from typing import TypeVar
 
 from raftq.base.endings import ACKED_LATE
-from raftq.base.ids import GroupId, Micros, Offset, Partition, QueueId
+from raftq.base.ids import Micros, Offset, Partition, QueueId
 from raftq.base.limits import MAX_RECEIVE_BYTES
 from raftq.base.wire import leases, requests
 from raftq.base.wire import operations as ops
@@ -64,11 +63,6 @@ class LeaseOperations:
         self._context = context
         self._recent = OpenBatches()  # A cache of the batches last read.
         self._stats = stats
-        self._proposed: Counter[tuple[GroupId, QueueId, str]] = Counter()
-
-    def is_leasing(self, group: GroupId, queue: QueueId, name: str) -> bool:
-        """Whether a LEASE of this subscription has been proposed and not yet applied."""
-        return (group, queue, name) in self._proposed
 
     @serves(ops.LEASE, remote_need=_remote_need)
     async def _lease(self, call: ServerCall, fields: ops.Lease) -> ops.Leased:
@@ -125,24 +119,14 @@ class LeaseOperations:
         if machine.has_nothing_to_lease(command):
             return self._leased(call, command, Leased(()))
         command = command._replace(max_messages=await _reserve(call, fields))
-        reply = await self._propose(call, command)
+        reply = await call.propose(encode_take(command), Leased)
         # An empty response would tell the caller that the queue is empty.
         while reply.may_be_cut_short and not (call.request.is_cancelled or call.machine.has_nothing_to_lease(command)):
-            reply = await self._propose(call, command)
+            reply = await call.propose(encode_take(command), Leased)
         # A client that leases for several workers states the messages per worker, so that they can be counted.
         if (share := leases.share_of(fields["request_id"])) is not None:
             self._stats.lease_activity.note_shares(command.queue, reply.leases[share::share])
         return self._leased(call, command, reply)
-
-    async def _propose(self, call: ServerCall, command: TakeLeases) -> Leased:
-        key = (call.group.group, command.queue, command.subscription)
-        self._proposed[key] += 1
-        try:
-            return await call.propose(encode_take(command), Leased)
-        finally:
-            self._proposed[key] -= 1
-            if not self._proposed[key]:
-                del self._proposed[key]
 
     def _leased(self, call: ServerCall, command: TakeLeases, reply: Leased) -> ops.Leased:
         group = call.group
@@ -206,7 +190,7 @@ async def _requeue(call: ServerCall, command: SettleLeases) -> list[str]:
     reply = await call.propose(encode_nack(by, items_of(command), count=False), object)
     await call.propose(encode_release(session, 0, goodbye=True))
     if not isinstance(reply, Settled):
-        raise Busy(f"a partition of queue {command.queue} is moving; retry")
+        raise Busy(f"a partition of queue {command.queue} is moving; retry", reason="moving")
     ended = {delivery for _, _, delivery, _, _ in reply.stale}
     return [EXPIRED if change.delivery in ended else OK for change in command.changes]
 

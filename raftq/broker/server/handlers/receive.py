@@ -83,7 +83,7 @@ class ReceiveHandler:
         _check(receive)
         check_in_service(self._context.metadata, group, receive.queue)  # Refuses a standby queue.
         if receive.queue in self._context.metadata.restoring:
-            raise Busy(f"queue {receive.queue} is moving into its group; retry", retry_after=0.1)
+            raise Busy(f"queue {receive.queue} is moving into its group; retry", retry_after=0.1, reason="moving")
         request.receives = receive
         if machine_of(group).has_moves or receive.queue in self._context.metadata.placements:
             self._relayed.handle(group, request, receive)

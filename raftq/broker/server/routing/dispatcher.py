@@ -95,8 +95,9 @@ class OperationDispatcher:
         waiters = MetadataWaiters(context)
         self._shared = CallDependencies(context, router, cluster, changes, waiters, freshness)
         self._tasks = EagerTasks(context.loop)  # Each runs at once, up to its first wait.
-        for name in last_release.OLD_CLIENT_COUNTS:
-            self.handlers[name] = (ops.OPERATIONS | ops.NODE_OPERATIONS)[name], _count_none
+        for name, reply in last_release.FIXED_REPLIES.items():
+            operation = ops.OPERATIONS.get(name) or ops.NODE_OPERATIONS[name]
+            self.handlers[name] = operation, partial(_reply_with, reply)
         router.serve(FrameKind.CONTROL, self.handle)
         context.events.closed.listen(self._tasks.cancel)
 
@@ -167,8 +168,8 @@ class OperationDispatcher:
             request.answer_map(reply)
 
 
-async def _count_none(_call: ServerCall, _fields: object) -> ops.Count:
-    return {"count": 0}
+async def _reply_with(reply: _Reply, _call: ServerCall, _fields: object) -> _Reply:
+    return reply
 
 
 def _page_need(call: ServerCall, operation: ops.AnyOperation) -> MemoryNeed:

@@ -18,6 +18,7 @@ from raftq.base.wire.requests import Receive
 from raftq.broker.server.buffers.requests import RequestMemory, is_exempt
 from raftq.broker.server.buffers.reserve import ReserveAllocation
 from raftq.broker.server.buffers.responses import MemoryNeed, Reservation, ResponseRecipient
+from raftq.broker.server.metadata_view import MetadataView
 from raftq.errors import ConnectionFailed, InvalidArgument, RaftqError
 from raftq.log.host import Redirect
 from raftq.log.machine import Buffer
@@ -52,7 +53,7 @@ class Request:
         "is_internal",
         "is_long_poll",
         "kind",
-        "name_queues",
+        "metadata",
         "on_cancel",
         "on_outgrown",
         "operation",
@@ -95,8 +96,8 @@ class Request:
         """Set by a handler that waits; called when the caller cancels or disconnects."""
         self.receives: Receive | None = None
         """The decoded body of a RECEIVE, once it has been validated."""
-        self.name_queues: Callable[[str, Callable[[str], bool], object], str] | None = None
-        """Replaces queue ids in an error text with names; see `MetadataView.name_queues`."""
+        self.metadata: MetadataView | None = None
+        """Gives its errors the names of queues, in place of their ids."""
         self.flush: Callable[[], None] | None = None
         """Writes the buffered responses to the caller's socket; None if the caller is this node."""
         self.recipient: ResponseRecipient | None = None
@@ -178,12 +179,12 @@ class Request:
 
     def fail(self, error: BaseException) -> None:
         """Respond with an error. Internal errors are converted by `as_wire_error`."""
-        name_queues = self.name_queues
-
-        def named(text: str) -> str:
-            return name_queues(text, self.principal.sees, error) if name_queues else text
-
-        self.answer(FrameKind.ERROR, errors.encode_error(as_wire_error(error), named))
+        sent, sees = as_wire_error(error), self.principal.sees
+        if (view := self.metadata) is None:
+            body = errors.encode_error(sent)
+        else:
+            body = errors.encode_error(view.with_cause(sent, sees), partial(view.name_queues, sees=sees))
+        self.answer(FrameKind.ERROR, body)
 
     def before_answer(self, callback: Callable[[int], None]) -> None:
         """Call `callback` with the kind of the response, just before that is sent."""
@@ -229,7 +230,7 @@ class Request:
         attempt.is_cancelled = self.is_cancelled
         attempt.user_id = self.user_id
         attempt.principal = self.principal
-        attempt.name_queues = self.name_queues
+        attempt.metadata = self.metadata
         self.on_cancel = attempt.cancel
         return attempt
 

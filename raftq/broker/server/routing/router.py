@@ -85,7 +85,7 @@ class Router:
 
     def handle(self, request: Request) -> None:
         """Respond to the request, now or later. Never raises."""
-        request.name_queues = self._context.metadata.name_queues
+        request.metadata = self._context.metadata
         try:
             handler = self._handlers.get(request.kind)
             if handler is None:

@@ -20,7 +20,7 @@ class Subrequest:
         self.request.is_internal = True
         if parent is not None:
             self.request.user_id, self.request.principal = parent.user_id, parent.principal
-            self.request.name_queues = parent.name_queues
+            self.request.metadata = parent.metadata
             self.request.recipient = parent.recipient
             self.request.parent = parent
             # Otherwise this request could wait for memory that its own parent holds.

@@ -3,8 +3,7 @@
 `group_health.py` collects the statuses, to find groups without a quorum and to predict what a stop would do.
 
 A replica can vote if it is a voter of its group's configuration, runs on a reachable node, has lost
-nothing that it acknowledged, and can write its log. Nodes of earlier releases omit some status
-fields, so each of those has a fallback.
+nothing that it acknowledged, and can write its log.
 """
 
 from collections.abc import Mapping
@@ -20,7 +19,7 @@ class QuorumReport:
 
     def __init__(self, statuses: Mapping[str, ops.Status]) -> None:
         self.nodes = frozenset(statuses)
-        self.facts = {name: status.get("facts") for name, status in statuses.items()}
+        self.facts = {name: status["facts"] for name, status in statuses.items()}
         self._replicas = {name: {row["group"]: row for row in status["groups"]} for name, status in statuses.items()}
         self._lost = {name: status.get("lost", ()) for name, status in statuses.items()}
         members = [node for status in statuses.values() for node in status["nodes"]]
@@ -55,23 +54,23 @@ class QuorumReport:
             return STARTING
         if row["quarantined"]:
             return QUARANTINED
-        if row.get("replica", replica) != replica:
+        if row["replica"] != replica:
             return "has lost its replica"
-        if not row.get("may_vote", not row["health"].startswith("amnesiac")):
+        if not row["may_vote"]:
             return "has a replica that lost durable state"
-        return None if row.get("is_writable", True) else "cannot write its log"
+        return None if row["is_writable"] else "cannot write its log"
 
 
 def _configuration(
     group: Group, rows: list[ops.GroupStatus]
 ) -> tuple[dict[ReplicaId, str], tuple[tuple[ReplicaId, ...], ...]]:
     """The voters according to the most advanced replica, or else to the metadata."""
-    informed = [row for row in rows if any(each.get("voter", True) for each in row["replicas"])]
+    informed = [row for row in rows if any(each["voter"] for each in row["replicas"])]
     if not informed:
         replaced = {each.node for each in group.leaving if each.state == "lost"}
         staying = [each for each in group.replicas if each.node not in (*group.joining, *replaced)]
         nodes = {each.replica: each.node for each in (*staying, *group.leaving)}
         return nodes, (tuple(nodes),)
     best = max(informed, key=lambda row: (row["role"] == "leader", row["term"], row["last_index"]))
-    nodes = {each["replica"]: each["node"] for each in best["replicas"] if each.get("voter", True)}
-    return nodes, tuple(map(tuple, best.get("majorities", [nodes])))
+    nodes = {each["replica"]: each["node"] for each in best["replicas"] if each["voter"]}
+    return nodes, tuple(map(tuple, best["majorities"]))

@@ -208,7 +208,7 @@ class RelayedReceives:
             except FAILURES as error:
                 if isinstance(error, RaftqError) and not error.retriable:
                     raise
-                problems.append(Busy(str(error)) if isinstance(error, RaftqError) else error)
+                problems.append(Busy(str(error), reason=error.reason) if isinstance(error, RaftqError) else error)
                 return
             if len(state["hosted"]) < len(asked):
                 problems.append(Moved())

@@ -209,8 +209,8 @@ class RequestRelay:
                 if isinstance(error, Busy) and error.outcome == "unknown":
                     raise
                 if self.context.now() >= until:
-                    text = str(error) if isinstance(error, Busy) else _UNREACHABLE
-                    raise Busy(text, outcome="unknown") from error
+                    cause = error if isinstance(error, Busy) else Busy(_UNREACHABLE)
+                    raise Busy(str(cause), outcome="unknown", reason=cause.reason) from error
             await asyncio.sleep(next(pauses))
 
     # --- Guests -------------------------------------------------------------------------------
