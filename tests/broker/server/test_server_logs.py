@@ -334,8 +334,7 @@ def test_a_restored_cursor_still_reads_all():
 
 async def without_markers(operation):
     """The leader keeps no record of reading all partitions, as in some stored data."""
-    with (
-        patch("raftq.broker.server.admin.group_operations.cursor_command", lambda _: None),
+    with patch("raftq.broker.server.admin.group_operations.cursor_command", lambda _: None):
         return await operation
 
 

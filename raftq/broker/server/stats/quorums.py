@@ -19,7 +19,7 @@ class QuorumReport:
 
     def __init__(self, statuses: Mapping[str, ops.Status]) -> None:
         self.nodes = frozenset(statuses)
-        self.facts = {name: status["facts"] for name, status in statuses.items()}
+        self.facts = {name: status["facts"] for name, status in statuses.items() if "facts" in status}
         self._replicas = {name: {row["group"]: row for row in status["groups"]} for name, status in statuses.items()}
         self._lost = {name: status.get("lost", ()) for name, status in statuses.items()}
         members = [node for status in statuses.values() for node in status["nodes"]]
