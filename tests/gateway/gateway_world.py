@@ -10,7 +10,7 @@ from typing import get_type_hints
 import msgspec
 
 from raftq.base.env.entropy import RealEntropy
-from raftq.base.limits import SECOND
+from raftq.base.limits import FEATURE_LEVEL, SECOND
 from raftq.client.client import AsyncClient
 from raftq.client.encryption import Keyring
 from raftq.errors import RaftqError
@@ -98,10 +98,10 @@ class Gateway:
         return await self.call("DeleteMessage", url, ReceiptHandle=handle, **fields)
 
 
-def run(scenario, *, seed=1, nodes=1, seconds=200):
+def run(scenario, *, seed=1, nodes=1, seconds=200, level=FEATURE_LEVEL):
     """Run `scenario(gateway)` to its end."""
     with SimLoop(seed=seed) as loop, seeded_logins(seed):
-        setup = ClusterSetup(has_users=True)
+        setup = ClusterSetup(has_users=True, level=level)
         cluster = SimCluster(loop, seed, nodes=nodes, clients=1, groups=2, setup=setup)
         cluster.start()
         process, outside = cluster.machine("c1").start()

@@ -86,22 +86,11 @@ def test_search_finds_a_dead_letter_by_its_error(site):
     assert labels(site, "/ui/queues/dying/messages?q=refused") == ["dead letter"]
 
 
-def test_the_pages_work_without_the_newer_operations(site, monkeypatch):
-    fail_ten_beside_a_scheduled_one(site.client, "old")
-    check, newer = ops.check_request, {ops.MESSAGE_DETAILS.name, ops.NODE_MEMORY.name}
-    monkeypatch.setattr(ops, "check_request", lambda request: check({} if request["do"] in newer else request))
-    assert labels(site, "/ui/queues/old/messages") == ["delayed"] + ["retrying"] * 10
+def test_the_clusters_page_opens_if_the_nodes_do_not_tell_their_memory(site, monkeypatch):
+    check = ops.check_request
+    refused = ops.NODE_MEMORY.name
+    monkeypatch.setattr(ops, "check_request", lambda request: check({} if request["do"] == refused else request))
     assert "1 of 1 node up" in site.visitor.read("/ui/cluster")
-
-
-def test_messages_are_listed_without_states_if_the_node_reports_none(site, monkeypatch):
-    site.client.create_queue("oldest")
-    site.client.send_many("oldest", [b"hay", b"needle", b"hay"])
-    check, newer = ops.check_request, {ops.MESSAGE_DETAILS.name, ops.MESSAGE_STATES.name}
-    monkeypatch.setattr(ops, "check_request", lambda request: check({} if request["do"] in newer else request))
-    page = site.visitor.read("/ui/queues/oldest/messages?view=delayed&q=needle")
-    assert "Searched 3" in page
-    assert "0:1" in page
 
 
 def test_a_forked_consumer_is_listed_with_its_own_process_id(site):

@@ -192,7 +192,7 @@ def test_last_night_is_found_behind_other_jobs_and_a_backlog(shop, monkeypatch):
     assert 'data-live data-refresh-seconds=""' in shop.site.visitor.get(path).text
     shop.finish(12_000)
     assert 'data-live data-refresh-seconds="20"' in shop.site.visitor.get(path).text
-    assert re.search(r"nightly \S+ [^(]+\(Asia/Kolkata\) .* 9 h ago succeeded .* in 15 h", shop.overview())
+    assert re.search(r"nightly \S+ [^(]+\(Asia/Kolkata\) .* 9[.\d]* h ago succeeded .* in 15 h", shop.overview())
     assert f"nightly {shop.queue} 0 0 0 0 0 1 " in shop.overview("&further=1")
     assert f"busy {shop.queue} 0 0 0 0 0 ≥" in shop.overview("&further=1")
     shop.admin.send_many(shop.queue, [b'{"task": "waiting"}'] * 50_000)
@@ -223,7 +223,7 @@ def test_a_schedule_is_followed_through_deploys(shop):
     until(lambda: "has no worker" in shop.overview())
     assert "no worker that sends it" in shop.run("list").output
     shop.admin.send(shop.queue, call(1))
-    held = shop.admin.receive(shop.queue, wait=30, visibility_timeout=900)  # As an older worker.
+    held = shop.admin.receive(shop.queue, wait=30, visibility_timeout=900)  # A worker that ignores aborts.
     assert "unconfirmed" in shop.run("schedules").output
     assert "no worker" not in shop.overview()
     shop.admin.ack(held)

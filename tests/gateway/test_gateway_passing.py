@@ -68,7 +68,7 @@ async def consume(consumer, seen):
 async def check(client, seen, own, count):
     assert sorted((int(each.body), each.delivery_count) for each in seen) == [(n, 1) for n in own]
     counts = (await client.describe_queue("q")).subscriptions
-    assert (counts["default"].settled, counts["mail"].ready) == (count, count)
+    assert (counts["default"].depth, counts["mail"].ready) == (0, count)
 
 
 @pytest.mark.parametrize("options", ORDERINGS.values(), ids=ORDERINGS)
@@ -118,14 +118,14 @@ def test_a_grant_on_the_subscription_is_enough(receive):
     run(scenario)
 
 
-@pytest.mark.parametrize("addressee", ["default", "deleted"])
-def test_the_leader_leaves_a_letter_that_no_other_subscription_gets(addressee):
+@pytest.mark.parametrize(("addressee", "for_mail"), [("default", 30), ("deleted", 31)])
+def test_a_letter_that_no_other_subscription_gets_is_delivered(addressee, for_mail):
     async def scenario(gateway):
         client, seen = gateway.admin, []
         await fill(client, 30, [])
         marker = marker_for(addressee, queue="q", time_us=TIME_US)
         await client.send("q", b"30", headers={RETURNED_HEADER: marker}, timestamp=TIME_US / 1e6)
         await by_receive(client, seen)
-        await check(client, seen, [30], 31)
+        await check(client, seen, [30], for_mail)
 
     run(scenario)

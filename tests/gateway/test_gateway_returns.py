@@ -59,7 +59,8 @@ async def retry(client):
 
 
 @pytest.mark.end_to_end
-def test_a_retried_job_returns_to_its_subscription_each_time_that_it_dies():
+@pytest.mark.parametrize("level", [9, 10])
+def test_a_retried_job_returns_to_its_subscription_each_time_that_it_dies(level):
     async def scenario(gateway):
         client = await topic(gateway, dedup_window=600, message_ttl=60)
         await client.send("q", encode(Call(task="a", id="0" * 32)), headers={"kind": "paid"})
@@ -71,14 +72,15 @@ def test_a_retried_job_returns_to_its_subscription_each_time_that_it_dies():
             assert await take(client, "mail") == []
             assert await retry(client) == 1
         assert len(await take(client)) == 1
-        await asyncio.sleep(70)  # The last copy expires in mail, where it is foreign.
+        await asyncio.sleep(70)  # At level 9 the last copy expires in mail, where it is foreign.
         assert await retry(client) == 0  # The job itself has succeeded.
-        [foreign] = await take(client, queue="dead")
-        copies = await copies_of([foreign], queue="q", config={}, describe=client.describe_queue, clock=lambda: TIME_US)
+        foreign = await take(client, queue="dead")
+        assert len(foreign) == (1 if level == 9 else 0)
+        copies = await copies_of(foreign, queue="q", config={}, describe=client.describe_queue, clock=lambda: TIME_US)
         assert copies == {}
         assert [await left(client, name) for name in ("default", "mail")] == [0, 0]
 
-    run(scenario)
+    run(scenario, level=level)
 
 
 @pytest.mark.parametrize("options", [{}, FIFO, {"partitions": 4}])

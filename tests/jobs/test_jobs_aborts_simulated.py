@@ -189,7 +189,7 @@ def test_records_last_as_long_as_their_jobs(monkeypatch):
         scenario.start_worker("w1")
         scenario.run(until_async(job.progress))
         scenario.workers["w1"].kill()
-        # This holder ignores aborts, like a worker of 0.7.0.
+        # This holder ignores aborts.
         receive = partial(client.receive, "default", wait=5, visibility_timeout=600)
         messages = scenario.run(until_async(receive))
         assert not scenario.run(job.abort(0))

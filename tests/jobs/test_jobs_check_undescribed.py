@@ -1,4 +1,4 @@
-"""`Jobs.check` for waiting calls that do not describe their classes, like those of release 0.7.0."""
+"""`Jobs.check` for waiting calls that do not describe their classes."""
 
 import json
 from enum import Enum
