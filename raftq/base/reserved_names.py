@@ -89,9 +89,9 @@ WITHHELD_CURSOR: Final = _declare(ReservedName(
     is_node_only=True, is_copied=False,
 ))
 _UNFOLDED_CURSOR_PREFIX: Final = _declare(ReservedName(
-    "cursor", "raftq-unfolded-", is_prefix=True, owner="server.compat.old_standbys",
+    "cursor", "raftq-unfolded-", is_prefix=True, owner="queue.administration.folding",
     meaning="Followed by `until`. The offset is the log time until which the partition keeps a record of each "
-            "finished message, because a standby of an older release cannot load totals.",
+            "finished message. Only stored data has it.",
     is_copied=True,
 ))
 UNFOLDED_UNTIL_CURSOR: Final = _UNFOLDED_CURSOR_PREFIX + "until"
@@ -130,8 +130,8 @@ SUBSCRIBED_CURSOR_PREFIX: Final = _declare(ReservedName(
 ))
 HOLD_PREFIX: Final = _declare(ReservedName(
     "subscription", "raftq-mirror-", is_prefix=True, owner="federation.mirrors.holds",
-    meaning="Keeps the messages that a mirror has not copied yet, below feature level 3. "
-            "From that level on, the mirror's hold has this name.",
+    meaning="The name of a mirror's hold, which keeps the messages that it has not copied yet. "
+            "Stored data can have a subscription in its place.",
     is_copied=False,
 ))
 MOVE_GUARD_PREFIX: Final = _declare(ReservedName(

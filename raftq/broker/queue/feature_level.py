@@ -6,13 +6,8 @@ command is listed in `layout.NEEDS`.
 """
 
 from raftq.base import levels
-from raftq.base.filters.revisions import rule_of_filters
-from raftq.base.queue_options import SubscriptionSpec
 from raftq.broker.queue.commands import layout
-from raftq.broker.queue.commands.activate import ActivateLevel, encode_activate_level
-from raftq.broker.queue.commands.core import Configure, Subscribe
-from raftq.broker.queue.commands.reader import decode
-from raftq.broker.queue.commands.restart import RestartPartition
+from raftq.broker.queue.commands.activate import ActivateLevel
 from raftq.broker.queue.effects import Effect, Result
 from raftq.broker.queue.replies import LevelActivated
 from raftq.broker.queue.state import stranded
@@ -45,39 +40,6 @@ def activate(state: QueueGroupState, _: Meta, command: ActivateLevel) -> Result[
             stranded.recover(partition)  # Enqueues ready messages that the lower levels overlooked.
             effects += partition.available
     return Applied(LevelActivated(state.level), tuple(effects))
-
-
-def activation_command(state: QueueGroupState, rule: levels.Rule) -> bytes | None:
-    """Return the command that raises the group to the feature level of `rule`; None if it has reached that.
-
-    Propose it only once all nodes have agreed on the feature level, or an older replica could not apply it.
-    Propose it only for the first use of the rule: older tools cannot replay the log from there on.
-    """
-    return None if state.has(rule) else encode_activate_level(rule.level)
-
-
-def concerns_expiry(header: bytes) -> bool:
-    """Whether the command creates, renews or ends a subscription that expires. Raises: RaftqError."""
-    if header[0] not in {layout.SUBSCRIBE, layout.ADD_PARTITION, layout.RESTART_PARTITION}:
-        return layout.NEEDS.get(header[0]) is levels.QUEUE_WIDE_SUBSCRIPTIONS
-    return any(spec.expires_us for spec in _created(header))
-
-
-def filter_rule(header: bytes) -> levels.Rule | None:
-    """The rule that the command needs if it gives a subscription a filter. Raises: RaftqError."""
-    if header[0] == layout.SET_FILTER:
-        return levels.FILTER_CHANGES
-    kinds = {layout.SUBSCRIBE_FILTERED, layout.ADD_PARTITION, layout.RESTART_PARTITION}
-    return rule_of_filters(_created(header)) if header[0] in kinds else None
-
-
-def _created(header: bytes) -> tuple[SubscriptionSpec, ...]:
-    command = decode(header)
-    if isinstance(command, Subscribe):
-        return (command.spec,)
-    partition = command.partition if isinstance(command, RestartPartition) else command
-    assert isinstance(partition, Configure)
-    return partition.subscriptions
 
 
 def check_active(state: QueueGroupState, kind: int) -> None:

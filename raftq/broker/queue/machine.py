@@ -12,7 +12,7 @@ from weakref import ref
 from raftq.base import levels
 from raftq.base.batch import IMPORTED, PUBLISH, Buffer, Header
 from raftq.base.ids import Index, Micros, Offset, Partition, QueueId, SessionId
-from raftq.broker.queue import commands, feature_level, needed_level, prediction
+from raftq.broker.queue import commands, feature_level, prediction
 from raftq.broker.queue.administration import (
     cancelling,
     cleanup,
@@ -382,13 +382,6 @@ class QueueMachine:
         It stays valid until one of these partitions is truncated again or loses a subscription.
         """
         return encode_release_history(retention.summary(self._state, through, chain, bounds))
-
-    def activation_command(self, rule: levels.Rule) -> bytes | None:
-        return feature_level.activation_command(self._state, rule)
-
-    def needed_rule(self) -> levels.Rule | None:
-        """Return a feature whose feature level the leader should activate of its own accord, if there is one."""
-        return needed_level.needed_rule(self._state)
 
     def release_past_command(self, through: Index, chain: bytes, bounds: tuple[TruncationBound, ...]) -> bytes:
         return encode_release_history(retention.past_summary(self._state, through, chain, bounds))

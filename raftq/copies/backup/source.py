@@ -14,7 +14,7 @@ from xxhash import xxh3_64_intdigest
 from raftq.base.env.offload import offload
 from raftq.base.limits import FEATURE_LEVEL, KIB
 from raftq.base.wire import operations as ops
-from raftq.broker.queue.moving import compat, pieces, state_stream
+from raftq.broker.queue.moving import pieces, state_stream
 from raftq.broker.queue.moving.shift import DueTimeShift
 from raftq.broker.queue.state.export import DetachedPartition
 from raftq.broker.queue.structures.chunks import run
@@ -85,7 +85,6 @@ class SavedSource:
         self._queue = queue
         self._number = number
         self._damage = damage
-        self._importing_level = 0
         """The feature level that the target has reported during the import."""
         self._saved = queue.partitions[number]
         # A piece is an object with a range of the partition's batches.
@@ -107,7 +106,6 @@ class SavedSource:
         if request["do"] == ops.EXPORT_BATCHES.name:
             return {**await self._batches(request["start"]), "source_level": FEATURE_LEVEL}
         if request["do"] == ops.EXPORT_STATE.name:
-            self._importing_level = request.get("level", 0)
             return await self._state(request["stream"], request["position"])
         assert request["do"] == ops.FENCE_PARTITION.name, "a copy sends nothing else to its source"
         return {}
@@ -125,7 +123,6 @@ class SavedSource:
             # A negative age means that a clock is wrong. The remaining delays are then the better guide.
             self._subtracted = max(await self._target_time() - self._saved.log_time, 0)
             await offload(run, DueTimeShift(-self._subtracted).partition(state.partition))
-        state = compat.for_level(state, self._importing_level)
         return state_stream.encode(state)
 
     def _read_piece(self, piece: SavedPiece) -> bytes:

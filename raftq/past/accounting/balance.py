@@ -8,7 +8,6 @@ The reports of `raftq audit` and `raftq analyze` both open with it.
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from html import escape
 from typing import Any, Final
 
 _NAME_COLUMNS: Final = ("queue", "subscription")
@@ -103,23 +102,6 @@ def text_lines(balances: Sequence[Balance]) -> list[str]:
         ]
         lines.append("  ".join(cells).rstrip())
     return lines
-
-
-def html_table(balances: Sequence[Balance]) -> str:
-    """The same table as HTML, or "". Each cell has the class `number` or `text`."""
-    if not balances:
-        return ""
-    columns, *rows = table_rows(balances)
-    classes = ["number" if is_numeric(column) else "text" for column in columns]
-
-    def table_row(tag: str, cells: Sequence[str]) -> str:
-        elements = (
-            f'<{tag} class="{css_class}">{escape(cell)}</{tag}>' for css_class, cell in zip(classes, cells, strict=True)
-        )
-        return f"<tr>{''.join(elements)}</tr>"
-
-    lines = [table_row("th", columns), *(table_row("td", row) for row in rows)]
-    return '<table class="balance">' + "\n".join(lines) + "</table>"
 
 
 def is_numeric(column: str) -> bool:

@@ -9,7 +9,8 @@ from random import Random
 import pytest
 from metadata_driver import all_work, apply, create_groups, do_node_work, new_machine, report_of
 
-from raftq.base.limits import FEATURE_LEVEL, LOG_LEVEL, SNAPSHOT_MAX_BYTES
+from raftq.base import levels
+from raftq.base.limits import FEATURE_LEVEL, SNAPSHOT_MAX_BYTES
 from raftq.base.placement.federation import Destination
 from raftq.base.reserved_names import MOVE_LABEL
 from raftq.base.security.records import Account
@@ -28,7 +29,7 @@ WEST = Destination("west", "1" * 32, "raftq://west.invalid:7400")
 
 def secured():
     machine = new_machine()
-    apply(machine, c.ActivateLevel(LOG_LEVEL))
+    apply(machine, c.ActivateLevel(levels.QUEUE_HISTORY.level))
     create_groups(machine)
     apply(machine, c.CreateUser("admin", "v", "first", tuple(n.incarnation for n in machine.nodes())))
     assert machine.is_secured
@@ -73,7 +74,7 @@ def any_command(random, machine):
 
 
 def shown(view):
-    return (view.closed, view.standbys, view.homes, view.placements, view.sized_queues, view.restoring)
+    return (view.closed, view.standbys, view.placements, view.sized_queues, view.restoring)
 
 
 def check_against_rows(machine):
@@ -189,7 +190,7 @@ def test_the_rows_that_a_snapshot_replaces_are_freed_in_steps():
     assert machine.digest() == digest
 
 
-@pytest.mark.parametrize(("level", "left"), [(LOG_LEVEL, [0]), (FEATURE_LEVEL, [3, 1, 0])])
+@pytest.mark.parametrize(("level", "left"), [(levels.QUEUE_HISTORY.level, [0]), (FEATURE_LEVEL, [3, 1, 0])])
 def test_a_deleted_users_queues_are_released_in_steps_from_level_4(monkeypatch, level, left):
     monkeypatch.setattr("raftq.broker.metadata.shares.FORGOTTEN_AT_ONCE", 2)
     machine = secured()
@@ -218,7 +219,9 @@ def test_the_options_of_all_queues_fit_a_snapshot(monkeypatch):
     for name in "bc":
         assert apply(machine, c.CreateQueue(name, config)).state == "creating"
     for command in c.CreateQueue("d", {}), c.UpdateQueue("b", config | {"paused": True}, 1):
-        assert "a cluster has at most 300 bytes of queue options" in str(apply(machine, command))
+        refusal = apply(machine, command)
+        assert "a cluster has at most 300 bytes of queue options" in str(refusal)
+        assert refusal.reason == "cluster_limit"
     assert apply(machine, c.UpdateQueue("b", {}, 1)).config_version == 2
     assert apply(machine, c.CreateQueue("d", {})).state == "creating"
 

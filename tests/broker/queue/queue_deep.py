@@ -6,7 +6,7 @@ from raftq.base.limits import FEATURE_LEVEL
 from raftq.broker.queue.administration import operations, tick
 from raftq.broker.queue.commands import sweep
 from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.consuming import bulk_expiry, eviction, fairness, overdue, receive_limit, session_commands
+from raftq.broker.queue.consuming import eviction, fairness, overdue, receive_limit, session_commands
 from raftq.broker.queue.ordering import fair, key_fifos, message_groups, per_key, scan_budget
 from raftq.broker.queue.state import retries, sweeps
 from raftq.broker.queue.structures import packed_rows
@@ -46,7 +46,6 @@ def shrink_bounds(monkeypatch):
         (fair, "_INDEXED_PER_WORK", 1),
         (fairness, "CONVERTED_BACK", 4),
         (overdue, "EXPIRED_SPANS_MAX", 3),
-        (bulk_expiry, "ACTIVATING_ENTRIES", 16),
         (receive_limit, "DEAD_SPANS_MAX", 3),
         (eviction, "EVICTED_SPANS", 3),
         (session_commands, "REQUEUE_WORK", 4),

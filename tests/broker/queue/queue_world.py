@@ -11,6 +11,7 @@ from raftq.base import levels
 from raftq.base.batch import encode, encode_stamp
 from raftq.broker.queue import commands
 from raftq.broker.queue.commands import SESSIONLESS
+from raftq.broker.queue.commands.activate import encode_activate_level
 from raftq.broker.queue.commands.commit import encode_commit
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.effects import Available
@@ -195,11 +196,15 @@ class CheckedQueue:
         bounds = tuple(RetentionBound(QUEUE, *bound) for bound in bounds)
         return self.apply(self.machine.release_command(through, chain, bounds))
 
+    def activate(self, rule):
+        """Raises the feature level to that of the rule, unless it is as high."""
+        if not rule.at(self.machine.level):
+            self.apply(encode_activate_level(rule.level))
+
     def release_past(self):
         """Passes every message, releases those that are not needed, and finishes the folding."""
         machine = self.machine
-        if header := machine.activation_command(levels.KEPT_FILES):
-            self.apply(header)
+        self.activate(levels.KEPT_FILES)
         bounds = tuple(
             TruncationBound(
                 queue=needs.queue,

@@ -12,13 +12,11 @@ from queue_world import DEFAULT, QUEUE, SECOND, offsets
 from raftq.base import levels
 from raftq.base.batch import dedup_hash, encode
 from raftq.base.endings import KEY_DELETED
-from raftq.broker.queue.administration import operations
 from raftq.broker.queue.commands import SESSIONLESS
 from raftq.broker.queue.commands.forward import DeadLetterShipment, encode_forward
 from raftq.broker.queue.commands.offsets import encode_cancel
 from raftq.broker.queue.commands.removal import encode_remove_messages
 from raftq.broker.queue.commands.sweep import PURGE, PURGE_DEAD, REDRIVE
-from raftq.broker.queue.consuming import bulk_expiry
 from raftq.broker.queue.replies import Published, Subscribed
 from raftq.errors import Busy, QueueFull
 
@@ -225,16 +223,6 @@ def test_messages_in_flight_outlive_their_time_to_live(depth):
     assert (world.stats().settled, world.stats().dead) == (settled, depth - settled)
 
 
-def test_only_many_overdue_expiries_call_for_a_higher_level(depth):
-    world = DeepWorld(level=levels.BULK_EXPIRY.level - 1)
-    world.send(bulk_expiry.ACTIVATING_ENTRIES - 1, expire=world.scattered(30))
-    world.send(depth, expire=world.scattered(60))
-    world.tick(31)
-    assert not bulk_expiry.is_far_behind(world.machine._state)
-    world.tick(30)
-    assert bulk_expiry.is_far_behind(world.machine._state)
-
-
 # --- New subscriptions -----------------------------------------------------------------------------
 
 
@@ -284,7 +272,7 @@ def test_a_subscription_sorts_a_scattered_backlog_by_timestamp(depth):
 def test_a_lower_level_still_refuses_a_scattered_backlog(depth):
     world = DeepWorld("fair", level=levels.SCATTERED_JOINS.level - 1)
     leave_reminders(world, depth)
-    assert operations.is_refused_as_scattered(world.subscribe("billing"))
+    assert "separate ranges of delayed or finished messages" in str(world.subscribe("billing"))
 
 
 @pytest.mark.parametrize("limit", ["max_messages", "max_bytes"])

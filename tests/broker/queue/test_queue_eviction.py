@@ -17,7 +17,6 @@ from raftq.log.machine import Admitted, DuplicateOf, Later
 @pytest.fixture(autouse=True)
 def small_tables(monkeypatch):
     monkeypatch.setattr("raftq.broker.queue.state.group.MAX_UNNAMED_PRODUCERS", 3)
-    monkeypatch.setattr("raftq.broker.queue.producing.admit.MAX_PRODUCERS", 3)
     monkeypatch.setattr("raftq.broker.queue.administration.operations.MAX_PRODUCERS", 3)
     monkeypatch.setattr("raftq.broker.queue.consuming.session_commands.MAX_SESSIONS", 3)
 
@@ -38,8 +37,9 @@ def opening(producer, opener):
 
 def test_activation_unblocks_a_table_that_filled_at_level_1():
     world = CheckedQueue()
-    replies = [send(world, producer, times=NOON) for producer in range(1, 5)]
-    assert isinstance(replies[-1], Busy)
+    for producer in range(1, 4):
+        send(world, producer, times=NOON)
+    assert isinstance(world.apply(opening(4, opener=4)), Busy)
     activated(world)
     assert all(isinstance(send(world, producer), Published) for producer in range(4, 20))
     assert isinstance(send(world, 1, times=NOON), DuplicateOf)

@@ -102,7 +102,7 @@ def test_folding_takes_steps_that_a_restored_replica_continues(monkeypatch):
     world, client = behind_a_dead_letter(**CHURNED)
     churn(world, client, 12)
     monkeypatch.setattr(tick, "STEP_WORK", 4)
-    world.apply(world.machine.activation_command(levels.KEPT_FILES))
+    world.activate(levels.KEPT_FILES)
     world.apply(
         world.machine.release_past_command(
             3, CHAIN, (TruncationBound(QUEUE, partition=0, offset=0, passed=99, arrival=0),)
@@ -206,7 +206,7 @@ def test_a_passed_backlog_folds_once_it_is_drained(monkeypatch):
 def test_duplicates_stay_on_record_within_the_audit_retention():
     world, client = behind_a_dead_letter(**CHURNED)
     churn(world, client, 3)
-    world.apply(world.machine.activation_command(levels.KEPT_FILES))
+    world.activate(levels.KEPT_FILES)
     for audit_from, repeated, recorded_from in (0, [2, 6, 10], 0), (9, [10], 7), (13, [], 11):
         bound = TruncationBound(QUEUE, partition=0, offset=0, passed=13, arrival=0, audit_from=audit_from)
         world.apply(world.machine.release_past_command(3, CHAIN, (bound,)))
@@ -215,13 +215,12 @@ def test_duplicates_stay_on_record_within_the_audit_retention():
         assert (offsets(*page["repeated"]), page["recorded_from"]) == (repeated, recorded_from)
 
 
-def test_an_idle_partition_drops_its_expired_dedup_ids(monkeypatch):
+def test_an_idle_partition_drops_its_expired_dedup_ids():
     world = CheckedQueue(dedup_window=100)
+    world.activate(levels.CLEANUP)
     ids = [b"%16d" % at for at in range(200)]
     world.publish(200, dedup_hashes=ids)
-    assert not stay_idle(world, 300), "so few are not worth a feature level"
-    monkeypatch.setattr(idle_state, "_ACTIVATING_IDS", 200)
-    assert stay_idle(world, 60) == 2
+    assert stay_idle(world, 300) == 1
     assert not world.machine.partitions_of(QUEUE)[0].dedup
     assert not world.publish(200, dedup_hashes=ids).repeated
     assert not stay_idle(world, 99)
@@ -233,7 +232,7 @@ def test_producer_epochs_wrap_and_still_fence():
     (partition,) = world.machine.partitions_of(QUEUE)
     partition.epoch = EPOCH_MAX - 1
     assert world.apply(commands.encode_open_producer(QUEUE, 0, 7, epoch=0, opener=1)).epoch == EPOCH_MAX
-    world.apply(world.machine.cleanup_command(lambda *_: False))
+    world.activate(levels.CLEANUP)
     assert world.apply(commands.encode_open_producer(QUEUE, 0, 7, epoch=EPOCH_MAX, opener=2)).epoch == 1
     assert isinstance(world.publish(producer=7, epoch=EPOCH_MAX), ProducerFenced)
     assert world.publish(producer=7, epoch=1).base_offset == 0
@@ -243,6 +242,7 @@ def test_producer_epochs_wrap_and_still_fence():
 def test_deleted_queues_and_subscriptions_leave_nothing(monkeypatch):
     monkeypatch.setattr(cleanup, "ROWS_MAX", 64)
     world = CheckedQueue(partitions=2)
+    world.activate(levels.CLEANUP)
     client, state = Client(world), world.machine._state
     world.publish()
     for queue in range(2, 400, 2):
@@ -251,7 +251,7 @@ def test_deleted_queues_and_subscriptions_leave_nothing(monkeypatch):
         client.take(subscription=f"s{queue}")
         world.operate(commands.encode_unsubscribe, subscription=f"s{queue}")
         if header := world.machine.cleanup_command(lambda first, last: not first <= 101 <= last):
-            assert queue > 64
+            assert queue >= cleanup.ROWS_MIN
             world.apply(header)
     assert len(state.shared.dropped) + len(state.shared.rotation) < 3 * cleanup.ROWS_MIN
     assert all(state.was_dropped(queue, 0) for queue in range(2, 400, 2))

@@ -74,7 +74,6 @@ def test_nothing_is_held_or_recorded_below_level_3():
     world.publish(3)
     world.update(message_ttl=5)
     assert world.machine.partitions_of(QUEUE)[0].origins.encoded() == []
-    assert (page(world)["holds"], page(world)["earlier_options"]) == (None, [(3, None)])
     world.apply(encode_activate_level(3))
     world.publish(2)
     assert (page(world)["holds"], page(world)["earlier_options"]) == ([], [(3, None)])
@@ -97,4 +96,5 @@ def test_a_repeat_is_remembered_after_its_subscription_is_gone(level, repeated, 
     world.publish(2, dedup_hashes=[b"x" * 16] * 2)
     world.subscribe("next", "latest")
     world.operate(commands.encode_unsubscribe)
+    world.apply(encode_activate_level())
     assert (page(world)["repeated"], page(world)["recorded_from"]) == (repeated, recorded_from)

@@ -10,7 +10,6 @@ from queue_keyed import keyed_log, observed
 from queue_large import HOUR, Unchecked, most_calls_in_a_step, run_ticks
 from queue_world import DEFAULT, QUEUE, SECOND, Client, copy_of, offsets, replay
 
-from raftq.base import levels
 from raftq.base.batch import encode
 from raftq.broker.queue import commands
 from raftq.broker.queue.commands import sweep
@@ -142,8 +141,6 @@ def test_the_level_frees_a_message_that_an_earlier_redrive_stranded(kind, later,
         assert world.sweep(sweep.REDRIVE) == 2
         assert world.client.receive() == []
         following = world.send(later)
-    for machine in world.machine, copy_of(world.machine):
-        assert machine.needed_rule() is levels.FULL_KEY_SCANS
     world.apply(encode_activate_level(8))
     assert world.consume() == stranded + following
 
@@ -158,7 +155,6 @@ def test_a_stranded_message_is_freed_in_the_group_that_it_moves_to(level):
     assert not source.machine.has_ready(QUEUE, DEFAULT)
     Transfer(1, source, target, QUEUE).run()
     if level == 7:
-        assert target.machine.needed_rule() is levels.FULL_KEY_SCANS
         target.send(encode_activate_level(8))
     target.restart()
     assert offsets(*Client(SimpleNamespace(apply=target.send)).take().ranges) == [0]
@@ -250,12 +246,11 @@ def test_the_work_of_a_command_or_query_does_not_grow_with_the_backlog(prioritie
 
 
 @pytest.mark.parametrize("situation", ["scheduled", "hot key", "priorities", "dead on arrival"])
-def test_a_group_needs_the_level_once_it_could_miss_a_message(situation):
+def test_the_level_finds_a_message_that_a_lower_one_could_miss(situation):
     world = DeepWorld("key", level=3, priorities=2, on_expiry="dead_letter")
     ordinary = {"priorities": lambda _: 0}
     world.send(30, **ordinary)
     world.consume()
-    assert world.machine.needed_rule() is None
     if situation == "scheduled":
         world.send(20, due=world.scattered(DAY), **ordinary)
     elif situation == "hot key":
@@ -265,22 +260,17 @@ def test_a_group_needs_the_level_once_it_could_miss_a_message(situation):
     elif situation == "priorities":
         world.send(20, **ordinary)
         world.client.take(1)
-        assert world.machine.needed_rule() is None
     (wanted,) = world.send(
         priorities=lambda _: int(situation == "priorities"),
         expire=lambda _: world.now - 1 if situation == "dead on arrival" else 0,
     )
-    for machine in world.machine, copy_of(world.machine):
-        assert machine.needed_rule() is levels.FULL_KEY_SCANS
     world.apply(encode_activate_level(8))
     world.sweep(sweep.REDRIVE)
     assert world.next_offset() == wanted
-    assert world.machine.needed_rule() is None
 
 
 @pytest.mark.parametrize("kind", ["priorities", "fair-key", "sqs-fifo"])
-def test_other_kinds_of_queues_leave_the_level_alone(kind):
+def test_other_kinds_of_queues_miss_nothing_at_a_lower_level(kind):
     world = DeepWorld(kind, level=3)
     world.send(40, due=world.scattered(DAY))
     assert world.send() == world.consume()
-    assert world.machine.needed_rule() is None

@@ -378,7 +378,7 @@ def test_expiring_offsets_spares_dead_letters_and_lets_deliveries_be_acked():
 @means("`keep_last`, `delete_key`", "subscriptions")
 def test_subscriptions_lose_removed_messages_as_they_do_expired_ones():
     world = CheckedQueue(configure=False)
-    world.apply(world.machine.activation_command(levels.REMOVAL))
+    world.activate(levels.REMOVAL)
     world.configure(retain="log", index_keys=True)
     client = Client(world)
     world.publish(4, keys=[b"a"] * 4)

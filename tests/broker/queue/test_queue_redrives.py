@@ -2,7 +2,7 @@
 
 import pytest
 from queue_groups import Clock, Group, Transfer
-from queue_world import NOON, QUEUE, SECOND, CheckedQueue, Client, all_bytes, copy_of, offsets
+from queue_world import NOON, QUEUE, SECOND, CheckedQueue, Client, copy_of, offsets
 
 from raftq.base.batch import encode
 from raftq.base.endings import KEY_DELETED
@@ -165,20 +165,17 @@ def test_a_deletion_after_the_redrive_ends_the_message(floor, is_in_flight):
     assert received(client) == [1, 2, 3, 4]
 
 
-def captured(world, level):
+def captured(world):
     captures = backups.BackupCaptures(world.machine._state)
-    captures.add(partition_of(world), NOON, level=level)
+    captures.add(partition_of(world), NOON)
     return b"".join(captures.stream(partition_of(world)))
 
 
-def test_a_copy_for_level_8_has_the_bytes_of_a_group_at_level_8():
-    worlds = {level: expired_in_flight_elsewhere(level)[0] for level in (8, 9)}
-    for world in worlds.values():
-        redrive(world)
-    snapshot = all_bytes(worlds[9].machine)
-    assert captured(worlds[9], 8) == captured(worlds[8], 8)
-    assert state_stream.needed_level([captured(worlds[9], 9)]) == 9
-    assert all_bytes(worlds[9].machine) == snapshot
+@pytest.mark.parametrize(("level", "needed"), [(8, 1), (9, 9), (10, 9)])
+def test_a_copy_with_a_spared_message_needs_level_9(level, needed):
+    world, *_ = expired_in_flight_elsewhere(level)
+    redrive(world)
+    assert state_stream.needed_level([captured(world)]) == state_stream.level_for(partition_of(world)) == needed
 
 
 @pytest.mark.parametrize(("before", "level", "first"), [(8, 8, 0), (8, 9, 2), (9, 9, 2)])
@@ -191,8 +188,7 @@ def test_a_trimmed_dead_letter_stays_trimmed_when_its_log_becomes_a_queue(before
     assert world.partition().first_offset == first
     world.subscribe("later")
     assert (0 in received(client, subscription="later")) == (first == 0)
-    assert backups.decoded([captured(world, 9)]).partition.bounds.floor == first
-    assert backups.decoded([captured(world, 8)]).partition.bounds.floor == 0
+    assert backups.decoded([captured(world)]).partition.bounds.floor == first
 
 
 def move_with_redriven_message(target_level):

@@ -46,7 +46,7 @@ ORDERINGS = [
 
 def log_with(**options):
     world = CheckedQueue(configure=False)
-    world.apply(world.machine.activation_command(levels.REMOVAL))
+    world.activate(levels.REMOVAL)
     world.configure(**{"retain": "log", "index_keys": True, **options})
     return world
 

@@ -1,6 +1,6 @@
 """A subscription's balance as JSON, text and HTML."""
 
-from raftq.past.accounting.balance import Balance, html_table, text_lines, totals
+from raftq.past.accounting.balance import Balance, text_lines, totals
 
 ORDERS = Balance(7, "default", "orders", stored=1_200, acknowledged=1_190, dead=4, waiting=6)
 
@@ -42,8 +42,3 @@ def test_the_text_has_rare_columns_only_if_a_row_needs_them():
     headings, _, row = text_lines([ORDERS, compacted])
     assert headings.endswith("waiting  unchecked  discarded as")
     assert row.split() == ["id", "9", "default", "5", "0", "0", "2", "0", "3", "expired", "2"]
-
-
-def test_names_stay_text_in_html():
-    assert "&lt;b&gt;" in html_table([Balance(1, "<b>")])
-    assert html_table([]) == ""

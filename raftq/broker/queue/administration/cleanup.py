@@ -3,50 +3,40 @@
 Two tables would otherwise grow for ever: the ids of deleted partitions (`SharedState.dropped`), and each
 subscription's round-robin position (`SharedState.rotation`). A group sees only some queue ids, so its deleted
 partitions form separate ranges. CLEAN_UP joins them across the ids that the metadata has deleted.
-
-Older audit tools cannot follow a log at the feature level that this needs. So a group activates it only after
-thousands of deletions, or when producer epochs are half used up.
 """
 
 from collections.abc import Callable
 from itertools import pairwise
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.ids import Partition, QueueId
 from raftq.base.limits import MAX_PARTITIONS
 from raftq.broker.queue.administration import idle_state
 from raftq.broker.queue.commands.cleanup import CleanUp, encode_clean_up
 from raftq.broker.queue.effects import Result
-from raftq.broker.queue.feature_level import activation_command
 from raftq.broker.queue.state.group import QueueGroupState, partition_key
 from raftq.log.machine import Applied, Meta
 
 ROWS_MIN: Final = 32
 """Fewer unused rows are not worth a command."""
 ROWS_MAX: Final = 4_096
-"""The ranges that one command joins. As many unused rows justify activating the feature level."""
+"""The ranges that one command joins."""
 
 AreDeleted = Callable[[QueueId, QueueId], bool]
 """Whether all queues from the first id through the second are deleted."""
 
 
 def next_command(state: QueueGroupState, are_deleted: AreDeleted) -> bytes | None:
-    """Return the command that the leader should propose, if any. The cluster must support `levels.CLEANUP`."""
+    """Return the command that the leader should propose, if any."""
     shared = state.shared
-    if state.lacks_epochs and not state.has(levels.CLEANUP):
-        return activation_command(state, levels.CLEANUP)
     rows = len(shared.dropped) + len(shared.rotation)
-    least = ROWS_MIN if state.has(levels.CLEANUP) else ROWS_MAX
     state.rows_checked = min(state.rows_checked, rows)
-    if rows < max(least, state.rows_checked + max(ROWS_MIN, rows // 8)):
+    if rows < state.rows_checked + max(ROWS_MIN, rows // 8):
         return None
     runs, joined = _deleted_runs(state, are_deleted)
-    if joined + len(_unused_rotations(state)) < least:
+    if joined + len(_unused_rotations(state)) < ROWS_MIN:
         state.rows_checked = rows
         return None
-    if not state.has(levels.CLEANUP):
-        return activation_command(state, levels.CLEANUP)
     return encode_clean_up(CleanUp(tuple(runs)))
 
 

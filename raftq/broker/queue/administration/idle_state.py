@@ -7,12 +7,10 @@ CLEAN_UP. It searches in rounds, a bounded part at a time.
 
 from typing import Final
 
-from raftq.base import levels
 from raftq.base.ids import Offset
 from raftq.base.limits import SECOND
 from raftq.broker.queue.administration import folding
 from raftq.broker.queue.commands.cleanup import CleanUp, encode_clean_up
-from raftq.broker.queue.feature_level import activation_command
 from raftq.broker.queue.state.activity import IDS_MIN
 from raftq.broker.queue.state.dedup import DedupIndex
 from raftq.broker.queue.state.group import QueueGroupState
@@ -22,8 +20,6 @@ from raftq.log.machine import RetentionBound
 _ROUND_MICROS: Final = 10 * SECOND
 _RETRY_MICROS: Final = 60 * SECOND
 """Expired ids stay this long, because the response to a retried send names its duplicates."""
-_ACTIVATING_IDS: Final = 250_000
-"""This many expired ids in a group justify activating `levels.CLEANUP`."""
 _SEARCHED_RECORDS: Final = 400
 _STEP_WORK: Final = 200
 _SEARCH_WORK: Final = 50
@@ -36,18 +32,16 @@ class IdleScan:
     def __init__(self) -> None:
         self._round: list[tuple[int, int]] = []
         self._next_round = 0
-        self._expired_ids = 0
         self._offsets: dict[tuple[int, int], int] = {}
         """Where the search continues in the partitions that need several rounds."""
 
     def next_command(self, state: QueueGroupState, now: int) -> bytes | None:
-        """Search further, and return a command to propose, if any. The cluster must support `levels.CLEANUP`."""
+        """Search further, and return a command to propose, if any."""
         if not self._round and now >= self._next_round:
             # A resting partition is idle, and left out of other periodic work.
             self._round = [*state.activity.active, *state.activity.resting_with_ids]
             self._next_round = now + _ROUND_MICROS
             self._offsets = {key: at for key, at in self._offsets.items() if key in state.partitions}
-            self._expired_ids = 0
         found, work = [], 0
         while self._round and work < _STEP_WORK:
             work += 1
@@ -58,15 +52,9 @@ class IdleScan:
             if partition.bounds.has_passed_needed:
                 first, self._offsets[key] = folding.search(partition, start, now, _SEARCHED_RECORDS)
                 work += _SEARCH_WORK
-            self._expired_ids += (ids := _expired_ids(partition, now))
-            if ids or first is not None:
+            if _expired_ids(partition, now) or first is not None:
                 found.append(RetentionBound(partition.queue, partition.number, Offset(first or 0)))
-        if not found:
-            return None
-        if state.has(levels.CLEANUP):
-            return encode_clean_up(CleanUp((), tuple(found)))
-        is_worthwhile = self._expired_ids >= _ACTIVATING_IDS
-        return activation_command(state, levels.CLEANUP) if is_worthwhile else None
+        return encode_clean_up(CleanUp((), tuple(found))) if found else None
 
 
 def _expired_ids(partition: Partition, now: int) -> int:

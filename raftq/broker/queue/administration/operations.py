@@ -94,7 +94,6 @@ SORTED_AT_ONCE = 1_000
 """A new subscription with a longer backlog has it sorted by timestamp in steps."""
 _JOINED_AT_ONCE: Final = 500
 """With more separate ranges in its backlog, a new subscription gets them from a sweep (it "joins" in steps)."""
-_SCATTERED: Final = "separate ranges of delayed or finished messages"
 
 
 def configure(state: QueueGroupState, meta: Meta, command: Configure) -> Result[Configured]:
@@ -297,7 +296,7 @@ def subscribe(state: QueueGroupState, meta: Meta, command: Subscribe) -> Result[
         return Applied(
             InvalidArgument(
                 f"queue {command.queue}, partition {command.partition} has over "
-                f"{MAX_SUBSCRIBE_RANGES} {_SCATTERED} from offset "
+                f"{MAX_SUBSCRIBE_RANGES} separate ranges of delayed or finished messages from offset "
                 f"{start} on, over all its subscriptions; subscribe at 'latest' or a later offset, or "
                 "when the backlog has drained"
             )
@@ -308,19 +307,6 @@ def subscribe(state: QueueGroupState, meta: Meta, command: Subscribe) -> Result[
     state.touch(partition)
     _begin(state, meta, partition, Subscription.of(command.queue, command.spec, start))
     return Applied(Subscribed(start), partition.subscriptions[name].available)
-
-
-def is_refused_as_scattered(reply: object) -> bool:
-    """Whether this is the refusal of a subscription that `levels.SCATTERED_JOINS` would allow."""
-    return isinstance(reply, InvalidArgument) and _SCATTERED in str(reply)
-
-
-def has_room_to_join(partition: Partition, command: Subscribe) -> bool:
-    """Whether a new subscription's backlog fits the limits, by the closer bound of `levels.SCATTERED_JOINS`."""
-    start = partition.bounds.earliest
-    if isinstance(command.start, int):
-        start = max(start, command.start)
-    return too_full(partition, *capacity_to_accept(partition, start)) is None
 
 
 def _too_full_to_join(state: QueueGroupState, partition: Partition, start: int) -> QueueFull | None:
@@ -505,7 +491,6 @@ def _advance_epoch(state: QueueGroupState, partition: Partition, fenced: int) ->
     """Advance the partition's epoch. With `levels.CLEANUP` it wraps around, and never repeats the `fenced` one."""
     if not state.has(levels.CLEANUP):
         partition.epoch += 1
-        state.lacks_epochs |= partition.epoch > EPOCH_MAX // 2
         return
     following = partition.epoch % EPOCH_MAX + 1
     partition.epoch = following % EPOCH_MAX + 1 if following == fenced else following

@@ -56,7 +56,7 @@ def _status(standing: queries.Standing | None, partition: Partition, subscriptio
     if standing is None or standing.state == queries.RELEASED:
         return UNKNOWN
     if standing.state == SETTLED:
-        # A copy for an older release (`moving.compat`) lists old messages as settled, whatever their outcome.
+        # A stored copy for feature level 4 or lower lists old messages as settled, whatever their outcome.
         is_guess = partition.arrival and standing.start < partition.origins.since
         return UNKNOWN if is_guess else ACKED
     if standing.state == queries.DISCARDED:

@@ -9,7 +9,6 @@ from heapq import merge
 from itertools import islice
 from typing import Any, Final
 
-from raftq.base import levels
 from raftq.base.endings import (
     CANCELLED,
     FAILURES,
@@ -36,13 +35,13 @@ def is_duplicate(partition: Partition, offset: int) -> bool:
     return any(partition.annulled_for(REPEATED, offset, offset + 1))
 
 
-def _recorded_from(partition: Partition, level: int) -> int:
+def _recorded_from(partition: Partition) -> int:
     """The offset from which `Partition.annulled_for` is complete."""
     starts = [
         max([each.start, *(stop for _, stop in each.discarded_ranges.get(SETTLED_BEFORE, ()))])
         for each in partition.subscriptions.values()
     ]
-    first = min([*starts, partition.origins.since] if levels.ORIGINS.at(level) else starts)
+    first = min([*starts, partition.origins.since])
     return max(first, partition.origins.folded_below)
 
 
@@ -92,11 +91,8 @@ def unsettled(partition: Partition, start: int, shared: SharedState) -> dict[str
         else:
             ranges.append([low, high])
     rows = _subscription_rows(partition, start)
-    start, level = min(start, end), shared.level
+    start = min(start, end)
     cancelled = merge(partition.annulled_for(CANCELLED, start, end), _annulled_in_log(partition, start, end))
-    periods = _periods(partition)
-    if not levels.ORIGINS.at(level) and partition.version > 1:
-        periods = [(end, None)]
     holds = [[name, *hold] for name, hold in partition.holds.items()]
     expiry = partition.timers.next_expiry()
     page = {
@@ -107,12 +103,12 @@ def unsettled(partition: Partition, start: int, shared: SharedState) -> dict[str
         "discarded": list(islice(partition.annulled_everywhere(start, end), _PAGE_RANGES)),
         "cancelled": list(islice(cancelled, _PAGE_RANGES)),
         "repeated": list(islice(partition.annulled_for(REPEATED, start, end), _PAGE_RANGES)),
-        "recorded_from": _recorded_from(partition, level),
+        "recorded_from": _recorded_from(partition),
         "options": publish_options(partition.config),
-        "earlier_options": periods,
+        "earlier_options": _periods(partition),
         "lead": list(shared.lead),
         "next_expiry": None if expiry is None else expiry[0],
-        "holds": holds if levels.MIRROR_HOLDS.at(level) else None,
+        "holds": holds,
         "starts": [[each.name, each.start] for each in subscriptions],
         "subscriptions": rows,
     }

@@ -8,7 +8,6 @@ receives reach them.
 
 from typing import Final
 
-from raftq.base.limits import SECOND
 from raftq.broker.queue.consuming.requeueing import expire
 from raftq.broker.queue.effects import Effect
 from raftq.broker.queue.state.group import QueueGroupState
@@ -17,28 +16,8 @@ from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.broker.queue.structures.spans import MessageSpan, merge_equal
 
-ACTIVATING_ENTRIES = 4_096
-"""This many overdue expiry times in a group delay receives by about a second, which justifies the feature level."""
 OFFSETS_PER_WORK: Final = 4
 """Expiring this many neighbours costs as much as one separate span (a run of adjacent messages)."""
-_RECOUNT_MICROS: Final = SECOND // 2
-"""Counting visits every active partition, which is too much for every entry."""
-
-
-def is_far_behind(state: QueueGroupState) -> bool:
-    """Whether the last tick has left so many expiries overdue that the group needs `levels.BULK_EXPIRY`."""
-    ticked = state.shared.unfinished_tick
-    if not ticked or ticked < state.expiries_counted_at + _RECOUNT_MICROS:
-        return False
-    missing = ACTIVATING_ENTRIES
-    for partition in state.activity.active.values():
-        for schedule, cutoff in partition.timers.expiry_cutoffs(ticked):
-            # A schedule may still list finished messages, which delay nothing.
-            if schedule and (most := min(missing, partition.backlog.messages)):
-                missing -= schedule.count_due(cutoff, most)
-    if missing:
-        state.expiries_counted_at = ticked
-    return not missing
 
 
 def block_around(offset: int, most: int) -> tuple[int, int]:

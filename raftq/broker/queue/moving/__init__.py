@@ -41,5 +41,4 @@ Rules:
     losses                   in a forced recovery, gives up messages that no replica has
     pieces, state_stream     the formats of batches and state; `delta` shortens a standby's states
     totals                   the digest by which an audit compares the two sides
-    compat                   states for backup tools and standbys below feature level 5
 """

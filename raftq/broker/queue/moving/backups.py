@@ -13,13 +13,12 @@ from raftq.base.endings import UNSUBSCRIBED
 from raftq.base.filters.revisions import newest_of_each
 from raftq.base.ids import Index, Micros, QueueId, SessionId, Term
 from raftq.base.ids import Partition as PartitionNumber
-from raftq.base.limits import FEATURE_LEVEL, MAX_STATE_BYTES
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.base.reserved_names import HOLD_PREFIX
 from raftq.broker.queue.administration.operations import end_subscription, forward, has_other_subscription
 from raftq.broker.queue.commands.forward import Forward
 from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
-from raftq.broker.queue.moving import compat, loading, losses, source, state_stream
+from raftq.broker.queue.moving import loading, losses, source, state_stream
 from raftq.broker.queue.state.export import DetachedPartition
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
@@ -35,26 +34,16 @@ class BackupCaptures:
 
     def __init__(self, state: QueueGroupState) -> None:
         self._state = state
-        self._unchanged: dict[object, tuple[DetachedPartition, int]] = {}
-        """The partitions that are still as they were at the cut, each with the feature level to encode it for."""
+        self._unchanged: dict[object, DetachedPartition] = {}
+        """The partitions that are still as they were at the cut."""
         self._streams: dict[object, Iterator[bytes]] = {}
         """The others, whose encoding began before they changed."""
-        self._to_unfold: set[object] = set()
-        """The partitions that are encoded in the format of older releases (`compat`)."""
-        self._spare_bytes = MAX_STATE_BYTES
-        """The bytes that `compat.unfolded` may still add. Beyond that, no group could restore the backup."""
         state.open_snapshots.append(ref(self, state.open_snapshots.remove))
 
-    def add(self, partition: Partition, now: int, *, level: int = FEATURE_LEVEL) -> None:
-        """Include a partition as it is now. `level` is the highest feature level of what will load its state."""
-        # An older release cannot load finished messages that are kept only as totals. Unfolding shows them as settled.
-        if not levels.KEPT_FILES.at(level) and compat.can_unfold(partition):
-            added_bytes = compat.added_bytes(partition)
-            if added_bytes <= self._spare_bytes:
-                self._spare_bytes -= added_bytes
-                self._to_unfold.add(partition)
+    def add(self, partition: Partition, now: int) -> None:
+        """Include a partition as it is now."""
         shared = self._state.shared
-        export = DetachedPartition(
+        self._unchanged[partition] = DetachedPartition(
             partition,
             guests=[],
             holders={},
@@ -64,17 +53,12 @@ class BackupCaptures:
             fenced_at=now,
             unfinished_tick=shared.unfinished_tick,
         )
-        self._unchanged[partition] = (export, level)
 
     def keep(self, item: object) -> None:
         """Capture an item that is about to change, if it belongs to the cut. `QueueGroupState.touch` calls this."""
         if not isinstance(item, Partition) or item not in self._unchanged:
             return
-        export = compat.for_level(*self._unchanged.pop(item))
-        if item in self._to_unfold:
-            self._to_unfold.remove(item)
-            export = export._replace(partition=compat.unfolded(export.partition))
-        stream = state_stream.encode(export)
+        stream = state_stream.encode(self._unchanged.pop(item))
         first = next(stream)  # This step captures the state. The others only encode it.
         self._streams[item] = chain((first,), stream)
 

@@ -6,7 +6,7 @@ The item has the partition and its guests (proxy sessions) as snapshots store th
 which feature level a group needs to load it, so that an older release refuses the state instead of dropping
 part of it:
 
-    6   level 9   the partition `needs_level_9`, unless `compat` has rewritten it for a lower level
+    6   level 9   the partition `needs_level_9`
     5   level 8   it has a subscription whose filter has changed
     4   level 7   it has had a subscription with a filter
     3   level 6   it has removed or forgotten keys, or used erasure
@@ -43,10 +43,8 @@ _CHECKSUM_BYTES: Final = 8
 
 
 def _version_for(partition: Partition) -> int:
-    return 6 if partition.needs_level_9 else _lowest_version(partition)
-
-
-def _lowest_version(partition: Partition) -> int:
+    if partition.needs_level_9:
+        return 6
     if partition.has_changed_filter:
         return 5
     if partition.has_filtered:
@@ -57,21 +55,16 @@ def _lowest_version(partition: Partition) -> int:
 
 
 def level_for(partition: Partition) -> int:
-    """The feature level that the partition's state needs once it is encoded, after `compat.for_level`."""
-    return _RULES[_lowest_version(partition)].level
+    """The feature level that the partition's state needs."""
+    return _RULES[_version_for(partition)].level
 
 
 def needed_level(parts: Iterable[bytes]) -> int:
-    """Return the feature level that an encoded state needs."""
-    return needed_rule(parts).level
-
-
-def needed_rule(parts: Iterable[bytes]) -> levels.Rule:
-    """The newest feature that an encoded state needs. It is `BASE` for data that `decode` refuses."""
+    """Return the feature level that an encoded state needs. It is 1 for data that `decode` refuses."""
     head = bytes(islice(chain.from_iterable(parts), len(_MAGIC) + 1))
     if head[:-1] != _MAGIC:
-        return levels.BASE
-    return _RULES.get(head[-1], levels.BASE)
+        return levels.BASE.level
+    return _RULES.get(head[-1], levels.BASE).level
 
 
 def encode(export: DetachedPartition) -> Iterator[bytes]:

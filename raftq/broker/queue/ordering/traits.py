@@ -15,9 +15,8 @@ from typing import Any, Final, Literal
 
 from raftq.broker.queue.ordering.scan_budget import ScanBudget
 from raftq.broker.queue.ordering.sparse_values import SparseValues, ValueRun
-from raftq.broker.queue.structures import chunks
 from raftq.broker.queue.structures.chunks import SnapshotChunks, Steps
-from raftq.broker.queue.structures.deferred import LazyChunks, array_chunks, byte_chunks, read_bytes
+from raftq.broker.queue.structures.deferred import array_chunks, read_bytes
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.broker.queue.structures.spans import MessageSpan, SpanFields, as_spans, joined
 
@@ -74,32 +73,6 @@ class MessageColumn:
     def encoded(self) -> tuple[Any, ...]:
         folded = [(self._dense, self._sparse.encoded())] if self._sparse else []
         return self._first, array_chunks(self._values, self._dense - self._base), *folded
-
-    @property
-    def folded_bytes(self) -> int:
-        """The size of the folded part in `encoded_unfolded`."""
-        return (self._dense - self._first) * self._values.itemsize
-
-    def encoded_unfolded(self, filler: int) -> tuple[int, SnapshotChunks]:
-        """Encode it as if nothing was folded, with `filler` for the dropped values."""
-        sparse = (self._sparse or SparseValues()).frozen()
-        code = self._values.typecode
-        dense = self._dense
-        step = chunks.CHUNK_BYTES // self._values.itemsize
-        starts = range(self._first, dense, step)
-        rest = array_chunks(self._values, dense - self._base).parts
-
-        def produce() -> Iterator[bytes]:
-            for start in starts:
-                stop = min(start + step, dense)
-                piece = array(code, (filler,)) * (stop - start)
-                for values, base, low, high in sparse.runs(start, stop):
-                    piece[low - start : high - start] = values[low - base : high - base]
-                yield piece.tobytes()
-            yield from rest
-
-        size = self.folded_bytes + self.size - sparse.size
-        return self._first, byte_chunks(LazyChunks(len(starts) + len(rest), produce), size)
 
     def restore(
         self, first: int, values: SnapshotChunks | bytes, folded: tuple[int, SnapshotChunks] | None = None

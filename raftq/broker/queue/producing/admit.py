@@ -29,7 +29,6 @@ Rules:
 from collections import deque
 from collections.abc import Iterable, Sequence
 
-from raftq.base import levels
 from raftq.base.batch import (
     HEADERS,
     KEEPS_AGE,
@@ -51,7 +50,6 @@ from raftq.base.limits import (
     MAX_BATCH_BYTES,
     MAX_FAILED_SPANS,
     MAX_INDEXED_KEYS,
-    MAX_PRODUCERS,
     MAX_TIMED_SPANS,
     PRODUCER_WINDOW,
 )
@@ -85,7 +83,7 @@ from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.join_capacity import capacity_to_join
 from raftq.broker.queue.state.key_versions import KeyVersions
 from raftq.broker.queue.state.partition import Partition
-from raftq.broker.queue.state.producers import AssignedBatch, not_a_retry, out_of_order, possibly_evicted, table_full
+from raftq.broker.queue.state.producers import AssignedBatch, not_a_retry, out_of_order, possibly_evicted
 from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.queue.state.transit import COPYING
 from raftq.errors import RETRY_SOON_SECONDS, Busy, Conflict, InvalidArgument, QueueFull, RaftqError
@@ -118,9 +116,9 @@ class _PartitionTail:
         """Publishes wait for this index; 0 is none."""
 
 
-_ProposedCommand = tuple[Index, _Key, _PartitionTail, int, int, int, int, _ProposedBatch | None, bool]
-"""An unapplied command: index, partition, tail, message count, unwanted messages, bytes, producer id, batch,
-and whether the producer is new to the applied state. A command of `_FENCES` has no messages.
+_ProposedCommand = tuple[Index, _Key, _PartitionTail, int, int, int, int, _ProposedBatch | None]
+"""An unapplied command: index, partition, tail, message count, unwanted messages, bytes, producer id and batch.
+A command of `_FENCES` has no messages.
 """
 
 
@@ -136,7 +134,6 @@ class QueueAdmission:
         "_imported",
         "_in_flight",
         "_log_time",
-        "_new_producers",
         "_queue_names",
         "_state",
         "_state_budget",
@@ -161,7 +158,6 @@ class QueueAdmission:
         """The cost of the filters and markers of the proposal being admitted, in steps of about a microsecond."""
         self._state_budget = StateBudget(state)
         self._log_time = Micros(0)
-        self._new_producers = 0
         self._conditions = ConditionChecker(state)
         self._transactions = Transactions(state)
         self.expiring: dict[QueueId, Index] = {}
@@ -236,7 +232,7 @@ class QueueAdmission:
 
     def _forget(self, command: _ProposedCommand) -> None:
         """Remove an applied or rolled-back command from the overlay."""
-        at, key, tail, messages, unwanted, size, number, batch, is_new = command
+        at, key, tail, messages, unwanted, size, number, batch = command
         tail.in_flight -= 1
         if messages:
             tail.messages -= messages
@@ -245,7 +241,6 @@ class QueueAdmission:
         elif tail.fence == at:
             tail.fence = _NO_INDEX
         if batch is not None:
-            self._new_producers -= is_new
             batches = tail.producers[number]
             if len(batches) > 1:
                 batches.remove(batch)
@@ -335,7 +330,7 @@ class QueueAdmission:
             tail = self._tails[key] = _PartitionTail(partition.next_offset if partition else 0)
         tail.fence = index
         tail.in_flight += 1
-        self._in_flight.append((index, key, tail, 0, 0, 0, 0, None, False))
+        self._in_flight.append((index, key, tail, 0, 0, 0, 0, None))
 
     def _admit_within_budget(self, body: Buffer, index: Index, gap: int) -> Verdict:
         batch = read_header(body)
@@ -432,8 +427,7 @@ class QueueAdmission:
     def _check_size_limit(
         self, count: int, partition: Partition, tail: _PartitionTail | None, size: int
     ) -> Verdict | None:
-        reserves_capacity = partition.bounds.removed or self._state.has(levels.SCATTERED_JOINS)
-        if reserves_capacity and _may_displace_new_subscription(count, partition, tail, size):
+        if _may_displace_new_subscription(count, partition, tail, size):
             return Busy(
                 f"queue {partition.queue}, partition {partition.number} may need its room for the "
                 "backlog of a new subscription; retry",
@@ -533,18 +527,16 @@ class QueueAdmission:
         tail.unwanted += unwanted
         tail.message_bytes += size
         tail.in_flight += 1
-        number, is_new = batch.producer, False
+        number = batch.producer
         entered: _ProposedBatch | None = None
         if number:
             entered = (batch.sequence, count, base_offset, index, batch.checksum, batch.epoch)
             batches = tail.producers.get(number)
             if batches is None:
                 tail.producers[number] = [entered]
-                is_new = number not in partition.producers
-                self._new_producers += is_new
             else:
                 batches.append(entered)
-        self._in_flight.append((index, key, tail, count, unwanted, size, number, entered, is_new))
+        self._in_flight.append((index, key, tail, count, unwanted, size, number, entered))
         return encode_stamp(
             batch.queue, batch.partition, base_offset, count, partition.arrival, has_markers=has_markers
         )
@@ -576,11 +568,7 @@ class QueueAdmission:
         # It could be a retry by a producer that was evicted from the full table.
         if batch.max_time <= partition.evicted.max_time(self._log_time):
             return possibly_evicted(batch)
-        refused = out_of_order(batch, None, 0)
-        is_full = self._state.producers + self._new_producers >= MAX_PRODUCERS
-        if refused is None and is_full and not self._state.has(levels.EVICTION):
-            return table_full(MAX_PRODUCERS)
-        return refused
+        return out_of_order(batch, None, 0)
 
     def _check_producer(
         self, batch: Header, body: Buffer, partition: Partition, tail: _PartitionTail | None, gap: int = 0

@@ -131,10 +131,8 @@ class QueueGroupState:
         "apply_cost",
         "crowded",
         "deadlines",
-        "expiries_counted_at",
         "guests",
         "journal",
-        "lacks_epochs",
         "open_snapshots",
         "partitions",
         "producer_holdings",
@@ -155,12 +153,8 @@ class QueueGroupState:
         self.shared = SharedState()
         self.apply_cost = 0
         """Work done since the last `take_apply_cost`; see `Costed`. Not replicated."""
-        self.lacks_epochs = False
-        """Whether a partition has used half of its producer epochs. Not replicated."""
         self.rows_checked = 0
         """The rows of `SharedState` when the leader last found too few unused for a CLEAN_UP. Not replicated."""
-        self.expiries_counted_at = 0
-        """The log time at which the leader last found few expiries overdue. Not replicated."""
         self.journal: list[MessageChange] | None = None
         """The events of messages, recorded only while a log is replayed for inspection."""
         self.partitions: dict[tuple[int, int], Partition] = {}

@@ -28,7 +28,6 @@ field, computes with a boundary or combines sets. A rule that was copied elsewhe
 """
 
 from collections.abc import Iterable, Iterator
-from copy import copy
 
 from raftq.broker.queue.state import empties
 from raftq.broker.queue.structures.message_bytes import MessageBytes
@@ -332,20 +331,6 @@ class OffsetBounds:
         self.folded.include(start, stop)
         start, stop = self.folded.range_of(start)
         return max(start, self.needed_from), stop
-
-    def unfolded(self) -> "OffsetBounds":
-        """A view for encoding, in which nothing was ever folded or lost."""
-        view = copy(self)
-        view.is_folded = False
-        view.folded = view.lost = empties.RANGES
-        return view
-
-    def below_level_9(self, annulled: Iterable[tuple[int, int]]) -> "OffsetBounds":
-        """A view for encoding, in which only these messages are annulled, and only a log has a floor."""
-        view = copy(self)
-        view.floor = self.floor if self.is_log else 0
-        view.annulled = union(annulled)
-        return view
 
     # Coarsening `MessageBytes` changes the estimated size of a range, which `removed_bytes` must follow.
 

@@ -276,7 +276,7 @@ class Partition:
 
     @property
     def needs_level_9(self) -> bool:
-        """Whether a group below feature level 9 can import it only as `moving.compat` rewrites it."""
+        """Whether only a group with `levels.SPARED_REDRIVES` and `levels.LASTING_FLOORS` can import it."""
         return self.bounds.has_lasting_floor or any(each.spared for each in self.subscriptions.values())
 
     @property

@@ -14,18 +14,6 @@ from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.queue.structures.ranges import union
 
 
-def is_at_risk(partition: Partition, subscription: Subscription) -> bool:
-    """Whether a message is stranded, or would be by a redrive."""
-    ready_queue = subscription.ready_queue
-    if not isinstance(ready_queue, PerKeyQueue):
-        return False
-    end = partition.next_offset
-    if ready_queue.last < end and subscription.dead.any_in(ready_queue.last, end):
-        return True
-    # `unscanned` is too slow to count after every entry. This bound is exact once the scan has caught up.
-    return _outside_fifos(subscription, ready_queue) > ready_queue.last - ready_queue.first
-
-
 def recover(partition: Partition) -> None:
     """Enqueue the stranded messages of a partition as it reaches feature level 8. Call `touch` on it first."""
     for subscription in partition.subscriptions.values():

@@ -128,4 +128,5 @@ class TransitRecord:
         return Busy(
             f"partition {self.number} of queue {self.queue} is moving to another group; retry",
             retry_after=MOVING_RETRY_SECONDS,
+            reason="moving",
         )

@@ -133,11 +133,6 @@ class OffsetSchedule:
     def _due_rows(self, start: int, stop: int, time: int) -> list[Integers]:
         return [row for row in self._by_offset.overlapping(start, stop) if row[_DUE] <= time]
 
-    def count_due(self, time: int, most: int) -> int:
-        """The number of entries that are due at `time`. It stops counting at `most`."""
-        due = takewhile((time + 1,).__gt__, self._by_time)
-        return len(list(islice(due, most)))
-
     def first(self) -> Entry | None:
         row = self._by_time.first()
         if row is None:
