@@ -102,7 +102,7 @@ def create(tables: Tables, command: CreateQueue) -> QueueReply:
     )
     base = tables.queue_named(command.config.get("colocate_with") or "")
     if base is not None and base.placement:  # `placement` counts the moves of its partitions.
-        # Clients that know only the original groups (`homes`) must find the two queues colocated.
+        # Nothing reads the original groups, but they are replicated state.
         queue = replace(queue, placement=1, first_groups=base.homes)
     tables.next_queue = QueueId(tables.next_queue + 1)
     departures.name_reused(tables, queue.name)

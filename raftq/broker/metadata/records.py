@@ -259,10 +259,9 @@ class Queue(Struct, frozen=True, array_like=True):
 
     @property
     def homes(self) -> tuple[GroupId, ...]:
-        """The original group of each partition, where clients that do not follow moves look for it.
+        """The original group of each partition. Only `first_groups` depends on it, which snapshots store.
 
-        It never changes. A partition that was added in the group of a moved one shares that one's original
-        group, which such clients already poll.
+        It never changes. A partition that was added in the group of a moved one shares that one's original group.
         """
         first = self.first_groups
         if not first:

@@ -165,7 +165,6 @@ class Group:
         delays: DelayMonitor,  # The node's measurements of its disk and links.
         background: BackgroundAllowance,  # Time slices for background jobs.
         copy_lock: CopyLock,  # One group at a time copies old messages out of its log.
-        node_level: Callable[[], int],  # The feature level that the nodes have agreed on.
         may_vote: bool = True,
         tuning: Tuning = DEFAULT_TUNING,
         hooks: GroupHooks | None = None,
@@ -200,7 +199,7 @@ class Group:
         log.on_failure = self._on_failure
         self._start_proposals()
         loader = self._start_machine(budget, tuning)
-        self._start_maintenance(environment, send_repair, budget, loader, tuning, copy_lock, node_level)
+        self._start_maintenance(environment, send_repair, budget, loader, tuning, copy_lock)
         may_vote = may_vote and not log.is_amnesiac  # It lost state, so it may have voted already.
         self.raft: Raft = self._make_core(log.state, environment.entropy.below, may_vote=may_vote)
         self.raft.recall_commit(log.commit_index, log.commit_chain)
@@ -233,7 +232,6 @@ class Group:
         loader: SnapshotLoader,
         tuning: Tuning,
         copy_lock: CopyLock,
-        node_level: Callable[[], int],
     ) -> None:
         propose = self._propose_internal
         snapshot_soon = self.snapshotter.take_soon
@@ -251,7 +249,7 @@ class Group:
             finish_snapshot=loader.finish,
         )
         reclaimer = SpaceReclaimer(self, self._clock, tuning, propose=propose, snapshot_soon=snapshot_soon)
-        retention = ReplicaRetention(self, self._clock, tuning, propose, reclaimer, copy_lock, node_level)
+        retention = ReplicaRetention(self, self._clock, tuning, propose, reclaimer, copy_lock)
         checker = SnapshotChecker(
             self, snapshot_now=self.snapshotter.take_now, transfer_leadership=self._transfer_to_any
         )

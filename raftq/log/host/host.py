@@ -260,7 +260,6 @@ class Host:
             delays=self.delays,
             background=self.background,
             copy_lock=self._copy_lock,
-            node_level=lambda: self.identity.level,
             may_vote=may_vote,
             tuning=self._tuning,
             hooks=self._hooks,

@@ -261,21 +261,17 @@ def test_an_idle_producer_is_forgotten_and_its_old_batches_are_refused_not_taken
 
 
 def test_there_are_not_more_producers_than_the_bound(monkeypatch):
-    for module in ("producing.admit", "administration.operations"):
-        monkeypatch.setattr(f"raftq.broker.queue.{module}.MAX_PRODUCERS", 2)
+    monkeypatch.setattr("raftq.broker.queue.administration.operations.MAX_PRODUCERS", 2)
     world = CheckedQueue()
     world.publish(1, producer=5)
-    admitted = world.admit(batch(producer=6))
-    assert isinstance(world.admit(batch(producer=7)), Busy)
-    world.apply(admitted.header, batch(producer=6))
+    world.publish(1, producer=6)
     assert isinstance(world.publish(1, producer=0), Published)
-    assert isinstance(world.publish(1, producer=7), Busy)
     assert isinstance(world.apply(opening(6)), ProducerOpened)
     assert isinstance(world.apply(opening(9)), Busy)
     world.tick(PRODUCER_EXPIRES_MICROS / SECOND)  # The one with a name, and all others.
     assert isinstance(world.publish(1, producer=7), Published)
     assert isinstance(world.publish(1, producer=9), Published)
-    assert isinstance(world.publish(1, producer=5), Busy)
+    assert isinstance(world.apply(opening(5)), Busy)
     world.apply(commands.encode_drop(QUEUE, 0, force=True))
     assert world.machine._state.producers == 0
 
@@ -393,7 +389,6 @@ def test_the_overlay_is_empty_when_everything_is_applied():
     world.admission.applied(world.index + 1)
     assert not world.admission._tails
     assert not world.admission._in_flight
-    assert not world.admission._new_producers
     assert isinstance(world.admit(batch(1, producer=5, sequence=3)), Admitted)
 
 

@@ -127,8 +127,17 @@ def test_a_backlog_that_is_kept_whole_shrinks_once_it_is_consumed():
         world.carry_out(check_dead_letters)
 
 
-def test_a_batch_whose_first_message_is_live_stays_whole():
+def test_a_batch_whose_first_message_is_live_is_split():
+    firsts = range(0, BATCHES * COUNT, COUNT)
     with ServerCluster("n1", groups=1, tuning=PASSES_ALL) as world:
+        age(world, failed=firsts)
+        world.until(lambda: stored(world) == [(offset, 1) for offset in firsts], 30)
+        letters = world.carry_out(lambda client: client.dead_letters("jobs"))
+        assert [each.body for each in letters] == list(map(body, firsts))
+
+
+def test_at_level_9_a_batch_whose_first_message_is_live_stays_whole():
+    with ServerCluster("n1", groups=1, tuning=PASSES_ALL, max_feature_level=9) as world:
         age(world, failed=range(0, BATCHES * COUNT, COUNT))
         world.until(lambda: stored(world) == WHOLE, 30)
         world.run(3)
@@ -180,13 +189,16 @@ def test_a_hold_inside_a_batch_keeps_the_rest_of_it():
 
 
 @pytest.mark.parametrize("is_split_peer_first", [True, False])
-def test_a_repair_from_a_split_and_a_whole_peer_stores_each_message_once(is_split_peer_first):
+def test_a_repair_from_a_split_and_a_whole_peer_stores_each_message_once(is_split_peer_first, monkeypatch):
     with ServerCluster(groups=1, tuning=PASSES_ALL) as world:
         leader = world.leader(1)
         follower, victim = (name for name in world.names if name != leader)
         # A repair asks the leader last.
         whole_peer = leader if is_split_peer_first else follower
-        world.group(whole_peer, 1).log.kept.may_split = lambda: False
+        whole_store, policy_of = world.group(whole_peer, 1).log.kept, splitting.policy_of
+        monkeypatch.setattr(
+            splitting, "policy_of", lambda store, key: policy_of(store, key)._replace(splits=store is not whole_store)
+        )
         age(world, audit_retention=1)
         expected = {name: WHOLE if name == whole_peer else SINGLES for name in world.names}
         world.until(lambda: all(stored(world, name) == expected[name] for name in expected), 30)

@@ -73,7 +73,6 @@ class Replica:
             sizes=Sizes(),
         )
         self.store.machine = self
-        self.store.may_split = lambda: True
 
     def kept_of(self, queue, partition):
         return self.kept
@@ -166,14 +165,12 @@ def test_a_mostly_dead_batch_is_split(compression, when):
     assert not replica.merge()
 
 
-@pytest.mark.parametrize(("live", "may_split"), [([0, 5], True), (range(5, 15), True), ([5], False)], ids=str)
-def test_a_batch_stays_whole_and_is_not_rewritten(live, may_split):
+@pytest.mark.parametrize("live", [[0, 5], range(5, 15)], ids=str)
+def test_a_batch_stays_whole_and_is_not_rewritten(live):
     replica = Replica(live)
-    replica.store.may_split = lambda: may_split
     replica.copy(batch_at(0))
     assert replica.read() == [batch_at(0)]
     replica.open()
-    replica.store.may_split = lambda: may_split
     assert not replica.merge()
 
 

@@ -24,7 +24,6 @@ Read `deliver`, `settle` and `requeueing` first. Imports go downwards only.
     lease_changes, leases           deliveries without a session
     session_commands                a session opens, reconnects or disconnects
     predictions                     the replies that a leader can tell before it applies a command
-    preview                         the order of a subscription's next messages
     deliver, numbering              DELIVER; applying each command of a session only once
     bulk_expiry                     expiring many overdue messages at once
     limited                         how many messages a receive may take from each partition

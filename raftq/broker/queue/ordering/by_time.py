@@ -135,11 +135,6 @@ class TimestampQueue:
         span, _, _, _ = read_row(_untimed(self._by_time.first()))
         return span
 
-    def upcoming(self) -> Iterator[MessageSpan]:
-        """Yield the deliverable spans in delivery order, without taking them."""
-        if self.deliverable:
-            yield from _spans(map(_untimed, self._by_time))
-
     def take_head(self, stop: int) -> None:
         start, _ = bounds(_untimed(self._by_time.first()))
         self.take(stop - start, [])

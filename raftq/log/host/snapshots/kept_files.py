@@ -4,7 +4,7 @@ One old dead letter must not keep the whole log on disk, so a truncation may go 
 module copies such messages out of the log's oldest file, and only then deletes that file. It also merges
 kept files that have dead batches (acknowledged, and too old for audits), and saves their manifest.
 A job does one merge, one copy and one save. On request, it also rewrites every kept file with a dead message
-(erasure), or splits partly dead batches into single messages. `retention.py` runs it.
+(erasure). `retention.py` runs it.
 
 Rules:
 
@@ -27,7 +27,7 @@ from raftq.log.host.history import AuditHistory, complement
 from raftq.log.host.snapshots.truncation import truncation_point
 from raftq.log.host.view import ReplicaView
 from raftq.log.machine import Retaining
-from raftq.log.storage.kept import erasing, merging, sparse
+from raftq.log.storage.kept import erasing, merging
 from raftq.log.storage.kept.format import PlacementKey
 
 _log = logger("raftq.host")
@@ -81,15 +81,6 @@ class KeptErasure:
     """Tells an operator why the last try failed. It is empty if none has."""
 
 
-@dataclass(slots=True)
-class KeptSplit:
-    """The progress of a request to split all kept batches that may be split. It is tried once."""
-
-    has_ended: bool = False
-    blocker: str = ""
-    """Tells a user why it has failed. It is empty if it has not."""
-
-
 class _NewBase(NamedTuple):
     """The last entry that a job deletes, and the chain hash from which the log then continues."""
 
@@ -98,7 +89,7 @@ class _NewBase(NamedTuple):
 
 
 class KeptFileMaintainer:
-    """Copies, merges, erases and splits one replica's kept files, a job at a time, in background time slices."""
+    """Copies, merges and erases one replica's kept files, a job at a time, in background time slices."""
 
     def __init__(self, group: ReplicaView, machine: Retaining, lock: CopyLock) -> None:
         self._group = group
@@ -115,9 +106,6 @@ class KeptFileMaintainer:
         self._repairs_seen = 0
         self._erasure: KeptErasure | None = None
         self._next_erasure = Micros(0)
-        self._split: KeptSplit | None = None
-        """The request that no job has begun yet."""
-        self._split_cutoff = Micros(0)
         self.deadline = NEVER
         self.should_merge = False
         """Callers set this when kept batches may have become dead."""
@@ -130,14 +118,6 @@ class KeptFileMaintainer:
         self._next_erasure = Micros(0)
         self.deadline = min(self.deadline, self._next_step)
         return self._erasure
-
-    def split(self, cutoff: Micros) -> KeptSplit:
-        """Request a split of the kept batches. `cutoff` is a log time that the leader has reached."""
-        if self._split is None:
-            self._split = KeptSplit()
-        self._split_cutoff = max(self._split_cutoff, cutoff)
-        self.deadline = min(self.deadline, self._next_step)
-        return self._split
 
     def tick(self, now: Micros) -> None:
         self._now = now
@@ -189,7 +169,7 @@ class KeptFileMaintainer:
         has_work = store.is_used or self._erasure is not None
         if not has_work or log.needs_snapshot or not log.below.is_replayed():  # Rule 2.
             return NEVER
-        if store.is_unsaved or self._split is not None:
+        if store.is_unsaved:
             return self._next_step
         # `passing` is set from the group's first truncation that goes past needed messages.
         if self._machine.passing is not None and log.compaction.base.index < self._target:
@@ -215,8 +195,6 @@ class KeptFileMaintainer:
             is_saved = yield from self._attempt(store.save())
         if self._erasure is not None and self._now >= self._next_erasure:
             yield from self._erase(self._erasure)
-        if self._split is not None:
-            yield from self._split_all(self._split)
         if not (has_merged and has_copied and is_saved):
             self._retry_at = Micros(self._now + _RETRY_MICROS)
 
@@ -267,16 +245,6 @@ class KeptFileMaintainer:
             pause = min(_PLAN_SHARE * (self._now - began), _PLAN_PAUSE_MICROS_MAX)
             self._next_erasure = Micros(self._now + max(pause, _RETRY_MICROS))
 
-    def _split_all(self, split: KeptSplit) -> Iterator[int]:
-        self._split = None
-        live = AuditHistory(self._group, self._machine, not_before=self._split_cutoff).live
-        try:
-            split.blocker = yield from sparse.split_all(self._group.log.kept, live)
-        except OSError as error:
-            split.blocker = f"kept files cannot be written: {error}"
-            self._retry_at = Micros(self._now + _RETRY_MICROS)
-        split.has_ended = True
-
     def _copy_and_delete_oldest_file(self) -> Iterator[int]:
         machine = self._machine
         log = self._group.log
@@ -286,8 +254,7 @@ class KeptFileMaintainer:
         if base is None or self._awaits_repair(base.through):
             return
         partitions = (PlacementKey(needs.queue, needs.partition, needs.arrival) for needs in machine.kept())
-        # A copy that follows a split must not add batches which that would have split.
-        live = AuditHistory(self._group, machine, not_before=self._split_cutoff).live
+        live = AuditHistory(self._group, machine).live
         is_copied = yield from log.copier.copy(base.through, partitions, live)
         if not is_copied:
             return

@@ -36,17 +36,16 @@ Rules:
    pause, and the capture fails.
 """
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple
 
-from raftq.base import levels
 from raftq.base.env import Clock
 from raftq.base.ids import NEVER, Index, Micros, Offset, Partition, QueueId, Term
 from raftq.base.limits import COMPACTION_BYTES_PER_SECOND, SECOND
 from raftq.log.host.history import AuditHistory
 from raftq.log.host.proposals.acks import Propose
 from raftq.log.host.snapshots.expiry import LogQueueExpiry
-from raftq.log.host.snapshots.kept_files import CopyLock, KeptErasure, KeptFileMaintainer, KeptSplit
+from raftq.log.host.snapshots.kept_files import CopyLock, KeptErasure, KeptFileMaintainer
 from raftq.log.host.snapshots.moved import MovedPartitionCleanup
 from raftq.log.host.snapshots.proposer import RetentionProposer
 from raftq.log.host.snapshots.reclaim import SpaceReclaimer
@@ -88,7 +87,6 @@ class ReplicaRetention:
         # Lets compaction reach the log's end if the disk is short of space.
         reclaimer: SpaceReclaimer,
         copy_lock: CopyLock,  # One group of the node at a time copies to kept files.
-        node_level: Callable[[], int],
     ) -> None:
         self._group = group
         self._tuning = tuning
@@ -119,7 +117,6 @@ class ReplicaRetention:
         # The log checks its kept files against what the state machine needs. After a restart it has
         # to wait for the replay, because an old state needs messages that are rightly gone.
         group.log.kept.machine = self._machine
-        group.log.kept.may_split = lambda: levels.SPLIT_BATCHES.at(node_level())
         group.log.below.is_replayed = lambda: group.applied_index >= group.log.state.commit_index
 
     @property
@@ -187,15 +184,6 @@ class ReplicaRetention:
         assert self._keeper is not None, "only a queue group has kept files"
         self._group.wake_for_maintenance()
         return self._keeper.erase(KeptErasure(cutoff, obsolete))
-
-    def split_kept_batches(self, cutoff: Micros) -> KeptSplit:
-        """Have every kept batch split that may be, and return the progress to poll.
-
-        The leader's log time has reached `cutoff`. Like an erasure, it waits during a pause and a replay.
-        """
-        assert self._keeper is not None, "only a queue group has kept files"
-        self._group.wake_for_maintenance()
-        return self._keeper.split(cutoff)
 
     def truncate_soon(self, through: Index) -> None:
         """On a leader, have the next pass begin now and truncate through this entry, past live messages.

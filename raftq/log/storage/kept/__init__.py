@@ -22,7 +22,6 @@ copying    copies batches from the log before their entries are deleted
 usage      measures how much of a file is live
 merging    rewrites files that are small, half dead or damaged
 erasing    rewrites every file that has a dead message
-sparse     rewrites every file that has a batch to split
 salvage    reads damaged files and writes new ones, for a forced recovery
 entries    presents a kept batch as a log entry
 

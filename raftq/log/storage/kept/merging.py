@@ -17,8 +17,7 @@ Rules:
    A rewrite drops the damaged batches for good, although a later read of them might succeed.
 4. A plan only estimates what splitting frees. What a file's last rewrite could not free (`residue`) does
    not count again. Otherwise a file of well compressed batches would be rewritten over and over.
-5. Singles are dropped at once if their whole batch is stored too, as after a lost manifest. The offline
-   tools of earlier releases would list those messages twice.
+5. Singles are dropped at once if their whole batch is stored too, as after a lost manifest.
 """
 
 from collections.abc import Generator, Iterator, Mapping, Sequence

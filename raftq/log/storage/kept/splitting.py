@@ -12,12 +12,11 @@ Rules (decision 0042 has the reasons, under other numbers):
 
 1. A batch is split if its singles take at most half its space. Singles are not compressed and each has a
    header, so a smaller gain is not worth the work. Erasure splits whatever that costs.
-2. Nothing is split until every node supports singles. An older node would drop a batch that overlaps them
-   in a copy, or store it beside them.
+2. Nothing is split of a partition that the state machine does not know.
 3. A batch's first message becomes a single only if the state machine allows it (`splits_first`). Standbys of
    the last release compare the batches that begin at one offset, and would take the difference for damage.
 4. If the files have singles of a batch already, a copy or a repair adds only the other live singles. The
-   offline tools of earlier releases would list a message twice if the whole batch were stored beside them.
+   whole batch beside them would store those messages twice.
 5. A batch that cannot be unpacked stays whole, so that it does not stop compaction.
 6. A step encodes a bounded number of singles, so that a large batch does not stall senders.
 """
@@ -62,9 +61,7 @@ def policy_of(store: KeptStore, key: PlacementKey) -> SplitPolicy:
     kept = None if store.machine is None else store.machine.kept_of(key.queue, key.partition)
     if kept is None:
         return SplitPolicy(splits=False, splits_first=False, keeps_last=False)
-    # A partition can opt in only once every node supports singles.
-    splits = kept.splits_first or store.may_split()
-    return SplitPolicy(splits=splits, splits_first=kept.splits_first, keeps_last=kept.keeps_last)
+    return SplitPolicy(splits=True, splits_first=kept.splits_first, keeps_last=kept.keeps_last)
 
 
 def estimated_saving(length: int, *, count: int, live_count: int) -> int:

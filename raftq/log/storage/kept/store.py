@@ -96,8 +96,6 @@ class KeptStore:
         self.sizes = sizes
         self.machine: MessageNeeds | None = None
         """The host sets this. It defines which messages must be here."""
-        self.may_split: Callable[[], bool] = lambda: False
-        """The host sets this. It tells whether every node of the cluster supports split batches."""
         names = disk.names(directory)
         files = KeptFiles(names, lambda name: disk.open(f"{directory}/{name}"))
         self.files = files
