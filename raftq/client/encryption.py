@@ -75,9 +75,6 @@ class ScopedKeys(dict[str, list[bytes]]):
     Otherwise a user could copy another queue's ciphertext into their own and have it decrypted.
     """
 
-    def __init__(self, keys: Mapping[str, list[bytes]], _targets: object = None) -> None:
-        super().__init__(keys)
-
     async def sources_of(self, queue: str, call: Call) -> list[str]:
         """Return the queues with a key here whose dead letters can end up in `queue`."""
         names = [name for name in self if name not in {queue, "*"}]

@@ -10,13 +10,12 @@ import pytest
 from check_site import commands_in, sites
 from support.secured_world import verifier
 
-from raftq.base.limits import MIB, SECOND
+from raftq.base.limits import LOWEST_LIVE_LEVEL, MIB, SECOND
 from raftq.base.reserved_names import MOVE_GUARD_PREFIX
 from raftq.base.wire import operations as ops
 from raftq.broker.server.access.recent_logins import LOGINS_MAX, RecentLogins
 from raftq.broker.server.stats import queues as queue_stats
 from raftq.broker.server.stats.group_health import GroupHealth
-from raftq.checks import gather
 from raftq.checks.assess import RULES
 from raftq.checks.remedies import Remedies
 from raftq.client.administration import users
@@ -202,7 +201,7 @@ def test_purging_a_queue_frees_the_disk(start):
 
 
 def test_a_held_feature_level_is_only_a_note(start):
-    site = start(max_feature_level=6)
+    site = start(max_feature_level=LOWEST_LIVE_LEVEL)
     assert site.found() == site.found("unchecked") == []
     assert "held_feature_level" in site.found("notes")
 
@@ -312,19 +311,6 @@ def test_another_host_ends_the_wait_for_a_failed_one(start):
     site.run(4)
     assert site.found() == ["node_down"]
     assert site.check()["survives"]["host"] is True
-
-
-def test_an_earlier_release_leaves_waiting_rebuilds_unchecked(start, monkeypatch):
-    site, _ = without_host_c(start, "aabc")
-    cluster_facts = gather._cluster_facts
-
-    async def as_released(*arguments):
-        facts = await cluster_facts(*arguments)
-        del facts["failed"]
-        return facts
-
-    monkeypatch.setattr(gather, "_cluster_facts", as_released)
-    assert "rebuild_waiting" in site.found("unchecked")
 
 
 def test_a_program_whose_token_is_refused_gets_another(start):

@@ -54,11 +54,11 @@ def test_what_a_user_may_not_see_is_not_called_examined(start):
         assert "admin permission" in texts(report, "unchecked")[name]
 
 
-def test_a_node_that_is_down_or_older_is_not_called_examined(start, monkeypatch):
+def test_a_node_that_is_down_or_has_no_known_kernel_is_not_called_examined(start, monkeypatch):
     def of_node(self, current=FactsOperation.of_node):
         facts = current(self)
         if self.context.config.name == "n3":
-            del facts["machine"]
+            facts["machine"]["kernel"] = None
         return facts
 
     monkeypatch.setattr(FactsOperation, "of_node", of_node)
@@ -66,12 +66,10 @@ def test_a_node_that_is_down_or_older_is_not_called_examined(start, monkeypatch)
     report = site.check()
     assert report["survives"]["host"] is True
     assert "n3 is unknown" in texts(report, "notes")["hosts"]
-    assert texts(report, "examined")["clocks"] == "the clocks of 2 nodes"
-    reason = "The release on n3 does not report this."
-    assert texts(report, "unchecked") == {"volatile_data": reason, "wrong_clock": reason}
     site.kill("n3")
     report = site.check()
     assert "no response from n3" in texts(report, "unchecked")["wrong_clock"]
+    assert texts(report, "examined")["clocks"] == "the clocks of 2 nodes"
     assert report["notes"] == []
 
 

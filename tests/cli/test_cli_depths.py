@@ -8,7 +8,7 @@ from raftq.broker.server.routing.server_call import ServerCall
 from raftq.cli.queues import depths
 from raftq.client.results import QueueSummary
 from raftq.embedded import Cluster
-from raftq.errors import UnsupportedVersion
+from raftq.errors import NoQuorum
 
 
 @pytest.mark.cluster
@@ -91,7 +91,7 @@ class Pages:
         ([{"queues": [row("q2", 5)], "next": None}], "0 5 0 unknown"),
         ([{"queues": [row("q2", 5)], "next": 2}], "0 5 unknown unknown"),
         (
-            [UnsupportedVersion("old"), {"queues": [row("q1", 3, 1), row("q2", 0, 1)], "next": 2}],
+            [NoQuorum(), {"queues": [row("q1", 3, 1), row("q2", 0, 1)], "next": 2}],
             ">=3 unknown unknown unknown",
         ),
         ([], "unknown unknown unknown unknown"),

@@ -6,7 +6,6 @@ from types import SimpleNamespace
 import pytest
 
 from raftq.client.administration import cluster
-from raftq.errors import ProtocolError
 
 MOVE = ("queue", "move", "orders", "--partition", 3, "--to-group", 2)
 PART = {"name": "orders", "queue": 1, "partition": 3, "source": 1, "target": 2}
@@ -62,11 +61,6 @@ def test_without_waiting_in_place_and_cancelling(script, run, objects):
     assert run(*MOVE).stdout == "partition 3 of orders is already in group 2\n"
     assert "is cancelled" in run(*MOVE[:5], "--cancel").stdout
     assert run(*MOVE[:5]).exit_code == 2
-
-
-def test_a_released_node_is_named_as_too_old(script, run):
-    script(ProtocolError("no operation is called 'move_partition'; upgrade the older side"))
-    assert "UnsupportedVersion: moving partitions needs feature level 3" in run(*MOVE).stderr
 
 
 def test_moves_are_listed_with_their_progress(script, run, objects):

@@ -68,11 +68,10 @@ def contexts(tmp_path_factory):
 class Ward(Growing):
     """An idle cluster with TLS between its nodes. Every node has a replica of every group."""
 
-    def __init__(self, contexts, size=3, *, seed=1, older=(), advertised=None, **config):
+    def __init__(self, contexts, size=3, *, seed=1, advertised=None, **config):
         super().__init__(*NAMES[:size], seed=seed, groups=1, start=False, replication_factor=size, **config)
         self.contexts = contexts
         self.certificates = dict.fromkeys(self.names, "valid")
-        self.older = older
         self.advertised = advertised or {}
         self.start()
         self.do(lambda client: client.create_queue("q"))
@@ -86,10 +85,6 @@ class Ward(Growing):
         config = replace(config, advertise=self.advertised.get(name))
         peers = TlsNetwork(environment.network, policy)
         await super()._run(name, replace(environment, peer_network=peers), config)
-        if name in self.older:
-            dispatcher = self.nodes[name].dispatcher
-            for operation in (ops.CLUSTER_TRIAL, ops.NODE_TRIAL):
-                dispatcher.handlers[operation.name] = operation, unknown
 
     def connect_client(self, names=None):
         url = ",".join(f"{name}:70" for name in names or self.nodes)
@@ -336,13 +331,13 @@ def test_a_short_trial_is_first_undecided_and_then_keeps_reporting_the_failure(c
             ward.run(4)
 
 
-@pytest.mark.parametrize(("level", "hangs"), [(8, False), (8, True), (2, False)])
-def test_asking_often_costs_little_and_disturbs_nothing(contexts, caplog, level, hangs):
+@pytest.mark.parametrize("hangs", [False, True])
+def test_asking_often_costs_little_and_disturbs_nothing(contexts, caplog, hangs):
     def epochs():
         links = [node.host.links for node in ward.nodes.values()]
         return [each.link(name).epoch for each in links for name in each.up()]
 
-    with Ward(contexts, max_feature_level=level) as ward:
+    with Ward(contexts) as ward:
         disk, operations, before = ward.machines["n3"].disk, [], epochs()
         disk.on_operation = lambda _, kind, path: operations.append((kind, path))
         if hangs:
@@ -355,26 +350,6 @@ def test_asking_often_costs_little_and_disturbs_nothing(contexts, caplog, level,
         assert operations.count(("create", TRIAL_PATH)) == (1 if hangs else 2)
         assert (TRIAL_PATH in disk.paths()) is hangs
         assert (epochs(), caplog.messages) == (before, [])
-
-
-@pytest.mark.parametrize("asked", ["n1", "n2"])
-def test_an_older_node_counts_as_untried_and_the_others_are_tried(contexts, asked):
-    with Ward(contexts, older=["n1"]) as ward:
-        report = ward.check([asked])
-        assert (report.survives.node, report.risks) == (True, [])
-        assert ["untried: n1." in each.text for each in report.unchecked] == [True]
-        ward.inflict("no_inodes", "n3")
-        ward.run(FRESH_SECONDS)
-        assert ward.check([asked]).survives.node is False
-
-
-def test_a_cluster_of_older_nodes_is_judged_as_before(contexts):
-    with Ward(contexts, older=NAMES) as ward:
-        report = ward.check()
-        assert report.survives.node is True
-        assert "untried: n1, n2, n3." in report.unchecked[0].text
-        assert ward.may_stop("n1")
-        assert ward.notes == ["counted, but untried: n1, n2, n3"]
 
 
 @pytest.mark.parametrize("fault", ["hung", "refuses"])

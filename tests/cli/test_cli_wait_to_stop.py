@@ -1,7 +1,6 @@
 """`raftq cluster wait-to-stop` on a simulated cluster."""
 
 import asyncio
-from dataclasses import replace
 
 import pytest
 from support.damaged_world import Damaged
@@ -110,16 +109,3 @@ def test_the_wait_fails_when_the_cluster_is_gone(three):
 def test_a_cluster_that_can_spare_no_node_holds_none_back(names):
     with Damaged(*names) as world:
         assert has_ended(world, wait(world.prepare(), "n1"), 1)
-
-
-class AtLevel3(Damaged):
-    async def _run(self, name, environment, config):
-        await super()._run(name, environment, replace(config, max_feature_level=3))
-
-
-def test_a_cluster_without_stop_notices_still_holds_a_node_back():
-    with AtLevel3() as world:
-        assert has_ended(world, wait(world.prepare(), "n2"), 1)
-        assert has_ended(world, wait(world, "n3"), 1)
-        world.kill("n1")
-        assert not has_ended(world, wait(world, "n3"), 10)

@@ -1,12 +1,10 @@
 """Encrypted queues: nodes and strangers see nothing, whoever has the key notices nothing."""
 
-import asyncio
-
 import pytest
 from fake_server import run
 
 from raftq.base.connection_variables import KEY_BYTES, read_keys
-from raftq.client.encryption import Keyring, ScopedKeys, _cipher
+from raftq.client.encryption import Keyring, _cipher
 from raftq.errors import AccessDenied, InvalidArgument, ProtocolError, QueueNotFound
 
 KEY, OTHER = b"k" * KEY_BYTES, b"o" * KEY_BYTES
@@ -157,14 +155,3 @@ def test_one_message_under_another_key_holds_up_nobody():
             assert message.body == b"other"
 
     run(scenario)
-
-
-def test_scoped_keys_follow_the_listed_queues_when_a_node_is_too_old():
-    async def old_node(_request):
-        raise ProtocolError("no operation is called 'dead_letter_sources'")
-
-    async def targets():
-        return {"orders": "retries", "retries": "dead", "other": "elsewhere"}
-
-    keys = ScopedKeys({"orders": [KEY], "other": [OTHER], "unlisted": [OTHER]}, targets)
-    assert asyncio.run(keys.sources_of("dead", old_node)) == ["orders"]

@@ -1,5 +1,7 @@
 """A client and a node that are too far apart refuse each other, and the program hears of it at once."""
 
+from contextlib import nullcontext
+
 import pytest
 from fake_server import K, run
 
@@ -71,5 +73,20 @@ def test_a_connection_knows_whether_its_node_is_of_this_release(features, expect
         cluster.n1.features = (handshake.ARRIVAL, *features)
         async with cluster.client() as client:
             assert (await client._router.to_any(1)).names_release is expected
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(("level", "may_join"), [(8, False), (9, True)])
+def test_a_node_joins_a_cluster_of_the_last_release_only_at_a_live_level(level, may_join):
+    request = {"name": "n2", "incarnation": 1, "cluster": "", "host": "n2", "port": 1, "labels": {}}
+
+    async def scenario(cluster):
+        cluster.n1.features = (handshake.ARRIVAL,)
+        cluster.level = level
+        async with cluster.client() as client:
+            with nullcontext() if may_join else pytest.raises(UnsupportedVersion, match="raise-level 9"):
+                await client.cluster.join(request | {"feature_level": 10})
+        assert ("join_node" in [each["do"] for each in cluster.controls]) is may_join
 
     run(scenario)

@@ -7,7 +7,6 @@ import pytest
 from support.secured_world import SecuredWorld
 from support.server_world import ServerCluster
 
-from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import NotLeader
 from raftq.base.wire.reading import LATEST
 from raftq.broker.server.routing.router import Router
@@ -195,11 +194,7 @@ def test_only_what_expires_after_the_first_read_is_a_gap(world):
     world.carry_out(scenario)
 
 
-@pytest.mark.parametrize("is_old_node", [False, True])
-def test_a_cursor_stays_out_of_a_queue_of_the_same_name(world, monkeypatch, is_old_node):
-    for operation in (ops.CURSORS, ops.COMMIT_CURSOR) if is_old_node else ():
-        monkeypatch.delitem(operation.fields, "id")
-
+def test_a_cursor_stays_out_of_a_queue_of_the_same_name(world):
     async def scenario(client):
         await client.create_queue("log")
         await client.send("log", b"old")
@@ -254,7 +249,7 @@ def test_duplicates_are_known_from_any_start_to_a_user_who_may_only_receive():
         world.call(read, "ada")
 
 
-def test_duplicates_are_known_without_their_subscription_below_level_3():
+def test_duplicates_are_known_without_their_subscription(world):
     async def scenario(client):
         await client.create_queue("log", retain="log", dedup_window="1h")
         await client.send("log", b"", dedup_id="expires", ttl=0.1)
@@ -265,10 +260,7 @@ def test_duplicates_are_known_without_their_subscription_below_level_3():
         reader = client.reader("log", follow=False)
         assert [each.offset async for each in reader if each.duplicate] == [2]
 
-    with SecuredWorld("n1", secured=False, start=False) as world:
-        world.settings = {"max_feature_level": 2}
-        world.start()
-        world.carry_out(scenario)
+    world.carry_out(scenario)
 
 
 def test_a_reader_of_all_partitions_does_not_leave_out_one_without_a_leader(world, monkeypatch):

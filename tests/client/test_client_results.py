@@ -1,6 +1,5 @@
-"""`QueueSummary.options` and `DeadLetter.attempts`, also of objects that release 0.2.0 pickled."""
+"""`QueueSummary.options` and `DeadLetter.attempts`."""
 
-import pickle
 from dataclasses import fields
 
 import pytest
@@ -9,7 +8,7 @@ from raftq import QueueSummary
 from raftq.base.wire.operations import StoredConfig
 from raftq.broker.queue.config import QueueConfig
 from raftq.client.options import QueueOptions, read_queue_options
-from raftq.client.results import Attempt
+from raftq.client.results import Attempt, DeadLetter
 
 EXAMPLES = [
     {},
@@ -29,14 +28,6 @@ EXAMPLES = [
     {"labels": {"team": "a", "timeout_us": "5", "label:x": ""}, "delivery_limit": 1},
 ]
 
-PICKLED_BY_0_2_0 = bytes.fromhex(
-    "800495d0000000000000008c1472616674712e636c69656e742e616e7377657273948c0c517565756553756d6d61"
-    "72799493942981945d94288c0171944b017d94288c0864656c61795f7573944a60e316008c076c6162656c3a6194"
-    "8c016294754b018c0661637469766594656268008c0a446561644c65747465729493942981945d942868054b004b"
-    "01430178944e7d94473ff00000000000004b018c0872656a6563746564948c03626164944740080000000000005d"
-    "94284b074b084a40420f004aa02526008c066e61636b6564946812658594656286942e"
-)
-
 
 def stored(options):
     return QueueConfig.from_user(read_queue_options(options)).to_map()
@@ -53,8 +44,7 @@ def test_the_examples_and_the_declaration_have_every_option():
     assert {*StoredConfig.__annotations__, "labels"} == {each.name for each in fields(QueueConfig)}
 
 
-def test_pickles_of_a_release_have_options_and_attempts():
-    queue, letter = pickle.loads(PICKLED_BY_0_2_0)
-    assert queue.options == {"delay": 1.5, "labels": {"a": "b"}}
-    assert letter.history == ([7, 8, 1_000_000, 2_500_000, "nacked", "bad"],)
+def test_a_dead_letters_history_is_decoded_as_attempts():
+    history = ([7, 8, 1_000_000, 2_500_000, "nacked", "bad"],)
+    letter = DeadLetter(**dict.fromkeys(each.name for each in fields(DeadLetter)) | {"history": history})
     assert letter.attempts == (Attempt(7, 8, 1.0, 2.5, "nacked", "bad"),)

@@ -3,5 +3,5 @@
 `parsing` reads durations, sizes, choices and timestamps, `rates` reads rates, and `plurals` writes counts and lists.
 `durations` writes rounded durations.
 `commands` writes the commands that messages suggest. `going_back` has the warnings of a restore, a promotion and a
-recovery. `level_notice` words the notice that a request raises a feature level.
+recovery.
 """

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Unpack
 
+from raftq.base import last_release
 from raftq.base.batch import Batch
 from raftq.base.filters import Filter, decode_filter
 from raftq.base.filters.text import mistaken_patterns
@@ -227,8 +228,7 @@ class Administration:
         # Delete by id, so that a retry cannot delete a queue recreated under this name. The id
         # comes from the metadata leader, because a lagging node may still list an earlier queue.
         found = await self._call(ops.METADATA(queue=check_queue_name(name), fresh=True))
-        if not force:
-            # Refuses a log with a cursor that is behind.
+        if not force and last_release.LEADERS_IGNORE_CURSORS:
             await check_read(self._call, found["queues"][0])
         queue = found["queues"][0]["id"]
         tries = 0

@@ -8,7 +8,6 @@ from raftq.client.administration.filter_changes import changed_filter
 from raftq.client.administration.listings import list_names, list_stats
 from raftq.client.administration.stats import QueueStats
 from raftq.client.client import BaseClient
-from raftq.client.compat.older_nodes import lacks_operation
 from raftq.client.internal.originals import find_original
 from raftq.client.lifetime import announce_outages
 from raftq.client.results import Listing
@@ -16,7 +15,7 @@ from raftq.client.transport.paging import fetch_pages
 from raftq.client.transport.routing import Router
 from raftq.errors import RaftqError
 
-__all__ = ["BaseClient", "ControlRequests", "announce_outages", "lacks_operation"]
+__all__ = ["BaseClient", "ControlRequests", "announce_outages"]
 
 
 def router_of(client: BaseClient[Any]) -> Router:

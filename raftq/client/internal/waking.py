@@ -41,8 +41,6 @@ class MessageWaker:
         self, client: BaseClient[Any], queue: str, *, subscription: str = DEFAULT_SUBSCRIPTION, dry_run: bool = False
     ) -> None:
         self.is_paused = False
-        self.raised_groups: set[int] = set()
-        """Always empty."""
         self._router = router_of(client)
         self._seconds = client.timeout
         self._name = queue

@@ -34,7 +34,7 @@ _DISCARDING_OPTIONS: Final = ("message_ttl_us", "delay_us")
 class ReaderDuplicates:
     """The records for the part of one partition that a reader has reached."""
 
-    def __init__(self, reads: QueueReads, partition: Partition, *, are_skipped: bool = False) -> None:  # noqa: ARG002
+    def __init__(self, reads: QueueReads, partition: Partition) -> None:
         self.known_until = 0
         """A batch with dedup ids that ends after this offset needs a call of `learn` first."""
         self.folded = ListedOffsets()

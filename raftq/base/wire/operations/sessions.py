@@ -157,5 +157,4 @@ class PassLetters(GroupRequest):
 
 PassedLetters = TypedDict("PassedLetters", {"passed": int})
 PASS_LETTERS = Operation("pass_letters", PassLetters, PassedLetters, "receive", "group leader")
-"""For about a second at most, acknowledges the next messages of the subscription as long as they are
-[dead letters that were returned](reference/queues.md#returned-dead-letters) to another one. It may leave some."""
+"""Does nothing, and returns 0. Only clients of release 0.9.0 call it."""
