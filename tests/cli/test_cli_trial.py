@@ -156,10 +156,6 @@ class Ward(Growing):
         return False
 
 
-async def unknown(_call, _fields):
-    ops.check_request({"do": "an operation of a later release"})
-
-
 def failures(report):
     return [risk.text for risk in report.risks if risk.name == "trial_failed"]
 

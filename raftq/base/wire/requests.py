@@ -84,7 +84,6 @@ _HAS_GAP: Final = 1
 _PUBLISHED: Final = Struct("<IIQIBBHQQ16sI")
 _PUBLISHED_FRAME: Final = Struct(HEADER.format + _PUBLISHED.format[1:])
 _REPEATED: Final = Struct("<IQ")
-_COMMAND_START: Final = Struct("<IQIQ")
 _RECEIVE: Final = Struct("<IQIQQIIIqqBBH")
 _DELIVERED: Final = Struct("<II")
 _DELIVERY: Final = Struct("<IQqI")
@@ -124,15 +123,6 @@ class Published(NamedTuple):
     index: Index  # type: ignore[assignment]  # As above.
     chain: bytes
     repeated: tuple[tuple[int, Offset], ...] = ()
-
-
-class CommandNumber(NamedTuple):
-    """The fields that a RECEIVE, a SETTLE and a COMMIT start with."""
-
-    group: GroupId
-    session: SessionId
-    attachment: int
-    number: int
 
 
 class Receive(NamedTuple):
@@ -438,13 +428,6 @@ def decode_settle(body: memoryview) -> Settle:
         unpack_items(body, begin, items), time, bool(flags & _COUNTS),
         read_text(body[reason:begin], MAX_REASON_BYTES), rejects,
     )  # fmt: skip
-
-
-def peek_command_number(body: memoryview) -> CommandNumber | None:
-    """Read the session and number at the start of a request, or return None if the body is too short."""
-    if len(body) < _COMMAND_START.size:
-        return None
-    return CommandNumber(*_COMMAND_START.unpack_from(body))
 
 
 def item_of_receive(number: int) -> SettleItem:

@@ -45,7 +45,7 @@ from raftq.base.wire.operations.queues import *
 from raftq.base.wire.operations.sessions import *
 from raftq.base.wire.operations.standbys import *
 from raftq.base.wire.operations.users import *
-from raftq.errors import ProtocolError, RaftqError
+from raftq.errors import ProtocolError
 
 AnyOperation = Operation[..., Any, Any]
 
@@ -72,8 +72,3 @@ def check_request(request: Mapping[str, Any]) -> AnyOperation:
         )
     operation.check(request)
     return operation
-
-
-def is_unknown_operation(error: RaftqError) -> bool:
-    """Whether the error is how a node refuses an operation that its release lacks."""
-    return error.reason == "unknown_operation"

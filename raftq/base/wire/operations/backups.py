@@ -156,9 +156,7 @@ BACKUP_CAPTURE = Operation(
 """Captures partitions, given as pairs of queue id and number. Each of the `producers` is a position in that
 list and a producer id, whose next sequence number is returned. With `known`, pairs of position and revision,
 it returns `revisions` as `partition_revisions` does, and does not capture the partitions that are unchanged.
-`level` is the feature level of what will load the states. Without level 5, folded partitions are
-unfolded to version 1 of the state's format, where that is possible. Without the field, a partition that has
-opted in to removal or erasure is refused."""
+`level` is for nodes of release 0.9.0: the highest feature level that the caller knows."""
 
 BACKUP_RELEASE = Operation("backup_release", InCut, Empty, "admin", "group leader", audit="first read")
 """Ends the freeze, and keeps the cut for another 30 seconds. Fails if the freeze had ended by itself."""
@@ -196,9 +194,7 @@ BACKUP_BATCHES = Operation(
 """As `export_batches`, up to the offset `stop`. With a `cut` of 0 it reads the current partition.
 Settled messages below `audit_from` are beyond their audit retention. `released` is the truncation point.
 `run` is the random id of the leader's process, because a cold restore reuses terms. `lost` has the last 100 ranges that
-a recovery gave up. `level` is the highest feature level that the caller knows. Without it, a partition that has opted
-in to removal or erasure is refused, and below level 7 so is one that has had a filter. For such partitions the reply
-has the `level` that its state needs."""
+a recovery gave up. `level` is as in `backup_capture`. The reply has the `level` that the state needs."""
 
 
 class BackupState(OfCutPartition):

@@ -36,8 +36,7 @@ LOG_EXTENT = Operation("log_extent", GetExtent, LogExtent, "audit", "group leade
 """Describes the part of a group's log that can be replayed. A replay can start after any of `starts`, which are
 snapshots or index 0 for the empty state. `last` is the last index; `since` and `until` bound the available log
 times. This operation, `log_entries` and `log_snapshot` also serve group 0. `level` is the highest feature level
-that the caller knows. A log at level 7 or higher is refused to a caller that does not name its level, and the
-reply has that `level`."""
+that the caller knows. A log at a higher level is refused. The reply has the log's `level`."""
 
 GetEntries = TypedDict("GetEntries", {"group": GroupNumber, "first": Positive})
 Entries = TypedDict("Entries", {"entries": bytes})
@@ -104,8 +103,7 @@ LOG_LEASE = Operation("log_lease", SetLease, LeaseReply, "audit")
 it. `after` pairs groups with the index after which their entries stay whole, and `hold_others` keeps all
 entries of other groups. `refused` is the reason if the node does not grant it. With `is_ended`, an
 administrator has ended it, and the node refuses that number until the caller ends it too or stops requesting
-it. An archiver, for which nodes reserve capacity, has `hold_others` and the `holder` "archive". If it lacks the
-feature `levels` and asks for 10 minutes, it gets a day."""
+it. An archiver, for which nodes reserve capacity, has `hold_others` and the `holder` "archive"."""
 
 
 class LogLeaseShare(TypedDict):
@@ -181,9 +179,7 @@ class FileNames(TypedDict):
 LOG_FILES = Operation("log_files", ListFiles, FileNames, "audit")
 """The responding node's own log files, sorted, after the name `after`: those of `group`, or without it
 those of the data directory. `tail` is the segment being written and its length so far. Under the log
-lease `lease`, a group's first listing is repeated, and its files stay readable as they were.
-A client whose replays stop at an unknown feature level names the feature `levels`. Others cannot list a log
-at level 8 or higher."""
+lease `lease`, a group's first listing is repeated, and its files stay readable as they were."""
 
 
 class ReadFile(TypedDict):
