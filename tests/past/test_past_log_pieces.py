@@ -14,6 +14,7 @@ from support.replacing import wait_until_changed, wiped
 from support.server_world import SECOND, ServerCluster
 from support.small_segments import COUNT, SMALL, come_and_go, consume, publish
 
+from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.wire import cbor, requests
 from raftq.base.wire.errors import NotLeader
 from raftq.base.wire.frames import FrameKind
@@ -373,10 +374,10 @@ def test_pieces_are_charged_to_the_catch_up_budget(world):
 def test_a_leader_that_is_cut_off_reports_no_extent(world):
     leader = world.leader(1)
     wire = world.connect(leader)
-    wire.control(do="log_extent", group=1)
+    wire.control(do="log_extent", group=1, level=FEATURE_LEVEL)
     world.isolate(leader)
     with pytest.raises(NotLeader):
-        wire.try_control(do="log_extent", group=1)
+        wire.try_control(do="log_extent", group=1, level=FEATURE_LEVEL)
 
 
 def ask_for_entries(wire):

@@ -19,7 +19,9 @@ from support.server_offline import exported, rows, save
 from support.server_world import ServerCluster
 
 from raftq.archive.writer import IntervalSizes
+from raftq.base import levels
 from raftq.base.batch.returned import marker_for
+from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL
 from raftq.base.reserved_names import RETURNED_HEADER
 from raftq.broker.queue.producing import filtering
 from raftq.copies.backup.create import create
@@ -154,10 +156,16 @@ def test_an_analysis_counts_only_wanted_messages(saved, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("marked", "is_foreign"),
-    [({}, True), ({"queue": "another"}, False), ({"subscription": "deleted"}, False), ({"time_us": 1}, False)],
+    ("marked", "is_foreign", "level"),
+    [
+        ({}, True, LOWEST_LIVE_LEVEL),
+        ({}, True, FEATURE_LEVEL),
+        ({"queue": "another"}, False, FEATURE_LEVEL),
+        ({"subscription": "deleted"}, False, FEATURE_LEVEL),
+        ({"time_us": 1}, False, FEATURE_LEVEL),
+    ],
 )
-def test_letters_that_return_to_another_subscription_make_no_finding(tmp_path, marked, is_foreign):
+def test_letters_that_return_to_another_subscription_make_no_finding(tmp_path, marked, is_foreign, level):
     """Billing asks rarely. With a void marker it does get the letters, and late."""
 
     async def scenario(client):
@@ -174,7 +182,7 @@ def test_letters_that_return_to_another_subscription_make_no_finding(tmp_path, m
         await client.ack(messages)
 
     expected = 1 if is_foreign else 101
-    with ServerCluster("n1", groups=1) as world:
+    with ServerCluster("n1", groups=1, max_feature_level=level) as world:
         world.carry_out(scenario, seconds=600)
         save(world, tmp_path)
     report = analyze(tmp_path, queues=["orders"], slo=1).to_map()
@@ -186,7 +194,7 @@ def test_letters_that_return_to_another_subscription_make_no_finding(tmp_path, m
         [periods] = read_periods(None, options, TimeSpan(), ExitStack()).periods.collect()
         attempts = periods.select(ATTEMPTS.names).to_pylist()
         marks = Counter(row["returned_to"] for row in attempts if row["subscription"] == "billing")
-        assert marks == {"orders~default": 100, None: 1}
+        assert marks == ({None: 1} if levels.FOREIGN_DISCARDS.at(level) else {"orders~default": 100, None: 1})
 
 
 def test_freed_unmatched_messages_are_no_loss_but_a_wanted_one_is(tmp_path):

@@ -186,8 +186,8 @@ def parse_local_timestamp(text: str) -> datetime:
 def parse_path(value: str | Path) -> Path:
     """Return a path with a leading `~` expanded to the home directory.
 
-    A relative path that exists as written is left alone. Release 0.1.0 stored data under a
-    directory named `~`, and such a node must not restart empty somewhere else.
+    A relative path that exists as written is left alone, so that a node whose data is under a
+    directory named `~` does not restart empty somewhere else.
     """
     path = Path(value)
     if not str(path).startswith("~") or path.exists():
