@@ -19,7 +19,7 @@ from raftq.checks.thresholds import CERTIFICATE_WARNING_SECONDS, REFUSED_LOGINS
 
 
 def open_port(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
-    if facts.status.get("secured"):
+    if facts.status["secured"]:
         return
     # An exposed node listens beyond loopback.
     if names := [name for name, node in facts.nodes.items() if node["exposed"]]:

@@ -111,7 +111,7 @@ class Facts:
     @cached_property
     def racks(self) -> dict[str, str]:
         """The rack of each node that has one."""
-        return {node["name"]: rack for node in self.status["nodes"] if (rack := node.get("rack"))}
+        return {node["name"]: rack for node in self.status["nodes"] if (rack := node["rack"])}
 
     @cached_property
     def nodes(self) -> dict[str, ops.NodeFacts]:
@@ -186,13 +186,13 @@ def _quorums_by_facts(cluster: ops.ClusterFacts) -> Iterator[Quorum]:
 def _quorums_by_status(status: ops.Status, up: set[str]) -> Iterator[Quorum]:
     voters: dict[GroupId, list[str]] = {}
     leaders: dict[GroupId, str | None] = {}
-    for placed in status.get("placement", ()):
+    for placed in status["placement"]:
         if placed["state"] == "active":
             voters[placed["group"]] = placed["voters"] or placed["nodes"]
             leaders[placed["group"]] = placed["leader"]
     # Without a leader, only a replica can tell the voters from the learners.
     for local in status["groups"]:
-        names = [each["node"] for each in local["replicas"] if each.get("voter", True)]
+        names = [each["node"] for each in local["replicas"] if each["voter"]]
         if names and not leaders.get(local["group"]):
             voters[local["group"]] = names
             leaders[local["group"]] = local["leader"]

@@ -74,7 +74,7 @@ async def _without_queues(client: AsyncClient, seconds: float) -> Facts:
 
 async def _cluster_facts(client: AsyncClient, status: ops.Status, seconds: float) -> ops.ClusterFacts | Missing:
     # A refused request would be recorded in the audit trail, at each refresh of the dashboard.
-    if status.get("secured"):
+    if status["secured"]:
         user = await _call(client, ops.WHOAMI(), seconds)
         if isinstance(user, Missing):
             return user

@@ -50,7 +50,7 @@ def shared_host(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
 def _hidden_hosts(facts: Facts) -> dict[str, list[str]]:
     """Return the nodes of each host that has several addresses, those that are not draining first."""
     nodes_on: dict[str, list[str]] = {}
-    for node in sorted(facts.status["nodes"], key=lambda node: node.get("state") == "draining"):
+    for node in sorted(facts.status["nodes"], key=lambda node: node["state"] == "draining"):
         nodes_on.setdefault(facts.machines[node["name"]], []).append(node["name"])
     return {host: names for host, names in nodes_on.items() if len({facts.hosts[name] for name in names}) > 1}
 

@@ -58,7 +58,7 @@ def is_stopped(quorum: Quorum) -> bool:
 def node_down(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
     for node in facts.status["nodes"]:
         name = node["name"]
-        if node.get("replacement"):
+        if node["replacement"]:
             text = f"Node {name} has started with an empty data directory. If the old one is lost:"
             yield Risk(text, remedies.raftq("cluster replace", name))
         elif name not in facts.up:
@@ -93,7 +93,7 @@ def rebuild_waiting(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
 def _waiting_for(host: str, names: list[str], waiting: list[Quorum], facts: Facts, remedies: Remedies) -> Risk:
     full = {name for name, node in facts.nodes.items() if node["is_full"]}
     able = facts.up.intersection(_staying(facts)) - full
-    factor = facts.status.get("replication_factor") or 3
+    factor = facts.status["replication_factor"] or 3
     voters = max(factor, *(len(quorum.nodes) for quorum in waiting))
     sizes = Counter(facts.hosts[name] for name in able).values()
     lacking = max(voters - sum(min(size, voters // 2) for size in sizes), 1)
@@ -138,7 +138,7 @@ def trial_failed(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
 
 
 def cut_link(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
-    for link in facts.status.get("cut_links", ()):
+    for link in facts.status["cut_links"]:
         text = (
             f"Nodes {' and '.join(link['nodes'])} reach each other only through {link['via']}. "
             "Repair the network between their peer ports, and wait for them to reconnect:"
@@ -153,7 +153,7 @@ def single_copy(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
     text = f"Losing one node or disk could stop {_groups(exposed)}, because there are fewer than three copies."
     if (lacking := 3 - len(_staying(facts))) > 0:
         yield _add_nodes(facts, f"{text} Add {counted(lacking, 'node')}.")
-    elif facts.status.get("replication_factor") == 1:
+    elif facts.status["replication_factor"] == 1:
         command = remedies.raftq("cluster configure --replication-factor 3 --wait")
         yield Risk(f"{text} Keep three:", command)
     else:
@@ -206,7 +206,7 @@ def _nodes_needed(sizes: list[int], facts: Facts) -> int:
 
     `sizes` is the number of nodes in each existing host, or in each rack.
     """
-    factor = facts.status.get("replication_factor") or 3
+    factor = facts.status["replication_factor"] or 3
     host_sizes = list(Counter(facts.hosts[node] for node in _staying(facts)).values())
     added: list[int] = []
     while True:
@@ -241,7 +241,7 @@ def _add_nodes(facts: Facts, text: str) -> Risk:
     if facts.racks:
         command += f" --rack {variable('RACK')}"
         needed.append("its RACK")
-    if facts.status.get("secured"):
+    if facts.status["secured"]:
         needed.append("RAFTQ_ADMIN_PASSWORD")
     if scheme == "raftqs":
         needed += ["RAFTQ_TLS_CERT", "RAFTQ_TLS_KEY", "RAFTQ_TLS_CA"]
@@ -259,7 +259,7 @@ def is_replicated(quorum: Quorum) -> bool:
 
 def _staying(facts: Facts) -> list[str]:
     nodes = facts.status["nodes"]
-    return [node["name"] for node in nodes if node.get("state") not in {"draining", "removing"}]
+    return [node["name"] for node in nodes if node["state"] not in {"draining", "removing"}]
 
 
 def _names(names: Collection[str]) -> str:

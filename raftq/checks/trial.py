@@ -63,7 +63,7 @@ def _results_of(trials: dict[str, ops.NodeTrial]) -> TrialResults:
 
 def direct_links(status: ops.Status) -> dict[str, list[str]] | None:
     """While a link is cut: the nodes that each reaches directly."""
-    cuts = [{*link["nodes"]} for link in status.get("cut_links", ())]
+    cuts = [{*link["nodes"]} for link in status["cut_links"]]
     if not cuts:
         return None
     names = [node["name"] for node in status["nodes"]]

@@ -16,7 +16,7 @@ from raftq.client.results import (
     Redriven,
     SubscriptionCounts,
 )
-from raftq.errors import ProtocolError, QueueFull, QueueNotFound
+from raftq.errors import AccessDenied, QueueFull, QueueNotFound
 
 SUMMARY = QueueSummary("orders", 3, {"partitions": 2}, 2, "active")
 DESCRIPTION = QueueDescription(
@@ -71,16 +71,24 @@ LOAD = {
     "delivered": 0.4,
     "settled": 0.0,
 }
+NODE = {"client": None, "replacement": False, "max_feature_level": 10, "rack": None, "state": "active"}
 STATUS = {
+    **{name: [] for name in ("warnings", "log_leases", "slow", "cut_links", "placement", "changing", "dead_groups")},
+    **{name: [] for name in ("lost", "void", "moved_aside")},
+    "feature_level": 10,
+    "state": "running",
+    "replication_factor": 3,
+    "partitions": 1,
+    "secured": False,
     "cluster": "ab" * 16,
     "node": "n1",
     "version": "1",
     "queues": 1,
     "problem": None,
     "nodes": [
-        {"name": "n1", "peer": "h:1", "client": None, "up": True, "load": LOAD},
-        {"name": "n2", "peer": "h:2", "client": None, "up": False, "load": LOAD | {"age_us": 9_000_000}},
-        {"name": "n3", "peer": "h:3", "client": None, "up": False, "load": None},
+        NODE | {"name": "n1", "peer": "h:1", "up": True, "load": LOAD},
+        NODE | {"name": "n2", "peer": "h:2", "up": False, "load": LOAD | {"age_us": 9_000_000}},
+        NODE | {"name": "n3", "peer": "h:3", "up": False, "load": None},
     ],
     "busiest": [{"queue": "orders", "partition": 1, "published": 1100.0, "delivered": 0.4, "settled": 0.0}],
     "groups": [
@@ -94,7 +102,11 @@ STATUS = {
             "quarantined": None,
             "health": "",
             "last_index": 6,
-            "replicas": [{"node": "n2", "replica": 2, "match_index": 4, "silent_us": 1}],
+            **{name: [] for name in ("holes", "repaired", "damage")},
+            "may_vote": True,
+            "is_writable": True,
+            "is_incomplete": False,
+            "replicas": [{"node": "n2", "replica": 2, "voter": True, "match_index": 4, "silent_us": 1}],
         }
     ],
 }
@@ -151,7 +163,7 @@ class FakeClient:
         self._asked("resume_queue", name)
 
     async def _call(self, request):
-        raise ProtocolError("no operation is called that")
+        raise AccessDenied("this client lists nothing")
 
     async def get_queue(self, name):
         return SUMMARY

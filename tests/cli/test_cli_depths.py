@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from raftq.base.wire import operations as ops
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.cli.queues import depths
 from raftq.client.results import QueueSummary
@@ -62,9 +63,10 @@ def test_a_consumed_log_shows_its_size_and_lag(tmp_path, run, objects):
 
 
 def row(name, ready, unavailable=0):
-    names = "in_flight delayed dead settled discarded oldest_age_us deliver_rate settle_rate consumers"
-    counts = dict.fromkeys(names.split(), 0) | {"ready": ready}
-    return dict.fromkeys(("partitions", "backlog_bytes", "published", "publish_rate"), 2) | {
+    counts = dict.fromkeys(ops.SubscriptionSample.__required_keys__, 0) | {"ready": ready}
+    return dict.fromkeys(ops.NamedSample.__required_keys__, 0) | {
+        "partitions": 2,
+        "dead_letter_sources": [],
         "name": name,
         "unavailable_partitions": unavailable,
         "subscriptions": {"default": counts},

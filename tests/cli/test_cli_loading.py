@@ -87,8 +87,8 @@ def test_an_embedded_node_has_its_client_before_it_shares_the_callers_loop():
     assert {"raftq.client.client", "raftq.client.blocking"} <= set(modules)
 
 
-def test_modules_that_releases_loaded_eagerly_are_still_attributes():
-    code = "import raftq.embedded; raftq.errors.Timeout; raftq.embedded.cluster.Cluster"
+def test_the_module_of_errors_is_an_attribute_before_it_is_imported():
+    code = "import raftq; raftq.errors.Timeout"
     subprocess.run([sys.executable, "-c", code], timeout=60, check=True)
 
 

@@ -2,6 +2,7 @@
 
 import copy
 import pickle
+from contextlib import suppress
 
 import pytest
 from fake_server import K, run
@@ -11,13 +12,16 @@ from raftq.errors import Busy, InvalidArgument, OffsetOutOfRange, ProtocolError,
 
 
 async def submit(client):
-    producer = client.producer("orders")
-    await (await producer.submit(b"x"))
+    async with client.producer("orders") as producer:
+        pending = await producer.submit(b"x")
+        with suppress(ExceptionGroup):
+            await producer.flush()
+    await pending
 
 
 async def transact(client):
     async with client.transaction() as transaction:
-        transaction.send("orders", b"x")
+        await transaction.send("orders", b"x")
 
 
 CALLS = {

@@ -8,14 +8,12 @@ from raftq.base.wire import operations as ops
 Send = Callable[[ops.Call[ops.Reply]], Awaitable[ops.Reply]]
 
 
-async def fetch_pages(
-    send: Send[ops.Reply], request: ops.Call[ops.Reply], paged: ops.Call[ops.Reply] | None = None
-) -> list[ops.Reply]:
+async def fetch_pages(send: Send[ops.Reply], request: ops.Call[ops.Reply]) -> list[ops.Reply]:
     """Return the responses to `request`, in order."""
     pages: list[ops.Reply] = []
     after: int | None = -1
     while after is not None:
-        page = await send(ops.Call(paged or request, after=after))
+        page = await send(ops.Call(request, after=after))
         pages.append(page)
         after = cast("dict[str, Any]", page).pop("next", None)
     return pages
