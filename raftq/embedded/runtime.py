@@ -579,7 +579,8 @@ def _own_peer_address(options: NodeOptions) -> str:
 def _with_membership(config: NodeConfig, options: NodeOptions) -> NodeConfig:
     """Apply `join`, `replication_factor` and a new peer address. Raises: InvalidArgument."""
     factor: Any = config.replication_factor if options.replication_factor is None else options.replication_factor
-    if type(factor) is not int or factor not in (1, 3, 5):
+    is_integer = type(factor) is int
+    if not is_integer or factor not in (1, 3, 5):
         raise InvalidArgument(f"the replication factor must be 1, 3 or 5, not {factor!r}")
     if options.join is not None:
         parse_url(options.join)

@@ -1,6 +1,7 @@
 """A running parent needs a new child after raftq's files were replaced, and asks for a restart."""
 
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -12,6 +13,8 @@ from pathlib import Path
 import pytest
 from compat_processes import CURRENT, spawn, wait_for
 
+from bench.machines import Machines
+from raftq.base.env.process import is_alive
 from raftq.embedded import Node
 from raftq.version import VERSION
 
@@ -197,6 +200,27 @@ def test_a_worker_finishes_its_running_jobs_first(installed):
         installed.wait_for("the exit", lambda: worker.poll() is not None)
         assert installed.log().count(installed.sentence) == 1
         assert waiting_jobs(client) == {b"second": 0}
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.0/8")
+def test_a_supervisor_of_nodes_says_why_a_process_stays_down(installed):
+    command = ["-m", "raftq", "node", "--json"]
+    with (
+        Machines(installed.directory, 1) as machines,
+        installed.running(*command, "--cluster", machines.cluster, *machines.options("n1", 2)) as supervisor,
+    ):
+        installed.wait_for("both processes", lambda: len(started(installed)) == 2 and '"listen"' in installed.log())
+        first, second = started(installed)
+        installed.switch()
+        os.kill(second, signal.SIGKILL)
+        installed.wait_for("the sentence", lambda: installed.sentence in installed.log())
+        assert supervisor.poll() is None
+        assert is_alive(first)
+
+
+def started(installed):
+    """The ids of the processes that a node's supervisor has started."""
+    return [int(pid) for pid in re.findall(r"process started .*pid=(\d+)", installed.log())]
 
 
 def workers_of(supervisor):
