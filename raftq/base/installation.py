@@ -37,16 +37,16 @@ def installed_version() -> str | None:
     return getattr(module, "VERSION", None)  # An installer may not have filled the file yet.
 
 
-def _replaced(loaded: str | None, installed: str | None) -> str:
+def _replaced(installed: str | None) -> str:
     change = "removed" if installed is None else f"replaced by {installed}"
-    return f"raftq {loaded} was {change} while this process was running"
+    return f"raftq {VERSION} was {change} while this process was running"
 
 
 def require_own_files() -> None:
     """Refuse to start a child process from another release's files. Raises: UnsupportedVersion."""
     installed = installed_version()
     if installed != VERSION:
-        raise UnsupportedVersion(f"{_replaced(VERSION, installed)}; restart the process")
+        raise UnsupportedVersion(f"{_replaced(installed)}; restart the process")
 
 
 def require_own_parent(parent_version: str | None) -> None:
@@ -58,12 +58,10 @@ def require_own_parent(parent_version: str | None) -> None:
 
 
 def require_own_client(package: str) -> None:
-    """Refuse to load a package on top of another release's client. Raises: ImportError."""
-    if "raftq.client.client" not in sys.modules:
-        return
-    loaded = sys.modules["raftq.client"].LOADED_VERSION
+    """Refuse to load the client, or a package that uses it, from another release's files. Raises: ImportError.
+
+    The files of one release call this function of the other, so it keeps its name.
+    """
     installed = installed_version()
-    if loaded != installed:
-        raise ImportError(
-            f"{_replaced(loaded, installed)}, so it cannot load {package}; restart the process", name=package
-        )
+    if installed != VERSION:
+        raise ImportError(f"{_replaced(installed)}, so it cannot load {package}; restart the process", name=package)

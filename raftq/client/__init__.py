@@ -24,9 +24,6 @@ Rules:
 3. `send_many`, `submit` and `receive` work by batch: they create no task or future per message.
 """
 
-from typing import Final
+from raftq.base.installation import require_own_client
 
-from raftq.base.installation import installed_version
-
-LOADED_VERSION: Final = installed_version()
-"""The release of this package. `raftq.__version__` is another if the files were replaced between their imports."""
+require_own_client(__name__)

@@ -38,7 +38,6 @@ import raftq
 print("running", flush=True)
 input()
 try:
-    raftq.Client
     {late}
 except ImportError as error:
     print(error)
@@ -130,35 +129,28 @@ def test_an_application_is_told_why_its_embedded_node_stays_down(installed, shar
         assert installed.log().count(installed.sentence) == 1
 
 
-@pytest.mark.parametrize("installed", ["upgrade", "rollback"], indirect=True)
 @pytest.mark.parametrize(
-    ("first", "late", "says"),
+    ("installed", "first", "late"),
     [
-        ("raftq.Client", "raftq.FederatedClient", "restart the process"),
-        ("raftq.Client", "raftq.Worker", "restart the process"),
-        ("raftq.Client", "from raftq.jobs import Jobs", "restart the process"),
-        ("", "raftq.FederatedClient, raftq.Worker; from raftq.jobs import Jobs", "loaded"),
+        ("upgrade", "", "raftq.Client"),
+        ("later", "", "raftq.Client"),
+        ("upgrade", "raftq.Client", "raftq.FederatedClient"),
+        ("rollback", "raftq.Client", "raftq.FederatedClient"),
+        ("upgrade", "raftq.Client", "raftq.Worker"),
+        ("rollback", "raftq.Client", "raftq.Worker"),
+        ("upgrade", "raftq.Client", "from raftq.jobs import Jobs"),
+        ("rollback", "raftq.Client", "from raftq.jobs import Jobs"),
+        ("rollback", "from raftq.jobs import Jobs", "Jobs().worker()"),
     ],
-    ids=["federation", "worker", "jobs", "no-client"],
+    indirect=["installed"],
 )
-def test_a_late_import_works_or_asks_for_a_restart(installed, first, late, says):
+def test_a_late_import_asks_for_a_restart(installed, first, late):
     with installed.running("-c", LATE_IMPORT.format(first=first, late=late)) as program:
         installed.wait_for("the imports", lambda: "running" in installed.log())
         installed.switch()
         print(file=program.stdin, flush=True)
         installed.wait_for("the late import", lambda: program.poll() is not None)
-        assert installed.log().strip().endswith(says)
-
-
-@pytest.mark.parametrize("installed", ["rollback"], indirect=True)
-def test_a_sender_of_jobs_does_not_load_another_releases_worker(installed):
-    program = LATE_IMPORT.format(first="from raftq.jobs import Jobs", late="Jobs().worker()")
-    with installed.running("-c", program) as sender:
-        installed.wait_for("the imports", lambda: "running" in installed.log())
-        installed.switch()
-        print(file=sender.stdin, flush=True)
-        installed.wait_for("the late import", lambda: sender.poll() is not None)
-        assert installed.log().strip().endswith("cannot load raftq.worker; restart the process")
+        assert installed.log().strip().endswith("; restart the process")
 
 
 @contextmanager
