@@ -77,3 +77,4 @@ def test_a_queue_is_not_colocated_with_a_neighbour_that_was_recreated_elsewhere(
     refused = apply(machine, again)
     assert isinstance(refused, QueueExists)
     assert "recreated in other groups" in str(refused)
+    assert refused.reason == "not_colocated"

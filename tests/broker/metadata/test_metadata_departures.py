@@ -62,6 +62,7 @@ def test_an_exported_queue_cannot_be_changed_or_reopened(machine):
     for command in (UpdateQueue("a", {"delivery_limit": 1}, 1), CloseQueue("a", 1)):
         assert isinstance(error := apply(machine, command), QueueNotFound)
         assert "cluster 'west' at raftq://west:7400" in str(error)
+        assert error.reason == "moved"
 
 
 def test_a_queue_is_imported_once(machine):

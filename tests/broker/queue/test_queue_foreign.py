@@ -5,6 +5,7 @@ from itertools import groupby
 import pytest
 import test_queue_filter_twins as twins
 from queue_filtered import standings, subscribe, topic
+from queue_groups import Clock, Group, Transfer
 from queue_random import KINDS, RandomRun
 from queue_world import NAMES, QUEUE, SECOND, CheckedQueue, Client, copy_of, offsets, replay
 from support.books import apply_commands, audited
@@ -13,9 +14,11 @@ from raftq.base import levels
 from raftq.base.batch import encode, read_header, read_stamp
 from raftq.base.batch.returned import marker_for
 from raftq.base.reserved_names import RETURNED_HEADER
+from raftq.broker.queue import commands
 from raftq.broker.queue.commands import SESSIONLESS
 from raftq.broker.queue.commands.activate import encode_activate_level
 from raftq.broker.queue.commands.offsets import encode_cancel
+from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.moving import backups, state_stream
 from raftq.broker.queue.producing import foreign
@@ -179,6 +182,20 @@ def test_a_copy_keeps_the_discards_and_needs_no_higher_level():
     assert state_stream.needed_level(parts) == levels.BASE.level
     copied = backups.decoded(parts).partition.subscriptions["default"]
     assert list(copied.discarded_ranges["foreign"]) == [(0, 1)]
+
+
+def test_the_discards_survive_a_move_to_level_9_and_back():
+    clock = Clock()
+    upper, lower = Group(1, clock, level=LEVEL), Group(2, clock, level=LEVEL - 1)
+    upper.send(commands.encode_configure(QUEUE, 0, 1, QueueConfig.from_user({"partitions": 1})))
+    upper.send(commands.encode_subscribe(SESSIONLESS, queue=QUEUE, partition=0, subscription="billing", start="latest"))
+    upper.send(b"\x01", letters(upper, "billing"))
+    for number, (source, target) in enumerate([(upper, lower), (lower, upper)], 1):
+        Transfer(number, source, target, QUEUE).run()
+        target.send(b"\x01", letters(target, "billing"))
+        target.restart()
+    found = upper.machine.standings(QUEUE, 0, 0, 3)["default"]
+    assert [(each.state, each.reason) for each in found] == [FOREIGN, READY, FOREIGN]
 
 
 class OneRangeClient(Client):

@@ -133,11 +133,10 @@ def _unreadable(partition: Partition, start: int) -> dict[str, Any]:
 def _subscription_rows(partition: Partition, start: int) -> list[list[Any]]:
     """List each subscription's lowest needed offset and spec. A page that starts beyond the end has no filters.
 
-    Mirrors request that page. They copy no subscriptions, and those up to 0.6.0 fail on a longer row.
+    Mirrors request that page. They copy no subscriptions.
     """
     rows = []
     for subscription in partition.subscriptions.values():
-        # Release 0.7.0 cannot read a row with a revision.
         spec = subscription.spec._replace(revision=0)
         if start > partition.next_offset:
             spec = spec._replace(filter="")
