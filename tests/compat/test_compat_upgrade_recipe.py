@@ -41,17 +41,17 @@ def test_an_upgrade_can_be_rolled_back_before_and_after_the_level_is_raised(tmp_
     with ExitStack() as stack:
         site = Site(tmp_path, stack)
         deploy(site, release)
-        follow(site, "upgrade.md#upgrade-the-nodes", "upgrade.md#finish")
+        follow(site, "upgrade.md#upgrade-the-nodes")
         assert release_and_level(site) == (raftq.__version__, LAST_LEVEL)
-        site["workstation"].run("raftq send orders finished")
+        site["workstation"].run("raftq send orders upgraded")
         follow(site, "upgrade.md#roll-back")
         assert release_and_level(site) == (last_release.VERSION, LAST_LEVEL)
-        assert orders(site) == ["old", "finished"]
+        assert orders(site) == ["old", "upgraded"]
         place_order(site["n1"])
 
-        follow(site, "upgrade.md#upgrade-the-nodes", "upgrade.md#finish", "upgrade.md#raise-the-level")
+        follow(site, "upgrade.md#upgrade-the-nodes", "upgrade.md#raise-the-level")
         until(lambda: release_and_level(site) == (raftq.__version__, FEATURE_LEVEL))
         site["workstation"].run("raftq send orders raised")
         follow(site, "upgrade.md#go-back-through-a-backup")
         assert release_and_level(site) == (last_release.VERSION, LAST_LEVEL)
-        assert orders(site) == ["old", "finished", "raised"]
+        assert orders(site) == ["old", "upgraded", "raised"]
