@@ -18,7 +18,6 @@ from support import clean_start, collecting, default_run, scenarios, seeds, spar
 from support.affected.plugin import AffectedOnly
 
 from raftq.base.env.loop import loop_factory
-from raftq.log.host.feature_level import LevelAgreement
 from raftq.spark.java import SparkUnavailableError
 from raftq.spark.session import session
 
@@ -283,12 +282,6 @@ def _restore_logging():
     log.handlers[:], log.propagate = handlers, propagate
     if log.level != level:
         log.setLevel(level)
-
-
-@pytest.fixture
-def upgraded_clusters(monkeypatch):
-    """Clusters that this process founds are like upgraded ones: they stop at level 8, and raise logs on demand."""
-    monkeypatch.setattr(LevelAgreement, "found_cluster", lambda _: None)
 
 
 @pytest.fixture(scope="session")

@@ -3,12 +3,10 @@
 The feature level versions the replicated behavior, so that releases can be mixed during an upgrade.
 A log starts at level 1 and an entry raises it, so each entry replays under the rules it was written
 with. The level of a released rule never changes. Code tests `levels.BACKUPS.at(level)`, or in a queue
-group `state.has(levels.BACKUPS)`, and does not compare a level with a number. Outside a state machine, the
-level in the node's identity file says whether a rule above `LOG_LEVEL` applies.
+group `state.has(levels.BACKUPS)`, and does not compare a level with a number.
 
-A cluster rises to `AUTOMATIC_LEVEL` by itself. Up to there, a log goes beyond `LOG_LEVEL` only when a command needs
-it, which is what "raises a group's log" means below. Only a new cluster, or one that is told to, goes higher, and
-then all its logs do.
+A node runs only from `LOWEST_LIVE_LEVEL` on, so the rules up to there matter only where old entries are replayed.
+Outside a state machine, the level in the node's identity file says whether a later rule applies.
 """
 
 from dataclasses import dataclass
@@ -50,11 +48,9 @@ USERS: Final = Rule(2, "users", is_plural=True)
 SCALING: Final = Rule(2, "changing the cluster")
 """Members join, move and leave, and the metadata group records the member list."""
 GROWTH: Final = Rule(2, "adding partitions")
-"""A queue can grow, and every node reports the old clients that would not notice."""
+"""A queue can grow."""
 PARTITION_SIZE: Final = Rule(2, "partition_size")
 """An elastic queue can open partitions by its backlog."""
-LEADER_ANNOUNCEMENTS: Final = Rule(2, "announcing leaders")
-"""A leader announces itself to the nodes that have no vote in its group."""
 PREFETCH: Final = Rule(2, "prefetching")
 """A receive can prefetch: its messages count as attempted only once the consumer starts them."""
 LEASES: Final = Rule(2, "leases", is_plural=True)
@@ -68,9 +64,7 @@ REPEAT_MARKS: Final = Rule(2, "copying duplicates")
 MINIMUM_SEQUENCES: Final = Rule(2, "opening a producer at a sequence")
 """A producer can be opened with a lower bound for its next sequence."""
 NAMED_LEVELS: Final = Rule(2, "naming the feature level")
-"""Handshakes, announcements and the identity file name the level. Release 0.1.0 knows none."""
-REVERSE_DIALS: Final = Rule(2, "dialling back")
-"""A node dials a member that should have dialled it and has not."""
+"""The identity file names the level."""
 
 # --- Level 3, release 0.3.0: what users can ask for --------------------------------------------
 
@@ -94,19 +88,11 @@ FORWARDING_USERS: Final = Rule(3, "forwarding on behalf of a user")
 """Dead letters are forwarded with the permissions of the user who named the dead-letter queue."""
 ABANDONED_GROUPS: Final = Rule(3, "abandoning a group")
 """A group without a quorum can be given up, and new partitions avoid it."""
-LINEAGE: Final = Rule(3, "refusing copies of a data directory")
-"""Nodes exchange the history of their data directories, and an empty node can replace a lost member."""
 RELOCATION: Final = Rule(3, "moving a cluster to new addresses")
 """A stopped cluster can take new addresses, and with them a new cluster id."""
 
-# --- Level 3, release 0.3.0: between nodes, and in the metadata group --------------------------
+# --- Level 3, release 0.3.0: in the metadata group ---------------------------------------------
 
-REPLICA_SURVEYS: Final = Rule(3, "surveying replicas")
-"""Nodes report their copies of a group, so that a recovery cannot discard a newer one."""
-RECEIVER_COUNTS: Final = Rule(3, "counting old consumers")
-"""Every node reports the consumers of a queue that are too old for a new option."""
-FORWARDER_OWNERS: Final = Rule(3, "owning a forwarder's producer")
-"""A dead-letter forwarder opens its producer under an owner, which follows the partition in a move."""
 QUEUE_HISTORY: Final = Rule(3, "truncating the metadata log")
 """The metadata snapshot records past queues, so the log before it can be deleted."""
 TRANSACTION_RECORDS: Final = Rule(3, "recording transactions")
@@ -147,21 +133,15 @@ CHUNKED_SNAPSHOTS: Final = Rule(3, "chunked snapshots", is_plural=True)
 
 # --- Level 4, release 0.4.0 --------------------------------------------------------------------
 
-QUIET_GROUPS: Final = Rule(4, "quiet groups", is_plural=True)
-"""One frame on a link replaces the heartbeats of all idle groups behind it."""
 MANY_QUEUES: Final = Rule(4, "more than 10,000 queues", is_plural=True)
 """A cluster has up to 100,000 queues and 1,000,000 partitions, and users' shares are parts of those."""
-STOP_NOTICES: Final = Rule(4, "announcing a stop")
-"""A node that is about to be stopped says so, and others that are to be stopped wait for it."""
 REGISTRY_SHARDS: Final = Rule(4, "registry shards", is_plural=True)
 """Member clusters hold the records of a federation's registry, and transfer them when the ring changes."""
-DEDUP_LOOKUPS: Final = Rule(4, "looking up a dedup id")
-"""A leader names the original of a dedup id, so that SQS retries are found after a change of scope."""
 
 # --- Level 5, release 0.5.0 --------------------------------------------------------------------
 
 QUEUE_WIDE_SUBSCRIPTIONS: Final = Rule(5, "changing a subscription in all partitions at once")
-"""Nodes coordinate its creation, deletion and expiry. Only one that expires raises a group's log."""
+"""Nodes coordinate its creation, deletion and expiry."""
 
 KEPT_FILES: Final = Rule(5, "keeping old messages beside the log")
 """The log can be truncated past messages that are still needed. Finished ones between them become totals."""
@@ -171,56 +151,39 @@ CLEANUP: Final = Rule(5, "cleaning up after deleted queues")
 KEY_INDEX: Final = Rule(5, "index_keys")
 """A partition can keep the version of each key, and a key's messages can be read without a scan."""
 
-REGISTRY_NAMES: Final = Rule(5, "listing federated queues by name")
-"""A node can ask for a page of the registry in the order of names."""
 
-FAILURE_COUNTS: Final = Rule(5, "failure counts in deliveries", is_plural=True)
-"""A receive can ask how often each of its messages has failed."""
-
-TUNNELS: Final = Rule(5, "tunnels", is_plural=True)
-"""Two nodes whose link is cut connect through a third."""
 
 # --- Level 6, release 0.6.0 --------------------------------------------------------------------
 
 READY_CANCELS: Final = Rule(6, "cancelling ready messages")
-"""A message that waits in every subscription can be cancelled. Only such a request raises a group's log."""
-SPLIT_BATCHES: Final = Rule(6, "splitting kept batches")
-"""A replica may store a batch's messages one by one. Only the nodes' level counts, because no log or state changes."""
-SEQUENCE_GAPS: Final = Rule(6, "declaring a sequence gap")
-"""A PUBLISH can leave out sequence numbers. Only the nodes' level counts, because only validation changes."""
+"""A message that waits in every subscription can be cancelled."""
 REMOVAL: Final = Rule(6, "keep_last, forget_keys and delete_key", is_plural=True)
-"""A leader can remove chosen messages of a log, and forget keys. Only their use raises a group's log."""
+"""A leader can remove chosen messages of a log, and forget keys."""
 ERASURE: Final = Rule(6, "--erase-within")
-"""A group records the period within which unneeded messages must leave its files. Only that raises its log."""
+"""A group records the period within which unneeded messages must leave its files."""
 
 # --- Level 7, release 0.7.0 --------------------------------------------------------------------
 
 FILTERS: Final = Rule(7, "subscription filters", is_plural=True)
-"""A subscription can take only the messages whose headers match. Only the first filter raises a group's log."""
+"""A subscription can take only the messages whose headers match."""
 SUBSCRIPTION_GRANTS: Final = Rule(7, "grants on a subscription", is_plural=True)
-"""A grant can name subscriptions of a queue. Only the first such grant raises the metadata log."""
+"""A grant can name subscriptions of a queue."""
 
 # --- Level 8, release 0.8.0 --------------------------------------------------------------------
 
 FULL_KEY_SCANS: Final = Rule(8, "order by key at any depth")
-"""Order by key looks past any number of waiting messages. A full window or mixed priorities raise a group's log."""
+"""Order by key looks past any number of waiting messages."""
 SCATTERED_JOINS: Final = Rule(8, "subscribing to any scattered backlog")
-"""Ordered, fair and bounded queues add a backlog in steps too. A subscription that needs it raises a group's log."""
+"""Ordered, fair and bounded queues add a backlog in steps too."""
 BULK_EXPIRY: Final = Rule(8, "expiring overdue messages in bulk")
-"""Overdue messages expire together with their neighbours. Thousands of overdue expiries raise a group's log."""
+"""Overdue messages expire together with their neighbours."""
 WAKES: Final = Rule(8, "running a job now")
-"""A scheduled message or a retry can be made ready early. Only a request that does so raises a group's log."""
-HOST_PLANNING: Final = Rule(8, "spreading replicas over hosts")
-"""Every member's planner knows about hosts. Only the nodes' level counts, because the moves are ordinary ones."""
-JOINT_MOVES: Final = Rule(8, "exchanging voters in one change")
-"""A move demotes the old replica as it promotes the new one. Only the nodes' level counts."""
+"""A scheduled message or a retry can be made ready early."""
 FILTER_CHANGES: Final = Rule(8, "changing a filter")
-"""One filter of a subscription can replace another. Only such a change raises a group's log."""
+"""One filter of a subscription can replace another."""
 
 # --- Level 9, release 0.9.0 --------------------------------------------------------------------
 
-EVERY_LOG: Final = Rule(9, "activating a level in every log")
-"""A level needs a request or a new cluster, and then no log waits for a command that needs it."""
 SPARED_REDRIVES: Final = Rule(9, "keeping redriven messages")
 """A redrive spares its messages from retention and from an earlier expiry or removal, in its subscription only."""
 LASTING_FLOORS: Final = Rule(9, "keeping trimmed messages unreadable")
@@ -231,6 +194,7 @@ LOST_USER_IDS: Final = Rule(9, "retiring the ids of lost users")
 """The users that a forced recovery of group 0 has lost count as deleted, and no new user gets their ids."""
 ENDED_HOLDS: Final = Rule(9, "ending old holds at a promotion")
 """A promotion deletes the subscriptions that a mirror has made in place of a hold, as a restore does."""
+
 
 # --- Level 10, release 0.10.0 ------------------------------------------------------------------
 

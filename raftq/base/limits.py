@@ -18,14 +18,6 @@ FEATURE_LEVEL = 10
 """The highest feature level this version supports. Every log starts at level 1."""
 LOWEST_LIVE_LEVEL = 9
 """The lowest feature level at which a node runs: that of the last release. Lower ones are only replayed."""
-AUTOMATIC_LEVEL = 8
-"""The highest feature level that an upgraded cluster takes without being told to."""
-LOG_LEVEL = 3
-"""Up to `AUTOMATIC_LEVEL`, the highest feature level that every log activates before a command needs more.
-
-Tools of earlier releases replay the logs of a running cluster, and cannot follow an activation
-that they do not know.
-"""
 MAX_QUEUE_NAME = 80
 """Characters in the name of a queue or subscription."""
 MAX_KEY_BYTES = 1 * KIB

@@ -23,10 +23,6 @@ def removal(name: str) -> ClusterMismatch:
     )
 
 
-def is_removal(name: str, refusal: str) -> bool:
-    return refusal.startswith(f"node {name!r} was removed from the cluster")
-
-
 def encode_roster(identity: Identity) -> ops.Roster:
     return {
         "roster_version": identity.roster_version,

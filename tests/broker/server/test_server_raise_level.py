@@ -1,11 +1,11 @@
-"""A new cluster starts at level 9. An upgraded one goes there only when told to, and then all its logs do."""
+"""A new cluster starts at the newest level. An upgraded one goes there at once when told to, with all its logs."""
 
 import asyncio
 
 import pytest
 from support.server_world import ServerCluster
 
-from raftq.base.limits import AUTOMATIC_LEVEL, BALLAST_BYTES, FEATURE_LEVEL, LOG_LEVEL
+from raftq.base.limits import BALLAST_BYTES, FEATURE_LEVEL, LOWEST_LIVE_LEVEL
 from raftq.errors import StorageFull, UnsupportedVersion
 from raftq.log.storage import ballast
 
@@ -41,7 +41,7 @@ async def raise_level(client):
 
 @pytest.fixture
 def upgraded():
-    with ServerCluster(groups=3, max_feature_level=AUTOMATIC_LEVEL) as world:
+    with ServerCluster(groups=3, max_feature_level=LOWEST_LIVE_LEVEL) as world:
         world.carry_out(fill)
         restart(world, *world.names)
         yield world
@@ -55,10 +55,10 @@ def test_a_new_cluster_starts_at_the_highest_level_in_every_log(names):
         assert (node_levels(world), log_levels(world)) == ({FEATURE_LEVEL}, {FEATURE_LEVEL})
 
 
-def test_an_upgraded_cluster_does_not_rise_by_itself(upgraded):
+def test_an_upgraded_cluster_does_not_rise_at_once(upgraded):
     upgraded.run(60)
-    assert (node_levels(upgraded), log_levels(upgraded)) == ({AUTOMATIC_LEVEL}, {LOG_LEVEL})
-    restart(upgraded, *upgraded.names, max_feature_level=AUTOMATIC_LEVEL)
+    assert (node_levels(upgraded), log_levels(upgraded)) == ({LOWEST_LIVE_LEVEL}, {LOWEST_LIVE_LEVEL})
+    restart(upgraded, *upgraded.names, max_feature_level=LOWEST_LIVE_LEVEL)
     assert upgraded.carry_out(waiting) == 10
 
 
@@ -83,15 +83,15 @@ def test_a_request_is_refused_and_forgotten_while_a_node_cannot_follow(upgraded,
         upgraded.kill("n2")
         upgraded.run(2)
     else:
-        restart(upgraded, "n2", max_feature_level=AUTOMATIC_LEVEL)
-    with pytest.raises(UnsupportedVersion, match="feature level 9 waits for n2;"):
+        restart(upgraded, "n2", max_feature_level=LOWEST_LIVE_LEVEL)
+    with pytest.raises(UnsupportedVersion, match="feature level 10 waits for n2;"):
         upgraded.carry_out(raise_level)
     if state == "pinned":
         upgraded.kill("n2")
     upgraded.config = {}
     upgraded.start("n2")
     upgraded.run(30)
-    assert node_levels(upgraded) == {AUTOMATIC_LEVEL}
+    assert node_levels(upgraded) == {LOWEST_LIVE_LEVEL}
 
 
 def test_a_level_that_no_node_knows_is_refused(upgraded):
@@ -100,30 +100,23 @@ def test_a_level_that_no_node_knows_is_refused(upgraded):
 
 
 def test_a_node_that_is_told_at_its_start_waits_for_the_last_one(upgraded):
-    restart(upgraded, "n3", max_feature_level=AUTOMATIC_LEVEL)
+    restart(upgraded, "n3", max_feature_level=LOWEST_LIVE_LEVEL)
     restart(upgraded, "n1", raise_level_to=FEATURE_LEVEL)
     upgraded.run(30)
-    assert node_levels(upgraded) == {AUTOMATIC_LEVEL}
+    assert node_levels(upgraded) == {LOWEST_LIVE_LEVEL}
     restart(upgraded, "n3")
     upgraded.until(lambda: log_levels(upgraded) == {FEATURE_LEVEL})
 
 
 def test_the_requests_that_follow_a_raise_get_its_rules(upgraded):
-    names = ["a", "b", "c"]
-
-    async def redrive_after_the_raise(client):
-        for name in names:
-            await client.create_queue(name, retain="log")
-            await client.send(name, b"dead")
-            await client.nack(await client.receive(name, wait=5), reject=True)
+    async def levels_at_next_sends(client):
         await raise_level(client)
-        await asyncio.gather(*map(client.redrive, names))
-        for name in names:
-            await client.trim(name, before=1, force=True)
-        return [(await client.describe_queue(name)).ready for name in names]
+        await asyncio.gather(*(client.send("q", b"next", partition=number) for number in range(3)))
+        groups = (group for node in upgraded.nodes.values() for group in node.host.groups.values())
+        return {group.machine.level for group in groups if group.leading}
 
     upgraded.run(60)  # The leaders spread over the nodes.
-    assert upgraded.carry_out(redrive_after_the_raise) == [1, 1, 1]
+    assert upgraded.carry_out(levels_at_next_sends) == {FEATURE_LEVEL}
 
 
 def exhaust_disk(world, name):
@@ -136,11 +129,11 @@ def test_a_request_is_refused_and_forgotten_while_a_disk_is_full(upgraded):
     disk = upgraded.machines[follower].disk
     capacity = disk.capacity_bytes
     exhaust_disk(upgraded, follower)
-    with pytest.raises(StorageFull, match=f"feature level 9 waits for disk space on {follower};"):
+    with pytest.raises(StorageFull, match=f"feature level 10 waits for disk space on {follower};"):
         upgraded.carry_out(raise_level)
     disk.capacity_bytes = capacity
     upgraded.run(30)
-    assert node_levels(upgraded) == {AUTOMATIC_LEVEL}
+    assert node_levels(upgraded) == {LOWEST_LIVE_LEVEL}
     assert upgraded.carry_out(raise_level) == FEATURE_LEVEL
 
 
