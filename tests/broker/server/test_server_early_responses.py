@@ -179,7 +179,9 @@ def test_a_backlog_is_answered_early(world):
                 await message.ack()
 
     world.carry_out(scenario)
-    assert (site.predictor.answered, site.predictor.mismatches) == (JOBS, 0)
+    # A delivery that follows an unapplied entry, such as a tick, is not predicted.
+    assert site.predictor.answered in {JOBS - 1, JOBS}
+    assert site.predictor.mismatches == 0
 
 
 def test_a_wrong_response_is_reported_and_ends_the_predictions(world, caplog):

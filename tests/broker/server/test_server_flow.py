@@ -7,7 +7,6 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 import pytest
 from support.server_world import CLIENT_PORT, ServerCluster
 
-from raftq.base.wire import handshake
 from raftq.broker.queue.commands import layout
 from raftq.broker.server.handlers.receive import ReceiveHandler
 from raftq.client.client import AsyncClient
@@ -569,17 +568,5 @@ def test_idle_consumers_write_nothing_and_ask_rarely(world, monkeypatch):
             await asyncio.sleep(21)
             assert not any(layout.DELIVER in kinds for kinds in entries.kinds)
             assert len(asked) <= 8, "a renewal each, or four requests if the leader has moved"
-
-    world.carry_out(scenario)
-
-
-def test_a_node_without_the_feature_gets_only_watches(world, monkeypatch):
-    monkeypatch.setattr(handshake, "CREDIT", "unknown to the client")
-
-    async def scenario(client):
-        async with crew_of(world, client, partitions=3) as crew:
-            await crew.hire(2, prefetch=3)
-            assert credit(world) == 0
-            await crew.feed(client, 10)
 
     world.carry_out(scenario)

@@ -117,13 +117,6 @@ def test_a_growing_queue_can_be_deleted(world):
     world.carry_out(scenario)
 
 
-def test_an_idle_client_without_the_feature_keeps_the_queue_in_its_groups(world, client):
-    queue = client.create("old")
-    group = queue["partitions"][0]["group"]
-    grown = client.control(do="update_queue", name="old", config={"partitions": 3})["queue"]
-    assert [each["group"] for each in grown["partitions"]] == [group] * 3
-
-
 def test_refusals_give_the_reason(world):
     cases = [
         ({}, "colocated with 'q1'"),

@@ -6,8 +6,7 @@ import pytest
 from support.secured_world import SecuredWorld
 
 from raftq.base.limits import KIB, MIB
-from raftq.base.wire import operations as ops
-from raftq.errors import InvalidArgument, NoQuorum, QueueFull, StorageFull, Throttled
+from raftq.errors import NoQuorum, QueueFull, StorageFull, Throttled
 
 BODY = bytes(128 * KIB)
 
@@ -77,18 +76,6 @@ class CountingWorld(SecuredWorld):
         assert self.uploaded < copies * OFFERED
 
 
-def forget_batches(monkeypatch):
-    """Make the nodes answer `wait_for_room` as release 0.6.0 does."""
-    check_request = ops.check_request
-
-    def check(fields, *rest, **options):
-        if fields["do"] == "wait_for_room" and "batches" in fields:
-            raise InvalidArgument("wait_for_room has no field 'batches'")
-        return check_request(fields, *rest, **options)
-
-    monkeypatch.setattr(ops, "check_request", check)
-
-
 @pytest.mark.parametrize("call", CALLS)
 def test_a_refused_body_crosses_the_network_once(call, monkeypatch):
     with CountingWorld("n1", max_messages=4) as world:
@@ -145,8 +132,7 @@ def test_other_queues_go_on_and_sending_resumes_promptly(call):
         world.call(scenario)
 
 
-@pytest.mark.parametrize("is_older", [False, True])
-def test_many_producers_use_a_quota_fully_and_keep_their_order(is_older, monkeypatch):
+def test_many_producers_use_a_quota_fully_and_keep_their_order():
     async def run_one():
         async with world.client(timeout=60) as client, client.producer("q") as producer:
             pending = [await producer.submit(BODY) for _ in range(12)]
@@ -160,9 +146,7 @@ def test_many_producers_use_a_quota_fully_and_keep_their_order(is_older, monkeyp
         assert sorted(each for some in offsets for each in some) == list(range(96))
         return now() - began
 
-    if is_older:
-        forget_batches(monkeypatch)
     with CountingWorld("n1") as world:
         world.call(lambda client: client.set_quota(queue="q", bytes_per_second=MIB))
         assert world.wait(run_all()) < 13
-        assert world.uploaded < (5 if is_older else 2.5) * 12 * MIB
+        assert world.uploaded < 2.5 * 12 * MIB

@@ -94,7 +94,7 @@ def test_a_loss_that_every_replica_has_is_accepted():
                 world.machines[name].disk.flip_bit(*find(world.machines[name].disk, body))
             world.machines[name].process.call(list, group.log.scrub())
         world.run(5)
-        for status in [group_status(each, 5) for each in groups(world)]:
+        for status in [group_status(each) for each in groups(world)]:
             assert (status["is_incomplete"], status["leader"]) == (True, None)
             assert status["kept_bytes"]
         world.kill("n1")

@@ -12,7 +12,7 @@ import raftq
 from raftq.base.wire import operations as ops
 from raftq.broker.server.stats.hosted import open_partition
 from raftq.copies.backup.restore import restore
-from raftq.errors import InvalidArgument, NoQuorum, ProtocolError
+from raftq.errors import NoQuorum, ProtocolError
 
 
 @pytest.fixture(scope="module")
@@ -90,18 +90,8 @@ def test_a_receipt_redrives_no_dead_letter_of_a_later_queue(world):
     run(world, scenario)
 
 
-@pytest.mark.parametrize("node_is_older", [False, True])
-def test_a_client_that_has_not_seen_the_deletion_cancels_nothing(world, monkeypatch, node_is_older):
-    name = f"unseen-{node_is_older}"
-    check = ops.check_request
-
-    def check_as_older(fields):
-        if fields["do"] == "cancel" and "id" in fields:
-            raise InvalidArgument("cancel has no field 'id'")
-        return check(fields)
-
-    if node_is_older:
-        monkeypatch.setattr(ops, "check_request", check_as_older)
+def test_a_client_that_has_not_seen_the_deletion_cancels_nothing(world):
+    name = "unseen"
 
     async def scenario(client):
         await client.create_queue(name, partitions=1)

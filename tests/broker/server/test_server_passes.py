@@ -13,13 +13,12 @@ from raftq.base.addresses import Address
 from raftq.base.batch import read_header
 from raftq.base.env import spool
 from raftq.base.wire import reading
-from raftq.base.wire.frames import FrameKind
 from raftq.broker.server.handlers import removed
 from raftq.cli.messages import receive
 from raftq.client.reading import catch_up, requests
 from raftq.client.reading.partition import PartitionReader
 from raftq.client.transport.routing import Router
-from raftq.errors import Corrupted, NotInstalled, ProtocolError
+from raftq.errors import Corrupted, NotInstalled
 
 KEYS = [b"%d" % number for number in range(8)]
 
@@ -249,23 +248,14 @@ def test_scattered_singles_are_ready_together_for_a_blocking_reader(world):
     world.play(scenario)
 
 
-def test_a_follower_passes_the_flag_on_unless_its_leader_is_older():
+def test_a_follower_passes_the_flag_on():
     async def scenario(client):
         await fill_sparsely(world, client)
         by_role = {bool(node.host.groups[1].leading): name for name, node in world.nodes.items()}
         follower = await client._router.to_address(Address(by_role[False], CLIENT_PORT), 5)
-        handlers = world.nodes[by_role[True]].router._handlers
-        handle = handlers[FrameKind.READ]
-
-        def handle_as_released(request):
-            if len(request.body) != 28:
-                raise ProtocolError("a READ has 28 bytes")
-            handle(request)
 
         with patch.object(Router, "to_leader", return_value=follower):
             assert await sent(client, omits_removed=True) == SENT
-            handlers[FrameKind.READ] = handle_as_released
-            assert await sent(client, omits_removed=True) == STORED
 
     with SparseWorld(*NAMES) as world:
         world.play(scenario)

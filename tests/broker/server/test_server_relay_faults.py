@@ -10,12 +10,11 @@ from support.server_world import ServerCluster
 
 from raftq import AsyncClient
 from raftq.base.wire import operations as ops
-from raftq.client.transport import pool
 
 KEYS = 6
 MOVES = 5
-CASES = [(False, "crash", 1), (True, "transfer", 1)] + [
-    pytest.param(*case, marks=pytest.mark.soak) for case in product([False, True], ["crash", "transfer"], range(2, 20))
+CASES = [("crash", 1), ("transfer", 1)] + [
+    pytest.param(*case, marks=pytest.mark.soak) for case in product(["crash", "transfer"], range(2, 20))
 ]
 
 
@@ -85,14 +84,12 @@ async def disturb(world, client, choose, fault):
         await asyncio.sleep(0.2)
 
 
-@pytest.mark.parametrize(("follows_moves", "fault", "seed"), CASES)
-def test_every_message_arrives_once_in_the_order_of_its_key(monkeypatch, follows_moves, fault, seed):
+@pytest.mark.parametrize(("fault", "seed"), CASES)
+def test_every_message_arrives_once_in_the_order_of_its_key(fault, seed):
     async def scenario(admin):
         options = {"partitions": 4, "ordering": "key", "visibility_timeout": 600}
         await admin.create_queue("in", **options)
         await admin.create_queue("out", colocate_with="in", **options)
-        if not follows_moves:
-            monkeypatch.setattr(pool, "PLACEMENT", "unknown")
         async with AsyncClient("n1:70,n2:70,n3:70", outside=world.client_environment) as client:
             moving = asyncio.create_task(disturb(world, admin, random.Random(seed), fault))
             sent, arrived = await pipeline(client, moving.done)

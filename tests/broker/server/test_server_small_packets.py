@@ -1,12 +1,10 @@
 """A link that passes only small packets is a cut link, and one that is only slow is not."""
 
 import pytest
-from support.server_world import NAMES, SECOND, ServerCluster, read_bodies
+from support.server_world import NAMES, ServerCluster, read_bodies
 
-from raftq.base.wire import handshake
 from raftq.base.wire.frames import FrameKind
 from raftq.embedded.readiness import not_ready
-from raftq.log.host.transport.peers import Peers
 from raftq.sim.environment.slow_link import SimSlowLink
 
 DIRECTIONS = {
@@ -141,44 +139,3 @@ def test_a_slow_link_is_not_cut_even_when_it_is_dialled_again(delay_micros, byte
         world.run(5)
         assert is_direct(world)
         assert ends(world)[0].epoch == epoch + 1
-
-
-@pytest.fixture(params=["n1", pytest.param("n2", marks=pytest.mark.soak)])
-def older(request, monkeypatch):
-    """This node sends no padding, and its greetings lack the field."""
-    name = request.param
-    sends_padding, encode = Peers.sends_padding.fget, handshake._peer
-    monkeypatch.setattr(
-        Peers, "sends_padding", property(lambda peers: peers.identity.name != name and sends_padding(peers))
-    )
-    monkeypatch.setattr(
-        handshake, "_peer", lambda side: encode(side._replace(padding_bytes=None) if side.node == name else side)
-    )
-    return name
-
-
-def test_large_packets_from_a_peer_that_never_pads_are_tried_ever_more_rarely(older):
-    with ServerCluster(groups=1) as world:
-        settled(world)
-        limit(world, [(older, "n2" if older == "n1" else "n1")])
-        world.until(lambda: is_tunnelled(world), 6)
-        assert_large_messages_pass(world)
-        assert_tunnel_stays(world, 25)
-        world.until(lambda: not is_tunnelled(world))
-        world.until(lambda: is_tunnelled(world), 5)
-        repaired_at = world.loop.now
-        world.fabric.heal()
-        world.until(lambda: is_direct(world), 70)
-        assert world.loop.now - repaired_at > 50 * SECOND
-
-
-def test_a_peer_that_never_pads_is_not_cut_off_for_pausing_twice(older):
-    with ServerCluster(groups=1) as world:
-        settled(world)
-        link = ends(world)[1 if older == "n1" else 0]
-        for _ in range(2):
-            world.machines[older].pause()
-            world.until(lambda: not link.is_up)
-            world.machines[older].resume()
-            world.until(lambda: is_direct(world), 1)
-            world.run(2)

@@ -16,7 +16,6 @@ from functools import partial
 
 from raftq.base.ids import GroupId
 from raftq.base.wire import reading, requests
-from raftq.base.wire.errors import decode_error
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.queue.structures.message_bytes import SMALL_BATCH_BYTES
 from raftq.broker.server.buffers.requests import SMALL_REQUEST_BYTES
@@ -26,7 +25,6 @@ from raftq.broker.server.handlers.dispatch import NOTHING
 from raftq.broker.server.routing.request import Request
 from raftq.broker.server.routing.response_sizes import remote_delivery_need, remote_need
 from raftq.broker.server.routing.router import Router
-from raftq.errors import ProtocolError
 from raftq.log.machine import Buffer
 
 _EMPTY_DELIVERED = b"".join(NOTHING)
@@ -127,15 +125,6 @@ def forward_read(router: Router, request: Request, read: reading.ReadRequest, gr
             body = b"".join(reading.encode_read(read._replace(max_bytes=reserved)))
 
     def answered(kind: int, parts: tuple[Buffer, ...]) -> None:
-        error = decode_error(b"".join(parts)) if kind == FrameKind.ERROR else None
-        # The flag asks to leave out the messages that `keep_last` or `delete_key` has removed.
-        if read.omits_removed and isinstance(error, ProtocolError):
-            # The leader is of a release that lacks the flag. The client drops removed messages itself.
-            plain = read._replace(omits_removed=False)
-            request.free_memory()
-            request.body = memoryview(b"".join(reading.encode_read(plain)))
-            router.handle(request)
-            return
         size = sum(map(len, parts))
         # The quarter is for the response's own fields, which `max_bytes` does not count.
         if size > max(reserved * 5 // 4, SMALL_REQUEST_BYTES):
