@@ -59,7 +59,7 @@ def command(url, *arguments, statuses=(0,), **options):
     line = [*map(str, arguments), "--json"]
     environment = {"RAFTQ_URL": url, "RAFTQ_TIMEOUT": "60"}
     result = CliRunner().invoke(app, line, env=environment, catch_exceptions=False, **options)
-    assert result.exit_code in statuses, (line, result.stderr)
+    assert result.exit_code in statuses, (line, result.output)
     return [json.loads(text) for text in (result.stdout or result.stderr).splitlines()]
 
 

@@ -255,9 +255,10 @@ def check_folded(node):
 
 
 @pytest.mark.parametrize("commit", since(FIFTH))
-def test_kept_files_folded_queues_and_key_indexes_are_read_whole(notes, tmp_path):
+def test_kept_files_folded_queues_and_key_indexes_are_read_whole(commit, notes, tmp_path):
     group = tmp_path / "aged" / "node" / "group-1"
-    for body in (*compat_aged.DEAD, *compat_aged.EVENTS, b"packed"):
+    letters = compat_aged.DEAD[:1] if commit == NINTH else compat_aged.DEAD  # Its oldest segment has second ones.
+    for body in (*letters, *compat_aged.EVENTS, b"packed"):
         holders = {each.suffix for each in group.iterdir() if body in each.read_bytes()}
         assert holders == {".kept"}, body
     index_files = {each: each.read_bytes() for each in group.glob("keys-*")}
