@@ -3,6 +3,7 @@
 import asyncio
 import random
 from contextlib import suppress
+from unittest.mock import AsyncMock
 
 import pytest
 from federation_world import bodies, numbered, republishing, simulate, simulated, take_all, under_load, until
@@ -51,6 +52,13 @@ def test_an_interrupted_move_keeps_every_message_once_and_in_order(seed, monkeyp
     simulate(scenario, seed=seed, republishes=True)
 
 
+@pytest.fixture
+def unclosed_source(monkeypatch):
+    """A move's source goes on taking messages, so that only the guard subscription protects them."""
+    monkeypatch.setattr("raftq.federation.moves.republishing.close_part", AsyncMock())
+
+
+@pytest.mark.usefixtures("unclosed_source")
 def test_a_message_sent_just_before_the_source_is_deleted_is_moved(monkeypatch):
     call, late = ClusterClient.call, numbered(3)
 
@@ -220,6 +228,7 @@ def test_a_mirror_delivers_reused_dedup_ids_and_no_repeats(options):
     simulate(scenario)
 
 
+@pytest.mark.usefixtures("unclosed_source")
 def test_a_move_keeps_a_message_that_reuses_a_copied_dedup_id(monkeypatch):
     call, late = ClusterClient.call, [b"reused"]
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 from xxhash import xxh3_64_intdigest
 
 from raftq.base.env.offload import offload
-from raftq.base.limits import FEATURE_LEVEL, KIB
+from raftq.base.limits import KIB
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.moving import pieces, state_stream
 from raftq.broker.queue.moving.shift import DueTimeShift
@@ -104,7 +104,7 @@ class SavedSource:
     async def __call__(self, request: ops.Call[Any], /) -> Any:
         """Handle one export request. Raises: Corrupted, and what the store raises."""
         if request["do"] == ops.EXPORT_BATCHES.name:
-            return {**await self._batches(request["start"]), "source_level": FEATURE_LEVEL}
+            return await self._batches(request["start"])
         if request["do"] == ops.EXPORT_STATE.name:
             return await self._state(request["stream"], request["position"])
         assert request["do"] == ops.FENCE_PARTITION.name, "a copy sends nothing else to its source"

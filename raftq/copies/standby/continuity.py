@@ -14,7 +14,6 @@ Rules:
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from raftq.base import levels
 from raftq.base.ids import GroupId, Partition
 from raftq.base.wire import operations as ops
 from raftq.copies.backup.cluster import ClusterRequests
@@ -88,7 +87,6 @@ class StandbyMessages:
         last_offset, self._last_checksum = followed["last_batch"]
         self._last_batch = range(last_offset, followed["copied"])
         self._saved_end = saved_end
-        self._source_level = 0
         self._lost: list[tuple[int, int]] = []
         """The offsets whose bodies a recovery of the primary has given up."""
 
@@ -100,7 +98,6 @@ class StandbyMessages:
 
         async def read_source(offsets: range) -> ops.BackedUpBatches:
             reply = await read(offsets)
-            self._source_level = reply.get("level", 0)
             self._lost = reply.get("lost", [])
             return reply
 
@@ -139,12 +136,9 @@ class StandbyMessages:
         return range(max(stop - 1, 0), stop)
 
     async def match(self, source: ComparedBatch, offset: int) -> int:
-        if source.offsets.start == self._last_batch.start:
-            if source.header.checksum == self._last_checksum:
-                return self._last_batch.stop
-            # Only a partition that has opted in to removal splits off a batch's first message.
-            if not levels.REMOVAL.at(self._source_level):
-                raise CopyDiffers
+        if source.offsets.start == self._last_batch.start and source.header.checksum == self._last_checksum:
+            return self._last_batch.stop
+        # Other checksums prove nothing yet, because either side may have split the batch into single messages.
         single = (await self._follow(offset)).get("single")
         if single is None:
             return 0

@@ -301,7 +301,7 @@ class _PartitionResend:
             walker = MessageWalker(self._source.client, self._source.queue, subscription=name)
             start = offsets.start
             while start < offsets.stop:
-                page = await walker.states_from(self._partition, start, fetches_errors=False)
+                page = await walker.states_from(self._partition, start)
                 for row in page.rows:
                     found.add(row, offsets.stop)
                 start = page.stop if page.has_more else offsets.stop

@@ -9,7 +9,6 @@ from support.backup_world import drain
 from support.kept_copies import churn, groups
 from support.standby_world import Sites, following, numbered, recover_whole, roll_back, states, sync
 
-from raftq.base.ids import NEVER
 from raftq.base.limits import SECOND
 from raftq.copies.backup.history import ClusterHistory
 from raftq.errors import QueueExists
@@ -273,13 +272,12 @@ def report(unbroken, *, recovery=0, runs=(), members=()):
         (report(10, runs=[(7, 4), (8, 9)]), 190),
         (report(10, runs=[(6, 4), (8, 9)]), 190),
         (report(10, recovery=3, runs=[(7, 5), (8, 6)]), 190),
-        (None, NEVER),
     ],
 )
 def test_reports_are_joined_only_if_nothing_can_lie_between_them(second, since):
     history = ClusterHistory()
-    history.note(report(20, members=[(7, 5)]), asked_at=99, now=100, epoch=object())
-    history.note(second, asked_at=199, now=200, epoch=object())
+    history.note(report(20, members=[(7, 5)]), asked_at=99, now=100)
+    history.note(second, asked_at=199, now=200)
     assert history.unbroken_since == since
 
 

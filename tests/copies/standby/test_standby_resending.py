@@ -245,16 +245,12 @@ def test_finished_messages_between_the_waiting_ones_cost_no_commits(run, monkeyp
     run(scenario)
 
 
-def test_a_target_that_takes_no_declared_gaps_gets_the_same_messages(run, monkeypatch):
-    async def lacks(_client, _rule):
-        return False
-
+def test_the_messages_between_cancelled_ones_are_sent_once(run):
     async def scenario(east, west):
         await east.create_queue("q")
         await fail_over(east, west)
         receipts = await east.send_many("q", numbered(6))
         await east.cancel("q", receipts[::2], ready=True)
-        monkeypatch.setattr(ClusterClient, "has", lacks)
         await resend(east, west, "q")
         assert await resend(east, west, "q") == [ResentQueue("q")]
         assert await drain(west, "q") == numbered(6)[1::2]
