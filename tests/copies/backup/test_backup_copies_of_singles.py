@@ -152,7 +152,7 @@ def test_an_incremental_backup_drops_a_batch_that_differs_from_the_singles_at_it
         sites.run(reuse_offsets)
 
 
-def test_a_full_piece_ends_between_the_singles_of_different_batches(monkeypatch):
+def test_the_next_piece_goes_on_among_the_singles_of_a_batch(monkeypatch):
     live = [offset for offset in range(90) if offset % 30 in (5, 6, 20)]
 
     async def scenario(client):
@@ -175,7 +175,7 @@ def test_a_full_piece_ends_between_the_singles_of_different_batches(monkeypatch)
             start = reply["stop"]
             if reply["data"]:
                 found.append([each.base_offset for each, _ in pieces.decode(reply["data"], 0)])
-        assert found == [live[:3], live[3:6], live[6:]]
+        assert found == [live[:4], live[4:8], live[8:]]
 
     with ServerCluster("n1", groups=1, tuning=TUNING) as world:
         world.carry_out(scenario)
