@@ -440,7 +440,6 @@ class MessageWalker:
         start: int,
         *,
         tried: str | None = None,
-        fetches_errors: bool = True,  # noqa: ARG002
     ) -> StatePage:
         """Return one page of the unfinished messages from the offset `start` on. `tried` is as in `walk`."""
         reply = await self._details(partition, start, tried=tried)
