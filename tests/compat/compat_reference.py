@@ -22,6 +22,7 @@ import raftq
 from raftq.gateway.app import create_app
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.endpoint import OPERATIONS
+from raftq.jobs.calls.format import Call
 
 REPORTS = (
     "raftq.spark.analysis.report.AnalysisReport",
@@ -69,7 +70,6 @@ def _gateway():
 
 def _django():
     from raftq.contrib.django.management.commands.raftq_worker import Command
-    from raftq.contrib.django.messages import Call
 
     parser = ArgumentParser()
     Command().add_arguments(parser)

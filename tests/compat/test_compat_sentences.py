@@ -1,7 +1,11 @@
 """The last release matches parts of these errors, so those parts keep their words."""
 
-import pytest
+import ast
 
+import pytest
+from compat_processes import CURRENT
+
+from raftq.base import last_release
 from raftq.base.placement.federation import Destination
 from raftq.base.wire.operations import check_request
 from raftq.broker.metadata import MetadataMachine
@@ -11,6 +15,24 @@ from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.state.transit import GONE, TransitRecord
 from raftq.broker.server.metadata_view import MetadataView
 from raftq.errors import InvalidArgument, ProtocolError, QueueNotFound
+
+
+def texts_with(reason):
+    """The literal parts of each error that the source makes with this reason."""
+    keyword = f'reason="{reason}"'
+    for source in (path.read_text() for path in (CURRENT / "raftq").rglob("*.py")):
+        for call in ast.walk(ast.parse(source)) if keyword in source else ():
+            if isinstance(call, ast.Call) and f"reason={reason!r}" in map(ast.unparse, call.keywords) and call.args:
+                parts = [each.value for each in ast.walk(call.args[0]) if isinstance(each, ast.Constant)]
+                if parts:
+                    yield "".join(map(str, parts))
+
+
+@pytest.mark.parametrize(("words", "reason"), [each[1:] for each in last_release._SENTENCES])
+def test_every_error_with_a_reason_has_the_words_that_stand_for_it(words, reason):
+    texts = list(texts_with(reason))
+    assert texts
+    assert [text for text in texts if not words.search(text)] == []
 
 
 def test_an_unknown_operation():
