@@ -122,9 +122,9 @@ def test_data_that_a_reboot_erases_is_a_risk(start):
 @pytest.mark.parametrize(
     ("shifts", "expected"),
     [
-        ({"n2": 3 * HOUR}, ["n2 is about 3 hours ahead of that of n"]),
-        ({"n1": -20 * SECOND}, ["n1 is about 20 seconds behind that of n"]),
-        ({"n1": HOUR, "n3": -HOUR}, ["n1 is about 60 minutes ahead of", "n3 is about 60 minutes"]),
+        ({"n2": 3 * HOUR}, ["n2 is about 3 h ahead of that of n"]),
+        ({"n1": -20 * SECOND}, ["n1 is about 20 s behind that of n"]),
+        ({"n1": HOUR, "n3": -HOUR}, ["n1 is about 60 min ahead of", "n3 is about 60 min"]),
         ({"n1": 8 * SECOND, "n3": -8 * SECOND}, ["n1 is", "n3 is"]),
         (dict.fromkeys(["n1", "n2", "n3"], 3 * HOUR), ["ahead of that of the machine"]),
         ({"client": 3 * HOUR}, ["behind that of the machine"]),

@@ -64,8 +64,8 @@ class FakeGroup:
             )
 
     def look(self):
-        """Answer the watches that have something to take."""
-        for watch in list(self.watches):
+        """Serve the credit, and then answer the watches that have something to take."""
+        for watch in sorted(self.watches, key=lambda each: each[0].notify_only):
             wanted, answer, _ = watch
             if self.machine.has_ready(wanted.queue, wanted.subscription):
                 self.drop(watch)

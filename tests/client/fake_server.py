@@ -218,8 +218,19 @@ class FakeConnection(Controls, asyncio.BufferedProtocol):
         wanted = requests.decode_receive(body)
         group = self.group(wanted.group)
         if wanted.notify_only:
-            self._watch(group, wanted, stream, answer)
-            return
+            self._watch(group, wanted, stream, answer, on_ready=answer)
+        elif wanted.wait_us and not group.machine.has_ready(wanted.queue, wanted.subscription):
+            self._watch(group, wanted, stream, answer, on_ready=lambda _: self._use_credit(group, wanted, answer))
+        else:
+            self._deliver(group, wanted, answer)
+
+    def _use_credit(self, group, wanted, answer):
+        try:
+            self._deliver(group, wanted, answer)
+        except RaftqError as error:
+            answer(K.ERROR, errors.encode_error(error))
+
+    def _deliver(self, group, wanted, answer):
         taker = commands.DeliverRequest(
             wanted.session, wanted.attachment, wanted.number, wanted.wanted, wanted.queue,
             wanted.subscription, wanted.max_messages, wanted.max_bytes, wanted.visibility_us,
@@ -232,13 +243,13 @@ class FakeConnection(Controls, asyncio.BufferedProtocol):
             raise result.error
         answer(K.DELIVERED, *requests.encode_delivered(self.cluster.stored(group, result)))
 
-    def _watch(self, group, wanted, stream, answer):
+    def _watch(self, group, wanted, stream, answer, *, on_ready):
         def give_up():
             group.drop(watch)
             answer(K.DELIVERED, *requests.encode_delivered(requests.Delivered((), ())))
 
         timer = self.cluster.loop.call_later(wanted.wait_us / SECOND, give_up)
-        watch = (wanted, answer, timer)
+        watch = (wanted, on_ready, timer)
         self.waiting[stream] = give_up
         group.watches.append(watch)
         group.look()

@@ -145,8 +145,8 @@ def test_prefetch_can_be_changed_at_any_time():
             # A fetch waits, with a credit of two; now it is to bring ten.
             await asyncio.sleep(1)
             consumer.prefetch = 10
-            keys = [b"%d" % number for number in range(100)]
-            await client.send_many("orders", [b"x"] * 100, keys=keys)
+            keys = [b"%d" % number for number in range(200)]  # Either group can fill the largest prefetch.
+            await client.send_many("orders", [b"x"] * 200, keys=keys)
             await asyncio.sleep(0.1)
             assert in_flight() == 10
             handled = await anext(consumer)

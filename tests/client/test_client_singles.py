@@ -118,7 +118,8 @@ def replayed(seed):
             raise ProtocolError("an altered body")
         return body[::-1]
 
-    page = {"end": end, "repeated": [(2, 9)], "discarded": [(12, 30)], "folded": [(40, 43)]}
+    last = {"end": end, "recorded_from": end, "repeated": [], "discarded": []}
+    page = last | {"repeated": [(2, 9)], "discarded": [(12, 30)], "folded": [(40, 43)]}
     results = {
         "opener": decrypt,
         "raw_read": reading.BatchesReply(0, end, tuple(rows)),
@@ -127,8 +128,7 @@ def replayed(seed):
     }
     calls = {name: partial(returning, value) for name, value in results.items()}
     info = SimpleNamespace(name="orders", id=7, groups=[1], config={})
-    pages = iter([page, {"end": end, "discarded": [(12, 30)], "folded": [(40, 43)]}])
-    last = {"end": end, "discarded": []}
+    pages = iter([page, page | {"repeated": []}])
     reads = SimpleNamespace(info=info, unsettled=lambda *_: returning(next(pages, last)), **calls)
     unpacking = partition.UnpackSettings(message.Message, None, new_clock(), chance.random() < 0.5)
     reader = partition.PartitionReader(reads, 0, partition.ReaderStart(seed % 3), unpacking)
