@@ -7,7 +7,7 @@ import time
 from contextlib import contextmanager, suppress
 from unittest import mock
 
-from compat_processes import WAIT_SECONDS
+from compat_processes import WAIT_SECONDS, wait_for
 
 import raftq
 from raftq.base.env.network import RealNetwork
@@ -45,10 +45,8 @@ def member(root, name):
     return Node(name, data=root / name, listen="127.0.0.1:0", members=MEMBERS, groups=1)
 
 
-async def _until(condition):
-    async with asyncio.timeout(WAIT_SECONDS):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
+async def _until(what, condition):
+    await asyncio.to_thread(wait_for, what, condition)
 
 
 async def _settle(client, count):
@@ -68,7 +66,7 @@ async def _write(root):
     await client.create_queue("orders", compression="none")
     await client.send_many("orders", SETTLED + EVERYWHERE)
     await _settle(client, 2)
-    await _until(lambda: len({group(name).applied_index for name in nodes}) == 1)
+    await _until("the followers", lambda: len({group(name).applied_index for name in nodes}) == 1)
     await asyncio.sleep(3)  # Leadership may still move.
     [leader] = [name for name in nodes if group(name).leading]
     follower, lost = (name for name in nodes if name != leader)
@@ -79,10 +77,10 @@ async def _write(root):
     await client.send_many("orders", MISSED)
     await _settle(client, 2)
     raft = group(leader).raft
-    await _until(lambda: raft.commit_index == raft.last_index)
+    await _until("the commit", lambda: raft.commit_index == raft.last_index)
     nodes[lost].kill()
     sending = asyncio.ensure_future(client.send("orders", TAIL))
-    await _until(lambda: any(TAIL in each.read_bytes() for each in root.glob(f"{leader}/group-1/*.log")))
+    await _until("the tail", lambda: any(TAIL in each.read_bytes() for each in root.glob(f"{leader}/group-1/*.log")))
     assert raft.commit_index < raft.last_index
     assert not sending.done()
     nodes[leader].kill()
