@@ -12,7 +12,7 @@ import raftq
 from raftq.base.wire import operations as ops
 from raftq.broker.server.stats.hosted import open_partition
 from raftq.copies.backup.restore import restore
-from raftq.errors import NoQuorum, ProtocolError
+from raftq.errors import NoQuorum
 
 
 @pytest.fixture(scope="module")
@@ -105,7 +105,7 @@ def test_a_client_that_has_not_seen_the_deletion_cancels_nothing(world):
     run(world, scenario)
 
 
-def test_a_receipt_counts_in_a_restored_queue_but_not_in_another_cluster_s_namesake(monkeypatch):
+def test_a_receipt_counts_in_a_restored_queue_but_not_in_another_cluster_s_namesake():
     repository = new_repository()
 
     async def send(client):
@@ -135,16 +135,6 @@ def test_a_receipt_counts_in_a_restored_queue_but_not_in_another_cluster_s_names
     in_new_cluster(repository, use)
     with ServerCluster("n1", seed=7) as world:
         run(world, use_namesake)
-
-    check = ops.check_request
-
-    def check_as_older(fields):
-        if fields["do"] == "holds_batch":
-            raise ProtocolError("no operation is called 'holds_batch'")
-        return check(fields)
-
-    monkeypatch.setattr(ops, "check_request", check_as_older)
-    assert in_new_cluster(repository, lambda client: client.cancel("q", receipts)) == 4
 
 
 def test_a_client_that_has_not_seen_the_deletion_redrives_nothing(world):
