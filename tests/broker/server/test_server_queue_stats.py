@@ -1,6 +1,7 @@
 """`queue_stats` and what `raftq top` shows of it."""
 
 import asyncio
+import re
 
 import pytest
 from rich.console import Console
@@ -32,9 +33,9 @@ def test_counts_rates_and_unavailable_partitions():
         await asyncio.sleep(4)
         (jobs,) = await client.queue_stats("jobs")
         assert (jobs.published, jobs.partitions, jobs.unavailable_partitions) == (30, 3, 0)
-        lines = await screen(client, 24)
-        assert "jobs 20 15 0 0 4s 6 2 1" in lines
-        assert "jobs/audit 30 0 0 0 4s 6 0 0" in lines
+        lines = [re.sub(r"\.\d+ s", " s", line) for line in await screen(client, 24)]
+        assert "jobs 20 15 0 0 4 s 6 2 1" in lines
+        assert "jobs/audit 30 0 0 0 4 s 6 0 0" in lines
 
     async def without_quorum(client):
         await asyncio.sleep(2)

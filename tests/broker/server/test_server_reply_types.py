@@ -239,6 +239,7 @@ def use_groups(world, wire, queue):
         ops.FEDERATION_NAMES(prefix="", after="", limit=9),
         ops.MOVE_COPIES(),
         ops.NODE_OLD_RECEIVERS(id=queue.id),
+        ops.OLD_CONSUMERS(queue=queue.id),
         ops.GROUP_HOLDINGS(group=group, version=0),
         ops.TAKES_GROUP(leads=0, reaches=["n1"]),
         ops.LEADERS(node="elsewhere", groups=[(99, 1, ("n9",))]),
@@ -325,7 +326,7 @@ def use_guests(wire):
     session = wire.open_session(groups[0])
     move(wire, queue, 3 - groups[0])
     wire.publish(queue, [b"x"])
-    assert wire.receive(session, queue).deliveries
+    assert wire.receive(session, queue, partitions=(0,)).deliveries
     separated = (0, groups.index(groups[0], 1))
     batches = tuple(batch.encode([b"x"], queue=queue["id"], partition=at) for at in separated)
     commit = transactions.Commit(session.group, session.id, 0, session.number, 0, (), batches)
