@@ -344,6 +344,7 @@ def use_cluster(world, wire):
     control(do="cluster_trial")
     control(do="announce_stop", name="n2", is_leaving=False)
     control(do="raise_level", level=FEATURE_LEVEL)
+    control(do="note_old_standby")
     control(do="rebalance", dry_run=True)
     control(do="configure_cluster", groups=5, dry_run=True)
     control(do="cluster_progress")

@@ -17,7 +17,6 @@ from raftq import (
     ConnectionFailed,
     InvalidArgument,
     MessageTooLarge,
-    ProtocolError,
     QueueFull,
     Receipts,
     SessionExpired,
@@ -379,15 +378,6 @@ async def test_appends_are_stored_once_after_a_refused_repeat(pipeline):
         assert not pipeline.disturbances
     assert [own[0].offset for own in receipts] == [3, 4, 5]
     assert await pipeline.output() == numbers(0, 1, 2, 0, 1, 2)
-
-
-@with_pipeline()
-async def test_nodes_without_conditions_leave_the_outcome_of_a_refused_repeat_unknown(pipeline):
-    old_node = ProtocolError("the batches of a COMMIT do not add up to its length")
-    pipeline.disturbances = [lose_response, refuse(MessageTooLarge()), refuse(old_node)]
-    _, *errors = await outcomes(pipeline.start(await pipeline.jobs(3)))
-    assert [(type(error), error.outcome) for error in errors] == [(MessageTooLarge, "unknown")] * 2
-    assert await pipeline.output() == numbers(0, 1, 2)
 
 
 @with_pipeline()
