@@ -89,7 +89,7 @@ request. It has `revision`, `scope` and its own id in `shard` only if it served 
 handover."""
 
 FEDERATION_NAMES = Operation("federation_names", GetNames, QueueNames, "authenticated")
-"""`queue_names` for the federated queues. UnsupportedVersion also means that a shard is too old."""
+"""`queue_names` for the federated queues."""
 
 
 class GetRegistryPage(GetRegistry, total=False):
