@@ -91,8 +91,8 @@ def _notes(facts: Facts) -> Iterator[Finding]:
     if limits:
         text = (
             f"The feature level is held at {min(limits.values())} of {FEATURE_LEVEL} by "
-            f"{abridged(list(limits), SHOWN_MAX)}. Once you need no way back, restart with this release "
-            "and without --max-feature-level. The level then rises by itself."
+            f"{abridged(list(limits), SHOWN_MAX)}. It rises by itself once every node runs this release, "
+            "and none has --max-feature-level."
         )
         yield Finding("held_feature_level", text)
     placement = facts.status.get("placement", ())

@@ -16,11 +16,21 @@ All raftq errors derive from `raftq.RaftqError`. Each error has
 - `outcome`: what is known of the request. `not_applied` means that nothing happened, and nothing
   will; `unknown` means that it may or may not have happened. The table shows the default of the
   class; check the value on the exception.
+- `reason`: a [fixed word](#reasons) that tells some cases of one class apart, or None. Test it, and not the text.
 
 Where a built-in exception applies, the error derives from it too, so `except TimeoutError` works.
 
 | error | code | retriable | default outcome | is also a | meaning and what to do |
 |---|---|---|---|---|---|
+"""
+
+REASONS = """
+## Reasons
+
+The `reason` of `JobFailed` says how the job ended instead.
+
+| reason | meaning |
+|---|---|
 """
 
 
@@ -46,4 +56,6 @@ def row(error: type[errors.RaftqError]) -> str:
 
 def render(_current: str) -> str:
     """The whole page, with its rows in the order of their codes."""
-    return INTRODUCTION + "".join(row(errors.TABLE[code]) for code in sorted(errors.TABLE))
+    rows = "".join(row(errors.TABLE[code]) for code in sorted(errors.TABLE))
+    reasons = "".join(f"| `{reason}` | {meaning} |\n" for reason, meaning in errors.REASONS.items())
+    return INTRODUCTION + rows + REASONS + reasons

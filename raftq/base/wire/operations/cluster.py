@@ -328,7 +328,7 @@ class PlannedStep(TypedDict):
     running: bool
     blocked: str | None
     source: NotRequired[GroupId]
-    partitions: list[Annotated[tuple[str, int], "queue, partition"]]
+    partitions: NotRequired[list[Annotated[tuple[str, int], "queue, partition"]]]
     bytes: NotRequired[int]
 
 
