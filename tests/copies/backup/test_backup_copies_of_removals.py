@@ -13,10 +13,11 @@ from support.server_world import ServerCluster
 from support.standby_world import Sites, following, numbered, roll_back, sync
 
 from raftq.base.endings import KEY_DELETED
+from raftq.base.limits import FEATURE_LEVEL
 from raftq.broker.queue.commands.removal import encode_remove_messages
+from raftq.broker.queue.moving import state_stream
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
-from raftq.copies.standby.partition import FollowedPartition
 from raftq.errors import QueueExists
 
 KEYS = [b"a", b"b", b"a", b"c"]
@@ -174,8 +175,8 @@ def test_a_single_of_another_batch_at_a_reused_offset_is_a_divergence(sites, liv
 
 
 def test_a_standby_leaves_out_only_the_queue_whose_state_its_cluster_cannot_load(sites, monkeypatch):
-    located = FollowedPartition.located
-    monkeypatch.setattr(FollowedPartition, "located", lambda *given, target_level: located(*given, target_level=5))
+    future = FEATURE_LEVEL + 1
+    monkeypatch.setattr(state_stream, "level_for", lambda partition: future if partition.is_opted_in else 1)
 
     async def scenario(east, west):
         await fill(east)
@@ -183,9 +184,10 @@ def test_a_standby_leaves_out_only_the_queue_whose_state_its_cluster_cannot_load
         async with following(east, west) as mirror:
             await mirror.caught_up()
             await east.delete_key("log", b"a")
+            await east.send("log", b"later", key=b"d")
             await east.send("other", b"followed")
             await asyncio.sleep(10)
-            assert "needs feature level 6" in mirror.progress.queues["log"].problem
+            assert f"needs feature level {future}" in mirror.progress.queues["log"].problem
         await west.cluster.promote("*")
         assert await drain(west, "other") == [b"followed"]
         assert await drain(west, "log") == BODIES
