@@ -105,7 +105,7 @@ def test_the_advice_of_a_denial_can_be_run(tmp_path):
         advice = run("queue describe orders", url, shop, status=1).split("`")[1]
         run(advice.removeprefix("raftq "), url)
         run("queue describe orders", url, shop)
-        assert "\nA grant on" in run("user grant shop manage --queues 'orders~billing'", url)
+        assert "granted manage on orders~billing" in run("user grant shop manage --queues 'orders~billing'", url)
 
 
 def test_commands(tmp_path):

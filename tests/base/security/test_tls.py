@@ -161,7 +161,7 @@ def test_only_a_node_certificate_opens_the_peer_port(certs, tmp_path, caller):
     context = None if caller == "plain" else ssl.create_default_context(cafile=certs / "ca.pem")
     if context and caller != "anonymous":
         context.load_cert_chain(own / "node.pem", own / "node.key")
-    hello = handshake.PeerHello(handshake.VERSIONS, ("level-2",), ClusterId(0), "n1", 1, 1)
+    hello = handshake.PeerHello(handshake.VERSIONS, level_features(FEATURE_LEVEL), ClusterId(0), "n1", 1, 1)
     request = b"".join(encode_frame(FrameKind.PEER_HELLO, 0, handshake.encode_peer_hello(hello)))
 
     async def main():

@@ -437,7 +437,7 @@ def test_a_cancelled_receive_leaves_the_line_of_the_group_that_its_partition_mov
         responses.local_bytes -= responses.limit
         responses.reserve.used -= responses.limit
         responses.changed()
-        assert bodies_of(client.receive(session, caller.queue)) == [b"moved"]
+        assert bodies_of(client.receive(session, caller.queue, partitions=(caller.moving,))) == [b"moved"]
 
 
 def test_a_forwarded_ack_passes_the_large_sends_of_its_own_client():

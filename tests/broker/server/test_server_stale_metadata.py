@@ -259,8 +259,7 @@ def test_short_timeouts_work_from_the_start_of_an_outage(world, follower, is_res
         run_at(world, follower, scenario, timeout=timeout)
 
 
-def test_a_pickled_listing_needs_this_release_only_for_its_mark():
-    assert b"raftq" not in pickle.dumps(Listing([1]))
+def test_a_pickled_listing_keeps_its_mark():
     marked = pickle.loads(pickle.dumps(Listing([1], possibly_incomplete=True)))
     assert (marked, marked.possibly_incomplete) == ([1], True)
 

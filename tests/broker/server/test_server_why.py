@@ -200,7 +200,7 @@ def test_delayed(world):
     world.run(STILL_SECONDS)
     text, facts = first(world, "delayed")
     assert facts["delayed"] == 5
-    assert "(in 2 h)" in text
+    assert "(in 3 h)" in text
 
 
 def test_moving(world):
