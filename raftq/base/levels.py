@@ -152,7 +152,6 @@ KEY_INDEX: Final = Rule(5, "index_keys")
 """A partition can keep the version of each key, and a key's messages can be read without a scan."""
 
 
-
 # --- Level 6, release 0.6.0 --------------------------------------------------------------------
 
 READY_CANCELS: Final = Rule(6, "cancelling ready messages")

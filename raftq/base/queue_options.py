@@ -49,7 +49,7 @@ class SubscriptionSpec(NamedTuple):
         return spec._replace(former_filters=tuple(spec.former_filters))
 
     def row(self) -> tuple[Any, ...]:
-        """The form to store or send. It leaves out the unused fields, which earlier releases cannot read."""
+        """The form to store or send. It leaves out the unused fields, as the snapshots of released levels do."""
         if self.revision:
             return tuple(self)
         if self.filter:

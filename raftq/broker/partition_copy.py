@@ -192,9 +192,7 @@ def _shift(before: ops.ImportProgress, source_time: int, after: ops.ImportProgre
     return (low + high) // 2 - source_time
 
 
-async def copy_partitions(
-    copies: Sequence[PartitionCopy], before_fence: Callable[[], Awaitable[None]] | None = None
-) -> None:
+async def copy_partitions(copies: Sequence[PartitionCopy]) -> None:
     """Copy partitions until every source is fenced and every target verified. Raises: RaftqError."""
     await at_most(_FINISHES_AT_ONCE, (each.begin() for each in copies))
     behind = [each for each in copies if not each.has_all_batches]
@@ -202,8 +200,6 @@ async def copy_partitions(
         await at_most(_COPIES_AT_ONCE, (each.copy_batches() for each in behind))
         if all(each.last_pass_pieces <= 1 for each in behind):
             break
-    if before_fence is not None:
-        await before_fence()
     await at_most(_FINISHES_AT_ONCE, (each.fence() for each in copies))
     await at_most(_FINISHES_AT_ONCE, (each.finish() for each in copies))
 

@@ -43,7 +43,7 @@ class Move(Struct, frozen=True, forbid_unknown_fields=True):
     """The move of a part to another cluster. Clients stop receiving when "copying", and sending when
     "switching".
 
-    Release 0.2.0 refuses new fields and phases. So an exact move is "preparing" until it is decided,
+    Registries store these phases. An exact move is "preparing" until it is decided,
     or "copying" if it pauses delivery; then see `Layout.is_switching_exactly` and `Layout.is_cancelling`.
     """
 

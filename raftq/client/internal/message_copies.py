@@ -13,7 +13,7 @@ from raftq.base.batch import HeaderValue
 from raftq.base.env.clock import RealClock
 from raftq.base.ids import Micros, Offset, Partition
 from raftq.client.consuming.confirmations import SettleAttempt
-from raftq.client.losses import ENDED, DeliveryOwner, DeliveryState
+from raftq.client.losses import DeliveryOwner, DeliveryState
 from raftq.client.message import BaseMessage, BatchSource, Settler, Target
 
 _OWNER: Final = DeliveryOwner(RealClock().monotonic)
@@ -99,10 +99,6 @@ class CopiedSource(BatchSource):
             self.state.extend(self.start, self.stop, deadline_us)
         if loss:
             self.state.lose(self.start, loss)
-
-    def note_stale(self) -> None:
-        """Lose the message, because an extension of the original has found that its delivery has ended."""
-        self.lose(self.start, ENDED)
 
     def settling(self) -> SettleAttempt:
         """Return the block in which the original is acked or nacked."""

@@ -30,8 +30,7 @@ class Timing(NamedTuple):
     def idle_heartbeat(self) -> int:
         """The heartbeat interval of an idle group: twice the usual one, if three still fit into an election timeout.
 
-        A long interval is not doubled: its heartbeats cost little, and a peer of an earlier release would take
-        the gap for a pause.
+        A long interval is not doubled, because its heartbeats cost little.
         """
         doubled = 2 * self.heartbeat
         fits = doubled <= min(IDLE_HEARTBEAT_MICROS, self.election_min // 3)

@@ -23,7 +23,7 @@ Response = asyncio.Future[Frame | None]
 
 
 class RawConnection(asyncio.BufferedProtocol):
-    """A connection that neither pings nor times out. Like an old client, it does not follow moved partitions."""
+    """A connection that neither pings nor times out. It does not follow moved partitions."""
 
     def __init__(self) -> None:
         self.transport: asyncio.Transport

@@ -455,7 +455,13 @@ class ReplicaStore:
             try:
                 while opened and not self._context.stopped:
                     work, log = opened[0]
-                    self._run(work.group, work.replica, work.nodes, QueueMachine(queue_names=self._context.metadata.name_of), log)
+                    self._run(
+                        work.group,
+                        work.replica,
+                        work.nodes,
+                        QueueMachine(queue_names=self._context.metadata.name_of),
+                        log,
+                    )
                     self._fresh.discard(work.replica)
                     opened.popleft()
             except (OSError, Corrupted) as failure:

@@ -218,13 +218,6 @@ class NodeCalls:
         results = await self._collect([(fields, None if name == own else name) for name in names])
         return {names[at]: each for at, each in results.items()}
 
-    async def all_peers(self, fields: ops.Call[Reply]) -> list[Reply]:
-        """Run an operation on every linked peer. Raises: Busy if one fails."""
-        peers = self._context.host.links.up()
-        if len(replies := await self.responding(peers, fields)) < len(peers):
-            raise Busy("a node did not respond; retry", retry_after=0.1)
-        return list(replies.values())
-
     async def _collect(
         self,
         requests: list[tuple[ops.Call[Reply], str | None]],
