@@ -14,6 +14,7 @@ from raftq.base.env import loop
 from raftq.base.env.tls import MODES, certificates, stream
 from raftq.base.env.tls.contexts import covers
 from raftq.base.ids import ClusterId
+from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.wire import handshake
 from raftq.base.wire.frames import FrameKind, encode_frame
 from raftq.embedded import Cluster, Node
@@ -161,7 +162,7 @@ def test_only_a_node_certificate_opens_the_peer_port(certs, tmp_path, caller):
     context = None if caller == "plain" else ssl.create_default_context(cafile=certs / "ca.pem")
     if context and caller != "anonymous":
         context.load_cert_chain(own / "node.pem", own / "node.key")
-    hello = handshake.PeerHello(handshake.VERSIONS, level_features(FEATURE_LEVEL), ClusterId(0), "n1", 1, 1)
+    hello = handshake.PeerHello(handshake.VERSIONS, (f"level-{FEATURE_LEVEL}",), ClusterId(0), "n1", 1, 1)
     request = b"".join(encode_frame(FrameKind.PEER_HELLO, 0, handshake.encode_peer_hello(hello)))
 
     async def main():
