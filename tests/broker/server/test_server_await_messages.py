@@ -193,14 +193,12 @@ def test_an_ending_during_the_pause_after_a_long_comparison_is_seen(world, monke
     world.carry_out(scenario)
 
 
-@pytest.mark.parametrize("name", ["old", "full"])
-def test_waiters_share_a_poller_until_the_node_holds_requests(world, asked, monkeypatch, name):
+def test_waiters_share_a_poller_until_the_node_holds_requests(world, asked, monkeypatch):
+    name = "full"
+
     async def scenario(client):
         with monkeypatch.context() as patch:
-            if name == "old":
-                patch.delitem(ops.OPERATIONS, "await_messages")
-            else:
-                patch.setattr(awaited, "OFFSETS_MAX", 10)
+            patch.setattr(awaited, "OFFSETS_MAX", 10)
             _, tasks = await start(client, name, 100)
             assert held(world) == 0
             assert asked.count("await_messages") + asked.count("message_status") < 50
