@@ -5,6 +5,7 @@ Each of those checks before it changes anything, and may then use every feature 
 
 from raftq.base import last_release
 from raftq.base.limits import LOWEST_LIVE_LEVEL
+from raftq.base.text.commands import raftq_command
 from raftq.client.client import AsyncClient
 from raftq.errors import UnsupportedVersion
 
@@ -17,5 +18,5 @@ async def require_live_level(client: AsyncClient) -> None:
     if status["version"] == last_release.VERSION and level is not None and level < LOWEST_LIVE_LEVEL:
         raise UnsupportedVersion(
             f"the cluster of node {status['node']!r} is at feature level {level}; "
-            f"run `raftq cluster raise-level {LOWEST_LIVE_LEVEL}` there first"
+            f"run `{raftq_command('cluster raise-level', str(LOWEST_LIVE_LEVEL))}` there first"
         )

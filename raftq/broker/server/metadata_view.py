@@ -68,6 +68,8 @@ class MetadataView:
         """The standbys, which are copies of another cluster's queues, that are not promoted."""
         self.placements: dict[QueueId, int] = {}
         """For each queue whose partitions have moved, how often one has changed groups (`Queue.placement`)."""
+        self.homes: dict[QueueId, tuple[GroupId, ...]] = {}
+        """For the same queues, the groups before any move. A transaction that began there still uses them there."""
 
     def attach(self, machine: MetadataMachine) -> None:
         self._machine = machine
@@ -131,7 +133,7 @@ class MetadataView:
             del self._deleted_names[next(iter(self._deleted_names))]
 
     def _index(self, machine: MetadataMachine, queue: QueueId) -> None:
-        for index in (self._departed, self._sized, self.placements):
+        for index in (self._departed, self._sized, self.homes, self.placements):
             index.pop(queue, None)
         self.closed -= {queue}
         self.standbys -= {queue}
@@ -148,6 +150,7 @@ class MetadataView:
             self._sized[queue] = row
         if row.placement:
             self.placements[queue] = row.placement
+            self.homes[queue] = row.homes
 
     def _index_restores(self, machine: MetadataMachine) -> None:
         self.restoring = {

@@ -15,6 +15,7 @@ from raftq.base.backoff import Backoff
 from raftq.base.ids import GroupId
 from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL
 from raftq.base.partial_effects import after_effect
+from raftq.base.text.commands import raftq_command
 from raftq.base.text.parsing import Duration, parse_duration
 from raftq.base.wire import operations as ops
 from raftq.base.wire.operations import (
@@ -389,7 +390,7 @@ class ClusterAdmin:
         if level is not None and level < LOWEST_LIVE_LEVEL:
             raise UnsupportedVersion(
                 f"the cluster is at feature level {level}, which this release cannot join; "
-                f"run `raftq cluster raise-level {LOWEST_LIVE_LEVEL}` first"
+                f"run `{raftq_command('cluster raise-level', str(LOWEST_LIVE_LEVEL))}` first"
             )
 
     async def _call(self, request: ops.Call[ops.Reply]) -> ops.Reply:

@@ -17,7 +17,7 @@ sender requires it already, and its announcement is ahead of them on the same co
 version refuses such an identity file and is refused as a peer, so it never applies those entries.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
@@ -98,18 +98,26 @@ class LevelAgreement:
 
     # --- The start -----------------------------------------------------------------------------
 
-    def migrate(self, running: Iterable[Handshake]) -> None:
+    @property
+    def is_below_live(self) -> bool:
+        identity = self._links.identity
+        return identity.state != "empty" and identity.level < LOWEST_LIVE_LEVEL
+
+    def migrate(self, running: Iterable[Handshake], *, silent: Collection[str]) -> None:
         """Take an older data directory to the lowest live level. `running` are the members that have responded.
 
-        Raises: UnsupportedVersion, with nothing written, if one of them is of an earlier release. It could not
-        follow, or would lose its way back unasked. OSError.
+        Raises: UnsupportedVersion, with nothing written, if one of them is of an earlier release, or if a `silent`
+        one may be. It could not follow, or would lose its way back unasked. OSError.
         """
         identity = self._links.identity
-        if identity.state == "empty" or identity.level >= LOWEST_LIVE_LEVEL:
-            return
         ours = (peer for peer in running if peer.cluster == identity.cluster)
         if earlier := sorted(peer.node for peer in ours if last_release.is_in(peer.features)):
             raise too_old_for_rolling(f"an earlier release runs on {', '.join(earlier)}, at level {identity.level}")
+        if silent:
+            names = ", ".join(sorted(silent))
+            raise too_old_for_rolling(
+                f"an earlier release may run on {names} (up but silent), at level {identity.level}"
+            )
         self._require(LOWEST_LIVE_LEVEL)
 
     def start(self, *, last_run: int) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from raftq.base.env import Environment
 from raftq.base.ids import METADATA_GROUP, ClusterId, GroupId, Micros, ReplicaId
-from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL, SLOW_MICROS
+from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL, SECOND, SLOW_MICROS
 from raftq.base.observability.logs import logger
 from raftq.base.wire import cbor
 from raftq.base.wire.frames import FrameKind
@@ -58,6 +58,9 @@ Each lone entry sets a short deadline that its commit lifts. Waking up costs mor
 _log = logger("raftq.host")
 
 _ACTIVATION_RETRY_SECONDS = 1.0
+
+_SILENCE_MICROS = 20 * SECOND
+"""How long a node with an older directory waits for a member that is busy, as with opening its logs."""
 
 
 class Host:
@@ -163,9 +166,17 @@ class Host:
         """
         address = await self.links.listen(host, port)
         await self.guard.verify()
-        if not self._stopped:
-            self.levels.migrate(self.guard.responded.values())
+        if self.levels.is_below_live:
+            await self._migrate()
         return address
+
+    async def _migrate(self) -> None:
+        """Take an older directory to a live level, once every running member has shown its release."""
+        deadline = self.environment.clock.monotonic() + _SILENCE_MICROS
+        while self.links.silent and not self._stopped and self.environment.clock.monotonic() < deadline:
+            await self.guard.verify()
+        if not self._stopped:
+            self.levels.migrate(self.guard.responded.values(), silent=self.links.silent)
 
     def start(self) -> None:
         """Open the replicas if the node is active, and then the links. Call it after `verify`."""

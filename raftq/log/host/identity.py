@@ -34,6 +34,7 @@ from raftq.base import last_release, levels
 from raftq.base.env import Disk, Environment
 from raftq.base.ids import NOBODY, ClusterId, GroupId, NodeIncarnation, ReplicaId
 from raftq.base.limits import FEATURE_LEVEL, FORMAT_VERSION, LOWEST_LIVE_LEVEL
+from raftq.base.text.commands import raftq_command
 from raftq.errors import ClusterMismatch, Corrupted, UnsupportedVersion
 from raftq.log.storage import small_file
 
@@ -232,7 +233,7 @@ def too_old_for_rolling(finding: str) -> UnsupportedVersion:
     return UnsupportedVersion(
         f"a rolling upgrade starts at feature level {LOWEST_LIVE_LEVEL}, but {finding}; first run raftq "
         f"{last_release.VERSION} on every node, without --max-feature-level, and raise the level with "
-        f"`raftq cluster raise-level {LOWEST_LIVE_LEVEL}`, or stop all nodes and then upgrade them"
+        f"`{raftq_command('cluster raise-level', str(LOWEST_LIVE_LEVEL))}`, or stop all nodes and then upgrade them"
     )
 
 

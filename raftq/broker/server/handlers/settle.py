@@ -17,7 +17,7 @@ from raftq.broker.server.context import machine_of
 from raftq.broker.server.handlers.awaited import AwaitedMessages
 from raftq.broker.server.handlers.lazy_acks import defer_micros
 from raftq.broker.server.handlers.relay.sending import RequestRelay
-from raftq.broker.server.handlers.relay.settles import settle_away
+from raftq.broker.server.handlers.relay.settles import away_partitions, settle_away
 from raftq.broker.server.routing.answering import EarlyResponse, answer_with
 from raftq.broker.server.routing.request import Request
 from raftq.broker.server.routing.router import Router
@@ -56,8 +56,7 @@ class SettleHandler:
                 for _, partition, delivery, start, stop in reply.stale
             )
             if not request.is_answered:  # Otherwise it had an early response.
-                if isinstance(reply, PartlySettled) and reply.away:
-                    away = [partition for _, partition in reply.away]
+                if away := away_partitions(self._relay, group, settle, reply):
                     self._settle_away(group, request, settle, stale, away)
                     return
                 request.answer(FrameKind.SETTLED, *requests.encode_settled(requests.Settled(stale)))

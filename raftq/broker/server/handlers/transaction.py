@@ -163,10 +163,11 @@ class TransactionHandler:
         # A transit is the group's record of a partition that is moving or has left.
         if found == group.group or machine.transit(*key) or machine.next_offset(*key) is not None:
             return
-        raise CrossGroupTransaction(
-            f"queue {header.queue} is in group {found}, but the transaction is in group "
-            f"{group.group}: create the queues with colocate_with"
-        )
+        if not self._relay.is_from(group, *key):
+            raise CrossGroupTransaction(
+                f"queue {header.queue} is in group {found}, but the transaction is in group "
+                f"{group.group}: create the queues with colocate_with"
+            )
 
 
 def _response(reply: object, position: LogPosition) -> list[Buffer]:

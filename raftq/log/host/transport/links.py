@@ -73,6 +73,8 @@ class Links(Peers):
         self.connections: dict[PeerConnection, None] = {}
         """All open connections, including those still in their handshake."""
         self._dialling: set[str] = set()
+        self.silent: set[str] = set()
+        """The members that have accepted the connection of their last probe, and not responded."""
         self._probes: dict[ProbeConnection, None] = {}
         self._tunnels = Tunnels(self, self._connection, self._found)
         self._searches: dict[str, asyncio.TimerHandle] = {}
@@ -105,10 +107,13 @@ class Links(Peers):
         probe = ProbeConnection(self.hello(member.name, size, is_probe=True), self.loop)
         seconds = PROBE_SECONDS if size is GreetingSize.SMALL else HANDSHAKE_MICROS / SECOND
         self._probes[probe] = None
+        self.silent.discard(member.name)
         try:
             await self._open(member, lambda: probe)
+            self.silent.add(member.name)
             async with asyncio.timeout(seconds * self.delays.slowdown):
                 welcome = await probe.welcome
+            self.silent.discard(member.name)
             if welcome is not None and not self.is_closed:
                 self.events.check_self(welcome)  # Raises if this node turns out to be a copy.
         except (OSError, RaftqError):

@@ -64,7 +64,7 @@ class RelayedCommit:
             return True
         for key in self._keys:
             # The partition is not served here, but the client expects it here because of a move.
-            if machine.next_offset(*key) is None and machine.transit(*key) is not None:
+            if machine.next_offset(*key) is None and relay.is_from(group, *key):
                 return False
         origin = relay.origin(group)  # Identifies this cluster and group in its guests' ids.
         return not any(machine.session_exists(guest_id(origin, session.id, *key)) for key in self._keys[:1])

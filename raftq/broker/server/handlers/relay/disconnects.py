@@ -6,7 +6,7 @@ this after it has requeued the messages of the session itself.
 
 from functools import partial
 
-from raftq.base.ids import GroupId
+from raftq.base.ids import GroupId, Partition
 from raftq.base.task_groups import finish_all
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.consuming.session_commands import CLOSED
@@ -29,6 +29,11 @@ def _partitions(relay: RequestRelay, group: Group, fields: ops.Release) -> list[
     for guest in machine.guests_of(relay.origin(group), fields["session"]):
         assert guest.guest is not None
         found.append((guest.guest.queue, guest.guest.partition))
+    metadata = relay.context.metadata
+    for queue, homes in metadata.homes.items():
+        for partition, home in enumerate(homes):
+            if home == group.group != metadata.group_of(queue, Partition(partition)):
+                found.append((queue, Partition(partition)))
     return found
 
 

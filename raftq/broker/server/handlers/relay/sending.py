@@ -145,6 +145,12 @@ class RequestRelay:
             raise transit.error()
         return found
 
+    def is_from(self, group: Group, queue: QueueId, partition: Partition) -> bool:
+        """Whether a session of this group may use the partition because of a move."""
+        homes = self.context.metadata.homes.get(queue, ())
+        is_home = partition < len(homes) and homes[partition] == group.group
+        return is_home or machine_of(group).transit(queue, partition) is not None
+
     def places(
         self, group: Group, queue: QueueId, partitions: Iterable[Partition]
     ) -> tuple[PartitionsByGroup, Busy | None]:

@@ -11,10 +11,28 @@ from raftq.base.task_groups import finish_all
 from raftq.base.wire import requests
 from raftq.base.wire.frames import FrameKind
 from raftq.base.wire.requests import Settle, SettleItem
+from raftq.broker.queue.replies import PartlySettled, Settled
+from raftq.broker.server.context import machine_of
 from raftq.broker.server.handlers.relay.sending import RequestRelay, deleted
 from raftq.broker.server.routing.request import Request
 from raftq.errors import QueueNotFound
 from raftq.log.host import Group
+
+
+def away_partitions(
+    relay: RequestRelay, group: Group, settle: Settle, reply: Settled | PartlySettled
+) -> list[Partition]:
+    """The partitions whose items the group could not settle itself."""
+    away = [partition for _, partition in reply.away] if isinstance(reply, PartlySettled) else []
+    # Stale ranges are no longer in their delivery. `homes` has the queues whose partitions have moved.
+    if reply.stale and settle.queue in relay.context.metadata.homes:
+        # A queue that was colocated with a moved one has never been in its home, where a transaction that
+        # holds an earlier message may have received from it.
+        for partition in dict.fromkeys(each[1] for each in reply.stale):
+            is_absent = machine_of(group).next_offset(settle.queue, partition) is None
+            if is_absent and relay.is_from(group, settle.queue, partition):
+                away.append(partition)
+    return away
 
 
 async def settle_away(
