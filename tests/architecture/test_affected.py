@@ -143,7 +143,7 @@ def test_in_this_checkout_a_change_at_the_edge_spares_the_core():
     if not (root / ".git").exists():
         pytest.skip("needs a git checkout")
     files = changes.all_files(root)
-    templates = {file for file in files if file.endswith(".html")}
+    templates = {file for file in files if file.startswith("raftq/gateway/") and file.endswith(".html")}
     tests = graph.affected_tests(root, files, templates, Path("tests"))
     names = {test.name for test in tests}
     assert {"test_gateway_dashboard.py", "test_cluster_kills.py"} <= names

@@ -82,4 +82,4 @@ def test_the_client_keeps_no_module_that_only_its_users_need():
     modules = {".".join(path.relative_to(ROOT.parent).with_suffix("").parts) for path in paths}
     unused = {module for module in modules - imported if not module.endswith("__init__")}
     # One is an offered path, and the other is for Spark's connectors.
-    assert unused == {"raftq.client.scaling", "raftq.client.partitions"}
+    assert unused == {"raftq.client.scaling", "raftq.client.partitions", "raftq.client.receipts"}

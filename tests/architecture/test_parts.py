@@ -23,7 +23,7 @@ def test_the_page_lists_each_folder_and_its_size():
 
 def test_the_top_holds_only_the_public_modules():
     names = {path.stem for path in (ROOT / "raftq").glob("*.py")}
-    assert names == {"__init__", "__main__", "compat", "errors", "version"}
+    assert names == {"__init__", "__main__", "errors", "version"}
 
 
 def test_a_module_of_the_base_serves_several_packages():

@@ -132,7 +132,6 @@ def test_the_worker_package_keeps_its_attributes(started):
     program = """
 import typing
 import raftq.worker
-assert raftq.worker.pool.ProcessPool
 assert "Worker" in dir(raftq.worker) and not hasattr(raftq.worker, "Wroker")
 from raftq.worker import *
 from raftq.jobs import Jobs

@@ -2,8 +2,7 @@
 
 import pytest
 
-from raftq.base.limits import LOWEST_LIVE_LEVEL
-from raftq.base.limits import MAX_SUBSCRIBE_RANGES
+from raftq.base.limits import LOWEST_LIVE_LEVEL, MAX_SUBSCRIBE_RANGES
 from raftq.broker.queue.administration import operations
 from raftq.sim import bounds
 from raftq.sim.bugs import KNOWN_BUGS

@@ -15,6 +15,9 @@ from support.promotion_world import sync_without_commit
 from support.standby_world import sync
 from support.waiting import until_async
 
+from raftq.base.batch.returned import marker_for
+from raftq.base.reserved_names import RETURNED_HEADER
+
 EARLIER, SUBJECT, WITNESS = range(3)
 BODIES = (b"the earlier one", b"the subject", b"the witness")
 KEY = b"key"
@@ -146,6 +149,16 @@ async def filtered(queue):
     await queue.client.unsubscribe(queue.name, "default")
     await queue.send_subject(headers={"role": "subject"})
     await queue.send_witness(headers={"role": "witness"})
+
+
+@cause()
+async def foreign(queue):
+    """A dead letter that was returned to another subscription."""
+    await queue.client.subscribe(queue.name, "spare", start="latest")
+    seconds = int(time.time())
+    marker = marker_for("spare", queue=queue.name, time_us=seconds * 1_000_000)
+    await queue.send_subject(headers={RETURNED_HEADER: marker}, timestamp=seconds)
+    await queue.client.unsubscribe(queue.name, "spare")
 
 
 @cause()

@@ -3,7 +3,7 @@
 from itertools import groupby
 
 import pytest
-import test_queue_filter_twins as twins
+import queue_subscription_twins as twins
 from queue_filtered import standings, subscribe, topic
 from queue_groups import Clock, Group, Transfer
 from queue_random import KINDS, RandomRun

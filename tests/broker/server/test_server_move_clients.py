@@ -1,11 +1,12 @@
 """Current clients follow a partition that moves, whatever their caches hold."""
 
 import asyncio
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 
 import pytest
 from support.damaged_world import FIVE, Damaged
 from support.server_moves import finished, groups_of, held_at_fence, move, start_move
+from support.server_world import ServerCluster
 
 from raftq import AsyncClient
 from raftq.base.placement.partitioner import partition_for
@@ -352,3 +353,28 @@ def test_clients_that_missed_a_move_do_not_wait_for_the_old_group_once_it_is_dea
         world.kill_group(12)
         _, seconds = world.timed(use())
         assert seconds < 10
+
+
+@pytest.mark.parametrize("commits", [True, False])
+def test_a_transaction_from_before_a_move_uses_a_queue_that_was_colocated_afterwards(commits):
+    async def scenario(client):
+        await client.create_queue("a", partitions=1, visibility_timeout=600)
+        await client.send("a", b"held")
+        held = await client.receive("a")
+        await move(client, "a", 0, 2 if held[0].source.target.group == 1 else 1)
+        await client.create_queue("b", partitions=1, colocate_with="a", visibility_timeout=600)
+        await client.send("b", b"received")
+        await client._router.locate("a", 10)
+        with suppress(KeyError):
+            async with client.transaction() as transaction:
+                await transaction.ack(held)
+                [received] = await transaction.receive("b", wait=1)
+                await received.extend(700)
+                await transaction.ack([received])
+                await transaction.send("b", b"sent")
+                if not commits:
+                    raise KeyError
+        return [message.body for message in await client.receive("b", wait=5)]
+
+    with ServerCluster() as world:
+        assert world.carry_out(scenario) == [b"sent" if commits else b"received"]

@@ -1,5 +1,6 @@
 """A cluster takes the newest feature level three days after it has last met the last release."""
 
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
@@ -14,6 +15,7 @@ from raftq.log.host import encounters
 from raftq.log.host import identity as identities
 from raftq.log.host.feature_level import LevelAgreement
 from raftq.log.host.transport.peers import Peers
+from raftq.sim.environment.loop import SimulationError
 
 HOUR = 3_600 * SECOND
 DAY = 24 * HOUR
@@ -255,9 +257,12 @@ def make_older(world, name):
     world.machines[name].kill()
 
 
-def test_an_older_directory_is_refused_unchanged_beside_an_old_node(world, last_release, monkeypatch):
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_an_older_directory_is_refused_unchanged_beside_an_old_node(world, last_release, monkeypatch, is_paused):
     last_release.add("n2")
     restart(world, "n2")
+    if is_paused:
+        world.machines["n2"].pause()
     make_older(world, "n3")
     errors, run = [], world._run
 
@@ -270,9 +275,11 @@ def test_an_older_directory_is_refused_unchanged_beside_an_old_node(world, last_
     monkeypatch.setattr(world, "_run", noting)
     disk = world.machines["n3"].disk
     before = {path: disk.contents(path) for path in disk.paths()}
-    world.start("n3")
+    with suppress(SimulationError):  # The start waits for a silent member.
+        world.start("n3")
+    world.until(lambda: errors, 30)
     (error,) = errors
-    assert "an earlier release runs on n2, at level 8" in error
+    assert ("may run on n2 (up but silent), at level 8" if is_paused else "runs on n2, at level 8") in error
     assert "raftq cluster raise-level 9" in error
     assert {path: disk.contents(path) for path in disk.paths()} == before
     world.machines["n3"].kill()
