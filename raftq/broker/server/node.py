@@ -212,6 +212,7 @@ class Node:
             requested_level=config.raise_level_to,
             tuning=config.tuning,
             hooks=config.hooks,
+            system_clock=self._system_clock,
         )
         self.host.bootstrap_state.is_joining = config.is_joining or is_wiped
         if is_wiped:

@@ -4,6 +4,7 @@ from typing import Annotated
 
 import typer
 
+from raftq.base import last_release
 from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL, SECOND
 from raftq.base.text.commands import raftq_command
 from raftq.base.wire import operations as ops
@@ -40,8 +41,11 @@ def feature_level_line(status: ops.Status) -> str:
         return "feature level not known yet"
     coming = status.get("next_level")
     if coming is None:
-        if level >= LOWEST_LIVE_LEVEL:
+        if status["version"] != last_release.VERSION:
             return f"feature level {level}"
+        if level >= LOWEST_LIVE_LEVEL:
+            cause = f"node {status['node']} runs {status['version']}"
+            return f"feature level {level}; level {FEATURE_LEVEL} waits, because {cause}"
         command = raftq_command("cluster raise-level", str(LOWEST_LIVE_LEVEL))
         return f"feature level {level}; before a rolling upgrade, run `{command}`"
     start = f"feature level {level}; level {coming['level']}"

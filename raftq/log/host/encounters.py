@@ -6,13 +6,15 @@ The record is the small file `encounter`, {at, who, address, is_ongoing, runs}. 
    off for a weekend would rise before its old clients could reconnect.
 2. `runs` has the ids of this process and of the one before it. If another process was the last to use the
    directory, that was of the last release, which does not know this file. The wait then begins again.
+3. A node ignores a jump of the system clock at first (`steady_clock.py`). An encounter gets the later of both times,
+   or a jump that is about to take effect would use up its wait.
 """
 
 from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raftq.base import last_release
-from raftq.base.env import Environment
+from raftq.base.env import Clock, Environment
 from raftq.base.ids import Micros
 from raftq.base.limits import SECOND
 from raftq.base.wire import cbor
@@ -43,13 +45,23 @@ NONE: Final = Encounter(Micros(0), "")
 class Encounters:
     """The last encounter of this node or its peers. `run` is this process's random id."""
 
-    def __init__(self, environment: Environment, *, run: int) -> None:
+    def __init__(self, environment: Environment, system_clock: Clock, *, run: int) -> None:
         self._disk = environment.disk
         self._clock = environment.clock
+        self._system_clock = system_clock
         self._runs = [run]
+        self._stored_at = self._clock.monotonic()
         self._seen_at = Micros(0)
         """When the ongoing encounter was last confirmed, by the monotonic clock."""
         self.last = NONE
+
+    def _now(self) -> Micros:
+        return max(self._clock.wall(), self._system_clock.wall())  # Rule 3.
+
+    @property
+    def quiet_micros(self) -> int:
+        """How long this process has learned of no encounter. No wrong date affects that."""
+        return self._clock.monotonic() - self._stored_at
 
     def load(self, node: str, *, last_run: int, is_empty: bool) -> None:
         """Read the record. Call it while the directory's history still ends with `last_run`."""
@@ -58,9 +70,9 @@ class Encounters:
         if stored is None:
             # An empty node takes its peers' record, so that replacing a member does not prolong the wait.
             who = f"the data directory of node {node}, as {last_release.VERSION} or an earlier release left it"
-            stored = NONE if is_empty else Encounter(self._clock.wall(), who)
+            stored = NONE if is_empty else Encounter(self._now(), who)
         if stored.is_ongoing:  # Rule 1.
-            stored = stored._replace(at=self._clock.wall(), is_ongoing=False)
+            stored = stored._replace(at=self._now(), is_ongoing=False)
         self._store(stored)
 
     def _read(self, last_run: int) -> Encounter | None:
@@ -79,14 +91,14 @@ class Encounters:
         """Note that a program of the last release is here now."""
         self._seen_at = self._clock.monotonic()
         if not self.last.is_ongoing:
-            self._store(Encounter(max(self.last.at, self._clock.wall()), who, address, is_ongoing=True))
+            self._store(Encounter(max(self.last.at, self._now()), who, address, is_ongoing=True))
         else:
             self.last = self.last._replace(who=who, address=address)
 
     def end(self, *, after: int = LINGER_MICROS) -> None:
         """End the ongoing encounter if it has not been confirmed for `after` microseconds."""
         if self.last.is_ongoing and self._clock.monotonic() - self._seen_at >= after:
-            self._store(self.last._replace(at=max(self.last.at, self._clock.wall()), is_ongoing=False))
+            self._store(self.last._replace(at=max(self.last.at, self._now()), is_ongoing=False))
 
     def learn(self, theirs: Encounter) -> None:
         """Take a peer's encounter if it is the later one, so that it outlives that peer's disk."""
@@ -102,6 +114,7 @@ class Encounters:
 
     def _store(self, encounter: Encounter) -> None:
         self.last = encounter
+        self._stored_at = self._clock.monotonic()
         try:
             small_file.save(self._disk, PATH, cbor.encode({**encounter._asdict(), "runs": self._runs}))
         except OSError:

@@ -145,8 +145,13 @@ class LevelAgreement:
         if self.is_at_newest:
             return Standing(level)
         encounter = self._encounters.last
-        has_waited = not encounter.is_ongoing and self._clock.wall() >= encounter.at + self._wait_micros
+        has_waited = not encounter.is_ongoing and self._due_at(encounter) <= self._clock.wall()
         return Standing(level, encounter, self._has_room, is_ready=has_waited and self._has_room)
+
+    def _due_at(self, encounter: Encounter) -> Micros:
+        """When the wait ends. An encounter whose date is in the future costs at most one wait without a restart."""
+        by_uptime = self._clock.wall() + self._wait_micros - self._encounters.quiet_micros
+        return Micros(min(encounter.at + self._wait_micros, by_uptime))
 
     def _announce(self, node: str, standing: Standing) -> None:
         fields = {"do": ANNOUNCEMENT, **standing._asdict(), "encounter": list(standing.encounter)}
@@ -227,7 +232,7 @@ class LevelAgreement:
         encounters = [standing.encounter for _, standing in sorted(standings.items())]
         last = max(encounters)
         ongoing = [each for each in encounters if each.is_ongoing]
-        return LevelOutlook(Micros(last.at + self._wait_micros), last, obstacles, ongoing)
+        return LevelOutlook(self._due_at(last), last, obstacles, ongoing)
 
     # --- Rising --------------------------------------------------------------------------------
 

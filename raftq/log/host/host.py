@@ -9,7 +9,7 @@ import asyncio
 from asyncio import AbstractEventLoop
 from collections.abc import Callable, Mapping, Sequence
 
-from raftq.base.env import Environment
+from raftq.base.env import Clock, Environment
 from raftq.base.ids import METADATA_GROUP, ClusterId, GroupId, Micros, ReplicaId
 from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL, SECOND, SLOW_MICROS
 from raftq.base.observability.logs import logger
@@ -69,6 +69,7 @@ class Host:
     `activating` makes the metadata group's replica durable just before the node becomes active; `activated`
     is called once it may run replicas; `failed` when it must stop, because its disk has failed or
     it is not the member that its peers know. `has_queues` tells whether its cluster may store messages.
+    `system_clock` is the one behind the environment's clock, if that ignores jumps.
     """
 
     def __init__(
@@ -88,6 +89,7 @@ class Host:
         requested_level: int = LOWEST_LIVE_LEVEL,
         tuning: Tuning = DEFAULT_TUNING,
         hooks: GroupHooks | None = None,
+        system_clock: Clock | None = None,
     ) -> None:
         self.environment = environment
         self.loop = loop
@@ -138,7 +140,7 @@ class Host:
         self.levels = LevelAgreement(
             self.links,
             self.bootstrap_state.store,
-            Encounters(environment, run=run),
+            Encounters(environment, system_clock or environment.clock, run=run),
             environment.clock,
             wait_micros=tuning.level_wait_micros,
             requested_level=requested_level,

@@ -23,9 +23,9 @@ TUNING = replace(SHORT_LOGS, clock_confirm_micros=0)
 OLD, NEW = {LOWEST_LIVE_LEVEL}, {FEATURE_LEVEL}
 
 
-def upgraded(*names):
+def upgraded(*names, tuning=TUNING):
     """A cluster at the last release's level, whose nodes have just begun to support the newest."""
-    world = ServerCluster(*names, groups=1, tuning=TUNING, max_feature_level=LOWEST_LIVE_LEVEL)
+    world = ServerCluster(*names, groups=1, tuning=tuning, max_feature_level=LOWEST_LIVE_LEVEL)
     world.leader(1)
     del world.config["max_feature_level"]
     restart(world, *world.names)
@@ -168,6 +168,26 @@ def test_a_standby_of_the_last_release_holds_it(world):
 def test_clocks_that_are_ahead_do_not_end_the_way_back(world):
     later(world, 30 * DAY, "n1", "n2")
     assert levels(world) == OLD
+
+
+def test_a_jump_that_is_about_to_take_effect_does_not_use_up_the_wait():
+    with upgraded(tuning=SHORT_LOGS) as world:
+        later(world, 4 * DAY)
+        old_client(world, "n1").transport.close()
+        world.run(120)
+        assert levels(world) == OLD
+
+
+def test_a_date_in_the_future_does_not_hold_it_for_ever():
+    with upgraded(tuning=replace(TUNING, level_wait_micros=60 * SECOND)) as world:
+        later(world, 1_000 * DAY, "n2")
+        old_client(world, "n2").transport.close()
+        world.run(8)
+        later(world, -1_000 * DAY, "n2")
+        world.run(45)
+        assert levels(world) == OLD
+        world.run(20)
+        assert levels(world) == NEW
 
 
 def test_it_waits_for_a_member_that_is_down_pinned_or_full(world):
