@@ -111,7 +111,7 @@ def test_a_node_that_is_told_at_its_start_waits_for_the_last_one(upgraded):
 def test_the_requests_that_follow_a_raise_get_its_rules(upgraded):
     async def levels_at_next_sends(client):
         await raise_level(client)
-        await asyncio.gather(*(client.send("q", b"next", partition=number) for number in range(3)))
+        await asyncio.gather(*(client.send("q", b"next", key=b"%d" % number) for number in range(30)))
         groups = (group for node in upgraded.nodes.values() for group in node.host.groups.values())
         return {group.machine.level for group in groups if group.leading}
 
