@@ -42,11 +42,11 @@ def scenario(watch, way, cut_seconds):
     return leader_is_cut_off
 
 
-@pytest.mark.campaign("seeds")
+@pytest.mark.campaign("nodes")
 @pytest.mark.parametrize(
     ("seeds", "nodes", "cut_seconds", "operations"),
-    [(SEEDS[:1], 3, 3, 400), (SEEDS, DRAWN, 8, 2_000)],
-    ids=["one", "all"],
+    [(SEEDS, 3, 3, 400), (SEEDS, DRAWN, 8, 2_000)],
+    ids=["short", "long"],
 )
 @pytest.mark.parametrize("way", [pytest.param("both ways", marks=pytest.mark.soak), "deaf", "mute"])
 def test_clients_wait_for_an_election_and_meet_no_error(way, seeds, nodes, cut_seconds, operations, monkeypatch):
