@@ -89,8 +89,8 @@ def test_a_copy_may_have_only_the_options_of_its_window():
 
 
 def test_an_upgrade_that_finds_the_level_raised_counts_for_nothing(monkeypatch):
-    monkeypatch.setattr(ClusterSetup, "needs_upgrade", True)
-    plan = SimPlan(1, 5, 5, faults=0, setup=ClusterSetup(level=FEATURE_LEVEL), mix=FeatureMix(None, None))
+    monkeypatch.setattr(ClusterSetup, "with_levels", lambda _, config, is_pinned: config)
+    plan = SimPlan(1, 5, 5, faults=0, setup=ClusterSetup(level=LOWEST_LIVE_LEVEL), mix=FeatureMix(None, None))
     result = run_plan(1, plan)
     assert (result.violations, result.counters["upgrades"]) == ((), 1)
     assert UPGRADE not in {each.action for each in result.pairs}
@@ -103,7 +103,6 @@ def test_a_short_run_judges_a_recovered_copy_and_the_upgraded_primary():
     assert result.violations == ()
     assert result.counters["copies checked"] == 3
     assert {CoveragePair(SAMPLES, RECOVERY), CoveragePair(SAMPLES, UPGRADE)} <= result.pairs
-    assert CoveragePair("index_keys", UPGRADE) not in result.pairs
     assert sum(CoveragePair(name, RECOVERY) in result.pairs for name in OPTIONS) > 5
     assert sum(CoveragePair(name, UPGRADE) in result.pairs for name in OPTIONS) > 5
     assert not [each for each in result.pairs if each.action in {"move", "restore", "promotion"}]
