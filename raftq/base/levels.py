@@ -201,3 +201,5 @@ FOREIGN_DISCARDS: Final = Rule(10, "returning a dead letter to one subscription"
 """A returned dead letter is discarded for the other subscriptions as it is published."""
 FIRST_SINGLES: Final = Rule(10, "splitting off a batch's first message")
 """A replica splits a kept batch even if its first message is live. No state changes."""
+OLDEST_TIMES_OUT: Final = Rule(10, "counting a timeout for one message")
+"""An expired receive counts a failure only for its oldest unsettled message, as a crash does."""

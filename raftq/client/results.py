@@ -308,7 +308,8 @@ class Attempt:
         session: The consumer's session; 0 for a lease.
         handed_out_at: When it was delivered, in seconds since 1970.
         ended_at: When it ended, in seconds since 1970.
-        outcome: "nacked", "rejected", "expired", or "released" for any other requeue, as after a disconnect.
+        outcome: "nacked", "rejected", "expired", "interrupted" if a crash or timeout did not count against this
+            message, or "released" for any other requeue, as after a disconnect.
         error: The reason that the consumer gave in its nack.
     """
 

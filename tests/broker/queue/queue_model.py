@@ -139,8 +139,9 @@ class Model:
     def pass_time(self, now):
         for delivery, held in self.deliveries.items():
             if held.deadline <= now:
-                for message in self.held(delivery).values():
-                    self.back(message, fails=True)
+                expired = self.held(delivery)
+                for offset, message in expired.items():
+                    self.back(message, fails=self.level < 10 or offset == min(expired))
         for messages in self.messages.values():
             for message in messages.values():
                 if message.state == "delayed" and message.due <= now:

@@ -71,6 +71,8 @@ TestSearch.settings = settings(deadline=None, max_examples=30, stateful_step_cou
 def test_a_long_random_walk_agrees(seed):
     random = Random(seed)
     both = Both()
+    if seed % 2:
+        both.activate(10)
     names, weights = list(ACTIONS), [weight for weight, _ in ACTIONS.values()]
     for _ in range(300):
         (action,) = random.choices(names, weights)

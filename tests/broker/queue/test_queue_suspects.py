@@ -1,10 +1,13 @@
 """What an expiry or a crash counts, by feature level and kind of delivery."""
 
 import pytest
-from queue_world import CheckedQueue, Client, copy_of
+from queue_world import CheckedQueue, Client, copy_of, offsets
 
+from raftq.base.limits import SECOND
 from raftq.broker.queue import commands
+from raftq.broker.queue.administration import tick
 from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.state import deliveries
 
 
 def abandon(world, client, how):
@@ -15,17 +18,93 @@ def abandon(world, client, how):
         client.release()
 
 
-@pytest.mark.parametrize(("how", "dead"), [("expiry", 3), ("crash", 1)])
-@pytest.mark.parametrize(("level", "prefetch"), [(1, True), (2, False)])
-def test_level_1_and_explicit_receives_keep_their_counting(level, prefetch, how, dead):
-    world = CheckedQueue(delivery_limit=1)
-    if level == 2:
-        world.apply(encode_activate_level())
+def at_level(level, **options):
+    world = CheckedQueue(configure=False)
+    if level > 1:
+        world.apply(encode_activate_level(level))
+    world.configure(**options)
+    return world
+
+
+def dead_offsets(world):
+    return [offset for span in world.dead() for offset in range(span.start, span.stop)]
+
+
+@pytest.mark.parametrize(
+    ("level", "prefetch", "how", "dead"),
+    [
+        (1, True, "expiry", 3),
+        (1, True, "crash", 1),
+        (9, False, "expiry", 3),
+        (9, False, "crash", 1),
+        (10, False, "expiry", 1),
+        (10, False, "crash", 1),
+    ],
+)
+def test_what_an_abandoned_receive_counts(level, prefetch, how, dead):
+    world = at_level(level, delivery_limit=1)
     world.publish(3)
     client = Client(world)
     client.take(prefetch=prefetch)
     abandon(world, client, how)
     assert world.stats().dead == dead
+
+
+def test_an_expiry_counts_for_the_oldest_unsettled_message_and_the_others_return_at_once():
+    world = at_level(10, delivery_limit=2, backoff=10)
+    world.publish(5)
+    client = Client(world)
+    client.ack(client.take(), (0, 2))
+    abandon(world, client, "expiry")
+    again = client.take()
+    assert (offsets(*again.ranges), again.failures) == ([3, 4], (0,))
+    client.ack(again)
+    world.tick(10)
+    assert offsets(*client.take().ranges) == [2]
+    abandon(world, client, "expiry")
+    assert dead_offsets(world) == [2]
+
+
+def test_a_message_at_which_a_batch_always_hangs_dies_alone():
+    world = at_level(10, delivery_limit=3, backoff=0)
+    world.publish(10)
+    client = Client(world)
+    client.ack(client.take(), (0, 4))
+    for _ in range(3):
+        abandon(world, client, "expiry")
+        rest = client.take()
+    assert (dead_offsets(world), offsets(*rest.ranges)) == ([4], [5, 6, 7, 8, 9])
+
+
+@pytest.mark.parametrize("interruption", ["none", "crash", "goodbye"])
+def test_a_stored_delivery_that_expires_in_steps_counts_one_failure(monkeypatch, interruption):
+    monkeypatch.setattr(tick, "STEP_WORK", 4)
+    monkeypatch.setattr(deliveries, "LOOSE_SPANS", 2)
+    monkeypatch.setattr(deliveries, "CROWDED", 2)
+    world = at_level(10, delivery_limit=1)
+    world.publish(40)
+    client = Client(world)
+    client.ack(client.take(40), *[(even, even + 1) for even in range(0, 40, 2)])
+    (partition,) = world.machine.state.partitions.values()
+    assert partition.subscriptions["default"].in_flight.stored
+    world.now += 31 * SECOND
+    world.apply(commands.encode_tick())
+    assert 0 < world.stats().in_flight < 20
+    world.machine = copy_of(world.machine)
+    if interruption != "none":
+        client.release(goodbye=interruption == "goodbye")
+    for _ in range(20):
+        world.apply(commands.encode_tick())
+    assert (dead_offsets(world), world.stats().ready) == ([1], 19)
+
+
+def test_an_expiry_in_an_sqs_queue_counts_for_every_message():
+    world = at_level(10, semantics="sqs", delivery_limit=1)
+    world.publish(3)
+    client = Client(world)
+    client.take()
+    abandon(world, client, "expiry")
+    assert dead_offsets(world) == [0, 1, 2]
 
 
 @pytest.mark.parametrize("how", ["expiry", "crash"])

@@ -6,8 +6,9 @@ with one delivery history.
 Rules:
 1. Only failures count against the delivery limit, so that restarting consumers dead-letters
    nothing. A failure is a nack (unless count=False), a timeout, or a disconnect without `goodbye`.
-   A disconnect counts only against the oldest message of each delivery. In a prefetched delivery,
-   timeouts and disconnects count against the started messages instead (`state.suspects`).
+   A timeout or disconnect counts only against the oldest message of each delivery, or a slow batch would
+   dead-letter messages that nobody has started. In a prefetched delivery, it counts against the started
+   messages instead (`state.suspects`). In an SQS queue, a timeout counts against all, as at Amazon.
 2. At the limit, the same command dead-letters the message, so that no receive can take it again.
    A lease of an SQS queue leaves that to the next receive (`receive_limit`).
 3. Retention, removal by key and times to live leave a message in flight, where it can still be
@@ -24,6 +25,7 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
+from raftq.base import levels
 from raftq.base.endings import DELIVERY_LIMIT, REJECTED, RETENTION, TTL_EXPIRED
 from raftq.base.limits import BACKOFF_MICROS_MAX
 from raftq.broker.queue.config import DISCARD
@@ -60,6 +62,8 @@ class AttemptEnd(NamedTuple):
 
 NOT_FAILED: Final = AttemptEnd(RELEASED, "", counts=False)
 """For messages that come back through no fault of their own, as when their consumer closes."""
+_SUSPECTED: Final = AttemptEnd(INTERRUPTED, "", counts=False)
+"""For messages that may never have reached the consumer's code before it hung or crashed."""
 
 DELIVERY_WORK: Final = 5
 """The work of ending a delivery, apart from its spans; see `tick.STEP_WORK`."""
@@ -73,7 +77,21 @@ def time_out(state: QueueGroupState, meta: Meta, held: FoundDelivery) -> list[Ef
     failure = AttemptEnd(EXPIRED, "", counts=True)
     if held.flight.started is not None:  # It is prefetched.
         return interrupt(state, meta, held, failure)
-    return requeue_rest(state, meta, held, failure)
+    if held.partition.config.is_sqs or not state.has(levels.OLDEST_TIMES_OUT):
+        return requeue_rest(state, meta, held, failure)
+    effects: list[Effect] = []
+    if held.flight.deadline:  # It is 0 in the later steps of a large delivery, which must not blame another message.
+        effects += blame_oldest(state, meta, held, failure)
+    if held.flight.held:
+        effects += requeue_rest(state, meta, held, _SUSPECTED)
+    return effects
+
+
+def blame_oldest(state: QueueGroupState, meta: Meta, held: FoundDelivery, failure: AttemptEnd) -> list[Effect]:
+    """Requeue a delivery's oldest unsettled message with `failure`, as the one at which its consumer stopped."""
+    oldest = held.flight.held[0].start
+    blamed = cut(held.flight.held, oldest, oldest + 1)
+    return requeue(state, meta, held, blamed, failure)
 
 
 def interrupt(state: QueueGroupState, meta: Meta, held: FoundDelivery, failure: AttemptEnd) -> list[Effect]:
@@ -82,7 +100,7 @@ def interrupt(state: QueueGroupState, meta: Meta, held: FoundDelivery, failure: 
     started = [span for part in flight.started or () for span in cut(flight.held, *part)]
     effects = requeue(state, meta, held, started, failure) if started else []
     if flight.held:
-        effects += requeue_rest(state, meta, held, AttemptEnd(INTERRUPTED, "", counts=False))
+        effects += requeue_rest(state, meta, held, _SUSPECTED)
     return effects
 
 

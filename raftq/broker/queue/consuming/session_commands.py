@@ -21,8 +21,8 @@ from raftq.broker.queue.consuming.requeueing import (
     DELIVERY_WORK,
     RELEASED,
     AttemptEnd,
+    blame_oldest,
     interrupt,
-    requeue,
     requeue_rest,
     time_out,
 )
@@ -39,7 +39,6 @@ from raftq.broker.queue.state.sessions import (
 )
 from raftq.broker.queue.state.suspects import VANISHED
 from raftq.broker.queue.state.tenants import make_room_for_session
-from raftq.broker.queue.structures.spans import cut
 from raftq.errors import Busy
 from raftq.log.machine import Applied, Meta
 
@@ -170,9 +169,7 @@ def _requeue_delivery(state: QueueGroupState, meta: Meta, session: Session, held
             # Only the oldest unsettled message can have crashed its consumer. `blamed` keeps the
             # next step from blaming another.
             session.requeueing = requeueing._replace(blamed=held.delivery)
-            oldest = flight.held[0].start
-            blamed = cut(flight.held, oldest, oldest + 1)
-            effects += requeue(state, meta, held, blamed, failure)
+            effects += blame_oldest(state, meta, held, failure)
     if flight.held:
         effects += requeue_rest(state, meta, held)
     return effects
