@@ -27,7 +27,7 @@ def at_level(level, **options):
 
 
 def dead_offsets(world):
-    return [offset for span in world.dead() for offset in range(span.start, span.stop)]
+    return [letter.offset for letter in world.dead()]
 
 
 @pytest.mark.parametrize(
@@ -85,7 +85,7 @@ def test_a_stored_delivery_that_expires_in_steps_counts_one_failure(monkeypatch,
     world.publish(40)
     client = Client(world)
     client.ack(client.take(40), *[(even, even + 1) for even in range(0, 40, 2)])
-    (partition,) = world.machine.state.partitions.values()
+    (partition,) = world.machine._state.partitions.values()
     assert partition.subscriptions["default"].in_flight.stored
     world.now += 31 * SECOND
     world.apply(commands.encode_tick())
