@@ -226,7 +226,7 @@ class QueueClient(AsyncBlock, Protocol[Message_co]):
         *,
         subscription: str = ...,
         reason: str | None = ...,
-        limit: int = ...,
+        limit: int | None = ...,
         partition: int | None = ...,
         after_offset: int | None = ...,
     ) -> Sequence[DeadLetter]: ...

@@ -25,7 +25,7 @@ class Listing(list[_Item]):
 
     Attributes:
         possibly_incomplete: No node could confirm that its metadata is current, so the list may lack
-            new items and have deleted ones.
+            new items and have deleted ones. A public call raises NoQuorum instead of returning such a list.
     """
 
     def __init__(self, items: Iterable[_Item] = (), *, possibly_incomplete: bool = False) -> None:

@@ -21,9 +21,10 @@ from raftq.base.queue_options import FILTERS_KEY, exported_options
 from raftq.base.task_groups import cancel_all, together
 from raftq.base.text.parsing import Duration, parse_choice
 from raftq.base.wire import operations as ops
-from raftq.client.administration.existing import check_encryption, check_exist_ok, differences, log_differences
+from raftq.client.administration.existing import check_exist_ok, check_kind, differences, log_differences
 from raftq.client.administration.unread import check_read
 from raftq.client.arguments import own_argument
+from raftq.client.internal.requests import ControlRequests
 from raftq.client.options import QueueOptions, Start, read_queue_options
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import DeadLetter, QueueDescription, QueueSummary, Redriven, SubscriptionUpdate
@@ -185,14 +186,14 @@ class QueueAdministration:
             name: The name of the queue, on every cluster.
             clusters: The clusters to split it over evenly. None picks the least utilized one.
             prefer: When a key's cluster is lost, "order" waits for it and "availability" uses another.
-            exist_ok: Return an existing queue as it is, and log a warning with what differs.
+            exist_ok: Return an existing queue of the same kind as it is, and log a warning with what differs.
             **options: As for `AsyncClient.create_queue`. Partitions and limits are per cluster.
 
         Raises:
             InvalidArgument: A cluster is unknown or draining.
             ConnectionFailed: A cluster is unreachable.
             QueueExists: The queue exists with other clusters or options. With `exist_ok`, only
-                if the queues to adopt differ from each other, or lack the encryption asked for.
+                if the queues to adopt differ from each other, or a given option differs in kind.
         """
         registry, known = self._registry, None
         options = own_argument(options)
@@ -304,8 +305,9 @@ class QueueAdministration:
             if not layout.move:
                 return await member.create_queue(queue.name, exist_ok=exist_ok, **options)
             if exist_ok:
-                check_encryption(part, options)
-                log_differences(queue.name, list(differences(part, read_queue_options(options))))
+                given = read_queue_options(options)
+                check_kind(part, given)
+                log_differences(queue.name, list(differences(part, given)))
             return part
 
         return _summary(*await self._on_any(queue.name, confirm))
@@ -366,7 +368,7 @@ class QueueAdministration:
         """List the federated queues. One with no reachable part has the state "unavailable"."""
         queues = await self._registry.list_queues()
         clusters = sorted({name for queue in queues for name in queue.layout.parts})
-        listed = await self._on_available(clusters, MemberClient.list_queues)
+        listed = await self._on_available(clusters, lambda member: ControlRequests(member).known_queues())
         parts = {(cluster, part.id): part for cluster, some in listed.items() for part in some}
         return [
             _summary(queue, next(filter(None, map(parts.get, queue.layout.parts.items())), None)) for queue in queues
@@ -541,12 +543,12 @@ class QueueAdministration:
         *,
         subscription: str = DEFAULT_SUBSCRIPTION,
         reason: str | None = None,
-        limit: int = 100,
+        limit: int | None = None,
         partition: int | None = None,
         after_offset: int | None = None,
         cluster: str | None = None,
     ) -> list[FederatedDeadLetter]:
-        """List up to `limit` dead letters, cluster by cluster, or only those of `cluster`.
+        """List all dead letters, or up to `limit`, cluster by cluster, or only those of `cluster`.
 
         `partition` selects that partition of each part. `after_offset` needs `cluster` if the queue
         has several parts.

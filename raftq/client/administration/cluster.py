@@ -9,6 +9,7 @@ Nearly all methods need the admin permission.
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Final, TypedDict
 
 from raftq.base.backoff import Backoff
@@ -31,6 +32,7 @@ from raftq.base.wire.operations import (
     StandbyStatus,
 )
 from raftq.client.administration import standbys
+from raftq.client.administration.listings import list_completely
 from raftq.client.ports import SECOND_US
 from raftq.client.results import Listing
 from raftq.client.transport.retry import RetryDeadline
@@ -180,7 +182,8 @@ class ClusterAdmin:
         Args:
             fresh: Ask the metadata leader, not just any node.
         """
-        return await standbys.list_standbys(self._router, self._seconds, fresh=fresh)
+        fetch = partial(standbys.list_standbys, self._router, fresh=fresh)
+        return await list_completely(self._router, self._seconds, fetch)
 
     async def promote(self, queues: str | Sequence[str], *, force: bool = False) -> list[StandbyStatus]:
         """Put standby queues and their dead-letter queues into service. It is safe to repeat.

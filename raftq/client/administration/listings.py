@@ -1,9 +1,27 @@
 """Fetches the names and the statistics of queues, page by page. The functions raise `RaftqError`."""
 
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
 from raftq.base.wire import operations as ops
 from raftq.client.administration.stats import QueueStats, queue_stats_of
-from raftq.client.results import Listing
+from raftq.client.results import Listing, require_complete
 from raftq.client.transport.paging import Send
+from raftq.client.transport.retry import RetryDeadline
+from raftq.client.transport.routing import Router
+
+_Item = TypeVar("_Item")
+
+
+async def list_completely(
+    router: Router, seconds: float, fetch: Callable[[float], Awaitable[Listing[_Item]]]
+) -> Listing[_Item]:
+    """Repeat `fetch`, which takes its timeout, until a quorum confirms the listing. Raises NoQuorum after `seconds`."""
+
+    async def attempt(deadline: RetryDeadline) -> Listing[_Item]:
+        return require_complete(await fetch(deadline.left()))
+
+    return await router.with_retries(attempt, seconds)
 
 
 async def list_names(send: Send[ops.QueueNames], request: ops.Call[ops.QueueNames]) -> Listing[str]:

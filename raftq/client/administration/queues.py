@@ -4,8 +4,9 @@
 """
 
 import logging
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, Unpack
 
 from raftq.base import last_release
@@ -19,9 +20,9 @@ from raftq.base.wire.control import LETTERS_MAX, check_cursor, check_queue_name,
 from raftq.base.wire.operations import Status
 from raftq.client.administration.cancelling import Cancellation
 from raftq.client.administration.cluster import ClusterAdmin
-from raftq.client.administration.existing import check_encryption, check_exist_ok, differences, log_differences
+from raftq.client.administration.existing import check_exist_ok, check_kind, differences, log_differences
 from raftq.client.administration.filter_changes import update_filter
-from raftq.client.administration.listings import list_stats
+from raftq.client.administration.listings import list_completely, list_stats
 from raftq.client.administration.message_status import StatusLookup
 from raftq.client.administration.positions import locate, read_references
 from raftq.client.administration.stats import (
@@ -98,13 +99,14 @@ class Administration:
 
         Args:
             name: The name of the queue.
-            exist_ok: Return an existing queue as it is, and log a warning with the given options
-                that differ. Only a missing queue then needs the manage permission.
+            exist_ok: Return an existing queue of the same kind as it is, and log a warning with the
+                given options that differ. Only a missing queue then needs the manage permission.
             **options: See `QueueOptions`.
 
         Raises:
-            QueueExists: It exists with a different configuration. With `exist_ok`, only if it
-                lacks the encryption asked for.
+            QueueExists: It exists with a different configuration. With `exist_ok`, only if a given
+                option differs in kind: log or not, `ordering`, `priorities`, `index_keys`,
+                `encrypted`, or `dedup_window` on or off.
             InvalidQueueName: The name is not valid.
             InvalidArgument: An argument is invalid.
         """
@@ -134,7 +136,7 @@ class Administration:
         # "sealing" is the first step of a deletion without `force`.
         if queue.state in {"creating", "sealing", "deleting"}:
             return None
-        check_encryption(queue, config)
+        check_kind(queue, config)
         # No option shows that the queue it was colocated with has been recreated in other Raft groups.
         is_apart = refusal.reason == "not_colocated"
         log_differences(name, [str(refusal)] if is_apart else list(differences(queue, config)))
@@ -249,27 +251,24 @@ class Administration:
         self._router.forget(name)
 
     async def list_queues(self) -> Listing[QueueSummary]:
-        """Return the queues on which the user has a permission.
+        """Return the queues on which the user has a permission, with every one that was created before the call.
 
-        The list has every queue that was created before the call, unless its attribute
-        `possibly_incomplete` is true, as it is while the metadata group has no quorum.
+        Raises:
+            NoQuorum: The metadata group has no quorum.
         """
-        found: Listing[QueueSummary] = Listing()
-        for page in await fetch_pages(self._call, ops.LIST_QUEUES()):
-            found.add_page(map(_summary, page["queues"]), page)
-        return found
+        return await list_completely(self._router, self._seconds, partial(list_known_queues, self._router))
 
     async def queue_stats(self, name: str | None = None) -> Listing[QueueStats]:
         """Return the depth, age, rates and consumers of queues and their subscriptions, sorted by name.
 
         A partition without a leader is counted in `unavailable_partitions` and raises no error.
-        The list has `possibly_incomplete`, as that of `list_queues` does.
 
         Args:
             name: One queue. By default, every queue on which the user has a permission.
 
         Raises:
             QueueNotFound: The named queue does not exist.
+            NoQuorum: No queue is named, and the metadata group has no quorum.
         """
         found = await self._queue_stats(name)
         known = {queue.name: queue for queue in found}
@@ -280,7 +279,13 @@ class Administration:
         return found
 
     async def _queue_stats(self, name: str | None) -> Listing[QueueStats]:
-        found = await list_stats(self._call, {} if name is None else {"name": name})
+        def fetch_all(seconds: float) -> Awaitable[Listing[QueueStats]]:
+            return list_stats(partial(self._router.call, seconds=seconds), {})
+
+        if name is None:
+            found = await list_completely(self._router, self._seconds, fetch_all)
+        else:
+            found = await list_stats(self._call, {"name": name})
         found.sort(key=lambda queue: queue.name)
         return found
 
@@ -602,7 +607,7 @@ class Administration:
         *,
         subscription: str = DEFAULT_SUBSCRIPTION,
         reason: str | None = None,
-        limit: int = 100,
+        limit: int | None = None,
         partition: int | None = None,
         after_offset: int | None = None,
     ) -> list[DeadLetter]:
@@ -612,7 +617,7 @@ class Administration:
             name: The name of the queue.
             subscription: The name of the subscription.
             reason: Only those with this `DeadLetter.reason`.
-            limit: The most dead letters to return.
+            limit: The most dead letters to return. By default, all.
             partition: Only this partition.
             after_offset: Only those after this offset of `partition`, for paging.
 
@@ -620,15 +625,15 @@ class Administration:
             InvalidArgument: An argument is invalid.
             QueueNotFound: The queue does not exist.
         """
-        if not isinstance(limit, int) or not 1 <= limit <= LETTERS_MAX:
-            raise InvalidArgument(f"limit must be 1 to {LETTERS_MAX}, not {limit!r:.100}")
+        if limit is not None and (not isinstance(limit, int) or limit < 1):
+            raise InvalidArgument(f"limit must be at least 1, or None for all, not {limit!r:.100}")
         letters: list[DeadLetter] = []
         info, open_body = await self._router.queue(name, self._seconds, refresh=True), None
         if self._router.keyring.may_decrypt(info):
             open_body = await self._router.keyring.opener(info, self._call)
         # Dead letters that do not fit one response are requested in the next.
         positions: list[Any] = [(partition, after_offset)]
-        while positions and len(letters) < limit:
+        while positions and len(letters) != limit:
             number, after = positions.pop(0)
             request = ops.DEAD_LETTERS(
                 name=name,
@@ -636,7 +641,7 @@ class Administration:
                 reason=reason,
                 partition=number,
                 after_offset=after,
-                limit=limit - len(letters),
+                limit=LETTERS_MAX if limit is None else min(limit - len(letters), LETTERS_MAX),
             )
             reply = await self._call(request.without_nulls())
             letters += [_letter(name, letter, open_body) for letter in reply["letters"]]
@@ -760,6 +765,14 @@ class Administration:
 
     async def _call(self, request: ops.Call[ops.Reply]) -> ops.Reply:
         return await self._router.call(request, self._seconds)
+
+
+async def list_known_queues(router: Router, seconds: float) -> Listing[QueueSummary]:
+    """Return the queues that a node knows of, which without a quorum may not be all. Raises: RaftqError."""
+    found: Listing[QueueSummary] = Listing()
+    for page in await fetch_pages(partial(router.call, seconds=seconds), ops.LIST_QUEUES()):
+        found.add_page(map(_summary, page["queues"]), page)
+    return found
 
 
 @contextmanager

@@ -6,11 +6,12 @@ from typing import Any
 from raftq.base.wire import operations as ops
 from raftq.client.administration.filter_changes import changed_filter
 from raftq.client.administration.listings import list_names, list_stats
+from raftq.client.administration.queues import list_known_queues
 from raftq.client.administration.stats import QueueStats
 from raftq.client.client import BaseClient
 from raftq.client.internal.originals import find_original
 from raftq.client.lifetime import announce_outages
-from raftq.client.results import Listing
+from raftq.client.results import Listing, QueueSummary
 from raftq.client.transport.paging import fetch_pages
 from raftq.client.transport.routing import Router
 from raftq.errors import RaftqError
@@ -48,6 +49,10 @@ class ControlRequests:
     async def current_queue_id(self, name: str) -> int:
         """Look a queue up with a quorum, and never in the cache."""
         return (await self._router.current_queue(name, self._seconds)).id
+
+    async def known_queues(self) -> Listing[QueueSummary]:
+        """Return the queues that a node knows of. Unlike `list_queues`, it marks a list that may not be complete."""
+        return await list_known_queues(self._router, self._seconds)
 
     async def queue_names(self, wanted: ops.GetNames) -> Listing[str]:
         """Return the wanted names in order."""
