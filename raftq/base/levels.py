@@ -203,3 +203,5 @@ FIRST_SINGLES: Final = Rule(10, "splitting off a batch's first message")
 """A replica splits a kept batch even if its first message is live. No state changes."""
 OLDEST_TIMES_OUT: Final = Rule(10, "counting a timeout for one message")
 """An expired receive counts a failure only for its oldest unsettled message, as a crash does."""
+DEFAULT_RETRIES: Final = Rule(10, "max_backoff and implicit_limit", is_plural=True)
+"""A queue's backoff can stop growing, and a limit that nobody has named spares ordered keys and leases."""
