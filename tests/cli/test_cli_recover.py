@@ -276,7 +276,8 @@ def test_the_last_survivor_can_undo_a_rejoin_and_recover(survivor, run, skip):
     assert run(*words, "--all").exit_code == 0
 
     async def main():
-        async with Node("n1", data=survivor) as node, node.client() as client:
+        # Another process may have taken the stored port since the cluster stopped.
+        async with Node("n1", data=survivor, peer_listen="127.0.0.1:0") as node, node.client() as client:
             return await client.receive("orders", max_messages=100, wait=30)
 
     assert len(asyncio.run(main())) == 100

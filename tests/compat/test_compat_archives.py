@@ -52,6 +52,7 @@ from compat_seventh_services import check_filters, check_grants, check_returned
 from compat_site import PASSWORD, Site, command, drain, numbered
 from compat_sixth_services import check_removed
 from compat_third_services import check_paused, check_tenant
+from support.waiting import until
 
 import raftq
 from raftq.base.limits import LOWEST_LIVE_LEVEL
@@ -203,7 +204,7 @@ def test_a_sharded_registry_hands_its_records_over(tmp_path):
         compat_registry.check_queues(client)
         [left] = client.remove_shard("a")
         assert left["records"] == len(compat_registry.QUEUES)
-        assert [log_levels(node) for node in nodes.values()] == [{LOWEST_LIVE_LEVEL}] * 3
+        until(lambda: [log_levels(node) for node in nodes.values()] == [{LOWEST_LIVE_LEVEL}] * 3)
 
 
 @pytest.mark.usefixtures("notes")

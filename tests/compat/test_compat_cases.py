@@ -37,6 +37,7 @@ from compat_site import PASSWORD, command, drain, gateway, numbered, settle, sqs
 from eventsourcing.persistence import IntegrityError, StoredEvent
 from eventsourcing.utils import Environment
 from support.promotion_world import CUT
+from support.waiting import until, until_async
 
 import raftq
 from raftq.base.env.entropy import RealEntropy
@@ -60,7 +61,7 @@ def opened(notes, data, **options):
     with soon_after(notes), Node(data=data, **options) as node, node.client(timeout=WAIT_SECONDS) as client:
         node.ready()
         yield node, client
-        assert log_levels(node) == {LOWEST_LIVE_LEVEL}
+        until(lambda: log_levels(node) == {LOWEST_LIVE_LEVEL})
 
 
 def audit(*arguments, **options):
@@ -122,7 +123,8 @@ def test_the_surviving_majority_of_three_nodes_has_every_message(commit, tmp_pat
                 expected = [*survivors.EVERYWHERE, *survivors.MISSED, survivors.TAIL]
                 assert await consume(client, "orders", len(expected)) == expected
                 assert await consume(client, "late", len(survivors.MISSED)) == survivors.MISSED
-            assert log_levels(leader) == log_levels(follower) == {LOWEST_LIVE_LEVEL}
+            # A follower applies the rise after its leader has.
+            await until_async(lambda: log_levels(leader) == log_levels(follower) == {LOWEST_LIVE_LEVEL})
         finally:
             await asyncio.gather(follower.stop(), leader.stop())
 
