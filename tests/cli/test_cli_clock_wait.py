@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftq.base.limits import SECOND
+from raftq.cli.servers import node as node_command
 from raftq.embedded.launcher import clock_wait
 from raftq.log.host import steady_clock
 from raftq.log.storage import small_file
@@ -150,3 +151,17 @@ def test_the_command_in_the_message_ends_the_wait(machine, caplog, monkeypatch):
     assert machine.seconds_until_start() == 100
     assert [record.levelname for record in caplog.records] == ["ERROR", "WARNING"]
     assert f"touch {machine.directory}/clock" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("was_synchronized", "variable", "expected"), [(True, "", 200), (False, "", 0), (True, "0", 0), (False, "1m", 200)]
+)
+def test_a_node_that_has_seen_a_time_service_waits_unasked(machine, monkeypatch, was_synchronized, variable, expected):
+    monkeypatch.setenv("RAFTQ_CLOCK_WAIT", variable)
+    machine.synchronized_after = 0 if was_synchronized else 200
+    machine.store()
+    (machine.directory / "node").touch()
+    machine.now += 400 * DAY
+    machine.synchronized_after = 200
+    node_command._wait_for_clock(SimpleNamespace(data=machine.directory), machine)
+    assert machine.waited == expected

@@ -236,15 +236,16 @@ def _load_settings(config: Path | None, options: dict[str, Any], *, as_json: boo
 
 
 def _wait_for_clock(settings: NodeSettings, service: ServiceManager) -> None:
-    """Wait if the environment asks for it.
+    """Wait until the clock can be trusted.
 
     Raises: InvalidArgument.
     """
-    seconds = parse_duration(os.environ.get(clock_wait.VARIABLE) or "0", clock_wait.VARIABLE)
+    directories = list(stored_processes(Path(settings.data)).values())
+    given = os.environ.get(clock_wait.VARIABLE)
+    seconds = parse_duration(given, clock_wait.VARIABLE) if given else clock_wait.default_wait_seconds(directories)
     if not seconds >= 0:
         raise InvalidArgument(f"{clock_wait.VARIABLE} is a duration such as 1m, or 0 not to wait")
     if seconds:
-        directories = list(stored_processes(Path(settings.data)).values())
         clock_wait.wait_for_clock(directories, seconds, service)
 
 

@@ -9,6 +9,8 @@ Rules
 3. The last stored time is the modification time of the file `clock`, which a running node renews. So `touch`
    on that file is how an operator vouches for the clock, once.
 4. Nothing is written during the wait, so that a restart cannot make a wrong clock plausible.
+5. Unless told otherwise, a node waits if it has ever seen its clock synchronized, which the empty file `synchronized`
+   records. On a machine without a time service, the wait would only keep it down.
 """
 
 import ctypes
@@ -36,6 +38,8 @@ from raftq.log.storage import small_file
 _log = logger("raftq.server")
 
 VARIABLE: Final = "RAFTQ_CLOCK_WAIT"
+_DEFAULT_WAIT_SECONDS: Final = 60.0
+_SYNCHRONIZED_PATH: Final = "synchronized"
 
 PLAUSIBLE_MICROS: Final = 3_600 * SECOND
 """How far the clock may be from what the last stored time explains."""
@@ -114,6 +118,14 @@ def renew_stored_time(directory: Path, now: int) -> None:
     """Store the time, which an idle node would not do for days. It blocks on the disk."""
     with suppress(OSError):
         os.utime(directory / steady_clock.PATH, ns=(now * 1_000, now * 1_000))
+        if is_synchronized():
+            (directory / _SYNCHRONIZED_PATH).touch()
+
+
+def default_wait_seconds(directories: Iterable[Path]) -> float:
+    """The bounded wait if none is given (rule 5); 0 is no wait at all."""
+    has_time_service = any(os.access(directory / _SYNCHRONIZED_PATH, os.F_OK) for directory in directories)
+    return _DEFAULT_WAIT_SECONDS if has_time_service else 0.0
 
 
 def wait_for_clock(directories: list[Path], seconds: float, service: ServiceManager) -> None:
