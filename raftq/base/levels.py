@@ -205,3 +205,5 @@ OLDEST_TIMES_OUT: Final = Rule(10, "counting a timeout for one message")
 """An expired receive counts a failure only for its oldest unsettled message, as a crash does."""
 DEFAULT_RETRIES: Final = Rule(10, "max_backoff and implicit_limit", is_plural=True)
 """A queue's backoff can stop growing, and a limit that nobody has named spares ordered keys and leases."""
+OVERTAKEN_ONLY: Final = Rule(10, "delivering an overdue message in timestamp order")
+"""A message that has missed the reorder window is late only if one with a later timestamp has been delivered."""

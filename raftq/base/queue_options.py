@@ -215,7 +215,8 @@ _TABLE: Final = (
            needs=None, mirror="at creation", replay=True, fixed="order"),
     Option("reorder_window", "Reorder window", _ORDERING, _duration(limits.REORDER_MICROS_MAX),
            help="How long a queue ordered by timestamp holds messages for sorting; 1 second by default. "
-                "Later arrivals are dead-lettered as late. Can be raised, not lowered.",
+                "One that arrives after a newer one was delivered is dead-lettered as late. "
+                "Can be raised, not lowered.",
            needs=None, mirror="at creation", replay=True),
     Option("dedup_window", "Deduplication window", _TIMING, _duration(limits.DEDUP_MICROS_MAX),
            help="How long a deduplication id is remembered. Duplicates are not delivered.",

@@ -68,7 +68,7 @@ _UNRECORDED: Final = (
     "since then may be missing; restore the queue from the source's backup with --as, and redrive it in that copy"
 )
 _LATE: Final = (
-    "it is ordered by timestamp, so the resent messages that are behind its reorder_window become dead letters "
+    "it is ordered by timestamp, so the resent messages that are older than a delivered one become dead letters "
     "with the reason late; redrive them"
 )
 

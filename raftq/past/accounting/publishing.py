@@ -46,7 +46,9 @@ def publish(step: Step, books: PartitionBooks, batch: StoredBatch, level: int, *
             _must_end(step, books, account, FOREIGN, _offsets(base, foreign))
         if repeated:
             _must_end(step, books, account, REPEATED, _offsets(base, repeated))
-        if late:
+        if late and levels.OVERTAKEN_ONLY.at(level):  # The books do not follow the order of deliveries.
+            step.permitted[account, LATE] = _offsets(base, late)
+        elif late:
             _must_end(step, books, account, LATE, _offsets(base, late))
         if account.filter:
             unwanted = [

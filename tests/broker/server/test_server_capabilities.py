@@ -294,8 +294,9 @@ def test_producers_times_make_the_order(run):
         now = client._outside.clock.wall() / SECOND
         for seconds in (0.3, 0.1, 0.2):
             await client.send("readings", b"%.1f" % seconds, timestamp=now + seconds)
+        await client.send("readings", b"overdue", timestamp=now - 60)
+        assert await take(client, "readings", 4) == [b"overdue", b"0.1", b"0.2", b"0.3"]
         await client.send("readings", b"late", timestamp=now - 60)
-        assert await take(client, "readings", 3) == [b"0.1", b"0.2", b"0.3"]
         [letter] = await client.dead_letters("readings", reason="late")
         assert letter.body == b"late"
 

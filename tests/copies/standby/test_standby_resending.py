@@ -555,7 +555,10 @@ def test_a_resend_to_a_queue_in_timestamp_order_warns_of_late_messages(run):
         await east.create_queue("q", ordering="timestamp")
         await fail_over(east, west)
         await east.send("q", b"old")
+        await asyncio.sleep(1)
+        await west.send("q", b"newer")
         await asyncio.sleep(10)
+        assert await drain(west, "q") == [b"newer"]
         [result] = await resend(east, west, "q")
         assert "late" in result.warnings[0]
         assert await drain(west, "q") == []

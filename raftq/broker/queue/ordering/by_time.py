@@ -1,8 +1,8 @@
 """The ready queue for ordering="timestamp": the message with the oldest producer time is delivered first.
 
-A publish delays each message by the queue's reorder window, after which no older one is accepted. So the order
-of ready messages is final, apart from requeued ones. A new subscription's backlog is sorted over several ticks,
-and the subscription delivers nothing until that is done.
+A publish delays each message by the queue's reorder window, so that older ones can still pass it. One that
+arrives after a newer one was delivered is late, and never gets here. A new subscription's backlog is sorted over
+several ticks, and the subscription delivers nothing until that is done.
 
 `ready_queue.ReadyQueue` documents the methods. A span is a run of adjacent messages with one delivery history.
 """
@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Any, Final
 
-from raftq.broker.queue.ordering.traits import MessageColumn
+from raftq.broker.queue.ordering.traits import MessageTraits
 from raftq.broker.queue.structures.chunks import SnapshotChunks, Steps, batches
 from raftq.broker.queue.structures.combined import combine, separate
 from raftq.broker.queue.structures.packed_rows import PackedRows, Row
@@ -38,10 +38,12 @@ def _untimed(row: Row) -> Row:
 class TimestampQueue:
     """A subscription's ready messages, as spans of equal timestamp that are indexed by offset and by timestamp."""
 
-    __slots__ = ("_by_offset", "_by_time", "_times", "messages", "unsorted")
+    __slots__ = ("_by_offset", "_by_time", "_times", "_traits", "messages", "unsorted")
 
-    def __init__(self, times: MessageColumn) -> None:
-        self._times = times
+    def __init__(self, traits: MessageTraits) -> None:
+        assert traits.times is not None, "the partition is ordered by timestamp"
+        self._traits = traits
+        self._times = traits.times
         """Each message's producer timestamp."""
         self._by_offset = SpanRows()
         self._by_time = PackedRows(16)
@@ -156,6 +158,9 @@ class TimestampQueue:
             left -= span.stop - span.start
             if not left:
                 break
+        if self._traits.delivered_time:
+            last_start, _ = bounds(_untimed(rows[-1]))
+            self._traits.delivered_time = max(self._traits.delivered_time, self._times[last_start])
         self._by_time.discard(rows)
         self._by_offset.discard(map(_untimed, rows))
         self._by_offset.add(rest)

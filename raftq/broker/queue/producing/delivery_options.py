@@ -37,6 +37,7 @@ from raftq.log.machine import NO_LEAD, ClockLead
 
 _OPTION_FLAGS = DUE | EXPIRE | PRIORITIES | DEDUP
 _SCANNED_MIN, _SCANNED_MAX = 64, 2_048
+_NONE_DELIVERED = 1
 
 _TimedRange = tuple[int, int, int]
 """(time, start, stop)"""
@@ -75,7 +76,8 @@ def apply_options(
     """Enqueue a new batch; return (position, offset of the original) of each duplicate, and the effects."""
     # `lead` is how far the group's log time is ahead of the wall clock.
     end, clock = base + header.count, _BatchClock(now, state.shared.lead, header.base_time)
-    late = _note_traits(partition, header, body, base, clock)
+    _note_traits(partition, header, body, clock)
+    late = _late(state, partition, base, end, now)
     _forget_finished(state, partition, header.count)
     expiries = _expiries(partition.config, header, body, base, clock)
     arrivals = _arrivals(header, body, base, clock) if partition.config.is_sqs else []
@@ -84,7 +86,8 @@ def apply_options(
     partition.timers.lifetimes.add([run for run in expiries if run[0] > now] if stale else expiries)
     dues = _dues(partition, header, body, base, clock)
     partition.timers.arrivals.add(arrivals)
-    partition.timers.scheduled.add([run for run in dues if run[0] > now])
+    ready_until = _ready_until(state, partition, now)
+    partition.timers.scheduled.add([run for run in dues if run[0] > ready_until])
     state.apply_cost += (len(expiries) + len(dues)) // 2
     state.watch_schedules(partition)
     repeated: tuple[tuple[int, int], ...] = ()
@@ -220,10 +223,8 @@ def _expiries(config: QueueConfig, header: Header, body: Buffer, base: int, cloc
     return _runs([min(end, usual) if end and usual else end or usual for end in log_times], base)
 
 
-def _note_traits(
-    partition: Partition, header: Header, body: Buffer, base: int, clock: _BatchClock
-) -> list[tuple[int, int]]:
-    """Store the columns that the ordering uses; return the ranges that missed the reorder window."""
+def _note_traits(partition: Partition, header: Header, body: Buffer, clock: _BatchClock) -> None:
+    """Store the columns that the ordering uses."""
     traits, count = partition.traits, header.count
     if traits.keys is not None:
         traits.keys.append(column(body, header, "key_hash") or repeat(0, count))
@@ -233,11 +234,38 @@ def _note_traits(
         capped = bytes(range(top)).ljust(256, bytes([top]))
         traits.levels.append(bytes(priorities).translate(capped))
     if traits.times is None:
-        return []
+        return
     now, window = clock.now, partition.config.reorder_window_us
     # Cap timestamps, so that a fast producer clock neither makes others late nor delays its own for long.
     times: Iterable[int] = column(body, header, "time") or repeat(header.base_time, count)
     if clock.lead != NO_LEAD:
         times = map(clock.lead.log_time_of, times)
     traits.times.append([min(time, now + window) for time in times])
-    return [(start, stop) for start, stop, time in traits.times.runs(base, base + count) if time < now - window]
+
+
+def _late(state: QueueGroupState, partition: Partition, base: int, end: int, now: int) -> list[tuple[int, int]]:
+    """The ranges of a new batch that can no longer be delivered in timestamp order."""
+    traits = partition.traits
+    if traits.times is None:
+        return []
+    oldest = now - partition.config.reorder_window_us
+    if state.has(levels.OVERTAKEN_ONLY):
+        if not traits.delivered_time:
+            # After a move or a rise of the level, any message that was due may have been delivered.
+            traits.delivered_time = oldest if base else _NONE_DELIVERED
+        oldest = min(oldest, traits.delivered_time)
+    return [(start, stop) for start, stop, time in traits.times.runs(base, end) if time < oldest]
+
+
+def _ready_until(state: QueueGroupState, partition: Partition, now: int) -> int:
+    """The latest due time with which a new message is ready at once.
+
+    In timestamp order, an overdue message waits for the tick if an older one does. It would otherwise overtake that.
+    """
+    if partition.traits.times is None or not state.has(levels.OVERTAKEN_ONLY):
+        return now
+    first = partition.timers.scheduled.first()
+    if first is None:
+        return now
+    first_due, _, _ = first
+    return min(now, first_due)

@@ -127,6 +127,7 @@ EXPORTED_PARTITION: Final[dict[str, SnapshotField]] = {
 PARTITION: Final = EXPORTED_PARTITION | {
     "passed": attribute("bounds.passed"),
     "audit_from": attribute("bounds.audit_from"),
+    "delivered_time": attribute("traits.delivered_time"),
     "is_folding": _of_folding("is_folding"),
     "fold_from": _of_folding("fold_from"),
     "refold_from": _of_folding("refold_from"),
