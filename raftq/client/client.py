@@ -27,7 +27,7 @@ from raftq.client.consuming.consumer import Consumer
 from raftq.client.consuming.expected_filter import ExpectedFilter
 from raftq.client.consuming.leases import Leasing
 from raftq.client.consuming.prefetch import DEFAULT_PREFETCH_BYTES
-from raftq.client.consuming.reader import DEFAULT_PARTITION, Reader
+from raftq.client.consuming.reader import Reader
 from raftq.client.consuming.receive import Receiver, Receivers, check_receive
 from raftq.client.consuming.settle import DirectSettler, Settling
 from raftq.client.encryption import Keys
@@ -298,7 +298,7 @@ class BaseClient(Administration, DirectSettler, Leasing, UserAdministration, Man
             keys: One key for all messages, or a list with one per message.
             headers: One mapping for all messages, or a list with one per message.
             partition: By default that of the keys, or 0 if there are none.
-            expected_offset: The offset that must be the partition's next.
+            expected_offset: The offset that must be the partition's next. With several, give `partition` or a key.
             expected_versions: The versions that keys must have, from `read_key`, a receipt or a
                 `Conflict`. None stands for a key that was never written. The queue needs `index_keys`.
             expected_queue_id: The `id` that the queue must have, such as a receipt's `queue_id`.
@@ -552,27 +552,29 @@ class BaseClient(Administration, DirectSettler, Leasing, UserAdministration, Man
         self,
         queue: str,
         *,
-        partition: int | Literal["all"] = DEFAULT_PARTITION,
-        start: Start = "earliest",
+        partition: int | Literal["all"] | None = None,
+        start: Start | None = None,
         cursor: str | None = None,
         follow: bool = True,
-        skip_duplicates: bool = False,
+        skip_duplicates: bool = True,
         reconnect: bool = False,
     ) -> Reader[AnyMessage]:
         """Read messages without consuming: `async for message in client.reader("orders")`.
 
         Args:
             queue: The name of the queue.
-            partition: The number of a partition, or "all", which includes those added later.
-                The default draws a warning if the queue has several.
-            start: "earliest", "latest", an offset (int) of one partition, or a time (an aware
-                `datetime`, or seconds since 1970 as a float). "latest" is the end when the reader
-                is opened: by this call of a blocking client, otherwise by `Reader.open`,
-                `async with` or the first read.
+            partition: The number of the only partition to read. By default, and with "all", it reads
+                every partition, including those added later.
+            start: "earliest" (the first message that is still stored), "latest", an offset (int), or a
+                time (an aware `datetime`, or seconds since 1970 as a float). An offset needs `partition`
+                if the queue has several. "latest" is the end when the reader is opened: by this call of a
+                blocking client, otherwise by `Reader.open`, `async with` or the first read.
+                By default, a log is read from "earliest". Another queue is read from its first message
+                ever, so iteration raises `OffsetOutOfRange` if settled messages are gone.
             cursor: Resume from the last `commit` under this name; `start` applies if there is none.
             follow: Wait for new messages at the end. With False, each loop over the reader stops
                 at the end that it saw when it began, or reads on for keys that are overwritten meanwhile.
-            skip_duplicates: Leave out the messages that would have `duplicate` set.
+            skip_duplicates: Leave out what deduplication has dropped. With False, it has `duplicate` set.
             reconnect: Wait through an outage of any length instead of raising after the client's
                 timeout. Warnings go to the logger `raftq.consumer`.
 

@@ -502,6 +502,11 @@ class QueueAdministration:
             await part.subscribe(name, subscription, start=start, expires_after=expires_after)
 
         layout = await self._settled_layout(name)
+        if isinstance(start, int) and len(layout.involved) > 1:
+            raise InvalidArgument(
+                f"each part of queue {name!r} has its own offsets; "
+                "start the subscription at a time, 'earliest' or 'latest'"
+            )
         await self._subscriptions.create(name, subscription, layout, subscribe_part)
 
     async def update_subscription(

@@ -143,9 +143,9 @@ def test_tail_reads_all_partitions_unless_one_is_named(client, run):
     assert result.exit_code == 0
     assert result.stdout == "one\n" * 3
     read = [options["partition"] for name, _, options in client.calls if name == "reader"]
-    assert read == ["all"]
+    assert read == [None]
     assert run("tail", "orders", "-n", "2", "--start", "earliest").stdout == "one\n" * 2
-    assert run("tail", "orders", "--start", "5").exit_code == 2
+    assert run("tail", "orders", "--key", "k", "--no-skip-duplicates").exit_code == 2
 
 
 def test_tail_reads_without_taking(client, run):
@@ -154,7 +154,7 @@ def test_tail_reads_without_taking(client, run):
     assert result.exit_code == 0
     assert [json.loads(line)["body"] for line in result.stdout.splitlines()] == ["one", "two"]
     options = {"partition": 1, "start": 10, "cursor": None, "follow": False}
-    options |= {"skip_duplicates": False, "reconnect": False}
+    options |= {"skip_duplicates": True, "reconnect": False}
     assert client.calls == [("reader", ("orders",), options)]
     assert client.acked == client.committed == []
 

@@ -41,7 +41,7 @@ def test_a_reader_tells_gaps():
             for number in range(6):
                 await client.send("orders", b"%d" % number)
             cluster.holes |= {0, 3}
-            reader = client.reader("orders", follow=False)
+            reader = client.reader("orders", start="earliest", follow=False)
             assert [(await anext(reader)).offset, (await anext(reader)).offset] == [1, 2]
             with pytest.raises(OffsetOutOfRange, match="offsets 3 to 3"):
                 await anext(reader)
@@ -99,14 +99,12 @@ def test_a_reader_begins_at_a_moment():
     run(scenario)
 
 
-@pytest.mark.parametrize("start", ["first", -1, True, None, [], -1.0, float("nan"), 1 << 63])
+@pytest.mark.parametrize("start", ["first", -1, True, [], -1.0, float("nan"), 1 << 63])
 def test_a_start_that_is_none(start):
     async def scenario(cluster):
         async with cluster.client() as client:
             with pytest.raises(InvalidArgument, match="start must be"):
                 client.reader("orders", start=start)
-            if start is None:  # It is the default of `subscribe`.
-                return
             with pytest.raises(InvalidArgument, match="start must be"):
                 await client.subscribe("orders", "billing", start=start)
 

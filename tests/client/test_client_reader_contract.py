@@ -127,7 +127,7 @@ def test_with_reconnect_opening_and_committing_wait_through_an_outage(world):
     world.carry_out(scenario, timeout=1.5)
 
 
-@pytest.mark.parametrize("partition", [0, "all"])
+@pytest.mark.parametrize("partition", [0, None])
 def test_an_outage_is_raised_or_waited_through_and_close_ends_the_wait(world, partition):
     async def scenario(client):
         await client.create_queue("log", partitions=1 if partition == 0 else 3)
@@ -235,10 +235,9 @@ def test_duplicates_are_known_from_any_start_to_a_user_who_may_only_receive():
         assert message.duplicate is False
 
     async def read(client):
-        marks = [each.duplicate async for each in client.reader("log", start=1, follow=False)]
+        marks = [each.duplicate async for each in client.reader("log", start=1, follow=False, skip_duplicates=False)]
         assert marks == [True] + [False, True] * 2_100
-        options = {"partition": "all", "cursor": "c", "follow": False, "skip_duplicates": True}
-        reader = client.reader("log", **options)
+        reader = client.reader("log", cursor="c", follow=False)
         assert [each.offset async for each in reader] == list(range(0, 4_202, 2))
         await reader.commit()
         assert await client.cursors("log") == {"c": {await client.partition_of("log", b"k"): 4_202}}
@@ -257,7 +256,7 @@ def test_duplicates_are_known_without_their_subscription(world):
         await asyncio.sleep(2)
         await client.subscribe("log", "late", start="latest")
         await client.unsubscribe("log", "default")
-        reader = client.reader("log", follow=False)
+        reader = client.reader("log", follow=False, skip_duplicates=False)
         assert [each.offset async for each in reader if each.duplicate] == [2]
 
     world.carry_out(scenario)
@@ -269,7 +268,7 @@ def test_a_reader_of_all_partitions_does_not_leave_out_one_without_a_leader(worl
         await send_keys(client)
         first, lost = (each.group for each in (await client.describe_queue("log")).partitions)
         assert first != lost
-        reader = await client.reader("log", partition="all", follow=False).open()
+        reader = await client.reader("log", follow=False).open()
         for name in ("leading", "leader_node"):
             find = getattr(Router, name)
             monkeypatch.setattr(Router, name, lambda it, group, find=find: None if group == lost else find(it, group))
@@ -285,7 +284,7 @@ def test_a_reader_of_all_partitions_includes_added_ones(world):
     async def scenario(client):
         await client.create_queue("log", retain="log", partitions=2)
         await send_keys(client, b"old")
-        options = {"partition": "all", "start": "latest"}
+        options = {"start": "latest"}
         await client.reader("log", cursor="c", **options).commit()
         passing = await client.reader("log", follow=False, **options).open()
         following = await client.reader("log", **options).open()
@@ -302,7 +301,7 @@ def test_a_reader_of_all_partitions_includes_added_ones(world):
             await reader.commit()
         assert sorted(resumed) == sorted(KEYS)
         assert await client.cursors("log") == {"c": following.positions}
-        whole = await bodies(client.reader("log", partition="all", follow=False))
+        whole = await bodies(client.reader("log", follow=False))
         assert all(whole.index(b"old" + key) < whole.index(key) for key in KEYS)
 
     world.carry_out(scenario)
@@ -361,7 +360,7 @@ def test_a_connector_beside_a_node_that_is_cut_off_sees_added_partitions(world):
 
 def test_bad_arguments(world):
     async def scenario(client):
-        for partition in (-1, "every", None, 1.5):
+        for partition in (-1, "every", 1.5):
             with pytest.raises(InvalidArgument, match="partition must be"):
                 client.reader("log", partition=partition)
         with pytest.raises(InvalidArgument, match="one partition"):
@@ -443,16 +442,3 @@ def test_readers_find_what_a_stalled_leader_has_committed_and_not_yet_written(wr
     with ServerCluster(groups=1) as world:
         leader = world.leader(1)
         world.carry_out(scenario)
-
-
-def test_a_reader_warns_of_the_partitions_that_its_default_leaves_out(world, caplog):
-    async def scenario(client):
-        await client.create_queue("narrow")
-        await client.create_queue("wide", partitions=2)
-        await client.reader("narrow").open()
-        await client.reader("wide", partition=0).open()
-        assert "gets only the first" not in caplog.text
-        await client.reader("wide").open()
-        assert "'wide' gets only the first of its 2 partitions" in caplog.text
-
-    world.carry_out(scenario)

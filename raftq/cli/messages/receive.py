@@ -156,8 +156,8 @@ def tail(
     cursor: CursorOption = None,
     follow: Annotated[bool, typer.Option("--follow/--no-follow", help="Wait for new messages.")] = True,
     skip_duplicates: Annotated[
-        bool, typer.Option("--skip-duplicates", help="Leave out what deduplication dropped.")
-    ] = False,
+        bool, typer.Option("--skip-duplicates/--no-skip-duplicates", help="Leave out what deduplication dropped.")
+    ] = True,
     reconnect: Annotated[bool, typer.Option("--reconnect", help="Wait through an outage instead of failing.")] = False,
     max_messages: Annotated[int, typer.Option("--max", "-n", min=0, help="Stop after this many; 0: no limit.")] = 0,
     servers: ServerOptions = DEFAULT_SERVERS,
@@ -177,10 +177,8 @@ def tail(
     ```
     """
     first = read_start(start if start is not None else "latest" if key is None else "earliest")
-    if key is not None and (partition is not None or cursor is not None):
-        raise typer.BadParameter("--key cannot be combined with --partition or --cursor")
-    if partition is None and key is None and isinstance(first, int):
-        raise typer.BadParameter("an offset needs --partition")
+    if key is not None and (partition is not None or cursor is not None or not skip_duplicates):
+        raise typer.BadParameter("--key cannot be combined with --partition, --cursor or --no-skip-duplicates")
     if cursor is not None:
         _require_output()
 
@@ -194,7 +192,7 @@ def tail(
             await _warn_if_started(client, queue, cursor, as_json=as_json)
         reader = client.reader(
             queue,
-            partition="all" if partition is None else partition,
+            partition=partition,
             start=first,
             cursor=cursor,
             follow=follow,
@@ -245,7 +243,6 @@ async def _of_key(
         partition=await client.partition_of(queue, key),
         start="latest" if uses_index else start,
         follow=follow,
-        skip_duplicates=True,
         reconnect=reconnect,
     ) as reader:
         first_version = None

@@ -379,7 +379,9 @@ def purge(
 def trim(
     name: QueueArgument,
     before: Annotated[int, typer.Option(min=0, help="The first offset to keep.")],
-    partition: Annotated[int, typer.Option(min=0, help="The partition to trim.")] = 0,
+    partition: Annotated[
+        int | None, typer.Option(min=0, help="The partition to trim. A log with several needs it.")
+    ] = None,
     force: Annotated[bool, typer.Option("--force", help="Pass cursors, subscriptions and mirrors too.")] = False,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
@@ -394,8 +396,9 @@ def trim(
         with_client(servers, lambda client: client.trim(name, before, partition=partition, force=force))
     except QueueNotEmpty as error:
         raise QueueNotEmpty(str(error).replace("force=True", "--force")) from error
-    text = f"trimmed partition {partition} of {name} before offset {before}"
-    print_result(as_json, text, name=name, partition=partition, before=before)
+    trimmed = partition or 0
+    text = f"trimmed partition {trimmed} of {name} before offset {before}"
+    print_result(as_json, text, name=name, partition=trimmed, before=before)
 
 
 @app.command("delete-key")

@@ -37,7 +37,7 @@ def subscribe(
         str | None,
         typer.Option(
             help=(
-                "earliest, latest, an offset, or a time like 2025-12-01T08:00Z.  "
+                "earliest, latest, a time like 2025-12-01T08:00Z, or with one partition an offset.  "
                 "[default: earliest; with --filter, latest]"
             )
         ),

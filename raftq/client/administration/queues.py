@@ -40,7 +40,7 @@ from raftq.client.administration.trimming import trim_log
 from raftq.client.administration.unread import check_read
 from raftq.client.arguments import own_argument
 from raftq.client.encryption import Open
-from raftq.client.options import QueueOptions, Start, check_number, read_queue_options
+from raftq.client.options import QueueOptions, Start, check_number, only_partition, read_queue_options
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
 from raftq.client.reading.by_key import KeyDeletion
@@ -423,13 +423,13 @@ class Administration:
         request = ops.PURGE_QUEUE(name=name, subscription=subscription)
         return (await self._call_until_done(request))["purged"]
 
-    async def trim(self, log: str, before: int, *, partition: int = 0, force: bool = False) -> None:
+    async def trim(self, log: str, before: int, *, partition: int | None = None, force: bool = False) -> None:
         """Delete the start of a log. Offsets, key versions and dead letters stay as they are.
 
         Args:
             log: The name of a queue with `retain="log"`.
             before: The first offset to keep.
-            partition: The number of the partition.
+            partition: The number of the partition. A log with several needs it.
             force: Also delete messages that a cursor, a subscription or a mirror has yet to reach.
 
         Raises:
@@ -440,8 +440,9 @@ class Administration:
         """
         check_queue_name(log)
         check_number(before, "before")
-        check_number(partition, "partition")
-        await trim_log(self._router, self._seconds, ops.Trim(name=log, partition=partition, before=before, force=force))
+        if partition is not None:
+            check_number(partition, "partition")
+        await trim_log(self._router, self._seconds, log, partition=partition, before=before, force=force)
 
     async def delete_key(self, log: str, key: bytes, before: int | None = None, *, dead_letters: bool = False) -> int:
         """Remove a key's messages, and return how many the queue had retained.
@@ -503,8 +504,8 @@ class Administration:
         Args:
             name: The name of the queue.
             subscription: The name of the subscription.
-            start: "earliest", "latest", an offset (int), or a time (an aware `datetime`, or seconds
-                since 1970 as a float). None means "earliest", or with a filter "latest".
+            start: "earliest", "latest", a time (an aware `datetime`, or seconds since 1970 as a float), or in a
+                queue with one partition an offset (int). None means "earliest", or with a filter "latest".
             expires_after: Delete it once nobody has polled it, waited on it or had one of its
                 messages in flight for this many seconds. None keeps it. If an existing one
                 expires sooner, a warning is logged.
@@ -521,6 +522,9 @@ class Administration:
         request = subscribe_request(
             name, subscription, start=start, expires_after=expires_after, filter=filter, now=now
         )
+        if isinstance(start, int):
+            info = await self._router.recent_queue(name, self._seconds)
+            only_partition(name, len(info.groups), "start the subscription at a time, 'earliest' or 'latest'")
         mistaken = [] if filter is None else mistaken_patterns(filter)
         reply = await self._call(request)
         if sooner := reply.get("sooner_expiry"):
@@ -619,7 +623,7 @@ class Administration:
             reason: Only those with this `DeadLetter.reason`.
             limit: The most dead letters to return. By default, all.
             partition: Only this partition.
-            after_offset: Only those after this offset of `partition`, for paging.
+            after_offset: Only those after this offset, for paging. It needs `partition` if the queue has several.
 
         Raises:
             InvalidArgument: An argument is invalid.
@@ -629,6 +633,8 @@ class Administration:
             raise InvalidArgument(f"limit must be at least 1, or None for all, not {limit!r:.100}")
         letters: list[DeadLetter] = []
         info, open_body = await self._router.queue(name, self._seconds, refresh=True), None
+        if after_offset is not None and partition is None:
+            partition = only_partition(name, len(info.groups))
         if self._router.keyring.may_decrypt(info):
             open_body = await self._router.keyring.opener(info, self._call)
         # Dead letters that do not fit one response are requested in the next.

@@ -1,4 +1,4 @@
-"""The reader: replays the messages of one partition or of all, without consuming them.
+"""The reader: replays the messages of all partitions or of one, without consuming them.
 
 Rules:
 
@@ -11,13 +11,15 @@ Rules:
    A partition's end moves on whenever the pass meets removed offsets there (`reading/catch_up.py`).
 4. A cursor is a position that the cluster stores: after the last message yielded before `commit`.
    It does not delay retention, so messages removed meanwhile are a gap.
+5. Without a `start`, a queue that is no log is read from offset 0. It stores settled messages only for a while,
+   so a reader from "earliest" would take whatever is left for the whole.
 """
 
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import partial
 from operator import index
 from types import TracebackType
 from typing import Any, Final, Generic, Literal, Self
@@ -26,9 +28,9 @@ from raftq.base.ids import Partition
 from raftq.base.task_groups import cancel_all, finish_all, together
 from raftq.base.text.plurals import counted
 from raftq.base.wire.control import check_cursor
-from raftq.client.consuming.reconnect import Reconnector, log
+from raftq.client.consuming.reconnect import Reconnector
 from raftq.client.message import AnyMessage
-from raftq.client.options import Start, read_start
+from raftq.client.options import Start, only_partition, read_start
 from raftq.client.ports import SECOND_US
 from raftq.client.reading.partition import PartitionReader, ReaderStart, UnpackSettings
 from raftq.client.reading.requests import QueueReads
@@ -38,13 +40,6 @@ from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 WAIT_SECONDS: Final = 2.0
 """Shorter than the timeout of one request, so that a long poll is never mistaken for an unresponsive node."""
 GROWTH_POLL_SECONDS: Final = 2.0
-
-
-class _DefaultInt(int):
-    """Tells the default of an argument from an equal number that the caller has passed."""
-
-
-DEFAULT_PARTITION: Final[int] = _DefaultInt(0)
 
 
 class Reader(Generic[AnyMessage]):
@@ -61,8 +56,8 @@ class Reader(Generic[AnyMessage]):
         queue: str,
         unpacking: UnpackSettings[AnyMessage],
         *,
-        partition: int | Literal["all"],
-        start: Start,
+        partition: int | Literal["all"] | None,
+        start: Start | None,
         cursor: str | None,
         follow: bool,
         reconnect: bool,
@@ -70,9 +65,12 @@ class Reader(Generic[AnyMessage]):
     ) -> None:
         self.queue = queue
         self.partition = _read_partition(partition)
-        self._has_chosen_partition = partition is not DEFAULT_PARTITION
+        self._only = self.partition if isinstance(self.partition, int) else None
+        """The one partition that it reads, or None if it reads all."""
         self.cursor = None if cursor is None else check_cursor(cursor)
-        self._start = read_start(start)
+        self._start = read_start("earliest" if start is None else start)
+        self._has_default_start = start is None
+        self._has_bare_offset = partition is None and isinstance(self._start, int)
         if partition == "all" and isinstance(self._start, int) and self._start:
             raise InvalidArgument(
                 "an offset belongs to one partition; with partition='all', start must be 'earliest', 'latest' or a time"
@@ -101,8 +99,16 @@ class Reader(Generic[AnyMessage]):
 
     @property
     def next_offset(self) -> int | None:
-        """The offset at which the next read begins. None until it is open, and for "all"."""
-        return None if self.partition == "all" else self.positions.get(self.partition)
+        """The offset at which the next read begins. None until it is open, and with `partition="all"`.
+
+        Raises:
+            InvalidArgument: The queue has several partitions, and the reader names none. Use `positions`.
+        """
+        positions = self.positions
+        if self.partition is None:
+            remedy = "use the reader's positions, or open it with partition=N"
+            return positions.get(only_partition(self.queue, len(positions), remedy))
+        return None if self.partition == "all" else positions.get(self.partition)
 
     @property
     def positions(self) -> dict[int, int]:
@@ -116,7 +122,7 @@ class Reader(Generic[AnyMessage]):
 
         Raises:
             QueueNotFound: The queue does not exist.
-            InvalidArgument: It has no such partition.
+            InvalidArgument: It has no such partition, or it has several and `start` is an offset without one.
         """
         await self._until_closed(self._open)
         return self
@@ -177,26 +183,27 @@ class Reader(Generic[AnyMessage]):
         return self._reads
 
     async def _find_queue(self) -> QueueReads:
-        router, number = self._router, self.partition
-        look_up = router.current_queue if number == "all" else router.recent_queue
+        router, number = self._router, self._only
+        look_up = router.current_queue if number is None else router.recent_queue
         reads = QueueReads(router, await look_up(self.queue, self._seconds), self._seconds)
-        if number != "all" and number >= len(reads.info.groups):
+        if number is not None and number >= len(reads.info.groups):
             await reads.refresh()
             if number >= (count := len(reads.info.groups)):
                 raise InvalidArgument(
                     f"{self.queue!r} has {counted(count, 'partition')}; there is no partition {number}"
                 )
-        if not self._has_chosen_partition and len(reads.info.groups) > 1:
-            _warn_of_unread_partitions(self.queue, len(reads.info.groups))
-        await self._add_partitions(reads, self._start)
+        if self._has_bare_offset:
+            only_partition(self.queue, len(reads.info.groups))
+        starts_at_zero = self._has_default_start and not reads.info.is_log  # See rule 5.
+        await self._add_partitions(reads, 0 if starts_at_zero else self._start)
         return reads
 
     async def _add_partitions(self, reads: QueueReads, start: str | int | dict[str, int]) -> None:
         """Begin in the partitions that have no position yet: at the cursor, or else at `start`."""
-        wanted = range(len(reads.info.groups)) if self.partition == "all" else [self.partition]
+        wanted = range(len(reads.info.groups)) if self._only is None else [self._only]
         numbers = [Partition(each) for each in wanted if each not in self._partitions]
         stored = (await reads.cursor(self.cursor)).offsets if numbers and self.cursor else {}
-        if stored and self.partition == "all" and (self.starts_latest or start == "earliest"):
+        if stored and self._only is None and (self.starts_latest or start == "earliest"):
             start = 0  # A commit covers every partition, so the others were added since.
         found = {number: ReaderStart(offset) for number, offset in stored.items()}
         if missing := [each for each in numbers if each not in stored]:
@@ -207,10 +214,18 @@ class Reader(Generic[AnyMessage]):
         if self._follow:
             self._turns += added
 
-    async def _grow(self, reads: QueueReads, pause: float = 0) -> None:
-        await asyncio.sleep(pause)
-        await reads.refresh()
+    async def _add_new_partitions(self, reads: QueueReads) -> None:
         await self._add_partitions(reads, 0)
+
+    async def _poll_growth(self, reads: QueueReads) -> None:
+        """Look for added partitions. An outage of the metadata group only delays that, and stops no other poll."""
+        await asyncio.sleep(GROWTH_POLL_SECONDS)
+        try:
+            await reads.refresh()
+        except RaftqError as error:
+            if not error.retriable:
+                raise
+        await self._add_new_partitions(reads)
 
     async def commit(self) -> None:
         """Store the position after the last yielded message of each partition in the cursor.
@@ -228,7 +243,7 @@ class Reader(Generic[AnyMessage]):
         idle = [number for number, at in positions.items() if self._committed.get(number) == at]
 
         async def store(number: int) -> None:
-            reads_all = self.partition == "all" and number == 0
+            reads_all = self._only is None and number == 0
             await self._partitions[number].commit(cursor, positions[number], reads_all=reads_all)
             self._committed[number] = positions[number]
 
@@ -241,7 +256,7 @@ class Reader(Generic[AnyMessage]):
                 behind.append(0)
             await finish_all(map(store, behind))
 
-        skipped = set(idle) if self.partition == "all" else set()
+        skipped = set(idle) if self._only is None else set()
         steps: list[Callable[[], Awaitable[None]]] = [store_if_dropped] if skipped else []
         steps += [partial(store, each) for each in positions if each not in skipped]
         await finish_all(map(self._reconnect.run, steps))
@@ -307,17 +322,18 @@ class Reader(Generic[AnyMessage]):
             if self._is_closed or self._unpack():
                 return
             if not (self._follow or self._is_in_pass):
-                if self.partition == "all" and not is_new:
-                    await self._grow(reads)
+                if self._only is None and not is_new:
+                    await reads.refresh()
+                    await self._add_new_partitions(reads)
                 await together(each.find_end() for each in self._partitions.values())
                 self._is_in_pass, self._turns = True, deque(self._partitions.values())
             elif not self._follow:
                 if self._turns:
                     await self._turns[0].fetch(wait_us=self._wait_us)
-            elif self.partition == "all":
+            elif self._only is None:
                 await self._poll_all(reads)
             else:
-                await self._poll(self._partitions[self.partition])
+                await self._poll(self._partitions[self._only])
 
     async def _poll(self, partition: PartitionReader[AnyMessage]) -> None:
         await partition.fetch(wait_us=self._wait_us, share=len(self._partitions))
@@ -338,7 +354,7 @@ class Reader(Generic[AnyMessage]):
             if number not in polls:
                 polls[number] = self._begin(self._poll(partition))
         if None not in polls:
-            polls[None] = self._begin(self._grow(reads, GROWTH_POLL_SECONDS))
+            polls[None] = self._begin(self._poll_growth(reads))
         self._poll_ended.clear()
         await self._poll_ended.wait()
 
@@ -360,20 +376,10 @@ async def _beginnings(
     return [ReaderStart(start if isinstance(start, int) else None)] * len(numbers)
 
 
-def _read_partition(partition: int | Literal["all"]) -> int | Literal["all"]:
-    if partition == "all":
+def _read_partition(partition: int | Literal["all"] | None) -> int | Literal["all"] | None:
+    if partition is None or partition == "all":
         return partition
     with suppress(TypeError):
         if (number := index(partition)) >= 0:
             return number
     raise InvalidArgument(f"partition must be a number from 0, or 'all', not {partition!r:.100}")
-
-
-@lru_cache(256)
-def _warn_of_unread_partitions(queue: str, count: int) -> None:
-    log.warning(
-        'a reader of %r gets only the first of its %d partitions; pass partition="all", or '
-        "partition=0 if that is meant",
-        queue,
-        count,
-    )

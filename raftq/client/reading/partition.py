@@ -308,10 +308,7 @@ class PartitionReader(Generic[AnyMessage]):
                 gap_start = self._next
                 gap_stop = removed.next_start(gap_start, next_readable)
                 self._next = gap_stop
-                raise OffsetOutOfRange(
-                    f"offsets {gap_start} to {gap_stop - 1} of {self._name} "
-                    f"are no longer retained; resume from {gap_stop}"
-                )
+                raise self._gap_error(range(gap_start, gap_stop))
             if not batches:
                 return False
             try:
@@ -325,6 +322,15 @@ class PartitionReader(Generic[AnyMessage]):
                 with suppress(RaftqError):  # It recurs once the earlier messages are taken.
                     self._take_scattered_singles(batches)
         return True
+
+    def _gap_error(self, gap: range) -> OffsetOutOfRange:
+        text = f"offsets {gap.start} to {gap[-1]} of {self._name} are no longer retained; resume from {gap.stop}"
+        if gap.start == 0 and not self._reads.info.is_log:
+            text += (
+                '. Only a queue with retain="log" keeps its settled messages; '
+                'start at "earliest" to read what this one still stores'
+            )
+        return OffsetOutOfRange(text)
 
     def _take_scattered_singles(self, batches: list[BatchFields]) -> None:
         """Unpack the next singles too, while only removed offsets lie between them.

@@ -12,7 +12,7 @@ from raftq.base.ids import Partition
 from raftq.base.limits import MAX_KEY_BYTES
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.text.plurals import counted
-from raftq.client.options import check_number
+from raftq.client.options import check_number, only_partition
 from raftq.client.producing.encoding import MessageColumns
 from raftq.client.producing.producer import too_large_error
 from raftq.client.transport.queue_info import QueueInfo
@@ -109,6 +109,9 @@ class AppendArguments:
         bodies = self._messages.bodies
         keys = self._messages.keys or [b""] * len(bodies)
         headers = self._messages.headers or [b""] * len(bodies)
+        names_partition = self._partition is not None or any(keys) or self._versions
+        if self._offset is not None and not names_partition:
+            only_partition(queue.name, len(queue.groups))
         partition = _partition(queue, self._partition, keys, self._versions)
         bodies = stored_bodies(router, queue, bodies)
         return PreparedAppend(queue, partition, bodies, keys, headers, self._offset, self._versions)

@@ -43,6 +43,10 @@ class QueueInfo(NamedTuple):
         return bool(self.config.get("encrypted"))
 
     @property
+    def is_log(self) -> bool:
+        return self.config.get("retain") == "log"
+
+    @property
     def indexes_keys(self) -> bool:
         return bool(self.config.get("index_keys"))
 

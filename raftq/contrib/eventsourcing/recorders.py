@@ -255,7 +255,9 @@ class RaftqSubscription(Subscription[RaftqApplicationRecorder]):
         super().__init__(recorder, gt, topics)
         self._first = max(gt or 0, 0)
         start = min(self._first, recorder.max_notification_id() or 0)
-        self._reader = recorder.client.reader(recorder.log, start=start, reconnect=True)
+        self._reader = recorder.client.reader(
+            recorder.log, partition=0, start=start, skip_duplicates=False, reconnect=True
+        )
 
     def stop(self) -> None:
         super().stop()

@@ -86,7 +86,9 @@ class LengthLimits:
         known = self._sizes.get(key, {})
         sizes = {offset: known[offset] for offset in offsets if offset in known}
         if missing := [offset for offset in offsets if offset not in sizes]:
-            reader = self._client.reader(found.name, partition=partition.partition, start=missing[0], follow=False)
+            reader = self._client.reader(
+                found.name, partition=partition.partition, start=missing[0], follow=False, skip_duplicates=False
+            )
             with suppress(OffsetOutOfRange):  # Consumed meanwhile.
                 async for message in reader:
                     sizes[message.offset] = mapping.payload_size(message.body)

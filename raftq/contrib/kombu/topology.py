@@ -215,7 +215,9 @@ class Topology:
 
     async def _read_to_end(self) -> Reader[Message]:
         # The reader outlasts an outage. A new one would not notice that the log has lost records meanwhile.
-        reader = self._reader = self._reader or self._client.reader(self._name, cursor="checkpoint", follow=False)
+        reader = self._reader = self._reader or self._client.reader(
+            self._name, partition=0, cursor="checkpoint", follow=False
+        )
         async for each in reader:
             self._unapplied[each.offset] = _parse(each.body)
         records, self._unapplied = self._unapplied, {}

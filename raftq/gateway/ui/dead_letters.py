@@ -10,6 +10,7 @@ from urllib.parse import parse_qsl
 from raftq import DeadLetter
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.client.internal.serving import make_room
+from raftq.client.options import only_partition
 from raftq.errors import AccessDenied, InvalidArgument, RaftqError
 from raftq.gateway.sqs.moves import HISTORY
 from raftq.gateway.ui import pages, single_redrive
@@ -29,8 +30,10 @@ async def page(visit: Visit, params: Params) -> Context:
     may_peek = visit.user.may("receive", name, subscription)
     if not may_peek and not visit.user.may("manage", name, subscription):
         raise AccessDenied("dead letters need the receive or manage permission")
-    first, after = integer(params, "partition") or 0, integer(params, "after")
+    first, after = integer(params, "partition"), integer(params, "after")
     description = await client.describe_queue(name, subscription=subscription)
+    if first is None:
+        first = 0 if after is None else only_partition(name, len(description.partitions), "give the partition too")
     letters: list[DeadLetter] = []
     # One at a time, because letters can be larger than the queue's present `max_message_bytes`.
     for row in sorted(description.partitions, key=lambda row: row.partition)[first:]:

@@ -7,6 +7,7 @@ import asyncio
 from typing import Any, Final
 
 from raftq.client.internal.settings import parse_url
+from raftq.client.options import only_partition
 from raftq.errors import AccessDenied, Busy, Timeout
 from raftq.gateway.settings import Settings
 from raftq.gateway.ui.forms import integer
@@ -34,14 +35,16 @@ class ReplayLimiter:
         context = await queue_context(visit, params)
         if not visit.user.may("audit"):
             raise AccessDenied("message history reads the log, which needs the audit permission")
-        partition, offset = integer(params, "partition") or 0, None
+        partition, offset = integer(params, "partition"), None
         if text := params.get("offset", "").strip():
             name = parse_name(text)  # A position, a job's id or an SQS message id.
             if isinstance(name, NamedPosition) and name.partition is None:
+                if partition is None:
+                    partition = only_partition(params["name"], context["queue"].partitions, "give the partition too")
                 name = name._replace(partition=partition)
             partition, offset = await found_in_time(find_past_position(visit.client, params["name"], name))
         events: list[dict[str, Any]] = []
-        if offset is not None:
+        if partition is not None and offset is not None:
             if self._slots.locked():
                 raise Busy("other histories are being replayed; try again in a few seconds")
             async with self._slots:

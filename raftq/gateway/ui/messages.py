@@ -14,7 +14,7 @@ from raftq.base.endings import FILTERED
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.limits import MIB
 from raftq.base.text.parsing import parse_duration
-from raftq.client.options import MessageOptions
+from raftq.client.options import MessageOptions, only_partition
 from raftq.errors import InvalidArgument, JobNotFound
 from raftq.gateway.sqs.message_ids import message_id, original_id
 from raftq.gateway.sqs.sqs_queue import SqsQueue
@@ -91,6 +91,8 @@ async def page(visit: Visit, params: Params) -> Context:
     view = params.get("view", "log" if offset is not None else "dead" if only_dead else "waiting")
     if view not in VIEWS:
         raise InvalidArgument(f"view is one of {', '.join(VIEWS)}")
+    if offset is not None and partition is None:
+        only_partition(queue.name, queue.partitions, "give the partition too")
     start = _position(params.get("from", f"{partition or 0}:{offset or 0}"), queue)
     stats = context["queue"].subscriptions.get(subscription)
     # It gives the state "filtered" to messages that the subscription's filter leaves out.
@@ -142,8 +144,9 @@ async def _find(visit: Visit, queue: SqsQueue, subscription: str, wanted: str, s
         wanted = name.text
         position = None if any(start) else await _recent_position(visit, queue, wanted)
     else:
-        if isinstance(name, NamedPosition):
-            name = name._replace(partition=name.partition or 0)
+        if isinstance(name, NamedPosition) and name.partition is None:
+            remedy = f"give the partition too, as in 0:{name.offset}"
+            name = name._replace(partition=only_partition(queue.name, queue.partitions, remedy))
         partition, offset, *_ = await found_in_time(find_message(visit.client, queue.name, name))
         position = _position(f"{partition}:{offset}", queue)
     if position is not None:

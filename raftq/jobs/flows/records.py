@@ -58,7 +58,9 @@ class StepRecords:
         """Read to the log's end. Call it after learning that jobs have ended, and before `take`."""
         if not self._found:
             return
-        reader = self._client.reader(self._log_name, partition=0, start=self._next_offset, follow=False)
+        reader = self._client.reader(
+            self._log_name, partition=0, start=self._next_offset, follow=False, skip_duplicates=False
+        )
         try:
             async for message in reader:
                 if not self._note(message):

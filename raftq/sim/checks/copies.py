@@ -282,7 +282,7 @@ class CopyCheck:
         for each in described.partitions:
             if each.next_offset == 0:
                 continue
-            reader = self._client.reader(self._queue, partition=each.partition, follow=False, skip_duplicates=True)
+            reader = self._client.reader(self._queue, partition=each.partition, start="earliest", follow=False)
             while True:  # A reader goes on after the gap that it has reported.
                 try:
                     async for message in reader:

@@ -54,7 +54,7 @@ async def consume_copy(client: AsyncClient, name: str) -> CopiedQueue:
     unfinished: dict[int, RecordedMessage] = {}
     for offset in offsets:
         if states[offset] == "delayed":
-            async with client.reader(name, start=offset, follow=False) as reader:
+            async with client.reader(name, partition=0, start=offset, follow=False) as reader:
                 delayed = await anext(reader)
             unfinished[delayed.offset] = RecordedMessage(bytes(delayed.body), "delayed")
     while messages := await client.receive(name, max_messages=1_000, wait=_RECEIVE_SECONDS):

@@ -118,7 +118,7 @@ class QueueOperator:
 
     async def _read_back(self, name: str, queue_id: int) -> None:
         async def read() -> list[Message]:
-            async with self._client.reader(name, partition="all", follow=False) as reader:
+            async with self._client.reader(name, start="earliest", follow=False, skip_duplicates=False) as reader:
                 return [message async for message in reader]
 
         promised = self._model.promised_in(queue_id)

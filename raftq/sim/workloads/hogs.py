@@ -169,7 +169,7 @@ class HogLoad(SideLoad):
 
     async def _read_backlog(self) -> None:
         async def count_messages() -> int:
-            async with self._client.reader(BACKLOG, follow=False) as reader:
+            async with self._client.reader(BACKLOG, start="earliest", follow=False) as reader:
                 return len([message async for message in reader])
 
         await asyncio.sleep(_TURN_SECONDS_MAX)
@@ -179,7 +179,7 @@ class HogLoad(SideLoad):
 
     async def _pass_note(self) -> None:
         async def read_first() -> None:
-            async with self._client.reader(NOTES, follow=False) as reader:
+            async with self._client.reader(NOTES, start="earliest", follow=False) as reader:
                 await anext(reader, None)
 
         budgets = [server.context.config.buffer_bytes for server in self._cluster.servers.values()]

@@ -37,7 +37,9 @@ class HoldReader(WorkloadWorker):
     async def _follow(self, hold: ops.OfHold, partition: int, offset: int) -> None:
         for _ in range(self.choose.randint(1, ADVANCES_MAX)):
             await self.rest(self.choose.randint(2, 6))  # Let consumers and compaction move on.
-            reader = self.client.reader(hold["name"], partition=partition, start=offset, follow=False)
+            reader = self.client.reader(
+                hold["name"], partition=partition, start=offset, follow=False, skip_duplicates=False
+            )
             try:
                 async for message in reader:
                     self.workload.read(message)

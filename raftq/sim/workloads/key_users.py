@@ -210,7 +210,9 @@ class KeyUsers:
         self, client: AsyncClient, target: KeyTarget, read: Callable[[Reader[Message]], Awaitable[list[Message]]]
     ) -> None:
         call = KeyCall(target.log)
-        reader = client.reader(target.name, partition=target.partition, follow=False)
+        reader = client.reader(
+            target.name, partition=target.partition, start="earliest", follow=False, skip_duplicates=False
+        )
         try:
             async with reader:
                 messages = await read(reader)

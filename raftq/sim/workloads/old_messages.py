@@ -72,7 +72,7 @@ class OldMessages:
 
     async def _read(self) -> None:
         try:
-            async with self._client.reader(LOG, partition="all", follow=False) as reader:
+            async with self._client.reader(LOG, follow=False) as reader:
                 found = {each.body async for each in reader}
         except OffsetOutOfRange as error:  # This log has no retention limit.
             with self._cluster.monitor.recording():

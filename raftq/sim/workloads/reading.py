@@ -5,7 +5,7 @@ A pass is one iteration of a reader, up to the end that the log had when the ite
 
 import asyncio
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from raftq.base.ids import Offset, Partition
 from raftq.base.limits import SECOND
@@ -44,7 +44,7 @@ class Replayer(WorkloadWorker):
         partition = self.choose.randrange(plan.partitions)
         end = self.ends.get((plan.name, partition), 0)
         expected = max(0, end - self.choose.randrange(60))
-        reader = self.client.reader(plan.name, partition=partition, start=expected, follow=False)
+        reader = self.client.reader(plan.name, partition=partition, start=expected, follow=False, skip_duplicates=False)
         is_over = False
         while not is_over:
             try:
@@ -83,7 +83,9 @@ class CursorReader(WorkloadWorker):
     async def work(self) -> None:
         plan = self.queue()
         partition = self.choose.randrange(plan.partitions)
-        reader = self.client.reader(plan.name, partition=partition, cursor=self.name, follow=False)
+        reader = self.client.reader(
+            plan.name, partition=partition, start="earliest", cursor=self.name, follow=False, skip_duplicates=False
+        )
         ledger, wanted, count = self.workload.ledger, self.choose.randint(1, 100), 0
         try:
             async for message in reader:
@@ -117,9 +119,10 @@ class QueueReader(WorkloadWorker):
         follow, skips = not self.choose.randrange(4), not self.choose.randrange(3)
         # Duplicates are rare, and their records must outlast moves and restarts.
         replays = "ids" in plan.features and self.choose.randrange(2)
+        every: Literal["all"] | None = "all" if replays else None  # Only "all" takes the offset 0.
         reader = self.client.reader(
             plan.name,
-            partition=self.choose.randrange(plan.partitions) if self.choose.randrange(2) else "all",
+            partition=self.choose.randrange(plan.partitions) if self.choose.randrange(2) else every,
             start=0 if replays else "latest",
             follow=follow,
             skip_duplicates=skips,
@@ -186,7 +189,7 @@ async def _close(reader: Reader[Message], reading: "asyncio.Future[Any]") -> Non
 
 
 def _check_reached(reader: Reader[Message], ends: dict[int, int], what: str) -> None:
-    ends = {at: end for at, end in ends.items() if reader.partition in (at, "all")}
+    ends = {at: end for at, end in ends.items() if reader.partition in (at, "all", None)}
     if any(reader.positions.get(partition, 0) < end for partition, end in ends.items()):
         raise ViolationError(
             f"{what} left a reader of {reader.queue} at {reader.positions}, but messages up to "
@@ -271,7 +274,7 @@ class LogRecreator(WorkloadWorker):
         await self._retry_during_pass(name)
 
     async def _retry_during_pass(self, name: str) -> None:
-        reader = await self.client.reader(name, start="latest", follow=False).open()
+        reader = await self.client.reader(name, start="latest", follow=False, skip_duplicates=False).open()
         await self.client.send(name, b"", dedup_id="id")
         if (first := await anext(reader, None)) is None:
             raise ViolationError(f"a reader of {name} missed what was sent after it was opened")

@@ -56,7 +56,7 @@ def consumer(site, queue):
 
 @observer
 def reader(site, queue):
-    messages = list(site.client.reader(queue, follow=False))
+    messages = list(site.client.reader(queue, start="earliest", follow=False))
     cell = _among(each.body for each in messages)
     try:
         from_subject = list(site.client.reader(queue, start=SUBJECT, follow=False))
@@ -64,7 +64,11 @@ def reader(site, queue):
         assert cell == NO
         return "raises"
     assert _among(each.body for each in from_subject) == cell
-    return "marked" if any(each.duplicate for each in messages) else cell
+    stored = site.client.reader(queue, start="earliest", follow=False, skip_duplicates=False)
+    if any(each.duplicate for each in stored):
+        assert cell == NO
+        return "marked"
+    return cell
 
 
 @observer
@@ -224,5 +228,8 @@ def mirror(site, queue):
     run_command("mirror", queue, "--once", "--from", site.url, "--to", target.url)
     if consumer(target, queue) == YES:
         return "delivers"
-    is_stored = _among(each.body for each in target.client.reader(queue, follow=False)) == YES
+    is_stored = (
+        _among(each.body for each in target.client.reader(queue, start="earliest", follow=False, skip_duplicates=False))
+        == YES
+    )
     return status(target, queue) if is_stored else NO

@@ -115,7 +115,7 @@ def test_the_state_machine_gives_only_listed_reasons():
 
 READER_IN_MANUAL = {
     "gets it": "yes",
-    "gets it, marked `duplicate`": "marked",
+    "leaves it out, unless `skip_duplicates=False`": "marked",
     "leaves it out": "-",
     "cannot get it": "-",
     "raises `OffsetOutOfRange` once, if it was behind": "raises",

@@ -86,7 +86,7 @@ OPERATIONS = {
     "cancel": lambda client, name, delayed: client.cancel(name, list(delayed)),
     "wake": lambda client, name, delayed: MessageWaker(client, name).wake(list(delayed)),
     "subscribe": lambda client, name, _: client.subscribe(name, "new", start="earliest"),
-    "subscribe-at": lambda client, name, _: client.subscribe(name, "new", start=2),
+    "subscribe-at": lambda client, name, _: call(client, ops.SUBSCRIBE(name=name, subscription="new", start=2)),
     "unsubscribe": lambda client, name, _: client.unsubscribe(name, "audit"),
     "purge": lambda client, name, _: client.purge_queue(name),
     "purge-dead": lambda client, name, _: client.purge_dead(name),

@@ -80,7 +80,7 @@ def test_a_pass_that_is_slower_than_the_writers_ends(world, place, monkeypatch):
 @pytest.mark.usefixtures("small_responses")
 def test_spooled_duplicates_stay_marked_after_their_records_have_gone(world):
     async def scenario(client):
-        reader = await overtaken_reader(world, client)
+        reader = await overtaken_reader(world, client, skip_duplicates=False)
         for dedup_id in "aab":
             await client.send("log", b"", key=b"k", dedup_id=dedup_id)
         await world.remove([9])  # The end moves on.

@@ -200,7 +200,7 @@ def test_duplicates_stay_marked_among_messages_that_are_removed_and_folded(world
         gone = [0, 4, 5]
         with patch.object(ReaderDuplicates, "learn", remove_first):
             for _ in range(2):
-                marks = {m.offset: m.duplicate async for m in client.reader("log", follow=False)}
+                marks = {m.offset: m.duplicate async for m in client.reader("log", follow=False, skip_duplicates=False)}
                 assert marks == {1: False, 2: True, 3: False, 6: True, 7: False}
 
     world.play(scenario)

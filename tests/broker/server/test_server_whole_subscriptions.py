@@ -132,7 +132,7 @@ def test_an_existing_subscription_can_be_declared_while_a_group_is_down(world, d
         await client.send_many("q", KEYS, keys=KEYS)
         groups = dict.fromkeys(each.group for each in (await client.describe_queue("q")).partitions)
         down.add(list(groups)[partition])
-        for start in ("earliest", "latest", 3, 1.0):
+        for start in ("earliest", "latest", 1.0):
             await client.subscribe("q", "billing", start=start)
         await client.subscribe("q", "default")
         await asyncio.sleep(15)

@@ -117,7 +117,7 @@ def test_compaction_that_outlasts_a_move_keeps_audit_retention(is_cancelled, log
         assert await groups_of(client, "audited") == [group]
         moving.clear()
         await asyncio.sleep(5)
-        reader = client.reader("audited", start=0, follow=False)
+        reader = client.reader("audited", start=0, follow=False, skip_duplicates=False)
         assert [each.duplicate async for each in reader] == [False, True] * 10
 
     monkeypatch.setattr(Truncator, "propose", slowly)

@@ -254,7 +254,7 @@ def test_a_skipped_message_can_be_sent_again_with_its_dedup_id(sites):
             await west.send("orders", name.encode(), key=b"a", dedup_id=name) for name in ("early", "late", "late")
         ]
         assert [each.duplicate for each in receipts] == [True, False, True]
-        marked = [(m.offset, m.duplicate) async for m in west.reader("orders", follow=False)]
+        marked = [(m.offset, m.duplicate) async for m in west.reader("orders", follow=False, skip_duplicates=False)]
         assert marked == [(0, False), (4, True), (5, False), (6, True)]
         await checked(west, [*committed, Record(0, 5, b"a", b"late")])
 
@@ -374,7 +374,7 @@ def test_other_undeliverable_messages_of_a_moved_log_are_not_taken_for_skipped(s
         await replace_subscriptions(west, "latest")
         await move(west, "orders")
         await asyncio.sleep(1)
-        assert await bodies(west) == [b"expired", b"first", b"duplicate", b"cancelled"]
+        assert await bodies(west, skip_duplicates=False) == [b"expired", b"first", b"duplicate", b"cancelled"]
 
     sites.run(fill, sites.west)
     assert list(partition_of(sites.west).bounds.annulled) == [(0, 1), (2, 4)]
