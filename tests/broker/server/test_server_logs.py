@@ -320,6 +320,19 @@ def test_readers_of_all_partitions_can_have_as_many_cursors_as_others():
         world.carry_out(scenario)
 
 
+def test_the_last_of_many_readers_is_protected_in_added_partitions():
+    async def scenario(client):
+        await client.create_queue("events", retain="log")
+        names = [f"c{number}" for number in range(MAX_CURSORS - 10)]
+        await asyncio.gather(*(client.reader("events", partition="all", cursor=each).commit() for each in names))
+        await read_all(client, partition="all")
+        await grow(client, 2)
+        assert (await client.cursors("events"))["report"] == {0: 0, 1: 0}
+
+    with ServerCluster("n1") as world:
+        world.carry_out(scenario)
+
+
 def test_a_restored_cursor_still_reads_all():
     async def scenario(client):
         await client.create_queue("old", retain="log", partitions=2)

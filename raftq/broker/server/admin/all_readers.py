@@ -13,8 +13,7 @@ from typing import Final
 from xxhash import xxh3_128_hexdigest
 
 from raftq.base.limits import MAX_CURSORS
-from raftq.base.observability.logs import logger
-from raftq.base.reserved_names import READS_ALL_CURSOR_PREFIX, SUBSCRIBED_CURSOR_PREFIX
+from raftq.base.reserved_names import READS_ALL_CURSOR_PREFIX, SUBSCRIBED_CURSOR_PREFIX, is_internal_cursor
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Queue
 from raftq.broker.queue.commands import SESSIONLESS, layout
@@ -24,14 +23,21 @@ from raftq.broker.queue.commands.reader import decode
 from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.server_call import ServerCall
 
-_log = logger("raftq.server")
-
 _NEARLY_FULL: Final = MAX_CURSORS - 16
 """At this many cursors, a new one replaces one of raftq's own, which must not lock readers out."""
 
 
-def marked(cursors: Collection[str]) -> list[str]:
-    """Return those of partition 0's cursors that belong to readers of all partitions."""
+def reading_all(queue_name: str, cursors: Collection[str]) -> list[str]:
+    """Return those of partition 0's cursors that belong to readers of all partitions.
+
+    Without room for every marker, any may. Leaving one out would let a trim take what its reader has yet to read.
+    """
+    if len(cursors) < _NEARLY_FULL:
+        return _marked(cursors)
+    return [name for name in cursors if not is_internal_cursor(queue=queue_name, cursor=name)]
+
+
+def _marked(cursors: Collection[str]) -> list[str]:
     return [name for name in cursors if _marker(name) in cursors]
 
 
@@ -73,12 +79,8 @@ async def apply_with_marker(call: ServerCall, command: SetCursor, *, reads_all: 
         await _make_room(call, command, cursors)
     await _set(call, command, command.cursor, command.offset)
     cursors = _cursors(call, command)
-    if not reads_all or marker in cursors:
-        return
-    if len(cursors) < _NEARLY_FULL:
+    if reads_all and marker not in cursors and len(cursors) < _NEARLY_FULL:
         await _set(call, command, marker, OFFSET_MAX)
-    else:
-        _warn_unmarked(command, command.cursor)
 
 
 async def _make_room(call: ServerCall, command: SetCursor, cursors: Collection[str]) -> None:
@@ -87,7 +89,7 @@ async def _make_room(call: ServerCall, command: SetCursor, cursors: Collection[s
     That is a marker whose cursor is gone, or else a federation's note of a
     subscription, which only helps while a cluster is down. A marker in use protects messages, so it goes last.
     """
-    readers = marked(cursors)
+    readers = _marked(cursors)
     in_use = set(map(_marker, readers))
     orphans = [each for each in cursors if each.startswith(READS_ALL_CURSOR_PREFIX) and each not in in_use]
     notes = [each for each in cursors if each.startswith(SUBSCRIBED_CURSOR_PREFIX)]
@@ -95,16 +97,7 @@ async def _make_room(call: ServerCall, command: SetCursor, cursors: Collection[s
     if expendable:
         await _set(call, command, expendable[0], None)
     elif readers:
-        _warn_unmarked(command, readers[-1])
         await _set(call, command, _marker(readers[-1]), None)
-
-
-def _warn_unmarked(command: SetCursor, cursor: str) -> None:
-    _log.warning(
-        "too many cursors to protect this one in added partitions; drop unused cursors",
-        queue=command.queue,
-        cursor=cursor,
-    )
 
 
 def _marker(cursor: str) -> str:

@@ -24,7 +24,7 @@ from raftq.broker.queue.commands.sweep import PURGE, STARTS, Sweep
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.repeats import is_repeat
 from raftq.broker.queue.replies import Purged, Redriven, Swept
-from raftq.broker.server.admin.all_readers import apply_with_marker, concerns_markers, cursor_command, marked
+from raftq.broker.server.admin.all_readers import apply_with_marker, concerns_markers, cursor_command, reading_all
 from raftq.broker.server.dead_letters.read import dead_letter_reply
 from raftq.broker.server.handlers.read import offset_at
 from raftq.broker.server.routing.dispatcher import serves
@@ -164,6 +164,7 @@ async def _group_cursors(call: ServerCall, fields: ops.InGroup) -> ops.GroupCurs
             if not node_only_prefix(cursor)
         ]
     }
+    name = call.context.metadata.name_of(fields["queue"]) or ""
     # A cursor and its lag take eight values, and a larger response could not be decoded.
     has_room = len(reply["cursors"]) < MAX_ITEMS // 10
     for partition in hosted(call.machine, fields["queue"], fields["partitions"]):
@@ -171,11 +172,10 @@ async def _group_cursors(call: ServerCall, fields: ops.InGroup) -> ops.GroupCurs
         if not can_withhold_expired(partition):
             reply["cannot_withhold"] = True
         if has_room and partition.bounds.removed and partition.config.is_log:
-            name = call.context.metadata.name_of(partition.queue) or ""
             for cursor, lag in cursor_lags(partition, name).items():
                 reply.setdefault("lags", []).append((partition.number, cursor, lag))
     if 0 in fields["partitions"]:
-        reply["reading_all"] = marked(call.machine.cursors(fields["queue"], Partition(0)))
+        reply["reading_all"] = reading_all(name, call.machine.cursors(fields["queue"], Partition(0)))
     return reply
 
 
