@@ -234,8 +234,9 @@ class Jobs:
             unique: Given like `key`. A call returns a waiting job with the same value, and enqueues nothing,
                 if that job's due time, priority and key suit the call. A running job does not count.
             expires: Seconds after a job is due at which it expires, if it is waiting, also for a retry.
-            delivery_limit: The number of attempts, up to the queue's. A new queue allows 30.
-            backoff: Seconds before the first retry, in place of the queue's 10. It doubles up to 5 minutes.
+            delivery_limit: The number of attempts, up to the queue's. A new queue allows 70.
+            backoff: Seconds before the first retry, which double up to 5 minutes. Without it, the queue's pause
+                applies: by default half a second, which doubles up to a minute.
             reject_on: These exceptions make the job dead at once.
             on_failure: A task that is enqueued with the same arguments when a worker makes the job dead,
                 or after its last failed attempt before an expiry.

@@ -36,10 +36,6 @@ from raftq.jobs.values.value_free import with_value_free
 from raftq.worker import Schedule
 from raftq.worker.loading import signature_of
 
-_DELIVERY_LIMIT: Final = 30
-_BACKOFF_SECONDS: Final = 10.0
-"""These attempts take at least 62 minutes, even if `max_backoff` and jitter shorten every pause."""
-
 _NAME_LENGTH_MAX: Final = 200
 KEEP_RESULT: Final = "keep_result"
 _MAIN_MODULES: Final = ("__main__", "__mp_main__")
@@ -315,14 +311,16 @@ class TaskRegistry:
         if queue_name == FLOWS_QUEUE:
             return settings.new_flows_queue(has_encrypted_sibling=False)
         tasks = self._using(queue_name)
-        limits = [task.options.delivery_limit or 0 for task in tasks]
-        defaults: dict[str, Any] = {"delivery_limit": max([_DELIVERY_LIMIT, *limits]), "backoff": _BACKOFF_SECONDS}
-        has_keys = any(task.options.key for task in tasks)
-        if has_keys and not has_own_order(settings.given_for(queue_name)):
-            defaults["ordering"] = "key"
+        given = settings.given_for(queue_name)
         settings.check_key_name(queue_name)
-        options = defaults | settings.new_queue(queue_name)
-        if "dedup_window" not in settings.given_for(queue_name):
+        options = settings.new_queue(queue_name)
+        if "delivery_limit" not in given:
+            limits = [task.options.delivery_limit or 0 for task in tasks]
+            options["delivery_limit"] = max([options["delivery_limit"], *limits])
+        has_keys = any(task.options.key for task in tasks)
+        if has_keys and not has_own_order(given):
+            options.setdefault("ordering", "key")
+        if "dedup_window" not in given:
             schedules = filter(None, (task.schedule(settings) for task in tasks))
             windows = [each.schedule.min_dedup_window for each in schedules]
             options["dedup_window"] = max([options["dedup_window"], *windows])

@@ -12,6 +12,7 @@ event loop does all I/O with the cluster, so that a busy handler cannot delay ac
     async_steps  the async parts of a job that runs on a thread
     main_thread  gives the main thread to the handler of a process with one slot
     jobs         options for single jobs, and the hook that stores their results
+    retries      the pause before the next attempt, and the limit on attempts
     expiry       predicts when a queue will expire a job
     failures     logs failures, and reports them to error trackers
     error_texts  the errors that a worker gives to the messages that it returns

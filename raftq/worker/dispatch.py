@@ -14,11 +14,9 @@ from functools import partial
 from typing import Any, Final, Protocol, runtime_checkable
 
 from raftq import Consumer
-from raftq.base.backoff import Backoff
 from raftq.base.env import ambient
 from raftq.base.failures import OVERDUE
-from raftq.base.limits import BACKOFF_MICROS_MAX, SECOND
-from raftq.base.queue_options import OPTIONS
+from raftq.base.limits import SECOND
 from raftq.base.task_groups import cancel_all
 from raftq.base.text.parsing import duration_us
 from raftq.client import tracing
@@ -47,9 +45,8 @@ from raftq.worker.jobs import (
 from raftq.worker.logs import describe, escape, log
 from raftq.worker.monitoring import AbortsAndProgress
 from raftq.worker.recurring import ScheduleSender
+from raftq.worker.retries import queue_limit, queue_pause, with_spared_limit, worker_backoff
 from raftq.worker.shutdown import ShutdownDeadline
-
-DEFAULT_BACKOFF: Final = 1.0
 
 ISOLATION_SECONDS: Final = 20.0
 """How long a suspect, or a handler that it waits for, may keep a worker's other slots idle."""
@@ -114,7 +111,7 @@ class DispatchOptions:
 
     slots: int
     backoff: float | None
-    max_backoff: float
+    max_backoff: float | None
     max_handling_time: float | None
     uniform: Callable[[float, float], float] = ambient.uniform
     """Draws the jitter of retries. The simulator passes a seeded one."""
@@ -435,12 +432,15 @@ class JobDispatcher:
     def _start(self, consumer: PolledConsumer, message: BaseMessage) -> None:
         seconds = self._policy.max_handling_time or consumer.info.max_handling_us / SECOND
         confirm = partial(self._confirm, consumer, message) if message.source.suspicion else None
+        config = consumer.info.config
         options = options_of(self._policy.supervised, message)
+        if self._policy.supervised is not None:
+            options = with_spared_limit(options, config, message)
         time_limit = options.time_limit or seconds or None
         job = DispatchedJob(message, time_limit, consumer.is_unsettled, confirm, options)
         if self._policy.supervised is not None:
             self._supervise(consumer, job)
-        if confirm and (options.is_last_attempt or is_last_attempt(message, _queue_limit(consumer))):
+        if confirm and (options.is_last_attempt or is_last_attempt(message, queue_limit(config, message))):
             self._last_chances.add(job)
         outcome: asyncio.Future[Outcome] | None = None
         if (without_run := _outcome_without_run(consumer, job)) is not None:
@@ -454,7 +454,7 @@ class JobDispatcher:
 
     def _supervise(self, consumer: PolledConsumer, job: DispatchedJob) -> None:
         job.supervised = self._policy.supervised
-        own, of_queue = job.options.delivery_limit, _queue_limit(consumer)
+        own, of_queue = job.options.delivery_limit, _queue_limit(consumer, job)
         job.delivery_limit = min(own, of_queue or own) if own else of_queue
         self._in_handler[job.message] = job
         if self._monitoring is not None:
@@ -696,19 +696,14 @@ class JobDispatcher:
 
     def _delay(self, consumer: PolledConsumer, job: DispatchedJob) -> float:
         """The seconds until the next attempt. With 0, the queue applies its own backoff."""
-        policy, own = self._policy, job.options.backoff
-        of_queue = consumer.info.config.get("backoff_us", 0) / SECOND
-        if own is not None:
-            backoff = Backoff(first=own, limit=max(policy.max_backoff, own))
-        elif policy.backoff is not None:
-            backoff = Backoff(first=policy.backoff, limit=policy.max_backoff)
-        elif not of_queue:
-            backoff = Backoff(first=DEFAULT_BACKOFF, limit=policy.max_backoff)
-        elif job.options.caps_queue_backoff:
-            backoff = Backoff(first=of_queue, limit=max(policy.max_backoff, of_queue))
-        else:
+        policy = self._policy
+        config = consumer.info.config
+        backoff = worker_backoff(config, job.options, backoff=policy.backoff, max_backoff=policy.max_backoff)
+        if backoff is None:
             return 0.0
-        return backoff.pause(job.message.failures) * policy.uniform(0.5, 1)
+        delay = backoff.pause(job.message.failures) * policy.uniform(0.5, 1)
+        # A named backoff of 0 must not select the queue's.
+        return max(delay, 1 / SECOND) if config.get("backoff_us") else delay
 
 
 def _outcome_without_run(consumer: PolledConsumer, job: DispatchedJob) -> Outcome:
@@ -736,7 +731,7 @@ def _predict_expiry(consumer: PolledConsumer, job: DispatchedJob, delay: float, 
     if job.supervised is None or not (has_failed or job.message.failures):
         return delay
     seconds_left = expiry(job.message, job.options, consumer.info.config) - ambient.wall_seconds()
-    longest = delay or (_queue_backoff(consumer, job) if has_failed else 0.0)
+    longest = delay or (queue_pause(consumer.info.config, job.message) if has_failed else 0.0)
     may_expire = longest + _EXPIRY_MARGIN_SECONDS >= seconds_left
     if may_expire and job.supervised.job_dying(job.message) is not None:
         delay = max(delay, max(seconds_left, 0) + _EXPIRY_MARGIN_SECONDS)
@@ -745,28 +740,19 @@ def _predict_expiry(consumer: PolledConsumer, job: DispatchedJob, delay: float, 
     return delay
 
 
-def _queue_backoff(consumer: PolledConsumer, job: DispatchedJob) -> float:
-    """The longest pause that the queue chooses after this failure; 0 if it has no backoff."""
-    first = consumer.info.config.get("backoff_us", 0) / SECOND
-    if not first:
-        return 0.0
-    return Backoff(first=first, limit=BACKOFF_MICROS_MAX / SECOND).pause(job.message.failures)
-
-
 def _dead_reason(consumer: PolledConsumer, job: DispatchedJob, report: JobReport) -> str:
     """Why the job's failure makes its message a dead letter; empty if it does not."""
     if report.is_rejected or job.options.is_last_attempt:
         return "rejected"
-    return "delivery_limit" if is_last_attempt(job.message, _queue_limit(consumer)) else ""
+    return "delivery_limit" if is_last_attempt(job.message, _queue_limit(consumer, job)) else ""
 
 
-def _queue_limit(consumer: PolledConsumer) -> int:
-    limit: int = consumer.info.config.get("delivery_limit", OPTIONS["delivery_limit"].default)
-    return limit
+def _queue_limit(consumer: PolledConsumer, job: DispatchedJob) -> int:
+    return queue_limit(consumer.info.config, job.message)
 
 
 def _is_fatal(consumer: PolledConsumer, job: DispatchedJob, nack: NackOptions) -> bool:
-    is_last = is_last_attempt(job.message, _queue_limit(consumer))
+    is_last = is_last_attempt(job.message, _queue_limit(consumer, job))
     return nack["reject"] or (nack["count"] and is_last)
 
 
@@ -818,7 +804,7 @@ def _log_ending(consumer: PolledConsumer, job: DispatchedJob, report: JobReport,
 
 def _log_retry(consumer: PolledConsumer, job: DispatchedJob, reason: str, delay: float) -> None:
     """Log when the failed job runs again. With a `delay` of 0, the queue chooses the backoff and its jitter."""
-    of_queue = _queue_backoff(consumer, job)
+    of_queue = queue_pause(consumer.info.config, job.message)
     if job.is_expiring:
         failures.log_expiry(job.label, reason)
     elif delay or not of_queue:

@@ -47,11 +47,19 @@ class JobOptions(NamedTuple):
     caps_queue_backoff: bool = False
     """The queue's `backoff` doubles only up to the worker's `max_backoff`."""
     delivery_limit: int | None = None
-    """The task's own limit on attempts."""
+    """The limit on attempts that the worker enforces, such as the task's own."""
     expires: float | None = None
     """The time from when the job is due until it expires."""
     due_at: float | None = None
     """When the job is due, in seconds since 1970, if its sender has chosen the time."""
+
+    def limited_to(self, delivery_limit: int | None, message: BaseMessage) -> "JobOptions":
+        """Return these options with a limit on attempts that the worker enforces."""
+        return self._replace(
+            delivery_limit=delivery_limit,
+            is_last_attempt=is_last_attempt(message, delivery_limit),
+            is_lost=_has_no_attempt_left(message, delivery_limit),
+        )
 
 
 @dataclass(slots=True)
@@ -196,6 +204,19 @@ def runs_alone(handler: SupervisedHandler | None, message: BaseMessage) -> bool:
 
 def is_last_attempt(message: BaseMessage, delivery_limit: int | None) -> bool:
     return 0 < (delivery_limit or 0) <= message.failures + 1
+
+
+def _has_no_attempt_left(message: BaseMessage, delivery_limit: int | None) -> bool:
+    """Return whether the job's last allowed attempt ended with the death of its worker.
+
+    A worker that dies cannot dead-letter its job, so the next one does. After such a death the node marks the
+    message as a suspected poison message. Nodes do not count the first death as a failure, so such a message has
+    an uncounted delivery. Without one, the nodes are too old to tell failures from deliveries.
+    """
+    has_uncounted_delivery = message.failures < message.delivery_count - 1
+    is_suspect = message.source.suspicion > 0
+    has_reached_limit = 0 < (delivery_limit or 0) <= message.failures
+    return has_uncounted_delivery and is_suspect and has_reached_limit
 
 
 def around_job(

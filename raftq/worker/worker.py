@@ -80,8 +80,9 @@ class Worker:
         filter: The subscription's filter, as for `subscribe`. The worker creates the subscription
             with it, and fails if the subscription exists and has never had it.
         backoff: Seconds before the first retry, doubled with each failure and shortened at random
-            by up to half. None uses the queue's `backoff`, or 1 second if it has none.
-        max_backoff: The longest delay that the worker asks for, in seconds.
+            by up to half. None uses the queue's `backoff`, or half a second if it has none.
+        max_backoff: The longest delay that the worker asks for, in seconds. None is a minute, or
+            5 minutes if a `backoff` is named.
         shutdown_timeout: Seconds that running handlers get to finish after `stop`.
         prefetch: The most unacknowledged messages of each queue; None sizes it from the handling rate.
             0 fetches only for free slots, so that a message is seldom requeued before it has run.
@@ -129,7 +130,7 @@ class Worker:
         subscription: str = DEFAULT_SUBSCRIPTION,
         filter: Filter | None = None,  # noqa: A002
         backoff: Duration | None = None,
-        max_backoff: Duration = 300.0,
+        max_backoff: Duration | None = None,
         shutdown_timeout: Duration = 25.0,
         prefetch: int | None = None,
         visibility_timeout: Duration | None = None,
@@ -168,7 +169,7 @@ class Worker:
         self._policy = DispatchOptions(
             slots,
             None if backoff is None else _seconds(backoff, "backoff"),
-            _seconds(max_backoff, "max_backoff"),
+            None if max_backoff is None else _seconds(max_backoff, "max_backoff"),
             _seconds(max_handling_time or 0, "max_handling_time") or None,
             fetches_ahead=prefetch != 0,
             # A supervised handler, as of `Jobs` or Django, has hooks around each job, as for its result.

@@ -111,7 +111,7 @@ def test_a_bad_day(tmp_path, raftq_cluster):
         site.post("/bank/locked")
         status_page = site.post("/orders")
         job_id = status_page.removeprefix("/jobs/")
-        label = f"fastapi_jobs.charge (job {job_id}, attempt 1 of 30)"
+        label = f"fastapi_jobs.charge (job {job_id}, attempt 1 of 70)"
         wait_for_log(f"{label} is dead, because it was rejected: PermissionError")
         wait_for_log("Thank you for your order")  # Other tasks of the queue work.
         site.wait_for("/", ": unpaid")

@@ -103,7 +103,7 @@ def test_the_logged_pause_is_the_true_one(jobs, caplog):
     job = declare(jobs, backoff="1h")[0].enqueue(1)
     with working(jobs):
         status = until(job.status, holds=lambda status: status.state == "delayed")
-    [line] = [each for each in caplog.records if "attempt 1 of 30) failed" in each.message]
+    [line] = [each for each in caplog.records if "attempt 1 of 70) failed" in each.message]
     assert line.created + line.retry_seconds == pytest.approx(status.until, abs=30)
 
 
@@ -277,7 +277,7 @@ def test_a_failure_after_an_early_ack_is_followed(jobs, caplog):
     job = charge.enqueue(1)
     with working(jobs):
         until(lambda: noted == [1])
-    assert f"{job.id}, attempt 1 of 30) failed after its message was acknowledged" in caplog.text
+    assert f"{job.id}, attempt 1 of 70) failed after its message was acknowledged" in caplog.text
     assert not deaths(caplog)
 
 
@@ -297,7 +297,7 @@ def test_an_invalid_nack_fails_only_its_job(jobs, caplog, how):
 def test_the_log_promises_no_attempt_after_the_expiry(jobs, caplog, expires, line):
     job = jobs.task(name="charge", expires=expires, backoff="1h")(fail).enqueue(17)
     jobs.worker(burst=True).run()
-    assert f"(job {job.id}, attempt 1 of 30) {line}" in caplog.text
+    assert f"(job {job.id}, attempt 1 of 70) {line}" in caplog.text
 
 
 def retry_tomorrow(order):

@@ -83,9 +83,12 @@ ConcurrencyOption = Annotated[
 ]
 BackoffOption = Annotated[
     float | None,
-    typer.Option(help="Delay before the first retry; it doubles. Default: the queue's backoff, or 1s.", **DURATION),
+    typer.Option(help="Delay before the first retry; it doubles. Default: the queue's backoff, or 0.5s.", **DURATION),
 ]
-MaxBackoffOption = Annotated[float, typer.Option(help="Longest delay before a retry.", **DURATION)]
+MaxBackoffOption = Annotated[
+    float | None,
+    typer.Option(help="Longest delay before a retry. Default: 1m, or 5m if a backoff is named.", **DURATION),
+]
 ShutdownOption = Annotated[float, typer.Option(help="Time that running handlers get after SIGTERM.", **DURATION)]
 HandlingOption = Annotated[
     float | None,
@@ -157,7 +160,7 @@ def worker(
     subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
     filters: FilterOption = None,
     backoff: BackoffOption = None,
-    max_backoff: MaxBackoffOption = 300.0,
+    max_backoff: MaxBackoffOption = None,
     shutdown_timeout: ShutdownOption = 25.0,
     max_handling_time: HandlingOption = None,
     visibility_timeout: VisibilityOption = None,

@@ -16,6 +16,7 @@ from django.apps import apps
 from raftq import BlockingFederatedMessage, QueueSummary, Receipt
 from raftq.base.limits import DEFAULT_MESSAGE_BYTES
 from raftq.base.queue_options import OPTIONS
+from raftq.base.retry_defaults import limit_of
 from raftq.base.text.commands import queue_command
 from raftq.base.text.parsing import parse_duration, parse_size
 from raftq.client.internal.settings import MARKED_OVERHEAD_BYTES
@@ -142,7 +143,9 @@ class BackendQueues:
         """Return the queue's delivery limit, or 0 for none. During an outage it is the last known one."""
         if self.queues.is_stale(queue_name):
             self.thread.run(self.queues.refresh(queue_name))
-        return self._known(queue_name, "delivery_limit") or 0
+        queue = self.queues.known(queue_name)
+        values = queue.config if queue else self._options.new_queue(queue_name)
+        return limit_of(values, has_key=False) or 0
 
     def check_size(self, queue_name: str, body: bytes) -> None:
         """Refuse a body that is too large, after confirming the limit with the cluster. Raises: RaftqError."""

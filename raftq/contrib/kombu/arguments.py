@@ -67,6 +67,7 @@ class QueueSettings:
         labels = _labels_in(config)
         numbers = {key: int(value) for key, value in labels.items() if value.isdecimal()}
         limit = config.get("delivery_limit", DEFAULTS["delivery_limit"]) or None
+        is_limit_named = "delivery_limit" in config and not config.get("implicit_limit")
         return cls(
             name=labels.get(KOMBU_NAME_LABEL, name),
             has_priorities=config.get("priorities", 1) > 1,
@@ -77,8 +78,8 @@ class QueueSettings:
             max_bytes=numbers.get(_BYTES),
             overflow=labels.get(_OVERFLOW, "drop-head"),
             delivery_limit=limit,
-            # raftq's default limit is too low for kombu, where a requeue need not be a failure.
-            counts_requeues=bool(limit) and ("delivery_limit" in config or _LIMIT in labels),
+            # In kombu a requeue need not be a failure, so it counts only against a limit that someone has named.
+            counts_requeues=bool(limit) and (is_limit_named or _LIMIT in labels),
             dead_letter_exchange=labels.get(_EXCHANGE),
             dead_letter_key=labels.get(_KEY),
             limits_in_flight="max_in_flight" in config or "max_in_flight_per_key" in config,
@@ -139,6 +140,7 @@ def new_options(
     options: QueueOptions = {
         "priorities": MAX_PRIORITIES,
         "delivery_limit": _delivery_limit(arguments),
+        "backoff": None,  # As in RabbitMQ, a requeued message returns at once.
         "on_expiry": "discard",
         "max_message_bytes": 16 * MIB,
     }

@@ -15,7 +15,7 @@ from raftq.client.internal.messages import BaseMessage, NackOptions
 from raftq.jobs.calls.format import Call, MalformedTask, decode, is_tick
 from raftq.jobs.core.task_options import TaskOptions
 from raftq.worker.error_texts import UNKNOWN_TASK
-from raftq.worker.jobs import JobOptions, Postponed, is_last_attempt
+from raftq.worker.jobs import JobOptions, Postponed
 from raftq.worker.logs import escape, log
 
 EXPIRES: Final = "expires"
@@ -42,30 +42,15 @@ def job_options(
         return JobOptions(caps_queue_backoff=caps_queue_backoff)
     options = options_of(call)
     expires = (call.options or {}).get(EXPIRES)
-    return JobOptions(
+    job = JobOptions(
         name=call.task,
         time_limit=options.max_handling_time,
         backoff=options.backoff,
-        delivery_limit=options.delivery_limit,
-        is_last_attempt=is_last_attempt(message, options.delivery_limit),
         caps_queue_backoff=caps_queue_backoff,
-        is_lost=_has_no_attempt_left(message, options.delivery_limit),
         expires=expires if isinstance(expires, float) else None,
         due_at=call.run_after,
     )
-
-
-def _has_no_attempt_left(message: BaseMessage, delivery_limit: int | None) -> bool:
-    """Return whether the job's last allowed attempt ended with the death of its worker.
-
-    A worker that dies cannot dead-letter its job, so the next one does. After such a death the node marks the
-    message as a suspected poison message. Nodes do not count the first death as a failure, so such a message has
-    an uncounted delivery. Without one, the nodes are too old to tell failures from deliveries.
-    """
-    has_uncounted_delivery = message.failures < message.delivery_count - 1
-    is_suspect = message.source.suspicion > 0
-    has_reached_limit = 0 < (delivery_limit or 0) <= message.failures
-    return has_uncounted_delivery and is_suspect and has_reached_limit
+    return job.limited_to(options.delivery_limit, message)
 
 
 def wait_for_newer_worker(call: Call, message: BlockingMessage, problem: str, timeout: float) -> None:

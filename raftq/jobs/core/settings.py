@@ -14,6 +14,7 @@ import msgspec
 from raftq.base.connection_variables import KEYS_VARIABLE, read_keys
 from raftq.base.limits import SECOND
 from raftq.base.queue_options import KEY_OPTIONS
+from raftq.base.retry_defaults import DELIVERY_LIMIT
 from raftq.base.text.parsing import duration_us
 from raftq.base.wire.control import check_queue_name
 from raftq.client.internal.settings import ClientOptions, read_queue_options
@@ -114,7 +115,11 @@ class Settings:
         """The options to create a queue with. Raises: InvalidArgument."""
         given = self.given_for(queue_name)
         levels = 1 if has_own_order(given) else _PRIORITIES
-        defaults: dict[str, Any] = {"priorities": levels, "dedup_window": DEDUP_SECONDS_MIN}
+        defaults: dict[str, Any] = {
+            "priorities": levels,
+            "dedup_window": DEDUP_SECONDS_MIN,
+            "delivery_limit": DELIVERY_LIMIT,  # Unless it is named, a queue that is ordered by key spares its jobs.
+        }
         if self.queue(queue_name) in self._keys:
             defaults["encrypted"] = True
         return defaults | given
