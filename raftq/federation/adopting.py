@@ -15,7 +15,7 @@ from raftq.base.placement.federation import QueueRecord
 from raftq.base.redaction import printable
 from raftq.base.task_groups import at_most, together
 from raftq.base.wire import operations as ops
-from raftq.client.results import QueueSummary, require_complete
+from raftq.client.results import QueueSummary
 from raftq.errors import QueueNotFound, RaftqError
 from raftq.federation.clusters.health import ConflictRow
 from raftq.federation.clusters.registry import Registry
@@ -154,7 +154,7 @@ async def _find_strays(
             member.problem = None
             queues = (
                 each
-                for each in filter(may_be_part, require_complete(await member.run(member.list_queues())))
+                for each in filter(may_be_part, await member.run(member.list_queues()))
                 if is_wanted(each.name) and _is_stray(records.get(each.name), member, each.id)
             )
             await at_most(_AT_ONCE, (look_at(member, each) for each in queues))

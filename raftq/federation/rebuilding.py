@@ -23,7 +23,7 @@ from raftq.base.task_groups import at_most, together
 from raftq.base.text.commands import raftq_command
 from raftq.base.text.plurals import abridged
 from raftq.base.wire import operations as ops
-from raftq.client.results import QueueSummary, require_complete
+from raftq.client.results import QueueSummary
 from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.clusters.slot_markers import SlotMarker, are_complete, noted_layout, read_notes
@@ -221,7 +221,7 @@ async def _find_queues(
             ) from error
         if not (await member.whoami()).may("admin"):
             raise AccessDenied(f"a rebuild needs the admin permission on cluster {member.name!r}")
-        queues = filter(may_be_part, require_complete(await member.list_queues()))
+        queues = filter(may_be_part, await member.list_queues())
         await at_most(_AT_ONCE, (add(member, each) for each in queues if is_wanted(each.name)))
 
     clusters = (await registry.list_clusters()).values()

@@ -12,7 +12,6 @@ from typing import Any, Final, NamedTuple
 from raftq import QueueDescription, QueueSummary
 from raftq.base.task_groups import at_most
 from raftq.client.internal.requests import BaseClient
-from raftq.client.internal.results import require_complete
 from raftq.client.internal.stored import read_stored
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError
 from raftq.jobs.calls.log_names import FLOWS_QUEUE
@@ -76,13 +75,13 @@ async def warn_of_abandoned_queues(
 
     with suppress(RaftqError, TimeoutError):
         async with asyncio.timeout(_SEARCH_SECONDS):
-            unused = _candidates(require_complete(await client.list_queues()), application)
+            unused = _candidates(await client.list_queues(), application)
             await at_most(_QUEUES_AT_ONCE, map(warn, unused))
 
 
 async def find_abandoned_queues(client: BaseClient[Any], application: QueueOwnership) -> list[QueueDescription]:
     """Return the abandoned queues that the user may see, without a time limit. Raises: RaftqError."""
-    unused = _candidates(require_complete(await client.list_queues()), application)
+    unused = _candidates(await client.list_queues(), application)
     found = [await _if_abandoned(client, application, queue) for queue in unused]
     return [queue for queue in found if queue is not None]
 

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple, Self
 from raftq.base.env.clock import RealClock
 from raftq.base.limits import SECOND
 from raftq.base.text.parsing import Duration, parse_duration, parse_timestamp
+from raftq.base.text.units import parse_recent_timestamp
 from raftq.errors import InvalidArgument
 
 Moment = datetime | float | str
@@ -80,7 +81,8 @@ def _moment(value: Moment, flag: str) -> int:
         with suppress(InvalidArgument):
             return max(RealClock().wall() - positive_micros(value, flag), 0)
     try:
-        timestamp = value if isinstance(value, datetime) else parse_timestamp(str(value))
+        parse = parse_recent_timestamp if isinstance(value, str) else parse_timestamp
+        timestamp = value if isinstance(value, datetime) else parse(str(value))
     except InvalidArgument as error:
         raise InvalidArgument(f"{flag}: {error}") from None
     if timestamp.tzinfo is None:

@@ -8,11 +8,24 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, Final
 
+from raftq.base.text.units import parse_duration_with_unit
+from raftq.errors import InvalidArgument
 from raftq.worker.loading import NamedHandler
 from raftq.worker.schedule import Schedule
 
+
+def _interval(text: str) -> str:
+    """Raises: ValueError."""
+    try:
+        parse_duration_with_unit(text, "every")
+    except InvalidArgument as error:
+        raise ValueError(str(error)) from None
+    return text
+
+
 _SCHEDULE_FIELDS: Final[dict[str, Callable[[str], object]]] = {
-    **dict.fromkeys(("name", "queue", "cron", "every", "timezone", "catch_up"), str),
+    **dict.fromkeys(("name", "queue", "cron", "timezone", "catch_up"), str),
+    "every": _interval,
     "body": os.fsencode,
     "key": os.fsencode,
     "priority": int,

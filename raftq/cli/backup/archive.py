@@ -83,7 +83,7 @@ def archive(
     """
     store = open_destination(destination, as_json=as_json)
     try:
-        keep_seconds = None if keep_for is None else parse_keep_for(keep_for, as_json=as_json)
+        keep_seconds = None if keep_for is None else parse_keep_for(keep_for)
     except InvalidArgument as error:
         raise typer.BadParameter(str(error)) from None
     if keep_seconds is None:

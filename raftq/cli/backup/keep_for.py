@@ -12,24 +12,17 @@ from raftq.archive.reader import read_chain
 from raftq.archive.repository import ArchiveRepository
 from raftq.base.env.clock import RealClock
 from raftq.base.limits import MIB, SECOND
-from raftq.base.text.parsing import exact_duration, parse_duration
 from raftq.base.text.plurals import counted
-from raftq.cli.framework.output import iso, print_note, print_result, print_warning
+from raftq.base.text.units import parse_duration_with_unit
+from raftq.cli.framework.output import iso, print_note, print_result
 from raftq.copies.backup.store import Store
 from raftq.errors import InvalidArgument
 
 
-def parse_keep_for(text: str, *, as_json: bool) -> float:
-    """Return the duration in seconds. Warn if it has no unit, because the user may have meant days.
-
-    Raises: InvalidArgument.
-    """
-    seconds = parse_duration(text, "--keep-for")
+def parse_keep_for(text: str) -> float:
+    """Return the duration in seconds. Raises: InvalidArgument."""
+    seconds = parse_duration_with_unit(text, "--keep-for")
     check_keep_for(seconds)
-    number = text.strip()
-    if not number[-1].isalpha():
-        warning = f"--keep-for {number} is in seconds: it means {exact_duration(seconds)}; for days, write {number}d"
-        print_warning(warning, as_json=as_json)
     return seconds
 
 

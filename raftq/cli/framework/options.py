@@ -15,8 +15,8 @@ from raftq.base.text.parsing import (
     parse_duration,
     parse_path,
     parse_size,
-    parse_timestamp,
 )
+from raftq.base.text.units import looks_like_offset, parse_duration_with_unit, parse_offset, parse_recent_timestamp
 from raftq.cli.framework.output import note_json
 from raftq.client.transport.credentials import TokenFile
 from raftq.client.transport.url import parse_url
@@ -48,6 +48,9 @@ def _parser(parse: Callable[[Any], Any], metavar: str) -> dict[str, Any]:
 
 
 DURATION: Final = _parser(lambda value: parse_duration(value, "the duration"), "DURATION")
+DURATION_WITH_UNIT: Final = _parser(lambda value: parse_duration_with_unit(value, "the duration"), "DURATION")
+"""For a duration at whose end something is deleted or delivered."""
+OFFSET: Final = _parser(lambda value: parse_offset(str(value)), "OFFSET")
 SIZE: Final = _parser(lambda value: parse_size(value, "the size"), "SIZE")
 FILE: Final = _parser(parse_path, "FILE")
 
@@ -238,4 +241,6 @@ def read_start(text: str) -> Any:
     text = text.strip()
     if (word := normalize_choice(text)) in {"earliest", "latest"}:
         return word
-    return int(text) if text.isdecimal() else parse_timestamp(text)
+    if looks_like_offset(text):
+        return parse_offset(text, time_advice=", and a time like 2030-12-24T18:00:00Z or 1924365600.0")
+    return parse_recent_timestamp(text)

@@ -39,7 +39,6 @@ from raftq.jobs.calls.seen import arguments_text, cause_of_letter, job_id_of
 
 app = App(help="Inspect, redrive and purge dead letters.")
 
-LimitOption = Annotated[int, typer.Option("--limit", "-n", min=1, max=1_000, help="Maximum number to show.")]
 ReasonOption = Annotated[
     str | None,
     typer.Option(
@@ -55,7 +54,7 @@ PartitionOption = Annotated[int | None, typer.Option("--partition", "-p", min=0,
 def list_dead_letters(
     name: QueueArgument,
     subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
-    limit: LimitOption = 100,
+    limit: Annotated[int, typer.Option("--limit", "-n", min=0, help="Maximum number to show; 0 shows all.")] = 0,
     reason: ReasonOption = None,
     partition: PartitionOption = None,
     servers: ServerOptions = DEFAULT_SERVERS,
@@ -71,7 +70,7 @@ def list_dead_letters(
 
     async def read(client: AsyncClient) -> tuple[list[DeadLetter], ForwardingAdvice | None]:
         found = await client.dead_letters(
-            name, subscription=subscription, reason=reason, limit=limit, partition=partition
+            name, subscription=subscription, reason=reason, limit=limit or None, partition=partition
         )
         if found or as_json:
             return await with_member_errors(client, name, found), None
@@ -108,7 +107,7 @@ def peek(
     name: QueueArgument,
     message: MessageArgument = None,
     subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
-    limit: LimitOption = 1,
+    limit: Annotated[int, typer.Option("--limit", "-n", min=1, help="How many to show.")] = 1,
     reason: ReasonOption = None,
     partition: PartitionOption = None,
     offset: Annotated[
@@ -118,7 +117,7 @@ def peek(
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
-    """Show dead letters in full: body, headers, error, and the history of their deliveries.
+    """Show the first dead letter, or --limit of them, in full: body, headers, error and deliveries.
 
     ```
     raftq dead peek orders

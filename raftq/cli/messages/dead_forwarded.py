@@ -27,7 +27,7 @@ from raftq.cli.framework.suggestions import suggested
 from raftq.cli.messages.flow_advice import flow_fields, print_flows
 from raftq.client.client import AsyncClient
 from raftq.client.results import QueueDescription
-from raftq.errors import AccessDenied, InvalidArgument, RaftqError
+from raftq.errors import AccessDenied, InvalidArgument, QueueNotEmpty, RaftqError
 from raftq.jobs.calls.flows.advice import FlowAdvice, advise_on_flows
 from raftq.jobs.calls.forwarded import DeadLetterOrigin, SubscriptionReturn, grants_to_return
 from raftq.worker.grants import NeededGrant, require_grants
@@ -79,7 +79,8 @@ def return_letters(
 ) -> None:
     """Return a subscription's dead letters from the queue's dead-letter queue. Those of others stay.
 
-    So does a dead letter that no longer matches the subscription's filter. After an interruption, run it again.
+    If one of the subscription's must stay too, such as one that no longer matches its filter, it returns the rest
+    and exits with 1. After an interruption, run it again.
 
     ```
     raftq dead return orders -s billing --dry-run
@@ -107,12 +108,20 @@ def return_letters(
     else:
         _print_result(done)
         print_flows(flows, servers)
+    with after_effect(has_effect=done.returned > 0 and not dry_run):
+        _require_none_left(done)
+
+
+def _require_none_left(done: SubscriptionReturn) -> None:
+    """Fail, so that a script does not go on to purge or delete the dead-letter queue. Raises: RaftqError."""
     if done.unreadable:
-        with after_effect(has_effect=done.returned > 0 and not dry_run):
-            raise AccessDenied(
-                f"left {counted(done.unreadable, 'letter')} that cannot be decrypted or decoded; "
-                "give the queue's key in RAFTQ_ENCRYPTION_KEYS"
-            )
+        raise AccessDenied(
+            f"left {counted(done.unreadable, 'letter')} that cannot be decrypted or decoded; "
+            "give the queue's key in RAFTQ_ENCRYPTION_KEYS"
+        )
+    left = done.kept.total() + done.in_flight
+    if left and not done.dry_run:
+        raise QueueNotEmpty(f"left {counted(left, 'dead letter')} in {done.holder}; remove the cause, and run it again")
 
 
 def _dead_letter_queue(queue: QueueDescription, subscription: str, servers: ServerOptions) -> str:

@@ -49,7 +49,7 @@ def list_jobs(
         str | None,
         typer.Option("--state", help="Only this state.", **choice((*LISTED_STATES, *JOB_STATES_BY_MESSAGE_STATE))),
     ] = None,
-    limit: Annotated[int, typer.Option("--limit", "-n", min=0, help="Maximum number to show; 0 shows all.")] = 1_000,
+    limit: Annotated[int, typer.Option("--limit", "-n", min=0, help="Maximum number to show; 0 shows all.")] = 0,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:

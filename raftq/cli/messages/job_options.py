@@ -9,7 +9,7 @@ from raftq.cli.framework.output import print_warning
 from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
 from raftq.client.internal.message_walk import MessageWalker
-from raftq.client.results import POSSIBLY_INCOMPLETE, is_possibly_incomplete
+from raftq.errors import NoQuorum
 from raftq.jobs.calls.job_queues import may_have_jobs
 
 _SIMILARITY_MIN: Final = 0.9
@@ -28,7 +28,7 @@ DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Count the jobs an
 
 
 async def chosen_queues(client: AsyncClient, name: str | None, warnings: list[str]) -> list[QueueStats]:
-    """Return the named queue, or else all queues whose jobs can be read. Those left out are added to `warnings`.
+    """Return the named queue, or else all queues whose jobs the user may read. The others go to `warnings`.
 
     Raises: RaftqError.
     """
@@ -39,14 +39,16 @@ async def chosen_queues(client: AsyncClient, name: str | None, warnings: list[st
             messages = await MessageWalker.open(client, name)
             await messages.detail_at(0, 0)  # The node's refusal says which grant is missing.
         return queues
-    if is_possibly_incomplete(queues):
-        warnings.append(POSSIBLY_INCOMPLETE)
     readable = []
     for queue in filter(may_have_jobs, queues):
         if not user.may("receive", queue.name):
             warnings.append(f"left out {queue.name}, which needs the receive permission")
         elif queue.unavailable_partitions:
-            warnings.append(f"left out {queue.name}, which has unavailable partitions")
+            raise NoQuorum(
+                f"the jobs cannot all be listed, because queue {queue.name!r} has unavailable partitions; "
+                "name another queue, or see `raftq cluster status`",
+                outcome="not_applied",
+            )
         else:
             readable.append(queue)
     return readable

@@ -14,7 +14,6 @@ from raftq.cli.messages.job_options import AnyQueueArgument, chosen_queues
 from raftq.cli.messages.job_output import shortened
 from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
-from raftq.client.results import POSSIBLY_INCOMPLETE, is_possibly_incomplete
 from raftq.jobs.calls.schedules import NO_WORKER, REMOVED, UNKNOWN, ScheduleSearch, SeenSchedule
 
 
@@ -48,8 +47,6 @@ def schedules(
 async def find_schedules(client: AsyncClient, queues: list[QueueStats], warnings: list[str]) -> list[SeenSchedule]:
     """Return the schedules of these queues, and add to `warnings`. Raises: RaftqError."""
     summaries = await client.list_queues()
-    if is_possibly_incomplete(summaries) and POSSIBLY_INCOMPLETE not in warnings:
-        warnings.append(POSSIBLY_INCOMPLETE)
     takes_ticks = {each.name for each in summaries if each.config.get("dedup_window_us")}
     search = ScheduleSearch(client)
     await search.read_notes({each.name: each for each in queues}, summaries)

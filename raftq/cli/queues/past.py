@@ -48,7 +48,6 @@ DataOption = Annotated[
         ),
     ),
 ]
-LIMIT: Final = 20
 
 
 def _stored(paths: list[str]) -> Source:
@@ -100,7 +99,7 @@ def at(
     subscription: OneSubscriptionOption = None,
     limit: Annotated[
         int, typer.Option("--limit", "-n", min=0, help="Maximum number of offset ranges to show; 0 shows all.")
-    ] = LIMIT,
+    ] = 0,
     data: DataOption = None,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,

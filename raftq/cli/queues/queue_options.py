@@ -6,8 +6,9 @@ Rule: a command passes on only the flags that were given. The cluster applies th
 from typing import Any, Final
 
 from raftq.base.queue_options import BY_GROUP, OPTIONS, Option
+from raftq.base.text.units import OPTIONS_NEEDING_UNIT
 from raftq.cli.framework.declared import optional
-from raftq.cli.framework.options import DURATION, SIZE
+from raftq.cli.framework.options import DURATION, DURATION_WITH_UNIT, SIZE
 from raftq.errors import InvalidArgument
 
 _TYPES: Final = {"duration": float, "size": int, "count": int}
@@ -28,12 +29,14 @@ def _flag(option: Option) -> Any:
     word = name.replace("_", "-")
     if kind == "flag":
         return optional(bool, option.group, text, f"--{word}/--{_OPPOSITES.get(name, f'no-{word}')}")
+    if name in OPTIONS_NEEDING_UNIT and not name.endswith("_seconds"):
+        return optional(float, option.group, text, **DURATION_WITH_UNIT)
     return optional(_TYPES.get(kind, str), option.group, text, **_SETTINGS.get(kind, {}))
 
 
 _LABEL: Final = optional(list[str], "Other", "A label for your own use. Repeatable.", "--label", metavar="NAME=VALUE")
 _EXIST_OK: Final = optional(
-    bool, "", "Accept an existing queue as it is, and warn of the given options that differ.", "--exist-ok"
+    bool, "", "Accept an existing queue of the same kind, and warn of the given options that differ.", "--exist-ok"
 )
 _FLAGS: Final = {each.name: _flag(each) for each in BY_GROUP} | {"label": _LABEL}
 CREATE_FLAGS: Final = {"exist_ok": _EXIST_OK} | _FLAGS

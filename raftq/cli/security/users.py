@@ -15,6 +15,7 @@ from raftq.cli.framework.passwords import new_password
 from raftq.cli.framework.tables import print_table
 from raftq.cli.security.new_user import NewUser
 from raftq.client.administration.users import Quota
+from raftq.client.client import AsyncClient
 
 app = App(
     help="""Manage users, permissions, tokens and access keys.
@@ -315,30 +316,35 @@ def delete_access_key(key_id: Id, servers: ServerOptions = DEFAULT_SERVERS, as_j
 def set_quota(
     user: Annotated[str | None, typer.Option(help="The user to limit.")] = None,
     queue: Annotated[str | None, typer.Option(help="The queue to limit.")] = None,
-    messages_per_second: Annotated[int | None, typer.Option(min=1, help="Messages sent, in the whole cluster.")] = None,
+    messages_per_second: Annotated[int | None, typer.Option(min=0, help="Messages sent, in the whole cluster.")] = None,
     bytes_per_second: Annotated[int | None, typer.Option(**SIZE, help="Bytes sent, in the whole cluster.")] = None,
-    connections: Annotated[int | None, typer.Option(min=1, help="Connections to each node.")] = None,
-    queues: Annotated[int | None, typer.Option(min=1, help="Queues that the user has created.")] = None,
+    connections: Annotated[int | None, typer.Option(min=0, help="Connections to each node.")] = None,
+    queues: Annotated[int | None, typer.Option(min=0, help="Queues that the user has created.")] = None,
     stored_bytes: Annotated[
         int | None, typer.Option(**SIZE, help="Bytes stored in the queues that the user has created.")
     ] = None,
-    producers: Annotated[int | None, typer.Option(min=1, help="The user's named producers in each group.")] = None,
-    sessions: Annotated[int | None, typer.Option(min=1, help="The user's sessions in each group.")] = None,
+    producers: Annotated[int | None, typer.Option(min=0, help="The user's named producers in each group.")] = None,
+    sessions: Annotated[int | None, typer.Option(min=0, help="The user's sessions in each group.")] = None,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
-    """Replace the quota of a user or a queue. A limit that is left out is lifted.
+    """Change the given limits of a user or a queue, and keep the others. 0 lifts a limit.
 
     ```
     raftq quota set --user shop --messages-per-second 1000 --connections 20
     raftq quota set --user billing --queues 50 --stored-bytes 10GB
-    raftq quota set --queue orders --bytes-per-second 10MB
+    raftq quota set --queue orders --bytes-per-second 10MB --connections 0
     ```
     """
     limits = (messages_per_second, bytes_per_second, connections)
-    quota = asdict(Quota(user, queue, *limits, queues, stored_bytes, producers, sessions))
-    with_client(servers, lambda client: client.set_quota(**quota))
-    _rows(as_json, "quotas", [quota])
+    given = asdict(Quota(user, queue, *limits, queues, stored_bytes, producers, sessions))
+
+    async def change(client: AsyncClient) -> Quota:
+        await client.set_quota(**{name: value for name, value in given.items() if value is not None})
+        found = (each for each in await client.list_quotas() if (each.user, each.queue) == (user, queue))
+        return next(found, Quota(user, queue))
+
+    _rows(as_json, "quotas", [asdict(with_client(servers, change))])
 
 
 @quotas.command("list")

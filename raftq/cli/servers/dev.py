@@ -14,7 +14,7 @@ from raftq.base.env.service_output import buffer_output
 from raftq.base.env.signals import stop_on_signal, survive_hangup
 from raftq.base.task_groups import cancel_all
 from raftq.base.text.commands import quoted, raftq_command
-from raftq.cli.framework.options import DEFAULT_TIMEOUT, DIRECTORY, DURATION, JsonOption
+from raftq.cli.framework.options import DEFAULT_TIMEOUT, DIRECTORY, DURATION_WITH_UNIT, JsonOption
 from raftq.cli.framework.output import print_error, print_json, print_note, print_text
 from raftq.cli.framework.passwords import local_admin_password, local_key_file
 from raftq.embedded.launcher.processes import Processes
@@ -56,7 +56,7 @@ def dev(
     erase_within: Annotated[
         float | None,
         typer.Option(
-            **DURATION,
+            **DURATION_WITH_UNIT,
             help="Give every node this --erase-within: a deadline for removing settled and deleted messages from disk.",
         ),
     ] = None,

@@ -24,7 +24,7 @@ from raftq.base.env.tls.reloads import reload_on_hangup
 from raftq.base.observability import logs
 from raftq.base.text.parsing import parse_duration
 from raftq.cli.framework.declared import takes
-from raftq.cli.framework.options import DURATION, FILE, choice
+from raftq.cli.framework.options import DURATION, DURATION_WITH_UNIT, FILE, choice
 from raftq.cli.framework.output import note_json, print_error, print_failure, print_json, print_text
 from raftq.cli.framework.parent import exit_with_parent
 from raftq.cli.framework.passwords import read_password
@@ -108,7 +108,7 @@ _SETTINGS: Final = {
         float,
         "Remove acknowledged, deleted, purged and expired messages from disk within this time after "
         "their audit retention and holds have ended. Give it to every node.  [default: no deadline]",
-        **DURATION,
+        **DURATION_WITH_UNIT,
     ),
     "buffer_memory": _option(
         str,

@@ -12,6 +12,7 @@ import msgspec
 
 from raftq.base.env.network import is_wildcard, own_host
 from raftq.base.text.parsing import decode_text, normalize_choice, parse_choice, parse_path
+from raftq.base.text.units import parse_duration_with_unit
 from raftq.embedded.address import format_address, parse_address, parse_advertised
 from raftq.embedded.launcher import local_data
 from raftq.errors import InvalidArgument
@@ -171,6 +172,8 @@ def _read_file(path: Path) -> dict[str, Any]:
                 raise InvalidArgument(
                     f"{path}: the option {key} is inside the table [{table}]; move it above [{table}]"
                 )
+    if "erase_within" in values:
+        parse_duration_with_unit(values["erase_within"], f"{path}: erase_within")
     return values
 
 

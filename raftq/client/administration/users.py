@@ -2,9 +2,9 @@
 
 from base64 import b32encode
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from dataclasses import fields as dataclass_fields
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from raftq.base.env.entropy import secure_bytes
 from raftq.base.env.offload import offload
@@ -18,6 +18,16 @@ from raftq.client.transport.routing import Router
 from raftq.errors import InvalidArgument
 
 _Row = TypeVar("_Row")
+
+
+class _Unchanged:
+    """The default of a limit in `set_quota`, where None lifts it."""
+
+    def __repr__(self) -> str:
+        return "UNCHANGED"
+
+
+_UNCHANGED: Final[Any] = _Unchanged()
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,15 +241,17 @@ class UserAdministration:
         user: str | None = None,
         *,
         queue: str | None = None,
-        messages_per_second: int | None = None,
-        bytes_per_second: Size | None = None,
-        connections: int | None = None,
-        queues: int | None = None,
-        stored_bytes: Size | None = None,
-        producers: int | None = None,
-        sessions: int | None = None,
+        messages_per_second: int | None = _UNCHANGED,
+        bytes_per_second: Size | None = _UNCHANGED,
+        connections: int | None = _UNCHANGED,
+        queues: int | None = _UNCHANGED,
+        stored_bytes: Size | None = _UNCHANGED,
+        producers: int | None = _UNCHANGED,
+        sessions: int | None = _UNCHANGED,
     ) -> None:
-        """Replace the quota of a user or a queue. A limit that is left out is lifted.
+        """Change the given limits of a user or a queue, and keep the others. None or 0 lifts a limit.
+
+        It reads the quota and then writes it, so change one quota from one place at a time.
 
         Args:
             user: The user to limit.
@@ -254,24 +266,23 @@ class UserAdministration:
 
         Raises:
             QueueNotFound: There is no such queue.
-            InvalidArgument: The cluster is open, or one of the last four is given for a queue.
+            InvalidArgument: The cluster is open, no limit is given, or one of the last four is set for a queue.
         """
-        if bytes_per_second is not None:
-            bytes_per_second = parse_size(bytes_per_second, "bytes_per_second")
-        if stored_bytes is not None:
-            stored_bytes = parse_size(stored_bytes, "stored_bytes")
-        request = ops.SET_QUOTA(
-            user=user,
-            queue=queue,
-            messages_per_second=messages_per_second,
-            bytes_per_second=bytes_per_second,
-            connections=connections,
-            queues=queues,
-            stored_bytes=stored_bytes,
-            producers=producers,
-            sessions=sessions,
-        )
-        await self._operation(request)
+        limits: dict[str, Any] = {
+            "messages_per_second": messages_per_second,
+            "bytes_per_second": bytes_per_second,
+            "connections": connections,
+            "queues": queues,
+            "stored_bytes": stored_bytes,
+            "producers": producers,
+            "sessions": sessions,
+        }
+        changes = {name: _limit(name, value) for name, value in limits.items() if value is not _UNCHANGED}
+        if not changes:
+            raise InvalidArgument("no limit to change is given; to lift one, give it as 0")
+        present = (each for each in await self.list_quotas() if (each.user, each.queue) == (user, queue))
+        quota = asdict(next(present, Quota(user, queue))) | changes
+        await self._operation(ops.SET_QUOTA(**quota))
 
     async def list_quotas(self) -> list[Quota]:
         """Return all quotas. The audit permission is enough."""
@@ -303,6 +314,13 @@ class UserAdministration:
             await connection.control(request(retries.unknown), retries.left())
 
         await self._router.with_retries(attempt, self._seconds)
+
+
+def _limit(name: str, value: Any) -> Any:
+    """Convert a limit of a quota to its form in a request, where None is no limit. Raises: InvalidArgument."""
+    if value is not None and name in {"bytes_per_second", "stored_bytes"}:
+        value = parse_size(value, name)
+    return None if value == 0 else value
 
 
 async def hash_password(password: str) -> str:

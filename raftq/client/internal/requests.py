@@ -7,7 +7,7 @@ from raftq.base.wire import operations as ops
 from raftq.client.administration.filter_changes import changed_filter
 from raftq.client.administration.listings import list_names, list_stats
 from raftq.client.administration.queues import list_known_queues
-from raftq.client.administration.stats import QueueStats
+from raftq.client.administration.stats import QueueStats, with_dead_letter_depth
 from raftq.client.client import BaseClient
 from raftq.client.internal.originals import find_original
 from raftq.client.lifetime import announce_outages
@@ -53,6 +53,13 @@ class ControlRequests:
     async def known_queues(self) -> Listing[QueueSummary]:
         """Return the queues that a node knows of. Unlike `list_queues`, it marks a list that may not be complete."""
         return await list_known_queues(self._router, self._seconds)
+
+    async def known_stats(self) -> Listing[QueueStats]:
+        """Return what `AsyncClient.queue_stats()` does, but mark a list that may not be complete."""
+        found = await list_stats(self.call, {})
+        known = {queue.name: queue for queue in found}
+        found[:] = [with_dead_letter_depth(known[name], known) for name in sorted(known)]
+        return found
 
     async def queue_names(self, wanted: ops.GetNames) -> Listing[str]:
         """Return the wanted names in order."""

@@ -120,5 +120,5 @@ class Factory(InfrastructureFactory[RaftqTrackingRecorder]):
                 name, retain="log", index_keys=True, encrypted=is_encrypted, colocate_with=colocate_with, exist_ok=True
             )
         except QueueExists:
-            # Despite `exist_ok`, it is refused if the log's encryption is not the one that was asked for.
+            # It is of another kind. The caller says what the library needs of it.
             return self.client.get_queue(name)

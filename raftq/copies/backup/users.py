@@ -18,7 +18,6 @@ from raftq.base.security.records import AccessKeyRow, Account, QuotaRow, TokenRo
 from raftq.base.text.commands import joined
 from raftq.base.wire import operations as ops
 from raftq.client.administration.users import Quota
-from raftq.client.results import require_complete
 from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.backup.credentials import SavedUsers
 from raftq.copies.backup.manifest import Manifest
@@ -77,7 +76,7 @@ class UserRestore:
             return
         client = self._cluster.client
         quotas = await client.list_quotas()
-        queues = require_complete(await client.list_queues())
+        queues = await client.list_queues()
         if not any(each.state == "restoring" for each in queues):  # No restore is unfinished.
             names -= {each.creator for each in queues if each.state != "creating"}
         names -= {each.user for each in await self.left_out(now)}
@@ -107,7 +106,7 @@ class UserRestore:
             user = self._saved[name]
             for permission, queues in user.account.grants:
                 await client.grant(name, [permission], queues)
-            await client.set_quota(name, **(_limits(user.quota) if user.quota else {}))
+            await self._cluster.call(ops.SET_QUOTA(user=name, **(_limits(user.quota) if user.quota else {})))
             self.created.append(name)
 
     async def finish(self) -> list[str]:

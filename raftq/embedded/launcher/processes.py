@@ -85,7 +85,7 @@ class Processes:
         self._port = port
         self._groups = groups
         self._log_level = log_level
-        self._erasure_options = [] if erase_within is None else ["--erase-within", str(erase_within)]
+        self._erasure_options = [] if erase_within is None else ["--erase-within", f"{erase_within:f}s"]
         self._running: dict[str, subprocess.Popen[bytes]] = {}
         self._listening: set[str] = set()
         self._log_begin: dict[str, int] = {}

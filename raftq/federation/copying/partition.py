@@ -31,13 +31,14 @@ from raftq.base.batch import (
     read_header,
 )
 from raftq.base.limits import DELAY_MICROS_MAX
+from raftq.base.placement.partitioner import partition_for
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
 from raftq.client.partitions import Columns, PartitionWriter, StoredBatch, Stretch
 from raftq.client.producing.outgoing import full_at
 from raftq.client.reading.absent import NO_OFFSETS, AbsentOffsets
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.errors import Busy, OffsetOutOfRange
+from raftq.errors import Busy, InvalidArgument, OffsetOutOfRange
 from raftq.federation.copying.cancellations import Cancellations
 from raftq.federation.copying.continuity import Continuity, CopiedMessage, copy_at
 from raftq.federation.copying.duplicates import DuplicateFinder
@@ -291,6 +292,7 @@ class RepublishingCopy:
             self.position += gap
             columns = copied_columns(batch, appended, options, slice(first, last))
             self.check_expiry(columns.expire, appended)
+            self._check_keys(columns.keys or ())
             is_sqs = config.get("semantics") == self._from.config.get("semantics") == "sqs"
             if is_sqs and options.message_ttl_us:
                 columns = _with_age(columns, batch, appended, slice(first, last))
@@ -305,6 +307,18 @@ class RepublishingCopy:
             self._writer.write(self._schedule(columns), on_ack, gap=gap)
             self.position = copied.stop
             self.continuity.last = CopiedMessage.of(batch, last - 1, copied[-1])
+
+    def _check_keys(self, keys: Sequence[bytes | None]) -> None:
+        """Keep each key of an ordered target in one partition. An unordered source may have gained partitions."""
+        if self.target_queue.config.get("ordering") != "key" or "ordering" in self._from.config:
+            return
+        count = len(self.target_queue.groups)
+        if any(partition_for(key, count, self.partition) != self.partition for key in keys):
+            raise InvalidArgument(
+                f"partition {self.partition} of queue {self._from.name!r} has a key of another partition, as after "
+                f"it has gained partitions, so the ordered target {self.target_queue.name!r} would have that key in "
+                "two partitions; use a target without ordering, or `raftq replay`, which routes by key"
+            )
 
     def _note_copied(self, offsets: range, *, follows_gap: bool) -> None:
         if follows_gap:

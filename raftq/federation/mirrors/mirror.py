@@ -93,6 +93,22 @@ def unknown_hold(queue: str, problem: str, holds: list[HoldStatus]) -> InvalidAr
     )
 
 
+def _check_order(source: QueueInfo, target: QueueInfo) -> None:
+    """Refuse a target whose senders would put an ordered key into another partition than its copies are in.
+
+    A copy keeps its partition's number. An unordered target with fewer partitions is given the missing ones.
+    """
+    if len(target.groups) == len(source.groups):
+        return
+    has_more = len(target.groups) > len(source.groups)
+    if "ordering" in target.config or (has_more and "ordering" in source.config):
+        raise InvalidArgument(
+            f"the target {target.name!r} has {counted(len(target.groups), 'partition')} and its source has "
+            f"{len(source.groups)}, so a key's messages would be in two partitions, and out of order; "
+            "name a new --target-queue, or one with as many partitions"
+        )
+
+
 class Mirror:
     """Copies `queue` to `target_queue`. With `allow_gaps` it skips what retention has removed."""
 
@@ -132,7 +148,7 @@ class Mirror:
             QueueNotEmpty: The target holds messages from elsewhere.
             OffsetOutOfRange: Retention removed messages that were not copied yet, or the source has lost some
                 that were.
-            InvalidArgument: The mirror would close a loop.
+            InvalidArgument: The mirror would close a loop, or put an ordered key into two partitions.
         """
         while True:
             try:
@@ -476,6 +492,7 @@ class Mirror:
             raise InvalidArgument(
                 f"{name!r} has index_keys, so it needs as many partitions as its source; use a new target queue"
             )
+        _check_order(queue, other)
         return await grow(target, other, queue.config)
 
     async def _check_versions(self, queue: QueueInfo) -> None:

@@ -132,6 +132,8 @@ def _check_merge(source: Mapping[str, Any], target: Mapping[str, Any]) -> None:
     for option in _SAME_IN_A_MERGE:
         if source.get(option) != target.get(option):
             raise _LossError(f"the parts differ in {option}; choose another cluster")
+    if "ordering" in source and source.get("partitions") != target.get("partitions"):
+        raise _LossError("the parts differ in partitions, so a key would be in two of them; choose another cluster")
 
 
 class _PartitionCheck:

@@ -7,6 +7,7 @@ import asyncio
 from typing import Final
 
 from raftq import QueueStats
+from raftq.client.internal.requests import ControlRequests
 from raftq.client.internal.results import is_possibly_incomplete
 from raftq.errors import RaftqError
 from raftq.gateway.ui import pages
@@ -127,7 +128,7 @@ async def _schedules(visit: Visit, readable: list[QueueStats], census: JobCensus
     try:
         async with asyncio.timeout(_SCHEDULES_SECONDS):
             # Workers record their schedules in notes. A tick is the message of one scheduled run.
-            await search.read_notes(queues, await visit.client.list_queues())
+            await search.read_notes(queues, await ControlRequests(visit.client).known_queues())
             await search.read_newest_ticks(sorted(with_jobs & queues.keys()))
     except (TimeoutError, RaftqError):
         search.problems.append("not all schedules were read in time; try `raftq job schedules`")

@@ -13,7 +13,7 @@ from uuid import uuid4
 from raftq.base.endings import FILTERED
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.limits import MIB
-from raftq.base.text.parsing import parse_duration
+from raftq.base.text.units import parse_duration_with_unit
 from raftq.client.options import MessageOptions, only_partition
 from raftq.errors import InvalidArgument, JobNotFound
 from raftq.gateway.sqs.message_ids import message_id, original_id
@@ -232,7 +232,7 @@ async def send(visit: Visit, params: Params) -> str:
     body = params.get("body", "").replace("\r\n", "\n")  # Browsers submit every newline as CRLF.
     key, dedup_id = params.get("key", "").strip(), params.get("dedup_id", "").strip()
     attributes, delay = _attributes(params.get("attributes", "")), params.get("delay", "").strip()
-    seconds = parse_duration(delay, "the delay") if delay else None
+    seconds = parse_duration_with_unit(delay, "the delay") if delay else None
     if type_of(queue) == "native":
         options: MessageOptions = {"delay": seconds, "dedup_id": dedup_id or None, "acks": "quorum"}
         if priority := integer(params, "priority"):

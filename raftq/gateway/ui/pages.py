@@ -121,7 +121,7 @@ async def _all_stats(visit: Visit, status: Status) -> list[QueueStats] | None:
             stats[:] = many_queues.with_depths(sorted(stats, key=attrgetter("name")), stats)
     else:
         seconds = _STATS_SECONDS if lacks_leader(status) else None
-        stats = await _within(seconds, visit.client.queue_stats())
+        stats = await _within(seconds, ControlRequests(visit.client).known_stats())
     return stats and _without_lost_targets(visit, stats, stats)
 
 

@@ -11,6 +11,7 @@ from raftq.base.queue_options import BY_GROUP, GROUPS, OPTIONS, Kind, Option
 from raftq.base.reserved_names import SQS_LABEL_PREFIX
 from raftq.base.text.parsing import exact_duration, exact_size, parse_duration, parse_size
 from raftq.base.text.rates import exact_rate, parse_rate
+from raftq.base.text.units import OPTIONS_NEEDING_UNIT, parse_duration_with_unit
 from raftq.errors import InvalidArgument
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 
@@ -66,7 +67,8 @@ class QueueSetting(NamedTuple):
                 raise InvalidArgument(f"{self.label} needs a value")
             return None
         if self.kind == "duration":
-            if not isfinite(seconds := parse_duration(text, self.label)):
+            parse = parse_duration_with_unit if self.name in OPTIONS_NEEDING_UNIT else parse_duration
+            if not isfinite(seconds := parse(text, self.label)):
                 raise InvalidArgument(f"{self.label} must be a finite duration")
             return seconds
         if self.kind == "rate":

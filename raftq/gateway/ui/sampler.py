@@ -14,6 +14,7 @@ from typing import IO, Final
 
 from raftq import QueueStats
 from raftq.base.observability.logs import logger
+from raftq.client.internal.requests import ControlRequests
 from raftq.errors import RaftqError
 from raftq.gateway.clients import GatewayClients
 from raftq.gateway.ui import many_queues
@@ -72,7 +73,7 @@ class StatsSampler:
                 if count > many_queues.FETCHED_MAX:
                     queues = await many_queues.fetch(client, {"in_use": True})
                 else:
-                    queues = await client.queue_stats()
+                    queues = await ControlRequests(client).known_stats()
         try:
             await asyncio.to_thread(self._samples.add, time.time(), queues)
         except sqlite3.Error as error:

@@ -23,9 +23,9 @@ from raftq.base.endings import FORMER_DEAD_LETTERS
 from raftq.client import tracing
 from raftq.client.internal.message_walk import MessageWalker, WalkedMessage
 from raftq.client.internal.messages import BaseMessage
-from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.requests import BaseClient, ControlRequests
 from raftq.client.internal.results import require_complete
-from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound
+from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueExists, QueueNotFound
 from raftq.jobs.calls.borrowed_keys import borrow_key, names_with_keys
 from raftq.jobs.calls.decoding import decode_record
 from raftq.jobs.calls.format import Call, call_id
@@ -130,6 +130,8 @@ class JobLog(Generic[Record]):
                 encrypted=await self._needs_encryption(queue),
                 exist_ok=True,
             )
+        except QueueExists:  # Another process has just created it. The callers check what they need of it.
+            return await self.client.get_queue(self.name)
         except AccessDenied as error:
             raise await self.creation_denied(queue) from error
 
@@ -216,7 +218,7 @@ def call_digest(text: str) -> str:
 
 async def find_application(client: BaseClient[Any], queue: str) -> ApplicationInfo:
     """Find the application that a queue belongs to. Raises: RaftqError."""
-    listed = await client.list_queues()
+    listed = await ControlRequests(client).known_queues()
     queues = by_name(listed)
     if queue not in queues:
         require_complete(listed)  # Its label may name another application than the logs suggest.

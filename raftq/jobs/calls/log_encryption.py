@@ -15,7 +15,6 @@ from collections.abc import Collection, Iterable
 from typing import Any, Final
 
 from raftq import QueueClient, QueueSummary
-from raftq.client.internal.results import require_complete
 from raftq.jobs.calls.log_names import APPLICATION_LOGS, FLOWS_QUEUE, JOURNAL_LOG
 from raftq.jobs.calls.ownership import QueuesByName, belongs_to, by_name, labeled_prefix
 
@@ -47,5 +46,5 @@ def _is_own(prefix: str, queue: str, queues: QueuesByName) -> bool:
 
 async def must_encrypt(client: QueueClient[Any], *, prefix: str, log: str, sources: Collection[str]) -> bool:
     """Apply `has_encrypted_sibling` to the cluster. Raises: RaftqError."""
-    queues = require_complete(await client.list_queues())
+    queues = await client.list_queues()
     return has_encrypted_sibling(queues, prefix=prefix, log=log, sources=sources)

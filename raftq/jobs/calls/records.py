@@ -13,7 +13,7 @@ import msgspec
 from raftq import MessageStatus, QueueSummary
 from raftq.base.security.permissions import User
 from raftq.base.task_groups import together
-from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.requests import BaseClient, ControlRequests
 from raftq.errors import InvalidArgument, JobNotFound, QueueNotFound, RaftqError
 from raftq.jobs.calls.decoding import abridged, decode_record
 from raftq.jobs.calls.ids import JobId
@@ -174,7 +174,7 @@ class ResultLogs:
 
     async def listed_queues(self) -> list[QueueSummary]:
         if self._listed is None:
-            self._listed = await self._client.list_queues()
+            self._listed = await ControlRequests(self._client).known_queues()
             self._queues = by_name(self._listed)
         return self._listed
 

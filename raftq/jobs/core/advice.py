@@ -88,5 +88,5 @@ def _flag_value(name: str, value: Any) -> str:
     if value is None:
         return allowed.default if allowed.kind in {"choice", "queue"} else "0"
     if allowed.kind == "duration":
-        return f"{value:.6f}".rstrip("0").removesuffix(".")
+        return f"{value:.6f}".rstrip("0").removesuffix(".") + "s"
     return str(value)

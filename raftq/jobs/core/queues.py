@@ -327,11 +327,7 @@ async def provide_log(
         return found
     is_needed = await must_encrypt(client, prefix=prefix, log=log, sources=sources)
     options = new_log(has_encrypted_sibling=is_needed)
-    try:
-        return await _create_queue(client, prefix + log, options, awaits_deletion=True)
-    except QueueExists:
-        # A process without the key has just created it, and it still serves plain tasks.
-        return await client.get_queue(prefix + log)
+    return await _create_queue(client, prefix + log, options, awaits_deletion=True)
 
 
 async def _find_queue(client: QueueClient[Any], name: str, *, awaits_deletion: bool) -> QueueSummary | None:
@@ -348,7 +344,13 @@ async def _create_queue(
     if target := options.get("dead_letter_queue"):
         inherited: dict[str, Any] = {each: options[each] for each in _INHERITED if each in options}
         await provide_queue(client, target, inherited, awaits_deletion=awaits_deletion)
-    return await client.create_queue(name, exist_ok=True, **options)
+    try:
+        return await client.create_queue(name, exist_ok=True, **options)
+    except QueueExists:
+        # A process with other tasks or keys has just created it. The callers check it like one that they find.
+        if found := await _find_queue(client, name, awaits_deletion=awaits_deletion):
+            return found
+        raise
 
 
 def deserves_second_try(error: RaftqError) -> bool:

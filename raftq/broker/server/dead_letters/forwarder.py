@@ -18,8 +18,8 @@ Invariants:
 3. A dead letter that cannot be forwarded can still be redriven. The first retry is immediate and
    sends one message, which may still fit; later ones back off. The queue's description says why.
 4. Partition p forwards to partition p modulo the target's partition count, which keeps the order
-   per key. While that partition's group has no quorum, keyless dead letters go to the next
-   available partition, and the others wait.
+   per key. In a target that orders or indexes keys, a key goes to its own partition. While that
+   partition's group has no quorum, keyless dead letters go to the next available one, and the others wait.
 5. Each batch needs the current rights and quota of the user who set up forwarding, or it waits.
 6. The leader tells each SQS queue whether its dead-letter queue exists (`queue.consuming.receive_limit`).
 7. The source partition's move to another group is like a change of leader: the batch in flight (the
@@ -296,8 +296,9 @@ class _SubscriptionForwarder:
         self._access.check(self._source_queue(), found.to)
         target = self._context.metadata.queue(found.to)
         usual = Partition(self._source[1] % len(target.groups))
-        by_key = len(target.groups) if target.config.get("index_keys") else 1
-        if by_key > 1:  # A key's messages and its version are in the partition of the key.
+        places_by_key = target.config.get("index_keys") or target.config.get("ordering") == "key"
+        by_key = len(target.groups) if places_by_key else 1
+        if by_key > 1:  # A key's order and its version hold only within the partition of the key.
             for first in self._next_letters(keyless_only=False, max_messages=1, max_bytes=0):
                 usual = partition_for(first["key"], by_key, usual)
         dead = self._health.dead(target.groups[usual])  # Set if that group has no quorum.

@@ -11,7 +11,6 @@ from raftq.archive.repository import ArchiveRepository
 from raftq.base.limits import OFFSET_MAX
 from raftq.base.task_groups import together
 from raftq.client.partitions import PartitionClient
-from raftq.client.results import require_complete
 from raftq.copies.stores.opening import is_s3, open_s3
 from raftq.errors import InvalidArgument
 from raftq.spark.backups.location import BackupLocation, find_backup
@@ -96,7 +95,7 @@ async def _open_cluster(
     client: PartitionClient, connection: Connection, names: Sequence[str], failures: Failures | None
 ) -> Recording:
     cluster, queues, splits = await client.cluster_id(), {}, []
-    for name in sorted(set(names) or {each.name for each in require_complete(await client.list_queues())}):
+    for name in sorted(set(names) or {each.name for each in await client.list_queues()}):
         with isolated(name, failures):  # It records the queue's error in `failures`, if given.
             info = await client.queue_info(name)
             partitions = range(len(info.groups))

@@ -303,9 +303,11 @@ class _ReplayPublisher:
             return
         name, partition = source
         partitions = len(self._target.queues[name].groups)
-        is_indexed = self._target.queues[name].config.get("index_keys")
+        config, recorded = self._target.queues[name].config, self._recording.queues[name]
+        # An unordered source that has gained partitions has a key in two of them.
+        gains_order = config.get("ordering") == "key" and "ordering" not in recorded.config
         self._played.bytes += int(np.ptp(blocks.boundaries(block["body"])))
-        if partitions == self._recording.queues[name].partitions and not is_indexed:
+        if partitions == recorded.partitions and not config.get("index_keys") and not gains_order:
             await self._publish(source, partition, block, schedule)
         else:
             routed = blocks.route(block, partitions, partition)
