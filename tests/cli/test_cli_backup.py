@@ -83,6 +83,12 @@ def test_a_backup_that_lacks_a_queue_is_not_called_intact(tmp_path, run, complet
     assert "lacks the messages of standby" in result.stderr
 
 
+def test_a_list_that_leaves_out_a_damaged_backup_fails(tmp_path, run):
+    DirectoryStore(tmp_path).write("backups/20300101T000000.000000Z", b"damaged")
+    result = run("backup", "list", tmp_path)
+    assert (result.exit_code, "20300101T000000.000000Z" in result.stderr) == (1, True)
+
+
 def test_a_directory_without_a_manifest_has_no_backup(tmp_path, run, objects):
     assert objects("backup", "list", tmp_path) == []
     for command in ("verify",), ("restore",), ("prune", "--keep", 1):

@@ -30,8 +30,7 @@ def test_rules_name_existing_options():
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        ("send q a -k 1 --key 2", "--key is given 2 times; only the last is used"),
-        ("send q a -H n=1 -H n=2 -H m=1", "--header n is given 2 times; only the last is used"),
+        ("send q a --ttl 1h --ttl 2h", "--ttl is given 2 times; only the last is used"),
         ("receive q --ack --no-ack", "--ack is given 2 times; only the last is used"),
         ("send q a --raw", "--raw is ignored with BODIES"),
         ("send q --file - --raw", "--raw is ignored with --file but no --lines"),
@@ -48,6 +47,24 @@ def test_rules_name_existing_options():
 def test_an_unused_option_is_named(client, run, line, expected):
     found = warnings(run(*line.split()))
     assert [text[: len(expected or "")] for text in found] == ([expected] if expected else [])
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("send q a -k 1 --key 2", "--key is given 2 times"),
+        ("send q --file - --file -", "--file is given 2 times"),
+        ("send q a -H m=1 -H n=1 -H n=2", "--header n is given 2 times"),
+        ("queue update q --label a=1 --label a=2", "--label a is given 2 times"),
+        ("dead redrive q -s billing -s default", "--subscription is given 2 times"),
+        ("job cancel --queue q --task a --task b", "--task is given 2 times"),
+        ("audit absent --complete", "--complete needs --ledger"),
+    ],
+)
+def test_a_command_that_would_do_part_of_its_work_is_refused(run, line, expected):
+    result = run(*line.split(), env={"RAFTQ_URL": "raftq://127.0.0.1:1"})
+    assert result.exit_code == 2
+    assert expected in result.stderr
 
 
 def test_a_variable_is_not_an_argument(run, tmp_path):

@@ -97,18 +97,16 @@ def test_the_documented_lines_are_sent(queue):
     assert send(lines, "--from-json").stderr == f"sent 2 messages to {name}\n"
 
 
-def test_unknown_fields_are_named_once(queue):
+@pytest.mark.parametrize(
+    ("field", "advice"),
+    [("dealy", "did you mean 'delay'?"), ("partition", "put it in body or headers"), ("\x1b[2J", "put it in body")],
+)
+def test_a_line_with_an_unknown_field_is_refused(queue, library, field, advice):
     name, send = queue()
-    lines = json_lines({"body": "a"}, *[{"body": "a", "dealy": 5, "partition": 1, "\x1b[2J": 1}] * 2)
-    assert send(lines, "--from-json").stderr.splitlines() == [
-        "warning: the unknown field 'dealy' is ignored, first on line 2; did you mean 'delay'?",
-        "warning: the unknown field 'partition' is ignored, first on line 2; put it in body or headers",
-        "warning: the unknown field '\\x1b[2J' is ignored, first on line 2; put it in body or headers",
-        f"sent 3 messages to {name}",
-    ]
-    many = json_lines(*({"body": "a", f"f{n}": 1} for n in range(99)))
-    warnings = send(many, "--from-json", "--json").stderr.splitlines()
-    assert json.loads(warnings[-1]) == {"warning": "more unknown fields are ignored, from line 21 on"}
+    result = send(json_lines({"body": "a", field: None}, {"body": "b", field: 5}, {"body": "c"}), "--from-json")
+    assert result.exit_code == 1
+    assert f"line 2 is not a message (it has the unknown field {field!r}; {advice}" in result.stderr
+    assert [each.body for each in stored(library, name)] == [b"a"]
 
 
 def test_the_command_line_overrides_fields_and_says_so(queue, library):
@@ -165,7 +163,7 @@ def assert_resumes(library, name, send, make, bad, *arguments, encode=bytes):
         (b"{oops", "invalid JSON at column 2"),
         (b"[{}]", "it is an array"),
         (b'{"body": 1}', "body must be a string, an object or an array, not a number"),
-        (b'{"text": "a"}', "its body is missing"),
+        (b'{"key": "a"}', "its body is missing"),
         (b'{"body": {"a": NaN}}', "JSON has no NaN"),
         (b'{"body": "a", "body": "b"}', "both 'body' and 'body'"),
         (b'{"body": "a", "key": "k", "Key": "l"}', "both 'key' and 'Key'"),

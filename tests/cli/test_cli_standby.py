@@ -229,7 +229,7 @@ def test_contradictory_options_are_refused(run, arguments):
 
 
 @pytest.mark.cluster
-def test_a_resend_says_how_to_keep_the_dead_letters(tmp_path, run, monkeypatch):
+def test_a_resend_fails_while_only_the_source_has_dead_letters(tmp_path, run, monkeypatch):
     async def resend(*_, **__):
         return [ResentQueue("q", resent=1, dead=2)]
 
@@ -240,5 +240,5 @@ def test_a_resend_says_how_to_keep_the_dead_letters(tmp_path, run, monkeypatch):
 
     monkeypatch.setattr("raftq.copies.standby.resending.resend", resend)
     result = asyncio.run(main())
-    assert result.exit_code == 0
+    assert result.exit_code == 1
     assert "q has 2 dead letters that only the source has" in " ".join(result.stderr.split())

@@ -179,6 +179,8 @@ def create(
 def list_backups(destination: Destination, as_json: JsonOption = False) -> None:
     """List the complete backups, oldest first. With --json, one line per backup.
 
+    Exit status: 1 if a backup is left out, because its manifest is damaged.
+
     ```
     raftq backup list /backups/raftq
     raftq backup list /backups/raftq --json | jq .queues
@@ -186,7 +188,8 @@ def list_backups(destination: Destination, as_json: JsonOption = False) -> None:
     """
     repository = _repository(destination, as_json=as_json)
     found = []
-    for name in repository.backups():
+    names = repository.backups()
+    for name in names:
         try:
             found.append(_facts(repository.manifest(name)))
         except Corrupted as error:
@@ -199,6 +202,8 @@ def list_backups(destination: Destination, as_json: JsonOption = False) -> None:
         print_table(("backup", "time", "queues", "size"), rows)
     else:
         print_text(f"{destination} has no complete backup")
+    if len(found) < len(names):
+        raise typer.Exit(1)
 
 
 @app.command()

@@ -1,6 +1,7 @@
 """Warns about what a command is given but does not use: piped input, and options without effect.
 
-These are warnings, not usage errors, so that existing scripts keep working.
+These are warnings, because the command still does all that it was asked to. A repeated option is a usage error if
+it names data, or what to act on: with only the last value, a command would do part of its work and exit with 0.
 """
 
 import fcntl
@@ -9,15 +10,36 @@ import struct
 import sys
 import termios
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
+
+import typer
 
 from raftq.cli.framework.output import print_warning, wants_json
 
 STDIN_NAMES: Final = frozenset({"-", "/dev/stdin", "/dev/fd/0", "/proc/self/fd/0"})
 
 _REPEATED: Final = "raftq.repeated"
+_SUBJECTS: Final = frozenset(
+    [
+        "--cluster",
+        "--file",
+        "--group",
+        "--key",
+        "--offset",
+        "--owner",
+        "--partition",
+        "--queue",
+        "--reason",
+        "--schedule",
+        "--state",
+        "--subscription",
+        "--task",
+        "--user",
+    ]
+)
+"""The options that name data, or what to act on. Any other is a setting, which a wrapper's caller may override."""
 
 
 class NoEffect(NamedTuple):
@@ -50,7 +72,6 @@ RULES: Final[dict[str, tuple[NoEffect, ...]]] = {
     "federation move": (NoEffect("--from --redrive", having="--cancel"),),
     "mirror": (NoEffect("--master", unless="--audit"), NoEffect("--metrics --allow-gaps", having="--audit --remove")),
     "log inspect": (NoEffect("--from --limit", unless="--entries"),),
-    "audit": (NoEffect("--complete", unless="--ledger"),),
     "analyze": (NoEffect("--url", having="SOURCE"),),
     "export": (NoEffect("--url", having="SOURCE"),),
     "usage": (NoEffect("--url", having="SOURCE"),),
@@ -88,7 +109,7 @@ def flags(command: Any) -> dict[str, Any]:
 
 @contextmanager
 def warnings(context: Any) -> Iterator[None]:
-    """Warn about what the command that runs in this block ignores."""
+    """Warn about what the command that runs in this block ignores. Raises: typer.BadParameter."""
     name = _name(context)
 
     def warn(text: str) -> None:
@@ -102,9 +123,14 @@ def warnings(context: Any) -> Iterator[None]:
     counts = context.meta[_REPEATED]
     given = {flag: each for flag, each in flags(context.command).items() if _is_given(context, each)}
     for flag, each in given.items():
-        if each.param_type_name == "option":
-            for text in _repetitions(flag, each, counts[each], context.params.get(each.name)):
-                warn(text)
+        if each.param_type_name != "option":
+            continue
+        if each.multiple:
+            _refuse_repeated_names(flag, context.params[each.name])
+        elif counts[each] > 1 and flag in _SUBJECTS:
+            raise typer.BadParameter(f"{flag} is given {counts[each]} times; run the command once for each")
+        elif counts[each] > 1 and (not each.is_flag or each.secondary_opts):
+            warn(f"{flag} is given {counts[each]} times; only the last is used")
     for text in _without_effect(RULES.get(name, ()), set(given)):
         warn(text)
     is_checked = _reads_stdin(name, context.params) or check_stdin()
@@ -124,14 +150,11 @@ def is_on_command_line(context: Any, name: str) -> bool:
     return source is not None and source.name == "COMMANDLINE"
 
 
-def _repetitions(flag: str, option: Any, count: int, value: Any) -> Iterator[str]:
-    if option.multiple:
-        if flag in {"--header", "--label"}:
-            names = Counter(text.partition("=")[0] for text in value)
-            for name in (name for name, times in names.items() if times > 1):
-                yield f"{flag} {name} is given {names[name]} times; only the last is used"
-    elif count > 1 and (not option.is_flag or option.secondary_opts):
-        yield f"{flag} is given {count} times; only the last is used"
+def _refuse_repeated_names(flag: str, values: Iterable[str]) -> None:
+    if flag in {"--header", "--label"}:
+        [(name, times)] = Counter(text.partition("=")[0] for text in values).most_common(1)
+        if times > 1:
+            raise typer.BadParameter(f"{flag} {name} is given {times} times, and can have only one value")
 
 
 def _without_effect(rules: tuple[NoEffect, ...], given: set[str]) -> Iterator[str]:

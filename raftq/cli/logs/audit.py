@@ -153,6 +153,8 @@ def audit(
         url = url or os.environ.get("RAFTQ_URL")
     if bool(directories) == bool(url):
         raise typer.BadParameter("give either data directories (DIR) or --url")
+    if complete and not ledger:
+        raise typer.BadParameter("--complete needs --ledger; without one, no message can be found to be extra")
     is_archive = find_archive(directories or ()) is not None
     write_html = _html_writer(html) if html else None
     try:

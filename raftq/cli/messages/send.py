@@ -19,7 +19,6 @@ from raftq.cli.framework.declared import optional, takes
 from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, FILE, JsonOption, QueueArgument, ServerOptions
 from raftq.cli.framework.output import print_note, print_warning, printing_client_warnings
 from raftq.cli.messages.send_input import InputChunk, read_lines, read_messages, read_whole
-from raftq.cli.messages.send_json import MessageParser
 from raftq.cli.messages.send_progress import InputSender, SendProgress
 from raftq.client.client import AsyncClient
 from raftq.client.options import read_options
@@ -138,8 +137,7 @@ def send(
 
     with nullcontext() if bodies else _open(file) as stream, progress.reporting():
         if from_json:
-            parser = MessageParser(partial(print_warning, as_json=as_json))
-            given = read_messages(stream, parser, first_line=first_line)
+            given = read_messages(stream, first_line=first_line)
         elif is_lines:
             is_message = bool if skip_empty else None
             given = read_lines(stream, raw=raw, first_line=first_line, is_message=is_message)

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, cast
 
 from raftq.base.limits import MAX_BATCH_BYTES, MAX_MESSAGE_BYTES
 from raftq.base.text.parsing import encoding_of
-from raftq.cli.messages.send_json import MessageParser
+from raftq.cli.messages.send_json import parse_message
 from raftq.errors import InvalidArgument, MessageTooLarge
 
 READ_BYTES = 256 * 1024
@@ -82,7 +82,7 @@ async def read_lines(
         ordinal += len(lines)
 
 
-async def read_messages(stream: Any, parser: MessageParser, *, first_line: int = 1) -> AsyncIterator[InputChunk]:
+async def read_messages(stream: Any, *, first_line: int = 1) -> AsyncIterator[InputChunk]:
     """Like `read_lines`, for messages as JSON. Blank lines are skipped."""
 
     def has_text(line: bytes) -> bytes:
@@ -93,7 +93,7 @@ async def read_messages(stream: Any, parser: MessageParser, *, first_line: int =
         messages = []
         for line, number in zip(chunk.messages, chunk.numbers, strict=True):
             try:
-                messages.append(parser.parse(line, number))
+                messages.append(parse_message(line, number))
             except InvalidArgument:
                 yield InputChunk(messages, chunk.numbers[: len(messages)], chunk.ordinal, number)
                 raise

@@ -1,9 +1,8 @@
-"""Parses the lines of `raftq send --from-json`. Every field is honored, refused or warned about."""
+"""Parses the lines of `raftq send --from-json`. Every field is honored or refused."""
 
 import base64
 import codecs
 import json
-from collections.abc import Callable
 from difflib import get_close_matches
 from typing import Any, Final, NamedTuple, NoReturn
 
@@ -12,8 +11,6 @@ import msgspec
 from raftq.base.batch import HeaderValue
 from raftq.base.text.parsing import parse_timestamp
 from raftq.errors import InvalidArgument
-
-WARNINGS_MAX: Final = 20
 
 _OPTIONS: Final = ("delay", "deliver_at", "ttl", "priority", "dedup_id", "timestamp", "acks")
 _FIELDS: Final = ("body", "body_base64", "key", "key_base64", "headers", *_OPTIONS)
@@ -46,52 +43,43 @@ _DECODER: Final = json.JSONDecoder(object_pairs_hook=_JsonObject, parse_constant
 _AS_WRITTEN: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 
 
-class MessageParser:
-    """Turns lines into messages, and calls `warn` once for each field that it ignores."""
+def parse_message(line: bytes, number: int) -> JsonMessage:
+    """Parse the input line with this `number` into a message.
 
-    def __init__(self, warn: Callable[[str], None]) -> None:
-        self._warn = warn
-        self._ignored: set[str] = set()
+    Raises: InvalidArgument, which gives the line number.
+    """
+    # Concatenated files have a byte order mark at the start of each.
+    line = line.removeprefix(codecs.BOM_UTF8)
+    try:
+        return _message(line, _fields(_decode(line)))
+    except (ValueError, RecursionError) as error:
+        raise InvalidArgument(f"line {number} is not a message ({error})") from error
 
-    def parse(self, line: bytes, number: int) -> JsonMessage:
-        """Parse the input line with this `number` into a message.
 
-        Raises: InvalidArgument, which gives the line number.
-        """
-        # Concatenated files have a byte order mark at the start of each.
-        line = line.removeprefix(codecs.BOM_UTF8)
-        try:
-            return _message(line, self._fields(_decode(line), number))
-        except (ValueError, RecursionError) as error:
-            raise InvalidArgument(f"line {number} is not a message ({error})") from error
+def _fields(members: _JsonObject) -> dict[str, tuple[str, Any]]:
+    """Map each field's canonical name to its name as written and its value. Nulls are left out.
 
-    def _fields(self, members: _JsonObject, number: int) -> dict[str, tuple[str, Any]]:
-        """Map each field's canonical name to its name as written and its value. Nulls are left out."""
-        names = {name for name, _ in members}
-        is_received = "offset" in names or "delivery_count" in names
-        fields: dict[str, tuple[str, Any]] = {}
-        for name, value in members:
-            if is_received and name in _RECEIVED:
-                continue
-            known = _NAMES.get(name) or _NAMES.get(_fold(name))
-            if known is None:
-                self._ignore(name, number)
-            elif value is not None:
-                if known in fields:
-                    raise ValueError(f"it has both {fields[known][0]!r:.80} and {name!r:.80}")
-                fields[known] = name, value
-        return fields
+    An unknown field is refused: its data would be lost, and a misspelled `delay` would deliver at once.
+    """
+    names = {name for name, _ in members}
+    is_received = "offset" in names or "delivery_count" in names
+    fields: dict[str, tuple[str, Any]] = {}
+    for name, value in members:
+        if value is None or (is_received and name in _RECEIVED):
+            continue
+        known = _NAMES.get(name) or _NAMES.get(_fold(name))
+        if known is None:
+            raise ValueError(f"it has the unknown field {name!r:.80}; {_advice_for(name)}")
+        if known in fields:
+            raise ValueError(f"it has both {fields[known][0]!r:.80} and {name!r:.80}")
+        fields[known] = name, value
+    return fields
 
-    def _ignore(self, name: str, number: int) -> None:
-        if name in self._ignored or len(self._ignored) > WARNINGS_MAX:
-            return
-        self._ignored.add(name)
-        if len(self._ignored) > WARNINGS_MAX:
-            self._warn(f"more unknown fields are ignored, from line {number} on")
-            return
-        close = get_close_matches(_fold(name[:80]), _NAMES, 1, cutoff=0.7)
-        advice = f"did you mean {_NAMES[close[0]]!r}?" if close else "put it in body or headers"
-        self._warn(f"the unknown field {name!r:.80} is ignored, first on line {number}; {advice}")
+
+def _advice_for(unknown: str) -> str:
+    if close := get_close_matches(_fold(unknown[:80]), _NAMES, 1, cutoff=0.7):
+        return f"did you mean {_NAMES[close[0]]!r}?"
+    return "put it in body or headers, or to send each line as it is, leave out --from-json"
 
 
 def _fold(name: str) -> str:

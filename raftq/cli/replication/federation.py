@@ -67,6 +67,7 @@ def add(
     """Register a cluster and pin its id, or change its URL. Credentials are never stored.
 
     If the registry has had shards, this also adopts the queues of a cluster that was given up.
+    It exits with 1 if queues may be left to adopt; repeat it then.
 
     ```
     raftq federation add east raftq://east-1:7400,east-2:7400 --url raftq://home:7400
@@ -79,6 +80,8 @@ def add(
         _print_adoption(found[0])
     if parse_url(cluster_url).user and not as_json:
         print_note(f"the credentials were not stored; other commands read {LOGINS_VARIABLE}")
+    if found[0]["incomplete"]:
+        raise typer.Exit(1)
 
 
 def _print_adoption(adoption: Adoption) -> None:
@@ -179,6 +182,7 @@ def add_shard(
     """Let a member hold a share of the registry. The first one takes all from the home cluster.
 
     If the command is interrupted, the clusters finish the change by themselves.
+    It exits with 1 if queues may be left to adopt; repeat it then.
 
     ```
     raftq federation shard add east
@@ -196,6 +200,8 @@ def add_shard(
     if not as_json:
         _print_adoption(found[0])
         _print_shards(shards)
+    if found[0]["incomplete"]:
+        raise typer.Exit(1)
 
 
 @shard.command("remove")

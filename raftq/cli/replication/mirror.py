@@ -119,6 +119,7 @@ def mirror(
 
     With --resend, the source is the old primary of such promoted queues. They get the messages that
     they lack and that are still to be delivered, each at its time. It ends then, and is safe to repeat.
+    It exits with 1 while the old primary has dead letters that they lack.
 
     ```
     raftq mirror orders --from raftq://east:7400 --to raftq://west:7400
@@ -237,10 +238,11 @@ async def _resend(
         if each.dead:
             print_warning(
                 f"{each.name} has {counted(each.dead, 'dead letter')} that only the source has; to "
-                "resend them, redrive them there, and repeat this command",
+                "go on, redrive or purge them there, and repeat this command",
                 as_json=as_json,
             )
-    if any(each.problem for each in results):
+    # After a success the runbook deletes the old queues, with their dead letters.
+    if any(each.problem or each.dead for each in results):
         raise typer.Exit(1)
 
 
