@@ -15,7 +15,7 @@ def check_prunes_are_announced(run, objects, monkeypatch, destination):
     before = dict(open_store(destination).walk())
     [preview] = objects("archive", destination, "--keep-for", "1ms", "--dry-run")
     assert preview["pruned"] == preview["intervals"] > 0
-    assert "90 is in seconds" in run("archive", destination, "--keep-for", 90, "--dry-run").stderr
+    assert "90 needs a unit" in run("archive", destination, "--keep-for", 90, "--yes").stderr
     monkeypatch.setattr(archive_command, "can_ask", lambda: True)
     refused = run("archive", destination, "--keep-for", "1ms", input="n\n")
     assert (refused.exit_code, "not confirmed" in refused.stderr) == (1, True)

@@ -199,7 +199,7 @@ def test_a_generator_that_dies_gives_an_error_and_no_report(node, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "load", ["--backlog 10000000000", "--rate 1000000000 --retain log", "--rate 1000000000 --delay 5"]
+    "load", ["--backlog 10000000000", "--rate 1000000000 --retain log", "--rate 1000000000 --delay 5s"]
 )
 def test_a_backlog_that_no_disk_holds_is_refused(run, load):
     result = run("bench", "load", *load.split(), "--message-size", "1MiB")

@@ -27,20 +27,17 @@ def test_depths_are_listed(tmp_path, run, objects, monkeypatch, fetched_max):
 
 
 @pytest.mark.cluster
-def test_lists_from_unconfirmed_metadata_are_marked(tmp_path, run, objects, monkeypatch):
+def test_lists_from_unconfirmed_metadata_are_refused(tmp_path, run, monkeypatch):
     async def unconfirmed(*_):
         return {"unconfirmed": True}
 
     with Cluster(1, data=tmp_path) as cluster, cluster.client() as client:
         client.create_queue("jobs")
-        assert "possibly_incomplete" not in objects("queue", "list", "--url", cluster.url)[0]
         monkeypatch.setattr(ServerCall, "catch_up", unconfirmed)
         for command in ("queue", "list"), ("top",), ("job", "list"), ("job", "schedules"):
-            result = run(*command, "--url", cluster.url)
-            assert "possibly incomplete" in result.stdout + result.stderr
-        for command in ("queue", "list"), ("top",):
-            [row] = objects(*command, "--url", cluster.url)
-            assert row["possibly_incomplete"]
+            result = run(*command, "--url", cluster.url, "--timeout", "0.3")
+            assert (result.exit_code, result.stdout) == (1, "")
+            assert "possibly incomplete" in result.stderr
 
 
 def test_a_consumed_log_shows_its_size_and_lag(tmp_path, run, objects):
@@ -106,3 +103,17 @@ def test_only_what_was_reported_counts_as_known(monkeypatch, replies, shown):
     queues = [QueueSummary(f"q{number}", number, {}, 2, state) for number, state in states]
     found = asyncio.run(depths.fetch(Pages(*replies), queues, 30))
     assert " ".join(map(str, found)) == shown
+
+
+@pytest.mark.cluster
+def test_all_dead_letters_are_listed_unless_a_limit_is_given(tmp_path, objects):
+    with Cluster(1, data=tmp_path) as cluster, cluster.client() as client:
+        client.create_queue("jobs", partitions=3)
+        keys = [b"%d" % number for number in range(2_300)]
+        client.send_many("jobs", keys, keys=keys)
+        while messages := client.receive("jobs", max_messages=1_000):
+            client.nack(messages, reject=True)
+        assert sorted(each.body for each in client.dead_letters("jobs")) == sorted(keys)
+        assert len(client.dead_letters("jobs", limit=1_200)) == 1_200
+        assert len(objects("dead", "list", "jobs", "--url", cluster.url)) == 2_300
+        assert len(objects("dead", "list", "jobs", "-n", "7", "--url", cluster.url)) == 7

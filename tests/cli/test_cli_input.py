@@ -10,6 +10,7 @@ from cli_fakes import make_messages
 
 from raftq.base.limits import MAX_MESSAGE_BYTES
 from raftq.base.text.parsing import parse_duration, parse_path, parse_size, parse_timestamp
+from raftq.cli.framework.options import read_start
 from raftq.cli.framework.output import print_body
 from raftq.cli.servers.node_settings import load_settings
 from raftq.client.options import read_queue_options
@@ -54,11 +55,61 @@ def test_timestamps():
         assert parse_timestamp(text) == datetime(2030, 12, 24, 18, tzinfo=UTC)
 
 
-@pytest.mark.parametrize("text", ["20301224", "1800", "203012241800", "1924365600000", "1/2/2030"])
+@pytest.mark.parametrize(
+    "text", ["47841", "47841.5", "-60", "20301224", "1800", "203012241800", "1924365600000", "1/2/2030"]
+)
 def test_an_ambiguous_timestamp_sends_nothing(client, run, text):
     result = run("send", "orders", "a", "--at", text)
     assert (result.exit_code, client.calls) == (1, [])
     assert "ambiguous" in result.stderr
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "send q a --delay 5",
+        "send q a --ttl 60000",
+        "queue create q --message-ttl 7",
+        "queue create q --delay 0.5",
+        "queue update q --audit-retention 30",
+        "queue update q --dedup-window 1e3",
+        "federation create q --message-ttl 7",
+        "queue subscribe q s --expires-after 7",
+        "dev --erase-within 30",
+        "node --erase-within 30",
+    ],
+)
+def test_a_duration_that_deletes_or_delivers_needs_a_unit(client, run, line):
+    result = run(*line.split())
+    assert (result.exit_code, client.calls) == (2, [])
+    assert "needs a unit" in " ".join(result.stderr.replace("│", "").split())
+
+
+def test_zero_and_a_flag_that_names_its_unit_need_none(client, run):
+    run("queue", "update", "q", "--message-ttl", "0", "--retain-seconds", "60")
+    assert client.calls[0][2] == {"message_ttl": 0, "retain_seconds": 60}
+
+
+def test_a_settings_file_gives_the_unit_of_erase_within(tmp_path):
+    assert settings(tmp_path, 'erase-within = "30d"').erase_within == "30d"
+    with pytest.raises(InvalidArgument, match="erase_within 30 needs a unit"):
+        settings(tmp_path, "erase-within = 30")
+
+
+@pytest.mark.parametrize(
+    "command", ["tail q -p 0 --start", "queue subscribe q s --start", "queue delete-key q k --before"]
+)
+@pytest.mark.parametrize("number", ["1924365600", "1924365600000"])
+def test_an_offset_that_could_be_a_time_is_refused(client, run, command, number):
+    result = run(*command.split(), number)
+    assert (bool(result.exit_code), client.calls) == (True, [])
+    assert f"offset:{number}" in result.stderr
+
+
+def test_a_large_start_says_what_it_is():
+    assert read_start("999999999") == 999_999_999
+    assert read_start("offset:1924365600") == 1_924_365_600
+    assert read_start("1924365600.0") == datetime(2030, 12, 24, 18, tzinfo=UTC)
 
 
 def test_queue_options(client, run):

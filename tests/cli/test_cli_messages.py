@@ -175,7 +175,7 @@ def test_tail_goes_on_where_its_cursor_is(client, run):
 
 def test_a_message_is_sent_with_all_that_was_asked_for(client, run):
     result = run(
-        *("send", "orders", "x", "--at", "2030-12-24T17:00Z", "--ttl", "60", "--priority", "3"), *("--dedup-id", "one")
+        *("send", "orders", "x", "--at", "2030-12-24T17:00Z", "--ttl", "1m", "--priority", "3"), *("--dedup-id", "one")
     )
     assert client.calls[0][2] == {
         "bodies": [b"x"],
@@ -188,7 +188,7 @@ def test_a_message_is_sent_with_all_that_was_asked_for(client, run):
         "sent 1 message to orders; 1 of them had been sent before",
         "to cancel before delivery: raftq queue cancel orders 0/0",
     ]
-    assert run("send", "orders", "x", "--delay", "5", "--json").stderr == ""
+    assert run("send", "orders", "x", "--delay", "5s", "--json").stderr == ""
     assert client.calls[1][2] == {"body": b"x", "headers": None, "key": None, "delay": 5.0}
     assert run("send", "orders", "x", "--at", "soon").exit_code == 1
 

@@ -25,11 +25,11 @@ def test_create_knows_every_option(client, run):
         *("queue", "create", "orders", "--visibility-timeout", "1.5", "--delivery-limit", "0"),
         *("--ordering", "key", "--priorities", 3, "--reorder-window", 2, "--max-handling-time", 9),
         *("--dead-letter-queue", "graveyard"),
-        *("--backoff", 1, "--delay", 3, "--message-ttl", 4, "--on-expiry", "discard"),
-        *("--dedup-window", 5, "--overflow", "drop_oldest"),
+        *("--backoff", 1, "--delay", "3s", "--message-ttl", "4s", "--on-expiry", "discard"),
+        *("--dedup-window", "5s", "--overflow", "drop_oldest"),
         *("--max-messages", 10, "--max-bytes", 20, "--max-message-bytes", 5),
         *("--retain", "log", "--retain-seconds", 5, "--retain-bytes", 7),
-        *("--audit-retention", 60, "--protected", "--partitions", 4, "--label", "a=b"),
+        *("--audit-retention", "1m", "--protected", "--partitions", 4, "--label", "a=b"),
         *("--acks", "leader", "--colocate-with", "jobs"),
     )
     assert result.exit_code == 0, result.stderr
@@ -281,7 +281,7 @@ def test_redrive_and_purge_of_dead_letters(client, objects):
 
 
 def test_subscriptions_and_cursors(client, objects, run):
-    run("queue", "subscribe", "orders", "billing", "--start", "17", "--expires-after", "60")
+    run("queue", "subscribe", "orders", "billing", "--start", "17", "--expires-after", "1m")
     assert client.calls[-1] == (
         "subscribe",
         ("orders", "billing"),

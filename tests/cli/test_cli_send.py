@@ -69,8 +69,8 @@ def test_send_options_are_honored_in_any_spelling(queue, library):
         {"body": "high", "Priority": "2", "dedupId": 7, "ACKS": "Leader"},
         {"body": "repeated", "Dedup-ID": "7"},
         {"body": "later", "Delay": "1h"},
-        {"body": "later", "AT": "2035-01-01T00:00Z", "ttl": 10**8},
-        {"body": "expired", "TTL": "1ms", "deliverAt": 1},
+        {"body": "later", "AT": "2035-01-01T00:00Z", "ttl": "1000d"},
+        {"body": "expired", "TTL": "1ms", "deliverAt": 10**9},
     )
     said = send(lines, "--from-json").stderr
     assert said == f"sent 6 messages to {name}; 1 of them had been sent before\n"
@@ -174,9 +174,14 @@ def assert_resumes(library, name, send, make, bad, *arguments, encode=bytes):
         (b'{"body": "a", "key": "%s"}' % (b"k" * 2_000), "at most 1024 bytes"),
         (b'{"body": "%s"}' % (b"x" * 101), "too large"),
         (b'{"body": "a", "delay": "soon"}', "delay is a number of seconds"),
-        (b'{"body": "a", "delay": 1, "at": "2035-01-01"}', "not both"),
+        (b'{"body": "a", "delay": "1s", "at": "2035-01-01"}', "not both"),
         (b'{"body": "a", "at": 3600}', "ambiguous"),
-        (b'{"body": "a", "ttl": -1}', "ttl must be"),
+        (b'{"body": "a", "ttl": 0}', "ttl must be"),
+        (b'{"body": "a", "ttl": 60000}', "ttl 60000 needs a unit"),
+        (b'{"body": "a", "delay": "5"}', "delay 5 needs a unit"),
+        (b'{"body": "a", "at": 47841}', "ambiguous"),
+        (b'{"body": "a", "at": 47841.75}', "ambiguous"),
+        (b'{"body": "a", "at": 1924365600000}', "ambiguous"),
         (b'{"body": "a", "priority": true}', "priority must be"),
         (b'{"body": "a", "priority": 1}', "no priorities"),
         (b'{"body": "a", "dedup_id": "x"}', "dedup_window"),

@@ -32,7 +32,7 @@ from raftq.errors import InvalidArgument, InvalidQueueName
         (lambda client: client.ack(5), InvalidArgument, "received messages, not 5"),
         (lambda client: client.redrive("q", offsets=5), InvalidArgument, "list of receipts"),
         (lambda client: client.redrive("q", offsets=[5]), InvalidArgument, "pairs"),
-        (lambda client: client.dead_letters("q", limit="x"), InvalidArgument, "limit must be 1 to"),
+        (lambda client: client.dead_letters("q", limit="x"), InvalidArgument, "limit must be at least 1"),
         (
             lambda client: client.create_queue("a", visibility_timeout=float("nan")),
             InvalidArgument,

@@ -52,7 +52,7 @@ async def test_the_loser_of_concurrent_creations_leaves_nothing_behind(world, cl
 
 
 @pytest.mark.parametrize("shards", ["", "ab"])
-def test_exist_ok_accepts_any_queue_and_keeps_its_parts_equal(shards, caplog):
+def test_exist_ok_accepts_a_queue_of_its_kind_and_keeps_its_parts_equal(shards, caplog):
     async def scenario(world, client):
         for name in shards:
             await client.add_shard(name)
@@ -63,7 +63,11 @@ def test_exist_ok_accepts_any_queue_and_keeps_its_parts_equal(shards, caplog):
         assert (await a.get_queue("q")).config == (await b.get_queue("q")).config
 
         await b.create_queue("adopted", ordering="key")
+        with pytest.raises(raftq.QueueExists, match="is no log"):
+            await declare("adopted", clusters=["a", "b"], retain="log")
         await declare("adopted", clusters=["a", "b"])
+        with pytest.raises(raftq.QueueExists, match="ordering"):
+            await declare("adopted", ordering="arrival")
         assert (await a.get_queue("adopted")).options == {"ordering": "key"}
 
         await client.update_queue("q", visibility_timeout=60)

@@ -427,3 +427,40 @@ async def test_a_receipt_of_the_source_cancels_a_copy_at_the_same_offset(world, 
     shifted = await a.send_many("q", numbered(2), delay=600)
     await Mirror(a, b, "q").run(once=True)
     assert await b.cancel("q", shifted) == 0
+
+
+@pytest.mark.parametrize(
+    ("source", "target"),
+    [
+        ({"partitions": 2, "ordering": "key"}, {"partitions": 4, "ordering": "key"}),
+        ({"partitions": 2, "ordering": "key"}, {"partitions": 1, "ordering": "key"}),
+        ({"partitions": 2, "ordering": "key"}, {"partitions": 4}),
+        ({"partitions": 2}, {"partitions": 4, "ordering": "key"}),
+    ],
+)
+def test_a_target_that_would_have_an_ordered_key_in_two_partitions_is_refused(source, target):
+    async def scenario(world, a, b):
+        await a.create_queue("q", **source)
+        await b.create_queue("q", **target)
+        await a.send_many("q", numbered(8), keys=numbered(8))
+        with pytest.raises(raftq.InvalidArgument, match="would be in two partitions"):
+            await Mirror(a, b, "q").run(once=True)
+        assert await take_all(b) == []
+        assert await list_holds(a, "q") == []
+
+    run(scenario)
+
+
+@on_two_clusters
+async def test_an_ordered_target_takes_keys_only_from_their_own_partitions(world, a, b):
+    await a.create_queue("placed", partitions=2)
+    await a.create_queue("grown", partitions=1)
+    for name in "placed", "grown":
+        await b.create_queue(name, partitions=2, ordering="key")
+        await a.send_many(name, numbered(8), keys=numbered(8))
+    await a.update_queue("grown", partitions=2)
+    await Mirror(a, b, "placed").run(once=True)
+    assert (await b.describe_queue("placed")).depth == 8
+    with pytest.raises(raftq.InvalidArgument, match="has a key of another partition"):
+        await Mirror(a, b, "grown").run(once=True)
+    assert (await b.describe_queue("grown")).depth == 0

@@ -45,7 +45,7 @@ async def test_an_exact_move_keeps_the_creator_and_the_quota(world, client):
         await asyncio.sleep(5)
         with pytest.raises(raftq.Throttled, match="created by user 'shop'"):
             await shop.send("q", b"x")
-        await b.set_quota(queue="q")
+        await b.set_quota(queue="q", messages_per_second=None)
         await admin.move_queue("q", "a")
         assert await rates(a) == []
 
@@ -70,7 +70,7 @@ async def test_a_move_that_would_lift_a_quota_is_refused(world, client):
     async with secured(world, shop_on=("home", "a")) as (admin, a, b):
         with pytest.raises(raftq.InvalidArgument, match="quota of user 'shop'"):
             await admin.move_queue("q", "b")
-        await a.set_quota("shop")
+        await a.set_quota("shop", stored_bytes=None)
         await a.set_quota(queue="q", connections=5)
         with pytest.raises(raftq.InvalidArgument, match="would lose its quota"):
             await admin.move_queue("q", "c")

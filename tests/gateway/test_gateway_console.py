@@ -155,6 +155,15 @@ def test_an_edit_changes_only_what_was_edited(site, name):
     assert MARKUP in words(page)
 
 
+@pytest.mark.parametrize("field", ["retain_seconds", "message_ttl", "delay"])
+def test_a_time_that_deletes_or_delivers_needs_a_unit(site, name, field):
+    made = site.admin.create_queue(name, retain="log")
+    path = f"/ui/queues/{name}/edit"
+    assert "7 needs a unit" in site.visitor.post(path, **site.visitor.form(path) | {field: "7"}).text
+    assert "7 needs a unit" in site.visitor.post(f"/ui/queues/{name}/send", body="x", delay="7").text
+    assert site.admin.get_queue(name) == made
+
+
 def test_an_sqs_queue_is_edited_by_the_rules_of_sqs(site, name):
     url, path = create(site.client, name, VisibilityTimeout=0), f"/ui/queues/{name}/edit"
     create(site.client, f"{name}-dlq")
@@ -306,7 +315,7 @@ def test_every_action_needs_its_token_and_a_permission(site, name):
     site.admin.create_user(name)
     visitor, before = member(site, ["receive"], f"{name}*"), site.admin.get_queue(name).config
     token, key = site.admin.create_token(name), site.admin.create_access_key(name)
-    fields = {"confirm": name, "queue": "new", "user": "new", "body": "x", "delay": "1", "all": 1}
+    fields = {"confirm": name, "queue": "new", "user": "new", "body": "x", "delay": "1s", "all": 1}
     fields |= {"password": "another long password", "admin": "on", "permission": "send", "queues": "*"}
     job_ids = jobs_to_change(site, f"{name}-jobs")
     routes = Dashboard(Settings(url=site.url), None).routes()

@@ -199,12 +199,12 @@ def test_last_night_is_found_behind_other_jobs_and_a_backlog(shop, monkeypatch):
     [schedule] = shop.rows("schedules")
     assert (schedule["last_tick"]["due_at"], schedule["next_tick"]) == (last, last + 86_400)
     monkeypatch.setattr(job_list, "SEARCHED_MAX", 13_000)
-    [job] = shop.successes("--task", "nightly")
+    [job] = shop.successes("--task", "nightly", "--limit", "5")
     assert job["id"] == schedule["last_tick"]["job_id"]
     monkeypatch.setattr(job_list, "SEARCHED_MAX", 1_000)
-    output = shop.run("list", "--state", "succeeded", "--task", "nightly").output
+    output = shop.run("list", "--state", "succeeded", "--task", "nightly", "--limit", "5").output
     assert re.search("no such jobs.*enqueued since .*--limit 0 searches", output, re.DOTALL)
-    assert shop.successes("--task", "nightly", "--limit", "0") == [job]
+    assert shop.successes("--task", "nightly") == [job]
 
 
 def test_a_schedule_is_followed_through_deploys(shop):

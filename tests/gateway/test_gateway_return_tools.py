@@ -108,7 +108,9 @@ def test_a_redrive_prints_the_command_that_returns_forwarded_letters(node, clien
     assert "returned 0" in CliRunner().invoke(app, [*words, "--reason", "expired"]).stdout
     counted = json.loads(CliRunner().invoke(app, [*words, "--dry-run", "--json"]).output)
     assert (counted["returned"], counted["kept"]) == (1, 1)
-    assert CliRunner().invoke(app, words).stdout.splitlines() == [
+    result = CliRunner().invoke(app, words)
+    assert (result.exit_code, "left 1 dead letter in dead" in result.stderr) == (1, True)
+    assert result.stdout.splitlines() == [
         "returned 1 dead letter from dead to subscription billing of orders",
         f"left 1 letter dead in dead: {NO_MATCH}",
     ]

@@ -171,7 +171,7 @@ def test_an_on_failure_whose_key_has_failed_does_not_run_with_swapped_arguments(
 def test_a_worker_warns_of_a_queue_that_refuses_a_unique_task(jobs, client, prefix, caplog):
     client.create_queue(f"{prefix}default", priorities=10)
     declare(jobs, unique="{account}")
-    assert "--dedup-window 86400`" in start_worker(jobs, caplog)
+    assert "--dedup-window 86400s`" in start_worker(jobs, caplog)
 
 
 @pytest.mark.parametrize("ordering", [{}, {"ordering": "key"}])

@@ -138,7 +138,7 @@ def test_a_worker_sends_and_handles_its_ticks(cluster, client):
     "body", ['{"kind":"daily"}', """{"a b": ["it's", "\\n\\" key=é"]}""", '["a", 1]', "{a}", "[1]x", ""]
 )
 def test_a_body_without_quotes_around_it_is_sent_as_written(body):
-    [found] = parse_schedules(f'name=r body={body} queue=q every=1 key=["k"]')
+    [found] = parse_schedules(f'name=r body={body} queue=q every=1s key=["k"]')
     assert (found.body, found.key) == (body.encode(), b'["k"]')
 
 
@@ -154,13 +154,13 @@ def test_a_body_without_quotes_around_it_is_sent_as_written(body):
     ],
 )
 def test_a_field_is_quoted_as_in_a_shell(field, body):
-    assert parse_schedules(f"name=r queue=q every=1 {field}")[0].body == body
+    assert parse_schedules(f"name=r queue=q every=1s {field}")[0].body == body
 
 
 @pytest.mark.parametrize("body", ["{'a':'b'}", '{"a":b}', '{"a":"b"', '"{"a":"b"}"', 'f("a")', "it's"])
 def test_a_body_that_would_lose_its_quotes_is_refused(body):
     with pytest.raises(BadFlag, match="quot"):
-        parse_schedules(f"name=r queue=q every=1 body={body}")
+        parse_schedules(f"name=r queue=q every=1s body={body}")
 
 
 def test_the_command_line_takes_fields_or_a_name(tmp_path, monkeypatch):

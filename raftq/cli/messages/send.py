@@ -13,10 +13,17 @@ from typing import Annotated, Any, Final
 import typer
 
 from raftq.base.env.clock import RealClock
-from raftq.base.text.parsing import parse_timestamp
+from raftq.base.text.units import parse_recent_timestamp
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import optional, takes
-from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, FILE, JsonOption, QueueArgument, ServerOptions
+from raftq.cli.framework.options import (
+    DEFAULT_SERVERS,
+    DURATION_WITH_UNIT,
+    FILE,
+    JsonOption,
+    QueueArgument,
+    ServerOptions,
+)
 from raftq.cli.framework.output import print_note, print_warning, printing_client_warnings
 from raftq.cli.messages.send_input import InputChunk, read_lines, read_messages, read_whole
 from raftq.cli.messages.send_progress import InputSender, SendProgress
@@ -28,9 +35,9 @@ from raftq.errors import InvalidArgument
 OPTIONS: Final[dict[str, Any]] = {
     "key": optional(str, "", "Messages with the same key go to the same partition, in order.", "--key", "-k"),
     "header": optional(list[str], "", "A message header. Repeatable.", "--header", "-H", metavar="NAME=VALUE"),
-    "delay": optional(float, "", "Seconds until delivery.", **DURATION),
+    "delay": optional(float, "", "Time until delivery, like 30s.", **DURATION_WITH_UNIT),
     "at": optional(str, "", "Delivery time: ISO 8601 (UTC), or seconds since 1970.", metavar="TIME"),
-    "ttl": optional(float, "", "Seconds until the message expires, unless it is settled.", **DURATION),
+    "ttl": optional(float, "", "Time until the message expires unless it is settled, like 1h.", **DURATION_WITH_UNIT),
     "priority": optional(int, "", "Higher values are delivered first. Needs a queue with --priorities.", min=0),
     "dedup_id": optional(
         str,
@@ -168,7 +175,7 @@ def _shared(*, key: str | None, header: list[str] | None, at: str | None, **othe
     headers = _headers(header)
     checked_key(keys)
     checked_headers(headers)
-    others["deliver_at"] = parse_timestamp(at) if at is not None else None
+    others["deliver_at"] = parse_recent_timestamp(at) if at is not None else None
     read_options({k: v for k, v in others.items() if v is not None}, RealClock().wall())
     options = {"keys": keys, "headers": headers, **others}
     return {name: value for name, value in options.items() if value is not None}

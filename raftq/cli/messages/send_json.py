@@ -10,6 +10,7 @@ import msgspec
 
 from raftq.base.batch import HeaderValue
 from raftq.base.text.parsing import parse_timestamp
+from raftq.base.text.units import parse_duration_with_unit, parse_recent_timestamp
 from raftq.errors import InvalidArgument
 
 _OPTIONS: Final = ("delay", "deliver_at", "ttl", "priority", "dedup_id", "timestamp", "acks")
@@ -134,10 +135,16 @@ def _option(name: str, value: Any) -> Any:
     if type(value) not in (str, int, float):
         raise ValueError(f"{name} must be a string or a number, not {_kind(value)}")
     if name in {"deliver_at", "timestamp"}:
+        parse = parse_recent_timestamp if name == "deliver_at" else parse_timestamp
         try:
-            return parse_timestamp(str(value))
+            return parse(str(value))
         except InvalidArgument as error:
             raise ValueError(f"{name} {error}") from error
+    if name in {"delay", "ttl"}:
+        try:
+            return parse_duration_with_unit(value, name)
+        except InvalidArgument as error:
+            raise ValueError(str(error)) from error
     if name == "priority" and str(value).removesuffix(".0").isdecimal():
         return int(str(value).removesuffix(".0"))
     return value

@@ -47,6 +47,49 @@ def test_a_plain_queue_is_not_accepted_for_an_encrypted_one(world):
     world.call(scenario)
 
 
+LOG = {"retain": "log"}
+INDEXED = {"index_keys": True}
+
+
+@pytest.mark.parametrize(
+    ("present", "given", "text"),
+    [
+        ({}, LOG, "is no log"),
+        ({}, {"retain_seconds": "7d"}, "is no log"),
+        ({}, {"retain_bytes": "1GB"}, "is no log"),
+        (INDEXED, INDEXED | {"keep_last": 1}, "is no log"),
+        (LOG, {"retain": "until-settled"}, "is a log"),
+        ({}, {"ordering": "Key"}, "ordering is 'arrival', not 'key'"),
+        ({"ordering": "key"}, {"ordering": None}, "ordering is 'key'"),
+        ({"priorities": 3}, {"priorities": 5}, "priorities is 3, not 5"),
+        ({"priorities": 3}, {"priorities": 1}, "priorities is 3, not 1"),
+        ({}, INDEXED, "index_keys"),
+        (INDEXED, {"index_keys": False}, "index_keys"),
+        ({"encrypted": True}, {"encrypted": False}, "is encrypted"),
+        ({}, {"dedup_window": "1h"}, "has no dedup_window"),
+        ({"dedup_window": "1h"}, {"dedup_window": 0}, "has a dedup_window"),
+    ],
+)
+def test_a_queue_of_another_kind_is_refused(world, present, given, text):
+    async def scenario(client):
+        made = await client.create_queue("kind", **present)
+        with pytest.raises(QueueExists, match=text):
+            await client.create_queue("kind", exist_ok=True, **given)
+        assert await client.create_queue("kind", exist_ok=True) == made
+        await client.delete_queue("kind")
+
+    world.call(scenario)
+
+
+def test_amounts_may_differ(world):
+    async def scenario(client):
+        made = await client.create_queue("amounts", retain_seconds="1d", dedup_window="1h", partitions=2)
+        for given in LOG, {"retain_bytes": "1GB"}, {"retain_seconds": None}, {"dedup_window": 5, "partitions": 3}:
+            assert await client.create_queue("amounts", exist_ok=True, **given) == made
+
+    world.call(scenario)
+
+
 @pytest.mark.parametrize(
     "options",
     [

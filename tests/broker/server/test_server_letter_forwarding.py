@@ -8,6 +8,7 @@ from support.server_world import SECOND, ServerCluster
 from raftq.base import batch
 from raftq.base.batch import builder as batch_builder
 from raftq.base.limits import MAX_HEADERS_BYTES
+from raftq.base.placement.partitioner import partition_for
 from raftq.base.wire import cbor, errors, requests
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.queue.commands.forward import DeadLetterShipment, encode_forward
@@ -381,3 +382,15 @@ def test_letters_wait_while_nobody_knows_whether_their_queue_stays(world, client
     assert isinstance(errors.decode_error(heard[0][1]), QueueNotEmpty)
     world.until(lambda: world.nodes["n1"].metadata.machine.queue_by_name("given-up-too") is None)
     assert [body for body, *_ in stored(client, kept)] == [b"old", b"x"]
+
+
+def test_an_ordered_dead_letter_queue_has_each_key_in_its_own_partition(world, client):
+    graveyard = client.create("graveyard", partitions=3, ordering="key")
+    queue = client.create("orders", dead_letter_queue="graveyard")
+    keys = [b"%d" % (number % 6) for number in range(18)]
+    bodies = [b"%d" % number for number in range(18)]
+    sentence(client, queue, bodies, keys=keys)
+    forwarded(world)
+    for partition in range(3):
+        expected = [each for each in zip(bodies, keys, strict=True) if partition_for(each[1], 3) == partition]
+        assert [each[:2] for each in stored(client, graveyard, partition)] == expected

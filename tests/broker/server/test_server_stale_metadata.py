@@ -3,12 +3,14 @@
 import asyncio
 import pickle
 from contextlib import nullcontext, suppress
+from functools import partial
 
 import pytest
 from support.server_world import CLIENT_PORT, NAMES, ServerCluster
 
 from raftq.base.wire import operations as ops
 from raftq.client.client import AsyncClient
+from raftq.client.internal.requests import ControlRequests
 from raftq.client.results import Listing, require_complete
 from raftq.client.transport.routing import Router
 from raftq.errors import AccessDenied, Busy, NoQuorum, QueueNotFound, RaftqError
@@ -211,13 +213,14 @@ def test_listings_without_a_quorum_are_prompt_and_marked(world, leader, is_silen
     async def scenario(client):
         for seconds in 2.0, 0.1:
             async with asyncio.timeout(seconds):
-                found = await client.list_queues()
+                found = await ControlRequests(client).known_queues()
             assert len(found) == 2
             with pytest.raises(NoQuorum, match="possibly incomplete"):
                 require_complete(found)
             await asyncio.sleep(10)
-        assert (await client.queue_stats()).possibly_incomplete
-        assert (await client.cluster.standbys(fresh=False)).possibly_incomplete
+        for listing in client.list_queues, client.queue_stats, partial(client.cluster.standbys, fresh=False):
+            with pytest.raises(NoQuorum, match="possibly incomplete"):
+                await listing()
         assert await may_exist(client, "reused")
         with pytest.raises(NoQuorum):
             await may_exist(client, "new")
@@ -235,7 +238,9 @@ def test_known_queues_work_while_only_the_metadata_has_no_quorum(world, leader, 
         [message] = await client.receive("reused", wait=1)
         await message.ack()
         assert (await client.describe_queue("reused")).depth == 0
-        assert (await client.list_queues()).possibly_incomplete
+        assert len(await client.queue_stats("reused")) == 1
+        with pytest.raises(NoQuorum, match="possibly incomplete"):
+            await client.list_queues()
 
     for name in NAMES:
         run_at(world, name, scenario, timeout=2)
@@ -253,7 +258,7 @@ def test_short_timeouts_work_from_the_start_of_an_outage(world, follower, is_res
 
     async def scenario(client):
         assert (await client._router.queue("reused", client.timeout)).name == "reused"
-        assert (await client.list_queues()).possibly_incomplete
+        assert (await ControlRequests(client).known_queues()).possibly_incomplete
 
     for timeout in 0.2, 0.5, 1:
         run_at(world, follower, scenario, timeout=timeout)

@@ -43,15 +43,28 @@ def open_producer(wire, queue, number):
     return wire.control(do="open_producer", producer=number, opener=number + 1, **fields)
 
 
-def test_limits_are_listed_replaced_and_only_for_users(world):
+def test_limits_are_listed_lifted_and_only_for_users(world):
     limits = {"queues": 1, "stored_bytes": 2, "producers": 3, "sessions": 4}
     limit(world, "bob", **limits)
     assert world.call(lambda admin: admin.list_quotas()) == [Quota("bob", **limits)]
     create(world.login("bob"), "bob-jobs")
     with pytest.raises(InvalidArgument, match="max_bytes"):
         world.call(lambda admin: admin.set_quota(queue="bob-jobs", stored_bytes="1MB"))
-    limit(world, "bob")
+    limit(world, "bob", **dict.fromkeys(limits))
     assert world.call(lambda admin: admin.list_quotas()) == []
+
+
+def test_a_quota_keeps_the_limits_that_are_left_out(world):
+    create(world.login("bob"), "bob-jobs")
+    world.call(lambda admin: admin.set_quota(queue="bob-jobs", connections=7))
+    limit(world, "bob", queues=3, stored_bytes="1kB", sessions=9)
+    limit(world, "bob", messages_per_second=5, sessions=0)
+    with pytest.raises(InvalidArgument, match="no limit to change"):
+        limit(world, "bob")
+    assert world.call(lambda admin: admin.list_quotas()) == [
+        Quota(queue="bob-jobs", connections=7),
+        Quota("bob", messages_per_second=5, queues=3, stored_bytes=1_000),
+    ]
 
 
 def test_queues_count_against_their_creator_until_either_is_deleted(world):
