@@ -51,7 +51,7 @@ def queue(node, library, run):
 
 def stored(library, name):
     partitions = range(library.get_queue(name).partitions)
-    return [each for p in partitions for each in library.reader(name, partition=p, follow=False)]
+    return [each for p in partitions for each in library.reader(name, partition=p, follow=False, skip_duplicates=False)]
 
 
 def numbers(library, name):

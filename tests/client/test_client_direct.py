@@ -95,7 +95,7 @@ def warm_up(client, queue):
 
 
 def stored(node, queue):
-    with node.client() as client, client.reader(queue, follow=False) as reader:
+    with node.client() as client, client.reader(queue, follow=False, skip_duplicates=False) as reader:
         messages = [message for message in reader if message.body != WARM_UP]
     return [message for message in messages if (queue, message.offset) not in _missed]
 

@@ -141,7 +141,7 @@ async def test_cancel_drain_and_remove(world, client):
 
 
 async def log_of(client, partition):
-    reader = client.reader("q", partition=partition, follow=False)
+    reader = client.reader("q", partition=partition, start="earliest", follow=False, skip_duplicates=False)
     return [(each.body, each.key, each.timestamp) async for each in reader]
 
 

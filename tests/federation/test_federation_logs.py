@@ -10,6 +10,18 @@ from raftq.federation.mirrors.mirror import Mirror
 
 
 @simulated
+async def test_a_subscription_starts_at_an_offset_only_in_a_queue_of_one_part(world, operator):
+    await operator.create_queue("narrow", clusters=["a"], retain="log")
+    await operator.subscribe("narrow", "new", start=0)
+    await operator.create_queue("wide", clusters=["a", "b"], retain="log")
+    with pytest.raises(raftq.InvalidArgument, match="has its own offsets"):
+        await operator.subscribe("wide", "new", start=0)
+    async with world.direct("a") as a:
+        assert "new" in (await a.describe_queue("narrow")).subscriptions
+        assert "new" not in (await a.describe_queue("wide")).subscriptions
+
+
+@simulated
 async def test_no_part_is_deleted_while_a_cursor_of_one_is_behind(world, operator):
     await operator.create_queue("q", clusters=["a", "b"], retain="log")
     await operator.add_shard("a")  # Each part gets a marker cursor.

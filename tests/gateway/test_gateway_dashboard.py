@@ -263,6 +263,15 @@ def test_paging_shows_everything_once(site, monkeypatch):
     assert shown(f"/ui?q={name}", "<b>(.*?)</b></a>") == [name, f"{name}-2"]
 
 
+@pytest.mark.parametrize("tab", ["messages?offset=0", "messages?id=0", "history?offset=0", "dead?after=0"])
+def test_an_offset_needs_its_partition_if_there_are_several(site, tab):
+    narrow, wide = (dead_queue(site.admin, partitions=count) for count in (1, 2))
+    response = site.visitor.get(f"/ui/queues/{narrow}/{tab}")
+    assert response.status == 200
+    assert "give the partition too" not in response.text
+    assert "give the partition too" in site.visitor.get(f"/ui/queues/{wide}/{tab}").text
+
+
 def test_a_stuck_queue_shows_the_reason_and_the_consumer(site):
     site.admin.create_queue("stuck", visibility_timeout=600)
     site.admin.send("stuck", b"x")

@@ -51,7 +51,9 @@ class LiveCluster:
             return [
                 message
                 for partition in range(len((await client.describe_queue(name)).partitions))
-                async for message in client.reader(name, partition=partition, follow=False)
+                async for message in client.reader(
+                    name, partition=partition, start="earliest", follow=False, skip_duplicates=False
+                )
             ]
 
         return Connection.resolve(self.url, encryption_keys=keys).call(read)

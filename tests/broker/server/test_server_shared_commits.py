@@ -83,7 +83,7 @@ class Pipeline:
         return [asyncio.create_task(self.forward(job)) for job in jobs]
 
     async def output(self):
-        reader = self.client.reader(self.sink, partition="all", follow=False)
+        reader = self.client.reader(self.sink, follow=False, skip_duplicates=False)
         return [message.body async for message in reader]
 
     async def unsettled(self):
