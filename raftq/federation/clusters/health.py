@@ -13,6 +13,7 @@ from raftq.base.placement.shards import RING_SIZE, ShardMap, ring_of
 from raftq.base.text.commands import raftq_command
 from raftq.base.wire import operations as ops
 from raftq.client.administration.stats import QueueStats
+from raftq.client.internal.requests import ControlRequests
 from raftq.errors import (
     AccessDenied,
     AuthenticationFailed,
@@ -179,10 +180,10 @@ async def _status(registry: Registry, name: str, *, is_brief: bool = False) -> C
         if is_brief:
             send = partial(member.call_within, seconds=registry.timeout, no_retry=(Busy,))
             estimate = registry.estimates.setdefault(record.id, LoadEstimate())
-            load = await estimate.load(status, registry.now, send, member.queue_stats)
+            load = await estimate.load(status, registry.now, send, ControlRequests(member).known_stats)
             healthy = running == len(nodes) and estimate.is_available
             return replace(row, healthy=healthy, utilization=round(load / max(running, 1), 4))
-        queues: list[QueueStats] = await member.queue_stats()
+        queues: list[QueueStats] = await ControlRequests(member).known_stats()
     except (AuthenticationFailed, AccessDenied) as error:
         return replace(row, state="denied", error=str(error))
     except ClusterMismatch:
