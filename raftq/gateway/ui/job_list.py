@@ -30,7 +30,7 @@ async def listing(visit: Visit, params: Params) -> Context:
     selection = selection_of(params, LISTED_STATES if state else STATES)
     visit.require("receive", selection.queue)
     [stats] = await visit.client.queue_stats(selection.queue)
-    scan = JobScan(visit.client)
+    scan = JobScan(visit.client, accepts_stale=True)
     if state == "succeeded":
         found = await _successes(scan, selection, params)
     else:

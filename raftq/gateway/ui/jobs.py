@@ -47,7 +47,7 @@ async def overview(visit: Visit, params: Params) -> Context:
     all_stats = await _stats(visit, name)
     queues = {each.name: each for each in all_stats if may_have_jobs(each)}
     readable = [each for each in queues.values() if visit.user.may("receive", each.name)]
-    census = JobCensus(JobScan(visit.client), readable)
+    census = JobCensus(JobScan(visit.client, accepts_stale=True), readable)
     await census.take()  # Fills its `tasks` with counts, and its `coverage` with how much was read.
     looks_further = bool(params.get("further"))
     if looks_further:

@@ -17,7 +17,7 @@ from raftq import AsyncClient
 from raftq.base.endings import FORWARDED
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.client.internal.message_walk import MessageStateRange, MessageWalker, WalkedMessage
-from raftq.client.internal.results import UNKNOWN, require_complete
+from raftq.client.internal.results import UNKNOWN
 from raftq.client.internal.stored import read_stored
 from raftq.errors import AccessDenied, InvalidQueueName, JobNotFound, QueueNotFound
 from raftq.jobs.calls.flow_queues import holds_flows
@@ -127,8 +127,6 @@ class JobFinder:
             return await self.details_of_job(job)
         if place is not None and (details := _remembered(call_id, place, records)):
             return await self._with_member_errors(details)
-        # The job may be in a queue that was not listed.
-        require_complete(await self._results.listed_queues())
         raise JobNotFound(
             f"no job with the id {call_id!r} is unfinished, dead or recent, or has a result in the cluster"
         )

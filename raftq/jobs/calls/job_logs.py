@@ -23,8 +23,7 @@ from raftq.base.endings import FORMER_DEAD_LETTERS
 from raftq.client import tracing
 from raftq.client.internal.message_walk import MessageWalker, WalkedMessage
 from raftq.client.internal.messages import BaseMessage
-from raftq.client.internal.requests import BaseClient, ControlRequests
-from raftq.client.internal.results import require_complete
+from raftq.client.internal.requests import BaseClient
 from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueExists, QueueNotFound
 from raftq.jobs.calls.borrowed_keys import borrow_key, names_with_keys
 from raftq.jobs.calls.decoding import decode_record
@@ -218,10 +217,7 @@ def call_digest(text: str) -> str:
 
 async def find_application(client: BaseClient[Any], queue: str) -> ApplicationInfo:
     """Find the application that a queue belongs to. Raises: RaftqError."""
-    listed = await ControlRequests(client).known_queues()
-    queues = by_name(listed)
-    if queue not in queues:
-        require_complete(listed)  # Its label may name another application than the logs suggest.
+    queues = by_name(await client.list_queues())
     prefix = owner_of(queue, queues)
     with_keys = [name for name in names_with_keys(client) if belongs_to(prefix, name, queues)]
     return ApplicationInfo(prefix, queues_with_keys=[queue] if queue in with_keys else with_keys)

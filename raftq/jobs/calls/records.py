@@ -162,10 +162,12 @@ class ResultLogs:
     """Reads jobs' records for one command or page. Its methods raise `RaftqError` if no queue can be listed.
 
     A record counts only if its log belongs to the application of the queue that it names.
+    With `accepts_stale`, it makes do with the queues that a node without a quorum knows of.
     """
 
-    def __init__(self, client: BaseClient[Any]) -> None:
+    def __init__(self, client: BaseClient[Any], *, accepts_stale: bool = False) -> None:
         self._client = client
+        self._accepts_stale = accepts_stale
         self._listed: list[QueueSummary] | None = None
         self._queues: QueuesByName = {}
         self._user: User | None = None
@@ -174,7 +176,8 @@ class ResultLogs:
 
     async def listed_queues(self) -> list[QueueSummary]:
         if self._listed is None:
-            self._listed = await ControlRequests(self._client).known_queues()
+            fetch = ControlRequests(self._client).known_queues if self._accepts_stale else self._client.list_queues
+            self._listed = await fetch()
             self._queues = by_name(self._listed)
         return self._listed
 

@@ -120,9 +120,9 @@ def legs_of(messages: MessageWalker, states: Collection[str]) -> list[ScanLeg]:
 class JobScan:
     """Reads jobs for one command or page, with the client's permissions and keys. It raises `RaftqError`."""
 
-    def __init__(self, client: AsyncClient) -> None:
+    def __init__(self, client: AsyncClient, *, accepts_stale: bool = False) -> None:
         self.client = client
-        self.results = ResultLogs(client)
+        self.results = ResultLogs(client, accepts_stale=accepts_stale)
         self.denied: list[str] = []
         """The dead-letter queues that were left out, because the user may not receive from them."""
         self._targets: dict[str, str | None] = {}

@@ -147,7 +147,7 @@ class ScheduleSearch:
         self._limit = limit
         self._client = client
         self._finder = JobFinder(client)
-        self._results = ResultLogs(client)
+        self._results = ResultLogs(client, accepts_stale=True)
         self._found: dict[tuple[str, str], SeenSchedule] = {}
 
     @property

@@ -13,7 +13,6 @@ import msgspec
 
 from raftq import AsyncClient
 from raftq.base.task_groups import together
-from raftq.client.internal.requests import ControlRequests
 from raftq.errors import AccessDenied, RaftqError
 from raftq.jobs.calls.aborts import ABORTABLE, abort_log
 from raftq.jobs.calls.finding import JobDetails
@@ -183,7 +182,7 @@ async def _location(client: AsyncClient, job: SeenJob) -> str:
     """
     starts = [each.handed_out_at for each in job.detail.attempts if each.error]
     since = max(starts, default=job.enqueued_at) - _CLOCK_SECONDS
-    queues = by_name(await ControlRequests(client).known_queues())
+    queues = by_name(await client.list_queues())
     log = owner_of(job.place.queue, queues) + FAILURES_LOG
     if log in queues and (note := await read_failure(client, log, str(job.id), since=since)):
         return note.location if note.error_type == error_type(job.detail.error) else ""

@@ -14,8 +14,7 @@ from dataclasses import dataclass, field
 from raftq import AsyncClient, Receipt
 from raftq.base.endings import FORMER_DEAD_LETTERS, FORWARDED
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
-from raftq.client.internal.requests import ControlRequests
-from raftq.client.internal.results import UNFINISHED, require_complete
+from raftq.client.internal.results import UNFINISHED
 from raftq.errors import Conflict, JobNotFound
 from raftq.jobs.calls.finding import JobFinder
 from raftq.jobs.calls.flows.journal import FlowJournal
@@ -166,9 +165,8 @@ async def _find_forwarded(client: AsyncClient, queue: str, members: list[FlowMem
     """Find each member in the dead-letter queue, or else the copy that an earlier retry has sent."""
     wanted = {member.id for member in members}
     jobs: dict[JobId, SeenJob] = {}
-    queues = await ControlRequests(client).known_queues()
+    queues = await client.list_queues()
     if queue not in {each.name for each in queues}:
-        require_complete(queues)
         return jobs
     scan = JobScan(client)
     legs = await scan.forwarded_legs(queue)
