@@ -9,7 +9,7 @@ import sys
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Awaitable, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from types import TracebackType
 from typing import Final, Protocol, Self
@@ -19,6 +19,7 @@ from raftq.base.redaction import printable
 from raftq.base.task_groups import finish_all
 from raftq.client.consuming.settle import is_failure
 from raftq.client.open_objects import OpenObjects
+from raftq.client.producing.failures import OpenProducers, is_success
 from raftq.client.transport.misuse import ended_loop_error, forked_error
 from raftq.client.transport.routing import Router
 from raftq.client.transport.session import Sessions
@@ -52,7 +53,7 @@ class ClientResources:
     def __init__(self, router: Router, sessions: Sessions) -> None:
         self.router = router
         self._sessions = sessions
-        self.producers = OpenObjects[_FlushableProducer]()
+        self.producers = OpenProducers[_FlushableProducer]()
         self.consumers = OpenObjects[_ClosableConsumer]()
         self.members: _MemberClusters | None = None
         """A federated client's connections to its member clusters."""
@@ -196,16 +197,24 @@ class ManagedClient(ABC):
     async def close(self, *, flush: bool = True, goodbye: bool = True) -> None:
         """Flush pending sends, requeue unacknowledged messages and disconnect.
 
-        A warning of the logger `raftq.client` says how many submitted messages could not be stored.
+        Leaving the client's block does this. If an exception other than `sys.exit(0)` leaves the block, it
+        propagates, and failed messages are only logged.
 
         Args:
-            flush: False does not wait for pending sends, which may then be lost.
+            flush: False does not wait for pending sends, which may then be lost, and only logs failures.
             goodbye: False disconnects as if the program had crashed, which counts a failed delivery
                 for the oldest message of each received batch.
+
+        Raises:
+            ExceptionGroup: The errors of submitted messages that neither a `flush` nor their receipts
+                have raised. The client is closed all the same.
         """
         await self._resources.close(flush=flush, goodbye=goodbye)
         self._is_closed = True
         await self._finalizer.stop()
+        error = self._resources.producers.take_error()
+        if error is not None and flush:
+            raise error
 
     async def __aenter__(self) -> Self:
         return await self.connect()
@@ -213,7 +222,8 @@ class ManagedClient(ABC):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self.close(**close_options(error))
+        with keeping(error):
+            await self.close(**close_options(error))
 
     def _reset_after_fork(self) -> None:
         if self._resources.router.is_used and not self._is_closed:
@@ -226,7 +236,12 @@ class ManagedClient(ABC):
 
 def close_options(error: BaseException | None) -> dict[str, bool]:
     """Return the arguments of `close` for when a block ends. An interrupt or cancellation skips the flush."""
-    return {"flush": error is None or isinstance(error, Exception), "goodbye": not is_failure(error)}
+    return {"flush": error is None or isinstance(error, Exception | SystemExit), "goodbye": not is_failure(error)}
+
+
+def keeping(error: BaseException | None) -> AbstractContextManager[None]:
+    """Return a block for `close` in which failed messages do not hide the `error` that ends the client's block."""
+    return nullcontext() if is_success(error) else suppress(ExceptionGroup)
 
 
 def announce_outages(client: ManagedClient) -> None:

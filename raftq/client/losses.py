@@ -12,7 +12,7 @@ Rules:
 """
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, Literal
 
 ENDED: Final = "the delivery has ended"
 UNCONFIRMED: Final = "no extension was confirmed within the visibility timeout"
@@ -27,6 +27,18 @@ _SETTLED_BYTE: Final = bytes([SETTLED])
 
 Watcher = Callable[[], object]
 """Called, on any thread, when a message may have been lost or its deadline has changed."""
+
+
+SettlementKind = Literal["acknowledged", "nacked", "rejected", "requeued", "in a commit"]
+
+
+class Claim:
+    """Stands for one settlement in the messages that it was the first of; see `consuming/claims.py`."""
+
+    __slots__ = ("kind",)
+
+    def __init__(self, kind: SettlementKind) -> None:
+        self.kind = kind
 
 
 class DeliveryOwner:
@@ -48,7 +60,7 @@ class DeliveryOwner:
 class DeliveryState:
     """The deadline of the offsets [start, stop) of one delivery, and which are settled or lost."""
 
-    __slots__ = ("deadline_us", "losses", "owner", "stages", "start", "was_logged")
+    __slots__ = ("claims", "deadline_us", "losses", "owner", "stages", "start", "was_logged")
 
     def __init__(self, owner: DeliveryOwner, start: int, stop: int, deadline_us: int) -> None:
         self.owner = owner
@@ -56,6 +68,8 @@ class DeliveryState:
         self.deadline_us = deadline_us
         self.stages = bytearray(stop - start)
         """`UNSETTLED`, `SETTLING` or `SETTLED` for each message."""
+        self.claims: dict[int, Claim] = {}
+        """The first settlement of each offset."""
         self.losses: dict[int, str] = {}
         """The reason for each lost offset."""
         self.was_logged = False

@@ -10,6 +10,7 @@ Rules:
 2. A message refers to its delivery (`BatchSource`), so any code that has the message can settle it.
 3. The garbage collector does not track messages (`gc=False`), because thousands are created and
    freed at once. A closed settler must therefore hold no messages, or they must stop referring to it.
+4. A message pickles as its data. Only the original can be settled, since its client holds the delivery.
 """
 
 from bisect import bisect_right
@@ -31,7 +32,7 @@ from raftq.client.hybrid_clock import HybridClock
 from raftq.client.loss_scope import LossScope
 from raftq.client.losses import DeliveryOwner, DeliveryState
 from raftq.client.ports import SECOND_US
-from raftq.errors import ProtocolError, StaleReceipt
+from raftq.errors import InvalidArgument, ProtocolError, StaleReceipt
 
 _SHARED_BYTES_MAX = 4_096
 """A message keeps its batch if the rest of that is no larger."""
@@ -119,6 +120,7 @@ class BatchSource:
 
     duplicates: Container[int] = ()
     """The offsets that deduplication has dropped. No delivery has any."""
+    is_pickled = False
 
     def __init__(
         self,
@@ -240,6 +242,109 @@ class SinglesSource(BatchSource):
         return self.singles.times[offset - self.base_offset]
 
 
+class BatchlessSource(BatchSource):
+    """The source of one message that is in no batch.
+
+    Without a `settler`, the message's class must implement `ack`, `nack` and `extend` by itself.
+    """
+
+    __slots__ = ("_copied_headers", "_key", "_time_us")
+
+    def __init__(
+        self,
+        target: Target,
+        partition: Partition,
+        offset: Offset,
+        *,
+        key: bytes | None,
+        headers: dict[str, HeaderValue],
+        time_us: int,
+        log_time: Micros,
+        delivery: int,
+        delivery_count: int,
+        failures: int,
+        settler: Settler | None = None,
+    ) -> None:
+        self.target = target
+        self.partition = partition
+        self.start = self.base_offset = offset
+        self.stop = Offset(offset + 1)
+        self._key = key
+        self._copied_headers = headers
+        self._time_us = time_us
+        self.log_time = log_time
+        self.delivery = delivery
+        self.delivery_count = delivery_count
+        self.failures = failures
+        self.suspicion = 0
+        self.state = None
+        if settler is not None:
+            self.settler = settler
+
+    def key(self, offset: Offset) -> bytes | None:  # noqa: ARG002
+        return self._key
+
+    def headers(self, offset: Offset) -> dict[str, HeaderValue]:  # noqa: ARG002
+        return self._copied_headers
+
+    def time_us(self, offset: Offset) -> int:  # noqa: ARG002
+        return self._time_us
+
+
+class _PickledSource(BatchlessSource):
+    """The source of a message that was unpickled, and so has no client."""
+
+    __slots__ = ("duplicates",)
+
+    is_pickled = True
+
+    @property
+    def settler(self) -> Settler:  # type: ignore[override]
+        raise copy_error()
+
+
+def copy_error() -> InvalidArgument:
+    return InvalidArgument(
+        "this message is a pickled copy, which has only its data; "
+        "settle or extend the original, in the process that received it"
+    )
+
+
+class _PickledMessage(NamedTuple):
+    """The data of a message."""
+
+    body: bytes
+    offset: Offset
+    target: Target
+    partition: Partition
+    key: bytes | None
+    headers: dict[str, HeaderValue]
+    time_us: int
+    log_time: Micros
+    delivery: int
+    delivery_count: int
+    failures: int
+    is_duplicate: bool
+
+
+def unpickled(kind: "type[BaseMessage]", data: _PickledMessage) -> "BaseMessage":
+    """Build the copy of a message."""
+    source = _PickledSource(
+        data.target,
+        data.partition,
+        data.offset,
+        key=data.key,
+        headers=data.headers,
+        time_us=data.time_us,
+        log_time=data.log_time,
+        delivery=data.delivery,
+        delivery_count=data.delivery_count,
+        failures=data.failures,
+    )
+    source.duplicates = (data.offset,) if data.is_duplicate else ()
+    return kind(data.body, data.offset, source)
+
+
 class BaseMessage(msgspec.Struct, eq=False, gc=False):
     """The fields shared by `Message` and `BlockingMessage`."""
 
@@ -292,12 +397,34 @@ class BaseMessage(msgspec.Struct, eq=False, gc=False):
         """Identifies this delivery of the message."""
         return self.source.receipt(self.offset)
 
+    def __reduce__(self) -> tuple[Callable[..., "BaseMessage"], tuple[Any, ...]]:
+        source = self.source
+        data = _PickledMessage(
+            body=self.body,
+            offset=self.offset,
+            target=source.target,
+            partition=source.partition,
+            key=self.key,
+            headers=self.headers,
+            time_us=source.time_us(self.offset),
+            log_time=source.log_time_us(self.offset),
+            delivery=source.delivery,
+            delivery_count=source.delivery_count,
+            failures=source.failures,
+            is_duplicate=self.duplicate,
+        )
+        return unpickled, (type(self), data)
+
     def __repr__(self) -> str:
         return f"<message {self.queue}/{self.partition} offset {self.offset}, {len(self.body)} bytes>"
 
 
 class Message(BaseMessage):
-    """A received message: its `body`, and its `offset` within the partition."""
+    """A received message: its `body`, and its `offset` within the partition.
+
+    Its first settlement stands: after an `ack`, a `nack` raises `StaleReceipt` and changes nothing, and vice versa.
+    It can be pickled, as for a process pool, but only the original can be settled.
+    """
 
     @property
     def is_lost(self) -> bool:

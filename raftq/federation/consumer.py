@@ -15,6 +15,7 @@ from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.placement.federation import Layout
 from raftq.base.task_groups import cancel_all, race, together
 from raftq.client import tracing
+from raftq.client.consuming.auto_ack import deliver_cancellation, postpone_cancellation
 from raftq.client.consuming.consumer import Consumer
 from raftq.client.consuming.scheduler import share_readers
 from raftq.client.consuming.settle import settle_error
@@ -202,6 +203,11 @@ class FederatedConsumer(Generic[AnyFederated]):
 
     def _created(self, consumer: Consumer[AnyFederated]) -> None:
         consumer.changed = self._share
+        consumer.unserved_callers = self._unserved_callers
+
+    def _unserved_callers(self) -> int:
+        """Count the callers for which `auto_ack` has no message yet. Each of them waits in every part."""
+        return self._readers - len(self._taken) - sum(consumer.promised for _, consumer in self._active)
 
     def _forget(self, consumer: Consumer[AnyFederated]) -> None:
         """A hook for subclasses, called when a part's consumer has closed or has failed to open."""
@@ -263,6 +269,18 @@ class FederatedConsumer(Generic[AnyFederated]):
         return self
 
     async def __anext__(self) -> AnyFederated:
+        if not self._options.get("auto_ack"):
+            return await self._next_message()
+        await deliver_cancellation()
+        try:
+            return await self._next_message()
+        except asyncio.CancelledError:
+            if len(self._taken) <= self._readers:
+                raise
+            postpone_cancellation()  # Nobody else would get the message that was acknowledged for this caller.
+            return self._taken.popleft()
+
+    async def _next_message(self) -> AnyFederated:
         while not self._taken:
             if message := self.take_ready():
                 if tracing.is_enabled:  # Otherwise the member's consumer traces it.

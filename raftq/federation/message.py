@@ -1,9 +1,11 @@
 """The message classes of a federated client, which add the name of the cluster that delivered the message."""
 
-from typing import TYPE_CHECKING, ClassVar, TypeVar
+from collections.abc import Callable
+from functools import cache
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 from raftq.client.blocking.message import BlockingMessage
-from raftq.client.message import BaseMessage, Message
+from raftq.client.message import BaseMessage, Message, unpickled
 from raftq.errors import InvalidArgument
 
 
@@ -29,9 +31,20 @@ else:
     AnyFederated = TypeVar("AnyFederated", bound=Federated)
 
 
+@cache
 def on_cluster(kind: type[BaseMessage], name: str) -> type[BaseMessage]:
     """The subclass of `kind` for one cluster. A class attribute costs nothing per message."""
-    return type(kind.__name__, (kind,), {"cluster": name})
+
+    def reduce(message: BaseMessage) -> tuple[Callable[..., BaseMessage], tuple[Any, ...]]:
+        """Pickle what makes the subclass, which no module has by name."""
+        _, (_, data) = BaseMessage.__reduce__(message)
+        return _unpickled, (kind, name, data)
+
+    return type(kind.__name__, (kind,), {"cluster": name, "__reduce__": reduce})
+
+
+def _unpickled(kind: type[BaseMessage], cluster: str, data: Any) -> BaseMessage:
+    return unpickled(on_cluster(kind, cluster), data)
 
 
 def cluster_of(item: object) -> str:

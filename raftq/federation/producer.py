@@ -6,11 +6,11 @@ ordinary queue on each of its clusters.
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
-from typing import Final, NamedTuple, Self, Unpack
+from typing import Any, Final, NamedTuple, Self, Unpack
 
 from raftq.base.batch import Headers
 from raftq.base.env.process import thread_id
@@ -20,7 +20,7 @@ from raftq.base.task_groups import race, shielded
 from raftq.client import tracing
 from raftq.client.options import ManyOptions, MessageOptions
 from raftq.client.producing.encoding import Envelope, as_bytes, encode_many, envelope_of
-from raftq.client.producing.failures import SubmitFailures
+from raftq.client.producing.failures import SubmitFailures, UntoldFailures, is_success
 from raftq.client.producing.limit_lookups import LimitLookups
 from raftq.client.producing.producer import BUFFER_BYTES, too_large_error
 from raftq.client.transport.retry import final_error
@@ -40,10 +40,33 @@ _FULL_BYTES: Final = 1024 * 1024
 _ResultsByPosition = Mapping[int, FederatedReceipt | RaftqError]
 
 
+class _FutureReceipt(asyncio.Future[FederatedReceipt]):
+    """The future of a submitted message, which notes when the program gets its error."""
+
+    untold: UntoldFailures | None = None
+
+    def result(self) -> FederatedReceipt:
+        self._note_told()
+        return super().result()
+
+    def exception(self) -> BaseException | None:
+        self._note_told()
+        return super().exception()
+
+    def __await__(self) -> Generator[Any, None, FederatedReceipt]:
+        self._note_told()  # If it is not done yet, the waking task calls `result`.
+        return super().__await__()
+
+    def _note_told(self) -> None:
+        untold, self.untold = self.untold, None
+        if untold is not None:
+            untold.count -= 1
+
+
 class _SubmittedMessage(NamedTuple):
     body: bytes
     envelope: Envelope
-    receipt: asyncio.Future[FederatedReceipt]
+    receipt: _FutureReceipt
     until: float
     """When its timeout ends, on the clock of `Registry.now`."""
     is_awaited: bool
@@ -141,7 +164,8 @@ class FederatedProducer:
         self._is_closed = True
         self._is_due.set()
         try:
-            if kind is None:
+            # A forked child that exits leaves the messages to its parent.
+            if kind is None or (is_success(error) and not self._registry.resources.router.is_closed):
                 await self.flush()
         finally:
             self._is_left = True
@@ -225,7 +249,7 @@ class FederatedProducer:
         if tracing.is_enabled and tracing.is_outermost():
             span = tracing.SendSpan(self.queue, None, headers)
             receipt = await span.begin(partial(self.submit, body, key=key, **options))
-            receipt.add_done_callback(lambda done: span.end_with(done.result))
+            receipt.add_done_callback(lambda done: span.end_with(partial(asyncio.Future.result, done)))
             return receipt
         envelope = envelope_of(key, headers, options, self._registry.outside.clock)
         return await self._offer(as_bytes(body), envelope, is_awaited=False)
@@ -260,7 +284,7 @@ class FederatedProducer:
     def _add(
         self, body: bytes, envelope: Envelope, until: float, *, is_awaited: bool
     ) -> asyncio.Future[FederatedReceipt]:
-        message = _SubmittedMessage(body, envelope, asyncio.Future(), until, is_awaited)
+        message = _SubmittedMessage(body, envelope, _FutureReceipt(), until, is_awaited)
         self._registry.resources.producers.add(self)
         self._buffer.append(message)
         self._bytes += len(body) + envelope.size + _MESSAGE_OVERHEAD
@@ -277,6 +301,7 @@ class FederatedProducer:
         try:
             self._failures.raise_all()
         finally:
+            self._registry.resources.producers.review(self._failures)
             self._unregister_if_done()
 
     def log_failures(self) -> None:
@@ -370,8 +395,11 @@ class FederatedProducer:
             if not message.receipt.done():
                 message.receipt.set_exception(own_copy(result))
                 message.receipt.exception()  # Awaiting a receipt is optional.
+                if not message.is_awaited:
+                    message.receipt.untold = self._failures.untold
         for error, count in submitted.items():
             self._failures.add(error, count)
+            self._registry.resources.producers.review(self._failures)
 
     async def _finish(self, call: SendCall, until: float) -> FederatedReceipts:
         """Send a list. After one has timed out, the next ones get only what is left of their own timeout."""

@@ -16,7 +16,8 @@ from raftq.base.env.threads import Promise
 from raftq.base.ids import DEFAULT_SUBSCRIPTION, GroupId, Micros, Offset, Partition, QueueId, SessionId
 from raftq.base.limits import SECOND
 from raftq.base.text.parsing import Duration
-from raftq.client.internal.messages import CopiedSource, NackOptions, Target, check_nack
+from raftq.client.internal.messages import CopiedSource, NackOptions, Target, check_nack, nack_kind
+from raftq.errors import StaleReceipt
 from raftq.worker.async_steps import AsyncSteps
 from raftq.worker.control import JobControl, Report
 from raftq.worker.hooks import Hooks
@@ -46,16 +47,21 @@ def recorded_source(
 class RecordedMessage(BlockingMessage):
     """A message that only notes how it is settled."""
 
-    is_acked: bool = False
+    settled_as: str = ""
     nacked: NackOptions | None = None
 
     def ack(self) -> None:
-        self.is_acked = True
+        self._settle("acknowledged")
 
     def nack(self, *, delay: Duration = 0.0, reason: str = "", count: bool = True, reject: bool = False) -> None:
         check_nack(delay=delay, reason=reason, reject=reject)
-        if not self.is_acked:
-            self.nacked = NackOptions(delay=delay, reason=reason, count=count, reject=reject)
+        self._settle(nack_kind(count=count, reject=reject))
+        self.nacked = self.nacked or NackOptions(delay=delay, reason=reason, count=count, reject=reject)
+
+    def _settle(self, kind: str) -> None:
+        self.settled_as = self.settled_as or kind
+        if kind != self.settled_as:
+            raise StaleReceipt(f"the message is already {self.settled_as}", reason="already_settled")
 
     def extend(self, seconds: Duration) -> None:
         del seconds  # Nothing times out here.

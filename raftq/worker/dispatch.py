@@ -8,7 +8,7 @@ a job fails for good; see `jobs.py`. A *slot* is room for one running handler.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, Protocol, runtime_checkable
@@ -21,8 +21,8 @@ from raftq.base.task_groups import cancel_all
 from raftq.base.text.parsing import duration_us
 from raftq.client import tracing
 from raftq.client.internal.deliveries import MessageScheduler
-from raftq.client.internal.messages import BaseMessage, NackOptions, check_nack
-from raftq.errors import RaftqError
+from raftq.client.internal.messages import BaseMessage, NackOptions, check_nack, withdraw_claims
+from raftq.errors import RaftqError, StaleReceipt
 from raftq.federation.internal.workers import PolledParts
 from raftq.worker import failures
 from raftq.worker.burst import BurstWaiter
@@ -568,17 +568,20 @@ class JobDispatcher:
         if job.control.is_aborted and (reason is not None or job.own_nack is not None):
             assert self._monitoring is not None
             log.info("%s was aborted", job.label, extra=job.label.extra())
+            if job.own_nack is not None and consumer.is_unsettled(job.message):
+                withdraw_claims([job.message])  # The cancellation replaces the nack that was kept back.
             await self._monitoring.cancel(job.message)
             return
         delay = self._next_delay(consumer, job, report, reason)
         if handler is not None and _log_ending(consumer, job, report, reason):
             await self._before_dead_letter(consumer, job, reason, is_stuck=is_stuck)
         nack = job.own_nack
-        if nack is not None and consumer.is_unsettled(job.message):
-            error = _stored_error(job, _last_error(job, reason))
-            await consumer.settle_nack([job.message], **(nack | {"reason": error}))
-        else:
-            await self._settle(consumer, job, report, reason, delay)
+        with suppress(StaleReceipt):  # The handler's own settlement is under way, and stands.
+            if nack is not None and consumer.is_unsettled(job.message):
+                error = _stored_error(job, _last_error(job, reason))
+                await consumer.settle_nack([job.message], **(nack | {"reason": error}))
+            else:
+                await self._settle(consumer, job, report, reason, delay)
 
     def _defers_nack(self, message: BaseMessage, how: NackOptions) -> bool:
         """Log the application's own nack. If `job_dying` must come first, keep it until the job's end."""

@@ -175,7 +175,10 @@ async def test_close_says_how_many_it_could_not_store(client, admin, end, caplog
     await asyncio.sleep(0)
     if end == "cancelled":
         closing.cancel()
-    await outcomes([closing])
+    [outcome] = await outcomes([closing])
+    assert isinstance(outcome, ExceptionGroup) is (end in {"deleted", "exception"})
+    [again] = await outcomes([client.close()])
+    assert isinstance(again, ExceptionGroup) is (end == "cancelled")
     [warning] = [each.message for each in caplog.records if each.name == "raftq.client"]
     assert warning.startswith("7 messages submitted to 'q' failed")
 

@@ -96,12 +96,12 @@ def test_a_move_follows_a_cancellation_and_new_subscriptions(retain, monkeypatch
 
 
 @republishing
-async def test_a_move_keeps_what_auto_ack_has_acknowledged_ahead(world, client):
+async def test_a_move_takes_all_that_auto_ack_has_not_yielded(world, client):
     await client.create_queue("q", clusters=["a"])
     await client.send_many("q", numbered(40))
     async with client.consumer("q", auto_ack=True, prefetch=40) as consumer, asyncio.timeout(30):
         found = [await anext(consumer) for _ in range(9)]
-        assert await client.move_queue("q", "b") < 31
+        assert await client.move_queue("q", "b") == 31
         found += [await anext(consumer) for _ in range(31)]
     assert bodies(found) == numbered(40)
 

@@ -1,6 +1,7 @@
 """A federated send keeps its own arguments, fault and outcome, and shares its lookups with concurrent ones."""
 
 import asyncio
+from contextlib import nullcontext
 from unittest.mock import patch
 
 import pytest
@@ -90,7 +91,8 @@ def test_close_counts_only_the_messages_of_a_lost_cluster(caplog, flush):
         world.power_loss("b")
         receipts = [await producer.submit(key, key=key) for key in keys]
         await asyncio.sleep(0.5)
-        await new.close(flush=flush)
+        with pytest.raises(ExceptionGroup) if flush else nullcontext():
+            await new.close(flush=flush)
         assert [each.exception() is not None for each in receipts] == is_lost
         assert caplog.text.count("submitted to") == 1
         assert f" {sum(is_lost)} messages submitted to 'q' failed" in caplog.text

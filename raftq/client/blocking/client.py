@@ -31,7 +31,7 @@ from raftq.client.blocking.wrappers import (
     with_signature,
 )
 from raftq.client.client import AsyncClient, BaseClient
-from raftq.client.lifetime import ManagedClient, close_options
+from raftq.client.lifetime import ManagedClient, close_options, keeping
 from raftq.client.message import WrapSettler
 from raftq.client.options import MessageOptions
 from raftq.client.producing.direct import OneMessage
@@ -87,7 +87,8 @@ class BaseBlockingClient(Generic[AnyClient]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self.close(**close_options(error))
+        with keeping(error):
+            self.close(**close_options(error))
 
 
 class BlockingClusterAdmin(BlockingWrapper[ClusterAdmin]):

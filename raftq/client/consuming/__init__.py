@@ -4,6 +4,7 @@
   `group_turns` orders the groups of a fair queue. `foreign` drops the dead letters that were returned to other
   subscriptions. `expected_filter` notices a subscription that was recreated with another filter.
 - `settle`: sends acks, nacks and extensions.
+  `claims` lets the first settlement of a delivery win.
   `confirmations` records the results in the messages. `first_deadline` checks a response that may be late.
 - `consumer`: `Consumer`, built from `prefetch`, `pace`, `unacked`, `acks`, `thread_acks`, `auto_ack`,
   `keep_alive`, `suspects` and `reconnect`. `scheduler`, `feed`, `lookahead` and `skipped` decide what it

@@ -1,4 +1,4 @@
-"""Implements a consumer's `auto_ack`: it acknowledges messages before the application gets them.
+"""Implements a consumer's `auto_ack`: it acknowledges each message just before the application gets it.
 
 That gives at-most-once delivery.
 
@@ -9,6 +9,8 @@ Rules:
 2. Each group has an ack of its own. One that is down holds up only its own messages.
 3. If a group's ack is unanswered for a whole timeout and the buffer is full, its messages leave the buffer, or nothing
    would be fetched from other groups. They are requeued once the ack ends: a requeue in the outage would fail.
+4. It acknowledges one message for each waiting caller. Any more would be lost if the application left.
+5. An ack cannot be taken back. So closing waits for it, and a caller that is cancelled meanwhile gets its message.
 """
 
 import asyncio
@@ -27,11 +29,8 @@ from raftq.errors import RaftqError, StaleReceipt
 
 log: Final = logging.getLogger("raftq.consumer")
 
-AHEAD_MAX: Final = 1_000
-"""The most messages acknowledged together."""
-
 _PATIENCE_SECONDS: Final = 2.0
-"""How long an ack holds up other groups. Without that wait, an early exit would lose the messages of all."""
+"""How long an ack holds up other groups, a cancelled caller, or a close."""
 
 Ack = Callable[[Sequence[AnyMessage]], Awaitable[None]]
 
@@ -39,7 +38,8 @@ Ack = Callable[[Sequence[AnyMessage]], Awaitable[None]]
 class AutoAck(Generic[AnyMessage]):
     """`ack` must follow rule 1. `fail` ends the iteration, and `wake` makes the application look for messages.
 
-    The timeout `seconds`, `has_several_groups` and `requeue` serve rule 3.
+    The timeout `seconds`, `has_several_groups` and `requeue` serve rule 3. `wanted` counts the waiting callers
+    that no message is `promised` to.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class AutoAck(Generic[AnyMessage]):
         seconds: float,
         has_several_groups: Callable[[], bool],
         requeue: Callable[[Sequence[AnyMessage]], None],
-        now: Callable[[], int],
+        wanted: Callable[[], int],
         wake: Callable[[], None],
         fail: Callable[[BaseException], None],
     ) -> None:
@@ -59,36 +59,51 @@ class AutoAck(Generic[AnyMessage]):
         self._seconds = seconds
         self._has_several_groups = has_several_groups
         self._requeue = requeue
-        self._now = now
+        self._wanted = wanted
         self._wake = wake
         self._fail = fail
         self._in_flight: dict[asyncio.Task[None], list[AnyMessage]] = {}
+        self._awaited: list[asyncio.Task[None]] = []
+        """The acks that began less than `_PATIENCE_SECONDS` ago."""
+        self._is_resting = asyncio.Event()
+        self._is_resting.set()
+
+    @property
+    def promised(self) -> int:
+        """How many messages are acknowledged and not yet taken, or will probably be in a moment."""
+        return len(self._feed.buffer.acked) + sum(len(self._in_flight.get(each, ())) for each in self._awaited)
+
+    async def rest(self) -> None:
+        """Wait until the latest acks have ended, or are overdue."""
+        await self._is_resting.wait()
 
     async def run(self, asked: asyncio.Event) -> None:
-        """Acknowledge the next buffered messages each time `asked` signals that the application waits. Never returns.
-
-        The number at once doubles while the application handles them faster than their ack took, and else halves.
-        """
-        buffer = self._feed.buffer
-        count = 1
-        done = took = 0
+        """Acknowledge the next buffered messages each time `asked` signals that a caller waits. Never returns."""
         try:
             while True:
                 await asked.wait()
                 asked.clear()
-                if not buffer.pending or buffer.acked:
-                    continue
-                begun = self._now()
-                count = min(2 * count, AHEAD_MAX) if begun - done < took else max(count // 2, 1)
-                if tasks := self._start(self._take(count)):
-                    await _wait_briefly(tasks)
-                    done = self._now()
-                    took = done - begun
+                self._awaited = self._start(self._take(self._wanted()))
+                if self._awaited:
+                    self._is_resting.clear()
+                    await _wait_briefly(self._awaited)
+                    self._awaited = []
+                    self._is_resting.set()
                     asked.clear()
                     self._wake()
         finally:
+            self._is_resting.set()
+            if unanswered := sum(map(len, self._in_flight.values())):
+                self._warn_of_loss(unanswered)
             await cancel_all(self._in_flight)
-            buffer.acking = 0
+            self._feed.buffer.acking = 0
+
+    def _warn_of_loss(self, count: int) -> None:
+        log.warning(
+            "a consumer of queue %r with auto_ack may have lost %s, because an ack got no response",
+            self._feed.queue,
+            counted(count, "message"),
+        )
 
     def _take(self, count: int) -> list[AnyMessage]:
         """Take the first messages whose group and partition have no ack in flight. A partition may have moved."""
@@ -125,11 +140,7 @@ class AutoAck(Generic[AnyMessage]):
             failed = set(receipts_in(error)) or {message.receipt for message in messages}
             buffer.acked += [message for message in messages if message.receipt not in failed]
             if error.outcome == "unknown":
-                log.warning(
-                    "a consumer of queue %r with auto_ack may have lost %s, because an ack got no response",
-                    self._feed.queue,
-                    counted(len(failed), "message"),
-                )
+                self._warn_of_loss(len(failed))
             if not isinstance(error, StaleReceipt):
                 self._fail(error)
         else:
@@ -163,3 +174,25 @@ async def _wait_briefly(acks: list[asyncio.Task[None]]) -> None:
         async with asyncio.timeout(_PATIENCE_SECONDS):
             for ack in acks:
                 await shielded(ack)
+
+
+def postpone_cancellation() -> None:
+    """Cancel the current task, which has just caught its cancellation, again when it next waits (rule 5).
+
+    Nothing happens if the task has by then left the `asyncio.timeout` that cancelled it.
+    """
+    task = asyncio.current_task()
+    assert task is not None
+
+    def cancel_again() -> None:
+        if task.cancelling() and task.cancel():
+            task.uncancel()  # It is the same request, which a timeout must recognize as its own.
+
+    task.get_loop().call_soon(cancel_again)
+
+
+async def deliver_cancellation() -> None:
+    """Raise a postponed cancellation. A caller that asked for another message first would never get it."""
+    task = asyncio.current_task()
+    if task is not None and task.cancelling():
+        await asyncio.sleep(0)

@@ -15,7 +15,8 @@ Rules:
 1. A message whose delivery is known to have ended is not passed to the application (`keep_alive.py`).
 2. A message handled for longer than `max_handling_time` is nacked. If the application asks for no
    message for as long, the buffer is requeued too, and fetching pauses until it does.
-3. With `auto_ack` the application gets a message after its ack is committed, so never twice.
+3. With `auto_ack` the application gets a message after its ack is committed, so never twice. It also gets
+   that of an ack that was in flight when it closed the consumer or was cancelled (`auto_ack.py`).
 4. Iteration yields to the event loop regularly, even if the handler never does.
 5. Only `take_ready` and `ack_nowait` may be called from other threads.
 6. The consumer checks the queue's options while it receives or buffers messages.
@@ -42,7 +43,8 @@ from raftq.base.text.plurals import counted
 from raftq.base.wire.requests import NACK
 from raftq.client import tracing
 from raftq.client.consuming.acks import AckBuffer
-from raftq.client.consuming.auto_ack import AutoAck
+from raftq.client.consuming.auto_ack import AutoAck, deliver_cancellation, postpone_cancellation
+from raftq.client.consuming.claims import ClaimBlock, claim_ack, is_claimed, nack_kind, withdraw_claims
 from raftq.client.consuming.confirmations import is_known_lost, record_losses, warn_of_losses
 from raftq.client.consuming.feed import TICK_US, ConsumerFeed, FeedRole
 from raftq.client.consuming.flow import ConsumerDemand, ReceiveFlow
@@ -60,6 +62,7 @@ from raftq.client.consuming.settle import (
     by_batch,
     by_target,
     is_failure,
+    ranges_of,
     runs_of,
     sendable,
 )
@@ -108,6 +111,9 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
     """
 
     _rest_of_close: asyncio.Task[None] | None = None
+    _auto_acks: AutoAck[AnyMessage] | None = None
+    unserved_callers: Callable[[], int] | None = None
+    """Internal: a federated consumer's callers that no part has `promised` a message. They limit `auto_ack`."""
 
     def __init__(
         self,
@@ -247,7 +253,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         if self._handling_us:
             works.append(self._nack_overdue())
         if self._auto_ack:
-            works.append(self._acknowledge_ahead(receiver))
+            works.append(self._acknowledge_for_callers(receiver))
         self._tasks = list(map(self._loop.create_task, works))
         # These are called after a reconnect, in which deliveries may have ended.
         self._settling.reattached[self._keep_alive.extend_now] = None
@@ -336,9 +342,10 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         if self._unacked.count != 1:
             return
         [(target, ranges)] = self._unacked.ranges().items()
-        if target.group == group:
+        [cause] = self._unacked.within(ranges)
+        if target.group == group and not is_claimed(cause):
             reason = sendable(str(failure) or type(failure).__name__)
-            record_losses(self._unacked.within(ranges), "its consumer has nacked it")
+            record_losses([cause], "its consumer has nacked it")
             await self._settling.settle(by_target(ranges), NACK, reason=reason)
 
     async def _finish_close(self, unused: list[AnyMessage]) -> None:
@@ -349,6 +356,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
 
     async def _unregister(self) -> None:
         if unconfirmed := self._acks.unconfirmed():
+            withdraw_claims(unconfirmed)
             log.warning(
                 "a consumer of queue %r closed with %s, whose messages may be delivered again",
                 self.feed.queue,
@@ -360,6 +368,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
     async def _stop_tasks(self) -> None:
         """Cancel the background tasks. The first one fetches, and its long polls are ended before that."""
         try:
+            if self._auto_acks is not None:
+                await self._auto_acks.rest()
             if flow := self._flow:
                 for task in self._tasks[1:]:
                     task.cancel()
@@ -367,6 +377,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
                 await flow.wait_for_receives(min(self._seconds, REVOKE_SECONDS))
         finally:
             await cancel_all(self._tasks)
+            self._auto_acks = None
 
     # --- Iteration ---------------------------------------------------------------------------
 
@@ -450,6 +461,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         if self._receiver is None:
             raise InvalidArgument("the consumer is not open; use `async with` or `with`")
         self._check_loop()
+        if self._auto_ack:
+            await deliver_cancellation()
         self._readers += 1
         was_stalled = self.feed.is_stalled
         self.feed.caller_waits()
@@ -471,7 +484,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
                         self._asked.set()
                     elif not self._buffer.acking:  # Nobody else would get the messages of an ack in flight.
                         raise self.error
-                    if not self.is_open:
+                    if not (self.is_open or self._buffer.acking):
                         raise StopAsyncIteration
                     self._acks.send_now()
                     self._share()
@@ -482,12 +495,27 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
                 self._first_reader.release()
         except asyncio.CancelledError:
             self.feed.caller_left(gave_up=True)
+            if message := await self._promised_message():
+                postpone_cancellation()
+                return message
             raise
         finally:
             self._readers -= 1
             self._share()
             if self._flow is not None:
                 self._flow.review()
+
+    @property
+    def promised(self) -> int:
+        """Internal: how many messages `auto_ack` has acknowledged, or is about to, for callers that wait."""
+        return 0 if self._auto_acks is None else self._auto_acks.promised
+
+    async def _promised_message(self) -> AnyMessage | None:
+        """Return the message that `auto_ack` acknowledges for a cancelled caller, unless another will take it."""
+        if self._auto_acks is None or self.promised < self._readers:
+            return None
+        await self._auto_acks.rest()
+        return self.take_ready()
 
     def _admit(self) -> None:
         """Make buffered messages ready, as far as the application may have them now."""
@@ -536,6 +564,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         elif self._slots and not self._unacked.count and self._flow is not None:
             self._flow.has_received = True  # Another queue's message has taken the slot.
         self._slots = self.feed.slots if self.feed.is_worker else slots
+        if self._auto_ack and self._readers and self.error is None:
+            self._asked.set()  # Another part's ack may have failed.
         self._apply()
 
     async def start_suspect(self, suspect: BaseMessage) -> bool:
@@ -621,8 +651,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
 
     async def settle_ack(self, messages: Sequence[BaseMessage]) -> None:
         """Internal: buffer the acks; they are sent within a few milliseconds."""
-        if not self.is_open:
-            await self._settling.ack(messages)
+        if not (self.is_open and all(map(claim_ack, messages))):
+            await self._settling.ack(messages)  # It raises for those that are settled in another way.
             return
         self.settled(messages)
         for message in messages:
@@ -633,8 +663,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             self._acks.send_now()
 
     def ack_nowait(self, message: BaseMessage) -> bool:
-        """Internal: buffer an ack from any thread. Returns False if the consumer is closed."""
-        return self._thread_acks.add(message)
+        """Internal: buffer an ack from any thread. Returns False if it needs `settle_ack` instead."""
+        return self.is_open and claim_ack(message) and self._thread_acks.add(message)
 
     def _collect(self) -> None:
         """Collect the acks that other threads have buffered."""
@@ -647,6 +677,11 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             self.settled(messages)
 
     async def settle_nack(self, messages: Sequence[BaseMessage], **how: Unpack[NackOptions]) -> None:
+        with ClaimBlock(ranges_of(messages), nack_kind(count=how["count"], reject=how["reject"])) as claims:
+            if granted := claims.granted(messages):
+                await self._nack(granted, how)
+
+    async def _nack(self, messages: Sequence[BaseMessage], how: NackOptions) -> None:
         if self._defers_nack is not None:
             messages = [each for each in messages if not self._defers_nack(each, how)]
             if not messages:
@@ -824,22 +859,26 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
                 self._keep_alive.extend_now()
             self._wake_fetcher()
 
-    async def _acknowledge_ahead(self, receiver: Receiver[AnyMessage]) -> None:
+    async def _acknowledge_for_callers(self, receiver: Receiver[AnyMessage]) -> None:
         async def ack(messages: Sequence[AnyMessage]) -> None:
             self._wake_fetcher()
             await self._reconnect.run_once(partial(self._settling.ack, messages))
 
-        auto_ack = AutoAck(
+        def wanted() -> int:
+            own = self._readers - self.promised
+            return own if self.unserved_callers is None else min(own, self.unserved_callers())
+
+        self._auto_acks = AutoAck(
             self.feed,
             ack,
             seconds=self._seconds,
             has_several_groups=lambda: len(set(receiver.info.groups)) > 1,
             requeue=self._requeue,
-            now=self._clock.monotonic,
+            wanted=wanted,
             wake=self._wake,
             fail=self._fail,
         )
-        await auto_ack.run(self._asked)
+        await self._auto_acks.run(self._asked)
 
     def _fail(self, error: BaseException) -> None:
         self.error = error

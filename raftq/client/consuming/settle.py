@@ -4,7 +4,8 @@ Clients and consumers both settle through this. A target (`Target`) is the subsc
 received a message. Stale receipts are raised last, after all other messages have been settled.
 """
 
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, Unpack
 
 from raftq.base.ids import Offset
@@ -14,8 +15,18 @@ from raftq.base.task_groups import together
 from raftq.base.text.parsing import Duration, duration_us
 from raftq.base.text.plurals import counted
 from raftq.base.wire.requests import ACK, EXTEND, NACK, SettleItem
+from raftq.client.consuming.claims import ClaimBlock, nack_kind
 from raftq.client.consuming.confirmations import SettleAttempt, record_extension
-from raftq.client.message import BaseMessage, BatchSource, DeliveryReceipt, NackOptions, Settler, SinglesSource, Target
+from raftq.client.message import (
+    BaseMessage,
+    BatchSource,
+    DeliveryReceipt,
+    NackOptions,
+    Settler,
+    SinglesSource,
+    Target,
+    copy_error,
+)
 from raftq.client.ports import Outside
 from raftq.client.transport.retry import Renewal, RetryDeadline
 from raftq.client.transport.session import Sessions
@@ -65,7 +76,7 @@ def sendable(reason: str) -> str:
 def ranges_of(messages: Iterable[BaseMessage]) -> list[SourceRange]:
     """Group the messages into consecutive offset ranges, in order.
 
-    Raises: InvalidArgument for a reader's message, or an object that is not a message.
+    Raises: InvalidArgument for a reader's message, a pickled copy, or an object that is not a message.
     """
     ranges: list[SourceRange] = []
     source: BatchSource | None = None
@@ -81,6 +92,8 @@ def ranges_of(messages: Iterable[BaseMessage]) -> list[SourceRange]:
         if source is not None:
             ranges.append(SourceRange(source, start, stop))
         source, start, stop = origin, offset, offset + 1
+        if source.is_pickled:
+            raise copy_error()
         if not source.delivery_count:
             raise InvalidArgument("this message came from a reader: there is nothing to settle")
     if source is not None:
@@ -177,7 +190,7 @@ def error_about(error: RaftqError, failed: Iterable[object]) -> RaftqError:
 def settle_error(errors: Sequence[RaftqError]) -> RaftqError:
     """Combine the errors of a call's parts. It is StaleReceipt only if no message is left to retry."""
     whole = combined(sorted(errors, key=lambda error: isinstance(error, StaleReceipt)))
-    if isinstance(whole, StaleReceipt):
+    if isinstance(whole, StaleReceipt) and len(errors) > 1:
         whole.args = stale_error(whole.failed).args
     return whole
 
@@ -248,29 +261,37 @@ class Settling:
 
     async def ack(self, messages: Iterable[BaseMessage], renewal: Renewal | None = None) -> None:
         """Acknowledge the messages, and tell their consumers. Raises: StaleReceipt with `failed`, RaftqError."""
-        done = list(_checked(messages))
+        done: Sequence[BaseMessage] = list(_checked(messages))
         ranges = ranges_of(done)
-        try:
-            with SettleAttempt(self._own(ranges)):
-                await self.settle(by_target(ranges), ACK, renewal=renewal)
-        finally:
-            self._notify(done, ranges)
+        with ClaimBlock(self._own(ranges), "acknowledged") as claims:
+            if claims.refused:
+                done = claims.granted(done)
+                ranges = ranges_of(done)
+            try:
+                with SettleAttempt(self._own(ranges)):
+                    await self.settle(by_target(ranges), ACK, renewal=renewal)
+            finally:
+                self._notify(done, ranges)
 
     async def nack(
         self, messages: Iterable[BaseMessage], *, delay: Duration, reason: str, count: bool, reject: bool
     ) -> None:
         check_nack(delay=delay, reason=reason, reject=reject)
         delay_us = duration_us(delay, "delay")
-        failed = list(_checked(messages))
+        failed: Sequence[BaseMessage] = list(_checked(messages))
         ranges = ranges_of(failed)
-        try:
-            with SettleAttempt(self._own(ranges)):
-                await self.settle(
-                    by_batch(ranges), NACK, time_us=delay_us, count=count, reason=sendable(reason), reject=reject
-                )
-        finally:
-            # Whatever the outcome: if the nack failed, the visibility timeout requeues them.
-            self._notify(failed, ranges)
+        with ClaimBlock(self._own(ranges), nack_kind(count=count, reject=reject)) as claims:
+            if claims.refused:
+                failed = claims.granted(failed)
+                ranges = ranges_of(failed)
+            try:
+                with SettleAttempt(self._own(ranges)):
+                    await self.settle(
+                        by_batch(ranges), NACK, time_us=delay_us, count=count, reason=sendable(reason), reject=reject
+                    )
+            finally:
+                # Whatever the outcome: if the nack failed, the visibility timeout requeues them.
+                self._notify(failed, ranges)
 
     def _notify(self, messages: Sequence[BaseMessage], ranges: Sequence[SourceRange]) -> None:
         """Tell the consumers of this client's messages that those are settled.
@@ -282,9 +303,12 @@ class Settling:
             messages = [each for each in messages if self._owns(each.source.target)]
         notify_settled(messages, own)
 
-    def committing(self, acked: Iterable[BaseMessage]) -> SettleAttempt:
-        """Return the block in which a transaction commits these acks."""
-        return SettleAttempt(self._own(ranges_of(acked)), is_atomic=True)
+    @contextmanager
+    def committing(self, acked: Iterable[BaseMessage]) -> Iterator[None]:
+        """The block in which a transaction commits these acks. Raises: TransactionAborted if one is settled."""
+        own = self._own(ranges_of(acked))
+        with ClaimBlock(own, "in a commit", is_atomic=True), SettleAttempt(own, is_atomic=True):
+            yield
 
     def _own(self, ranges: Iterable[SourceRange]) -> list[SourceRange]:
         return [each for each in ranges if self._owns(each.source.target)]

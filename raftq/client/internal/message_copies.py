@@ -9,12 +9,10 @@ A deadline is in microseconds of the machine's monotonic clock. A loss is a reas
 from collections.abc import Callable
 from typing import Final
 
-from raftq.base.batch import HeaderValue
 from raftq.base.env.clock import RealClock
-from raftq.base.ids import Micros, Offset, Partition
 from raftq.client.consuming.confirmations import SettleAttempt
 from raftq.client.losses import DeliveryOwner, DeliveryState
-from raftq.client.message import BaseMessage, BatchSource, Settler, Target
+from raftq.client.message import BaseMessage, BatchlessSource
 
 _OWNER: Final = DeliveryOwner(RealClock().monotonic)
 """A copy has no client, so its clock is the machine's and no session can end it."""
@@ -43,53 +41,10 @@ class DeliveryWatch:
         self._state.unwatch(self._offset, self._report)
 
 
-class CopiedSource(BatchSource):
-    """The source of one message that is in no batch. The message cannot be lost until `follow` is called.
+class CopiedSource(BatchlessSource):
+    """The source of a message that follows its original. The message cannot be lost until `follow` is called."""
 
-    Without a `settler`, the message's class must implement `ack`, `nack` and `extend` by itself.
-    """
-
-    __slots__ = ("_copied_headers", "_key", "_time_us")
-
-    def __init__(
-        self,
-        target: Target,
-        partition: Partition,
-        offset: Offset,
-        *,
-        key: bytes | None,
-        headers: dict[str, HeaderValue],
-        time_us: int,
-        log_time: Micros,
-        delivery: int,
-        delivery_count: int,
-        failures: int,
-        settler: Settler | None = None,
-    ) -> None:
-        self.target = target
-        self.partition = partition
-        self.start = self.base_offset = offset
-        self.stop = Offset(offset + 1)
-        self._key = key
-        self._copied_headers = headers
-        self._time_us = time_us
-        self.log_time = log_time
-        self.delivery = delivery
-        self.delivery_count = delivery_count
-        self.failures = failures
-        self.suspicion = 0
-        self.state = None
-        if settler is not None:
-            self.settler = settler
-
-    def key(self, offset: Offset) -> bytes | None:  # noqa: ARG002
-        return self._key
-
-    def headers(self, offset: Offset) -> dict[str, HeaderValue]:  # noqa: ARG002
-        return self._copied_headers
-
-    def time_us(self, offset: Offset) -> int:  # noqa: ARG002
-        return self._time_us
+    __slots__ = ()
 
     def follow(self, deadline_us: int, loss: str) -> None:
         """Take over a status of the original's delivery. An outdated one changes nothing."""

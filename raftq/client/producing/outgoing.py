@@ -16,6 +16,7 @@ from raftq.base.queue_options import FILTERS_KEY, filter_bits
 from raftq.base.wire.requests import Published
 from raftq.client.options import NOTHING, PLAIN, MessageExtras, SharedOptions
 from raftq.client.producing.encoding import BARE, Envelope, MessageColumns
+from raftq.client.producing.failures import UntoldFailures
 from raftq.errors import RaftqError
 
 BATCH_BYTES: Final = 256 * 1024
@@ -109,7 +110,7 @@ class OutgoingBatch:
         "due", "epoch", "error", "expire", "full", "gap", "headers", "is_bounded", "is_done", "is_plain",
         "is_shared", "is_unknown", "keys", "parts", "priorities", "producer", "published", "refusal",
         "refused_keys", "sent", "sent_us", "sequence", "shared", "size", "time", "times", "unanswered",
-        "until",
+        "until", "untold",
     )  # fmt: skip
 
     def __init__(self, *, until: int, shared: SharedOptions = NOTHING, full: BatchLimits = DEFAULT_LIMITS) -> None:
@@ -152,6 +153,8 @@ class OutgoingBatch:
         self.published: Published | None = None
         self.sent: SentBatch | None = None
         self.error: RaftqError | None = None
+        self.untold: UntoldFailures | None = None
+        """After a failure, where its submitted messages are counted."""
         self.is_shared = False
         """Whether each message comes from a call of its own."""
         self.awaited: list[int] = []

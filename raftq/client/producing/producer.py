@@ -34,12 +34,11 @@ from raftq.base.text.parsing import Duration, parse_duration, text_bytes
 from raftq.client import tracing
 from raftq.client.encryption import OVERHEAD_BYTES, Seal
 from raftq.client.hybrid_clock import HybridClock
-from raftq.client.open_objects import OpenObjects
 from raftq.client.options import ManyOptions, MessageOptions, SharedOptions
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.direct import DirectProducer
 from raftq.client.producing.encoding import BARE, Envelope, MessageColumns, as_bytes, encode_many, envelope_of
-from raftq.client.producing.failures import SubmitFailures
+from raftq.client.producing.failures import OpenProducers, SubmitFailures, is_success
 from raftq.client.producing.identity import ProducerIdentity, take_name
 from raftq.client.producing.lifetimes import warn_if_any_never_due, warn_if_one_never_due
 from raftq.client.producing.limit_lookups import LimitLookups
@@ -92,8 +91,8 @@ def check_batching(linger: Duration | None, window: int) -> float | None:
 class Producer:
     """Publishes to one queue. Create it with `AsyncClient.producer` and use it as a context manager.
 
-    Leaving the block flushes. After an exception, buffered messages are still sent in the
-    background until the client closes.
+    Leaving the block flushes, also by `sys.exit(0)`. After an exception, buffered messages are still sent in the
+    background, and the client's `close` raises their failures.
     """
 
     def __init__(
@@ -148,7 +147,7 @@ class Producer:
         self._is_left = False
         """Whether the program has left its block, and so will not flush again."""
         self._opening = asyncio.Lock()
-        self.open_producers = OpenObjects[Any]()
+        self.open_producers = OpenProducers[Any]()
         """Internal: where it registers, so that its client closes it."""
         self._ended: RaftqError | None = None
         self.keep_open: object = None
@@ -221,7 +220,8 @@ class Producer:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         try:
-            if kind is None:
+            # A forked child that exits leaves the messages to its parent.
+            if kind is None or (is_success(error) and not self._router.is_closed):
                 await self.flush()
             else:
                 self._seal_all()
@@ -353,7 +353,7 @@ class Producer:
         if tracing.is_enabled and tracing.is_outermost():
             span = tracing.SendSpan(self.queue, self._router.server, headers)
             pending = await span.begin(partial(self.submit, body, key=key, **options))
-            pending.when_done(partial(span.end_with, pending.result))
+            pending.when_done(partial(span.end_with, pending.peek))
             return pending
         envelope = envelope_of(key, headers, options, self._clock) if key or headers or options else BARE
         added = self._offer(body, envelope, is_awaited=False)
@@ -407,6 +407,7 @@ class Producer:
         try:
             self._failures.raise_all()
         finally:
+            self.open_producers.review(self._failures)
             self._unregister_if_done()
 
     async def drain(self) -> None:
@@ -653,7 +654,8 @@ class Producer:
         if batch.error is not None:
             self._has_unknown |= batch.error.outcome == "unknown"
             if batch.submitted:
-                self._failures.add(batch.error, batch.submitted)
+                batch.untold = self._failures.add(batch.error, batch.submitted)
+                self.open_producers.review(self._failures)
         if isinstance(batch.error, MessageTooLarge):  # It may have gained a filter.
             self._refresh_at = self._clock.monotonic()
             self._stale_until = self._refresh_at + REFRESH_US

@@ -88,11 +88,12 @@ def receipt_at(partition: int, offset: int, batch: SentBatch | None) -> Receipt:
 class PendingReceipt:
     """The future receipt of a submitted message. Await it, or rely on `Producer.flush`."""
 
-    __slots__ = ("_batch", "_position")
+    __slots__ = ("_batch", "_has_raised", "_position")
 
     def __init__(self, batch: OutgoingBatch, position: int) -> None:
         self._batch = batch
         self._position = position
+        self._has_raised = False
 
     def done(self) -> bool:
         """Return whether the send has succeeded or failed."""
@@ -104,6 +105,14 @@ class PendingReceipt:
         Raises:
             RaftqError: The send failed.
         """
+        batch, position = self._batch.locate(self._position)
+        if batch.untold is not None and not self._has_raised:
+            self._has_raised = True
+            batch.untold.count -= 1
+        return receipt_of(batch.result(), position, batch.sent)
+
+    def peek(self) -> Receipt:
+        """Internal: as `result`, but an error does not count as told to the program."""
         batch, position = self._batch.locate(self._position)
         return receipt_of(batch.result(), position, batch.sent)
 

@@ -35,6 +35,7 @@ from raftq.base.wire import requests, transactions
 from raftq.base.wire.errors import WireError
 from raftq.base.wire.frames import Frame, FrameKind
 from raftq.base.wire.planned import PlannedBatch
+from raftq.client.consuming.claims import withdraw_claims
 from raftq.client.consuming.confirmations import record_losses
 from raftq.client.consuming.settle import RangesByTarget, Settling, receipts_of, runs_of, stale_error
 from raftq.client.hybrid_clock import HybridClock
@@ -383,6 +384,7 @@ class TransactionCommit:
     async def _abort_split(self, group: GroupId) -> TransactionAborted:
         """Requeue the messages that were received before their partition moved to `group`."""
         earlier = [each for each in self.acked if each.source.target.group != group]
+        withdraw_claims(earlier)
         await self.requeue(earlier, "", count=False)
         return TransactionAborted(
             "a partition moved between the deliveries of this transaction's messages. Nothing of "

@@ -1,6 +1,6 @@
 """The model of `submit`, `flush` and `close`: a submitted message is stored, or the program is told.
 
-It is told by a `flush` that raises, or else by one warning for each producer, which counts the messages.
+It is told by a `flush` that raises, or else by `close`, which raises and logs one warning for each producer.
 """
 
 import logging
@@ -104,6 +104,16 @@ def check_closed(model: ClientModel, producers: Sequence[ProducerHistory]) -> No
         pending = [each.message for each in producer.submissions if not each.pending.done()]
         if pending:
             model.report("forgotten by close", f"{len(pending)} are pending, such as {pending[0]}")
+
+
+def check_raised(model: ClientModel, producers: Sequence[ProducerHistory], *, has_raised: bool) -> None:
+    """Check that a client whose every `close` flushed has raised if, and only if, it had a failure to report."""
+    failed = [each for producer in producers for each in producer.submissions if each.error is not None]
+    untold = [each.message for each in failed if not each.is_raised]
+    if untold and not has_raised:
+        model.report("silent close", f"{len(untold)} have failed, such as {untold[0]}")
+    if has_raised and all(each.is_raised_before_close for each in failed):
+        model.report("close raised", "flushes had raised every failure")
 
 
 def check_warnings(model: ClientModel, producers: Sequence[ProducerHistory], warnings: Sequence[FailureCount]) -> None:

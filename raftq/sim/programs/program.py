@@ -71,6 +71,7 @@ class ClientProgram:
         self.producers: list[closing.ProducerHistory] = []
         self.warnings: list[closing.FailureCount] = []
         self.is_closing = False
+        self._has_close_raised = False
         self.began = model.now()
         self._reuses_buffers = reuses_buffers
         self._flushes_on_close = choose.randrange(4) > 0
@@ -181,6 +182,8 @@ class ClientProgram:
         await together(tasks)
         self._check_submissions()
         closing.check_warnings(self.model, self.producers, self.warnings)
+        if self._flushes_on_close:
+            closing.check_raised(self.model, self.producers, has_raised=self._has_close_raised)
 
     async def _perform(self, activity: Activity) -> None:
         choose = self.choose
@@ -215,7 +218,9 @@ class ClientProgram:
         try:
             async with asyncio.timeout(seconds):
                 await self.client.close(flush=self._flushes_on_close)
-        except (RaftqError, ExceptionGroup) as error:
+        except ExceptionGroup:
+            self._has_close_raised = True
+        except RaftqError as error:
             self.model.report("close raised", repr(error))
         except TimeoutError:
             return False
