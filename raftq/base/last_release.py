@@ -4,8 +4,8 @@ Nothing here reads stored data, so the next release deletes this module, and wit
 """
 
 import re
-from collections.abc import Collection
-from typing import Final
+from collections.abc import Collection, Mapping
+from typing import Any, Final
 
 from raftq.errors import Busy, ClusterMismatch, ProtocolError, QueueExists, QueueNotFound, Reason, UnsupportedVersion
 from raftq.version import RELEASE_FEATURE
@@ -22,6 +22,9 @@ FIXED_REPLIES: Final = {
 
 LEADERS_IGNORE_CURSORS: Final = True
 """A metadata leader of 0.9.0 deletes a log whose readers are behind, so the client checks that too."""
+
+NEWER_OPTIONS: Final = ("max_backoff", "max_backoff_us", "implicit_limit")
+"""The queue options, as given or as stored, that 0.9.0 and feature level 9 refuse. Most new queues have them."""
 
 _CLIENT: Final = "raftq-python"
 
@@ -44,6 +47,11 @@ def reason_of(code: int, message: str) -> Reason | None:
         if its_code == code and sentence.search(message):
             return reason
     return None
+
+
+def without_newer_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """What 0.9.0 can store of a queue's options or configuration. Its retries then last longer, never shorter."""
+    return {name: value for name, value in options.items() if name not in NEWER_OPTIONS}
 
 
 def is_in(features: Collection[str]) -> bool:

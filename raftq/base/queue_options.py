@@ -9,6 +9,7 @@ Rules:
    for none. Bounds and defaults here are in the stored form.
 2. A stored configuration lists, in the order of this table, the options that differ from their
    defaults. So the order, default, bounds and level of a released option never change.
+   A new queue is given other retries than these defaults (`retry_defaults`).
 3. Labels are not in the table. Each is stored as one more key, and every copy keeps them.
 """
 
@@ -131,7 +132,7 @@ class Option:
 
     @property
     def default(self) -> Any:
-        """The default as a user gives it: in seconds, and None for none."""
+        """The stored default as a user gives it: in seconds, and None for none."""
         default = self.values.default
         if not default and (self.unset or self.values.kind not in ("duration", "flag")):
             return None
@@ -191,7 +192,8 @@ _TABLE: Final = (
            help="How long a native consumer lets a handler keep one message.",
            needs=None, mirror="follows", replay=True, unset="Unlimited"),
     Option("delivery_limit", "Maximum deliveries", _DELIVERY, _count(limits.MAX_DELIVERY_LIMIT, 5),
-           help="Failed deliveries before a message is dead-lettered.",
+           help="Failed deliveries before a message is dead-lettered. Unless you name it or a dead-letter queue, "
+                "it spares SQS consumers, and the keyed messages of a queue ordered by key.",
            needs=None, mirror="follows", replay=True, unset="Unlimited"),
     Option("dead_letter_queue", "Dead-letter queue", _DELIVERY, _QUEUE,
            help="The queue to forward dead letters to. Without one they stay in their own.",
@@ -243,7 +245,8 @@ _TABLE: Final = (
            help="Clients encrypt bodies with a key that no node has.",
            needs=None, mirror="at creation", replay=True, fixed="encoding"),
     Option("backoff", "First retry delay", _DELIVERY, _duration(limits.BACKOFF_MICROS_MAX),
-           help="The delay before the first retry. It doubles with each failure.",
+           help="The delay before the first retry. It doubles with each failure. An SQS queue, or one that is "
+                "created without a limit on deliveries, has none by default.",
            needs=None, mirror="follows", replay=True, unset="None"),
     Option("colocate_with", "Colocated with", _PARTITIONS, _QUEUE,
            help="Use the Raft groups of this queue, which must have as many partitions, to allow "
@@ -298,6 +301,12 @@ _TABLE: Final = (
     Option("forget_keys", "Forget keys without messages", _STORAGE, _FLAG,
            help="Forget a key and its version once it has no message left. Needs index_keys.",
            needs=levels.REMOVAL, mirror="follows", replay=False),
+    Option("max_backoff", "Longest retry delay", _DELIVERY, _duration(limits.BACKOFF_MICROS_MAX),
+           help="The delay at which the backoff stops doubling. Naming a backoff alone resets it to a day.",
+           needs=levels.DEFAULT_RETRIES, mirror="follows", replay=True, unset="A day"),
+    Option("implicit_limit", "Limit is the default", _DELIVERY, _FLAG,
+           help="Use the default delivery limit, with its exceptions. Naming a limit switches this off.",
+           needs=levels.DEFAULT_RETRIES, mirror="follows", replay=True),
 )
 # fmt: on
 
@@ -323,8 +332,11 @@ def needed_level(config: Mapping[str, object]) -> int:
 
 
 def options_of(config: Mapping[str, Any]) -> dict[str, Any]:
-    """A stored configuration as arguments of `create_queue`, with any options of a newer release."""
-    options: dict[str, Any] = {}
+    """A stored configuration as arguments of `create_queue`, with any options of a newer release.
+
+    They always name the retries, or a copy would get those of a new queue.
+    """
+    options: dict[str, Any] = {"delivery_limit": DEFAULTS["delivery_limit"], "backoff": None}
     for name, value in config.items():
         if name == FILTERS_KEY:
             continue

@@ -7,8 +7,9 @@ Rules:
    option out (`queue_options.DEFAULTS`) is another thing, and never changes, or stored queues would change with it.
 3. A queue that names no `backoff` gets the pause, unless it has SQS semantics or was given `delivery_limit=None`.
    A named `backoff` doubles up to the queue's `max_backoff`, or else up to a day.
+   Leases do not wait for the default pause, because an SQS consumer chooses its own with the visibility timeout.
 4. A queue that names no `delivery_limit` gets the limit, marked with `implicit_limit`. Unless the queue has a
-   dead-letter queue, such a limit spares leases, which SQS consumers use, and keyed messages under order by key.
+   dead-letter queue, such a limit spares leases, queues with SQS semantics, and keyed messages under order by key.
 5. Feature level 9 has neither `max_backoff` nor `implicit_limit`. There the pause keeps doubling, so fewer attempts
    span the half hour, and a queue that is ordered by key has no limit at all.
 """
@@ -16,6 +17,7 @@ Rules:
 from collections.abc import Mapping
 from typing import Any, Final
 
+from raftq.base import levels
 from raftq.base.limits import BACKOFF_MICROS_MAX, SECOND
 from raftq.base.queue_options import DEFAULTS
 
@@ -26,6 +28,60 @@ DELIVERY_LIMIT: Final = 70
 UNCAPPED_DELIVERY_LIMIT: Final = 14
 """The attempts that span half an hour if the pause never stops doubling (rule 5)."""
 
+_BACKOFF_MICROS: Final = round(BACKOFF_SECONDS * SECOND)
+_MAX_BACKOFF_MICROS: Final = round(MAX_BACKOFF_SECONDS * SECOND)
+DEFAULT_PAUSE_MICROS: Final = (_BACKOFF_MICROS, _MAX_BACKOFF_MICROS)
+"""The stored `backoff` and `max_backoff` of rule 1."""
+_UNNAMED_PAUSES_MICROS: Final = ((0, 0), (_BACKOFF_MICROS, 0), DEFAULT_PAUSE_MICROS)
+_UNNAMED_LIMITS: Final = (DEFAULTS["delivery_limit"], UNCAPPED_DELIVERY_LIMIT, DELIVERY_LIMIT)
+"""What a queue may have without having named it, depending on the release and the level that created it."""
+
+
+def with_defaults(options: Mapping[str, Any], level: int) -> dict[str, Any]:
+    """The options of `create_queue`, with the retries that they leave out, for a new queue at this feature level."""
+    has_level = levels.DEFAULT_RETRIES.at(level)
+    is_sqs = options.get("semantics") == "sqs"
+    is_unlimited = "delivery_limit" in options and not options["delivery_limit"]
+    defaults: dict[str, Any] = {}
+    if not ("backoff" in options or is_sqs or is_unlimited):
+        defaults["backoff"] = BACKOFF_SECONDS
+        if has_level:
+            defaults["max_backoff"] = MAX_BACKOFF_SECONDS
+    if "delivery_limit" not in options:
+        if _spares_messages(options) and (is_sqs or not has_level):
+            defaults["delivery_limit"] = None
+        elif has_level:
+            defaults["delivery_limit"] = DELIVERY_LIMIT
+            defaults["implicit_limit"] = True
+        else:
+            defaults["delivery_limit"] = UNCAPPED_DELIVERY_LIMIT
+    return {**defaults, **options}
+
+
+def with_defaults_of(options: Mapping[str, Any], present: Mapping[str, Any]) -> dict[str, Any]:
+    """The options of a repeated `create_queue`, with the retries that the `present` configuration got by default.
+
+    Otherwise a program would not start on the queue that it has created with another release.
+    """
+    defaults: dict[str, Any] = {}
+    first = present.get("backoff_us", 0)
+    longest = present.get("max_backoff_us", 0)
+    if "backoff" not in options and (first, longest) in _UNNAMED_PAUSES_MICROS:
+        defaults["backoff"] = first / SECOND
+        defaults["max_backoff"] = longest / SECOND
+    limit = present.get("delivery_limit", DEFAULTS["delivery_limit"])
+    is_unnamed = limit in _UNNAMED_LIMITS if limit else _spares_messages(options)
+    if "delivery_limit" not in options and is_unnamed:
+        defaults["delivery_limit"] = limit
+        defaults["implicit_limit"] = present.get("implicit_limit", False)
+    return {**defaults, **options}
+
+
+def _spares_messages(options: Mapping[str, Any]) -> bool:
+    """Whether some messages of a queue with these options must meet no limit unless they name one."""
+    is_of_kind = options.get("ordering") == "key" or options.get("semantics") == "sqs"
+    return is_of_kind and not options.get("dead_letter_queue")
+
 
 def longest_pause_micros(config: Mapping[str, Any]) -> int:
     """The pause at which the backoff of a stored configuration stops growing."""
@@ -35,8 +91,7 @@ def longest_pause_micros(config: Mapping[str, Any]) -> int:
 
 def has_default_pause(config: Mapping[str, Any]) -> bool:
     """Whether a stored configuration has the pause of rule 1."""
-    pause = (config.get("backoff_us"), config.get("max_backoff_us"))
-    return pause == (BACKOFF_SECONDS * SECOND, MAX_BACKOFF_SECONDS * SECOND)
+    return (config.get("backoff_us"), config.get("max_backoff_us")) == DEFAULT_PAUSE_MICROS
 
 
 def limit_of(config: Mapping[str, Any], *, has_key: bool) -> int:
@@ -47,3 +102,12 @@ def limit_of(config: Mapping[str, Any], *, has_key: bool) -> int:
         return 0
     limit: int = config.get("delivery_limit", DEFAULTS["delivery_limit"])
     return limit
+
+
+def spared_by_limit(config: Mapping[str, Any]) -> str:
+    """What the delivery limit of a stored configuration does not apply to, in a user's words; "" if nothing."""
+    if not config.get("implicit_limit") or config.get("dead_letter_queue"):
+        return ""
+    if config.get("semantics") == "sqs":
+        return "an SQS queue"
+    return "messages with a key and SQS consumers" if config.get("ordering") == "key" else "SQS consumers"

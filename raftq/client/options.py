@@ -160,6 +160,8 @@ class QueueOptions(TypedDict, total=False):
     index_keys: bool
     keep_last: int | None
     forget_keys: bool
+    max_backoff: Duration | None
+    implicit_limit: bool
     labels: dict[str, str]
 
 

@@ -77,6 +77,9 @@ class DepartureStatus(msgspec.Struct, frozen=True):
 class ClusterClient(PartitionClient):
     """A client of one cluster, with the operations that federations and mirrors use."""
 
+    lacks_newer_options_until = 0.0
+    """Until this time of the event loop, the cluster is taken to refuse `last_release.NEWER_OPTIONS` again."""
+
     async def current_queue(self, name: str) -> QueueInfo:
         """Look a queue up on the metadata leader. Raises: QueueNotFound."""
         return queue_info((await self.call(ops.METADATA(queue=name, fresh=True)))["queues"][0])

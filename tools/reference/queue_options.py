@@ -1,7 +1,8 @@
 """The options of a queue, from their table."""
 
-from raftq.base.limits import SECOND
+from raftq.base.limits import FEATURE_LEVEL, SECOND
 from raftq.base.queue_options import GROUPS, OPTIONS, AllowedValues, Option
+from raftq.base.retry_defaults import with_defaults
 from raftq.base.text.parsing import exact_duration, exact_size
 from raftq.broker.queue.config import MAX_LABELS
 from reference.page import codes, table, with_generated
@@ -38,6 +39,7 @@ def _values(allowed: AllowedValues) -> str:
 
 
 def _row(option: Option) -> tuple[str, ...]:
+    default = with_defaults({}, FEATURE_LEVEL).get(option.name, option.default)
     meaning = option.help
     if option.unset not in ("", "None"):
         meaning += f" `None` means {option.unset.lower()}."
@@ -46,7 +48,7 @@ def _row(option: Option) -> tuple[str, ...]:
     return (
         f"`{option.name}`",
         _values(option.values),
-        f"`{option.default!r}`".replace("'", '"'),
+        f"`{default!r}`".replace("'", '"'),
         meaning,
         str(option.needs.level if option.needs else 1),
         option.mirror,

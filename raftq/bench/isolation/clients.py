@@ -68,7 +68,7 @@ async def consume_slowly(url: str, count: Count) -> None:
         # It is not closed, because that would wait for the download.
         client = AsyncClient(url, outside=outside, timeout="10m")
         while True:
-            await client.nack(await client.receive(NOISY, max_messages=1, wait=1), delay=0)
+            await client.nack(await client.receive(NOISY, max_messages=1, wait=1), count=False)
 
     await together(consume() for _ in range(SLOW_CONSUMERS))
 

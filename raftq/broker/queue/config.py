@@ -17,8 +17,9 @@ from numbers import Real
 from operator import attrgetter
 from typing import Any, Final
 
+from raftq.base import retry_defaults
 from raftq.base.ids import Partition
-from raftq.base.limits import MAX_QUEUE_NAME, SECOND
+from raftq.base.limits import BACKOFF_MICROS_MAX, MAX_QUEUE_NAME, SECOND
 from raftq.base.queue_options import (
     DEFAULTS,
     ENCODING_OPTIONS,
@@ -118,6 +119,8 @@ class QueueConfig:
     index_keys: bool = DEFAULTS["index_keys"]
     keep_last: int = DEFAULTS["keep_last"]
     forget_keys: bool = DEFAULTS["forget_keys"]
+    max_backoff_us: int = DEFAULTS["max_backoff_us"]
+    implicit_limit: bool = DEFAULTS["implicit_limit"]
     labels: dict[str, str] = field(default_factory=dict)
 
     @classmethod
@@ -232,6 +235,21 @@ class QueueConfig:
         return self.semantics == SQS and self.ordering == BY_KEY
 
     @property
+    def is_limit_unasked(self) -> bool:
+        """Whether the queue names neither a delivery limit nor a dead-letter queue (`retry_defaults`, rule 4)."""
+        return self.implicit_limit and not self.dead_letter_queue
+
+    @property
+    def has_default_pause(self) -> bool:
+        """Whether its backoff is that of a queue that names none."""
+        return (self.backoff_us, self.max_backoff_us) == retry_defaults.DEFAULT_PAUSE_MICROS
+
+    @property
+    def longest_pause_micros(self) -> int:
+        """The pause at which the backoff stops growing."""
+        return max(self.max_backoff_us or BACKOFF_MICROS_MAX, self.backoff_us)
+
+    @property
     def is_log(self) -> bool:
         """Whether settled messages are retained."""
         return self.retain == LOG
@@ -275,7 +293,7 @@ _PREDICTABLE_OPTIONS: Final = frozenset((
     "retain_bytes", "audit_retention_us", "visibility_timeout_us", "max_handling_time_us",
     "delivery_limit", "dead_letter_queue", "on_expiry", "backoff_us", "max_message_bytes",
     "compression", "colocate_with", "acks", "dedicated", "protected", "labels", "priorities",
-    "dedup_window_us",
+    "dedup_window_us", "max_backoff_us", "implicit_limit",
 ))  # fmt: skip
 """The options that predictions allow for. Any other, and so any new one, must have its default."""
 _delivery_options: Final = attrgetter(
@@ -306,6 +324,14 @@ def _read(options: Mapping[str, Any]) -> dict[str, Any]:
         values[option.stored_name] = _checked(option, value)
     if "retain" not in values and any(values.get(name) for name in (*_LOG_BOUNDS, "keep_last")):
         values["retain"] = LOG
+    if "backoff_us" in values:
+        values.setdefault("max_backoff_us", 0)  # The default's cap would cut a named backoff short.
+    if values.get("implicit_limit"):
+        values.setdefault("delivery_limit", retry_defaults.DELIVERY_LIMIT)
+    if "delivery_limit" in values:
+        # Another limit is a named one, even among the options of a queue whose limit is implicit.
+        is_default = values["delivery_limit"] == retry_defaults.DELIVERY_LIMIT
+        values["implicit_limit"] = is_default and values.get("implicit_limit", False)
     return values
 
 

@@ -9,8 +9,10 @@ from hashlib import sha256
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec.structs import replace
 
+from raftq.base import last_release
 from raftq.base.security.permissions import SYSTEM_QUEUES
 from raftq.errors import Corrupted, QueueNotFound, UnsupportedVersion
 
@@ -70,6 +72,8 @@ class SavedQueue(Struct):
     reach: int = 0
     creator: str | None = None
     """The user whose quota it counts against; empty if there is none. None if the backup records no creators."""
+    newer_config: dict[str, Any] | UnsetType = UNSET
+    """Only in the file: the part of `config` with which release 0.9.0 could not restore the queue."""
 
     @property
     def size(self) -> int:
@@ -152,8 +156,18 @@ def time_in(name: str) -> int:
     return (datetime.strptime(name, _ID_FORMAT).replace(tzinfo=UTC) - _EPOCH) // _MICROSECOND
 
 
+def _as_written(queue: SavedQueue) -> SavedQueue:
+    known = last_release.without_newer_options(queue.config)
+    newer = {name: value for name, value in queue.config.items() if name not in known}
+    return replace(queue, config=known, newer_config=newer or UNSET)
+
+
+def _as_read(queue: SavedQueue) -> SavedQueue:
+    return replace(queue, config=queue.config | (queue.newer_config or {}), newer_config=UNSET)
+
+
 def encode(manifest: Manifest) -> bytes:
-    body = msgspec.json.encode(manifest)
+    body = msgspec.json.encode(replace(manifest, queues=list(map(_as_written, manifest.queues))))
     return sha256(body).hexdigest().encode() + b"\n" + body
 
 
@@ -170,4 +184,4 @@ def decode(name: str, data: bytes) -> Manifest:
         raise Corrupted(f"the manifest of backup {name} cannot be read: {error}") from error
     if found.name != name:
         raise Corrupted(f"the manifest of backup {name} is that of {found.name}")
-    return found
+    return replace(found, queues=list(map(_as_read, found.queues)))

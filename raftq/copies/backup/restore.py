@@ -25,6 +25,7 @@ from raftq.base.text.parsing import exact_duration
 from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
 from raftq.broker.partition_copy import PartitionCopy, copy_partitions
+from raftq.client.administration.older_clusters import with_known_options
 from raftq.client.client import AsyncClient
 from raftq.client.options import read_queue_options
 from raftq.copies.backup import users
@@ -491,11 +492,11 @@ class _RestoreRun:
             await self._cluster.call(ops.Call(request, creator=creator) if creator else request)
 
         try:
-            await create(options | colocation)
+            await with_known_options(create, options | colocation)
         except (InvalidArgument, QueueNotFound) as error:
             if not colocation:
                 raise
-            await create(options)
+            await with_known_options(create, options)
             self._warn(target, "colocate_with", error)
         if (queue := await self._cluster.find(target.name)) is None:
             raise QueueNotFound(f"queue {target.name!r} was deleted during the restore")
@@ -562,16 +563,15 @@ class _RestoreRun:
         if base := target.queue["config"].get("colocate_with"):
             config["colocate_with"] = base
 
-        async def configure(more: dict[str, str]) -> None:
-            whole = cast("ops.StoredConfig", config | more)
-            await self._cluster.call(ops.CONFIGURE_IMPORT(id=number, config=whole))
+        async def configure(known: dict[str, Any]) -> None:
+            await self._cluster.call(ops.CONFIGURE_IMPORT(id=number, config=cast("ops.StoredConfig", known)))
 
         try:
-            await configure(forwarding)
+            await with_known_options(configure, config | forwarding)
         except InvalidArgument as error:
             if not forwarding:
                 raise
-            await configure({})
+            await with_known_options(configure, config)
             self._warn(target, _FORWARDING, error)
 
     async def _switch(self, targets: list[_RestoredQueue]) -> None:

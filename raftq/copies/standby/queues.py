@@ -10,10 +10,12 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final, cast
 
+from raftq.base import last_release
 from raftq.base.ids import KEPT_RUN
 from raftq.base.queue_options import LINK_OPTIONS
 from raftq.base.task_groups import at_most
 from raftq.base.wire import operations as ops
+from raftq.client.administration.older_clusters import with_known_options
 from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.standby.continuity import CannotFollow, PrimaryHistory, Unproven
 from raftq.copies.standby.placement import StandbyPlacement
@@ -61,6 +63,8 @@ class StandbyQueues:
         self._reporter = StandbyReporter(target)
         self._placement: StandbyPlacement | None = None
         self._choosing_groups = asyncio.Lock()
+        self._lacks_options_as_of: ops.Catalog | None = None
+        """The last catalog whose newer options the target has refused. One refusal stands for all its queues."""
 
     def row(self, queue: ops.CatalogQueue) -> ops.StandbyStatus | None:
         return self.rows.get(self._selection.target_name(queue["name"]))
@@ -114,16 +118,20 @@ class StandbyQueues:
         base = self.rows.get(self._selection.target_name(queue["config"].get(_COLOCATION, "")))
         is_matching = base and len(base["queue"]["partitions"]) == len(queue["groups"])
         colocation = {_COLOCATION: base["name"]} if base and is_matching else {}
-        request = ops.CREATE_STANDBY(
-            name=self._selection.target_name(queue["name"]),
-            config=_config(queue, colocation, len(queue["groups"])),
-            ties=placement.ties(queue),
-            source=placement.catalog["cluster"],
-            source_queue=queue["id"],
-            run=self._run,
-        )
+
+        async def create(known: dict[str, Any]) -> ops.StandbyStatus:
+            request = ops.CREATE_STANDBY(
+                name=self._selection.target_name(queue["name"]),
+                config=cast("ops.StoredConfig", known),
+                ties=placement.ties(queue),
+                source=placement.catalog["cluster"],
+                source_queue=queue["id"],
+                run=self._run,
+            )
+            return (await self._create_as(queue["creator"], request))["standby"]
+
         try:
-            row = (await self._create_as(queue["creator"], request))["standby"]
+            row = await with_known_options(create, _config(queue, colocation, len(queue["groups"])))
         except QueueExists as error:
             raise CannotFollow(
                 "the target has a queue of that name, and a mirror overwrites nothing; save its messages and delete it"
@@ -181,8 +189,16 @@ class StandbyQueues:
         row = self.rows[name]
         if queue["family"] and self._placement_for(catalog).lacks_record(row):
             await self._send_update(queue, links, present, self._placement_for(catalog).ties(queue))
-        elif row["queue"]["config"] != _config(queue, links, present):
+        elif not self._has_config(row, _config(queue, links, present), catalog):
             await self._send_update(queue, links, present, None)
+            if self.rows[name]["queue"]["config"] != _config(queue, links, present):
+                self._lacks_options_as_of = catalog
+
+    def _has_config(self, row: ops.StandbyStatus, config: ops.StoredConfig, catalog: ops.Catalog) -> bool:
+        """Whether the standby has as much of the configuration as its cluster can store."""
+        if self._lacks_options_as_of is catalog:
+            return row["queue"]["config"] == last_release.without_newer_options(config)
+        return row["queue"]["config"] == config
 
     async def _send_update(
         self, queue: ops.CatalogQueue, links: dict[str, Any], partitions: int, ties: ops.QueueTies | None
@@ -191,8 +207,12 @@ class StandbyQueues:
         known = self.rows[name]["queue"]
         # An interrupted request may have begun to add more partitions.
         partitions = max(partitions, known["config"].get("partitions", 1))
-        request = ops.UPDATE_STANDBY(id=known["id"], run=self._run, config=_config(queue, links, partitions))
-        reply = await self._target.call_unless_full(ops.Call(request, ties=ties) if ties else request)
+
+        async def update(config: dict[str, Any]) -> ops.OneStandby:
+            request = ops.UPDATE_STANDBY(id=known["id"], run=self._run, config=cast("ops.StoredConfig", config))
+            return await self._target.call_unless_full(ops.Call(request, ties=ties) if ties else request)
+
+        reply = await with_known_options(update, _config(queue, links, partitions))
         self.rows[name] = reply["standby"]
 
     async def report(self, catalog: ops.Catalog, leaving: ops.StandbyStatus | None = None) -> list[str]:

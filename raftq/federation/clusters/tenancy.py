@@ -8,8 +8,10 @@ from typing import Any
 
 from raftq.base.ids import QueueId
 from raftq.base.wire import operations as ops
+from raftq.client.administration.older_clusters import with_known_options
 from raftq.client.administration.users import Quota
 from raftq.client.options import read_queue_options
+from raftq.client.results import QueueSummary
 from raftq.errors import InvalidArgument
 from raftq.federation.member import MemberClient, log
 
@@ -45,16 +47,24 @@ async def check_quotas(source: MemberClient, target: MemberClient, name: str) ->
             )
 
 
+async def create_copy(target: MemberClient, name: str, options: Mapping[str, Any]) -> QueueSummary:
+    """Create the queue on `target` with the options of another part, as far as its cluster knows them."""
+    return await with_known_options(lambda known: target.create_queue(name, **known), options)
+
+
 async def create_part(source: MemberClient, target: MemberClient, name: str, options: Mapping[str, Any]) -> QueueId:
     """Create the queue on `target`, in the name of its creator on `source` if possible."""
     creator = (await source.get_queue(name)).creator
+
+    async def create_as_creator(known: dict[str, Any]) -> QueueId:
+        request = ops.CREATE_QUEUE(name=name, config=read_queue_options(known), creator=creator)
+        return (await target.call(request))["queue"]["id"]
+
     if creator and creator != (await target.whoami()).name:
         if await _can_record(target, creator):
-            config = read_queue_options(options)
-            request = ops.CREATE_QUEUE(name=name, config=config, creator=creator)
-            return (await target.call(request))["queue"]["id"]
+            return await with_known_options(create_as_creator, options)
         log.warning("queue %r does not keep its creator %r on %r", name, creator, target.name)
-    return QueueId((await target.create_queue(name, **options)).id)
+    return QueueId((await create_copy(target, name, options)).id)
 
 
 async def copy_quota(source: MemberClient, target: MemberClient, name: str) -> None:

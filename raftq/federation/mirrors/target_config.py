@@ -1,9 +1,12 @@
 """Keeps the configuration of a mirror's target equal to that of its source."""
 
+import asyncio
 from collections.abc import Mapping
 from typing import Any, Final
 
+from raftq.base import last_release
 from raftq.base.queue_options import FILTERS_KEY, OPTIONS, exported_options, filter_bits
+from raftq.client.administration.older_clusters import with_known_options
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.federation.member import ClusterClient
 
@@ -12,6 +15,10 @@ _FIXED: Final = tuple(name for name, each in OPTIONS.items() if each.mirror == "
 _PARTITIONING: Final = ("partitions", "min_partitions", "max_partitions", "partition_size")
 _NEEDING_INDEX: Final = ("keep_last", "forget_keys")
 """A target without `index_keys` would refuse these, and the mirror would stop."""
+_REFUSAL_SECONDS: Final = 60.0
+"""A mirror follows the options in each round, so it must not ask for refused ones each time."""
+_RESET_BY_NAMING: Final = {"backoff": "max_backoff", "delivery_limit": "implicit_limit"}
+"""An update that has only the first option of a pair resets the second."""
 RESETS: Final = {
     name: each.default
     for name, each in OPTIONS.items()
@@ -30,7 +37,28 @@ def target_options(config: Mapping[str, Any]) -> dict[str, Any]:
 
 async def create(target: ClusterClient, name: str, config: Mapping[str, Any]) -> None:
     """Create the target of a source with this `config`."""
-    await target.create_queue(name, **target_options(config))
+    await with_known_options(lambda options: target.create_queue(name, **options), target_options(config))
+
+
+def changes_between(present: Mapping[str, Any], wanted: Mapping[str, Any]) -> dict[str, Any]:
+    """The update that turns one set of options into another. Both include `RESETS`."""
+    changes = {name: wanted.get(name) for name in wanted | present if wanted.get(name) != present.get(name)}
+    for name, companion in _RESET_BY_NAMING.items():
+        if name in changes and wanted.get(companion):
+            changes[companion] = wanted[companion]
+    return changes
+
+
+async def update(target: ClusterClient, name: str, changes: Mapping[str, Any]) -> None:
+    """Update a copy, as far as its cluster knows the options."""
+
+    async def send(known: dict[str, Any]) -> None:
+        if len(known) < len(changes):
+            target.lacks_newer_options_until = asyncio.get_running_loop().time() + _REFUSAL_SECONDS
+        if known:
+            await target.update_queue(name, **known)
+
+    await with_known_options(send, changes)
 
 
 def _changeable(config: Mapping[str, Any]) -> dict[str, Any]:
@@ -61,12 +89,13 @@ async def grow(target: ClusterClient, queue: QueueInfo, config: Mapping[str, Any
 
 async def follow(target: ClusterClient, queue: QueueInfo, config: Mapping[str, Any]) -> QueueInfo:
     """Give `queue` the options of a source with this `config`. Returns it as it is then."""
+    if asyncio.get_running_loop().time() < target.lacks_newer_options_until:
+        config = last_release.without_newer_options(config)
     missing_bits = filter_bits(config) & ~filter_bits(queue.config)
     if FILTERS_KEY in queue.config and not missing_bits:
         # The target keeps the names of its own filters, so no update could make the labels equal.
         config = {**config, FILTERS_KEY: queue.config.get(FILTERS_KEY)}
-    wanted, present = _changeable(config), _changeable(queue.config)
-    changes: dict[str, Any] = {n: wanted.get(n) for n in wanted | present if wanted.get(n) != present.get(n)}
+    changes = changes_between(_changeable(queue.config), _changeable(config))
     if not queue.config.get("index_keys"):
         changes = {name: value for name, value in changes.items() if name not in _NEEDING_INDEX}
     partitioning = _partitioning(config)
@@ -75,5 +104,5 @@ async def follow(target: ClusterClient, queue: QueueInfo, config: Mapping[str, A
         changes |= partitioning
     if not changes:
         return queue
-    await target.update_queue(queue.name, **changes)
+    await update(target, queue.name, changes)
     return await target.current_queue(queue.name)

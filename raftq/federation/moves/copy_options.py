@@ -12,7 +12,7 @@ from raftq.base.redaction import printable
 from raftq.errors import InvalidArgument, QueueNotFound
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient, log
-from raftq.federation.mirrors.target_config import RESETS
+from raftq.federation.mirrors.target_config import RESETS, changes_between, update
 from raftq.federation.queues import extend_dead_letter_queue
 
 _LIMITS: Final = ("message_ttl", "max_message_bytes", "max_messages", "max_bytes", "retain_seconds", "retain_bytes")
@@ -20,8 +20,7 @@ _LIMITS: Final = ("message_ttl", "max_message_bytes", "max_messages", "max_bytes
 
 
 def _changes(source: Mapping[str, Any], copy: Mapping[str, Any]) -> dict[str, Any]:
-    wanted, present = RESETS | exported_options(source), RESETS | exported_options(copy)
-    return {name: wanted.get(name) for name in wanted | present if wanted.get(name) != present.get(name)}
+    return changes_between(RESETS | exported_options(copy), RESETS | exported_options(source))
 
 
 async def loosen_limits(target: MemberClient, name: str, source: Mapping[str, Any], copy: Mapping[str, Any]) -> None:
@@ -52,6 +51,6 @@ async def follow_options(registry: Registry, source: MemberClient, target: Membe
             log.warning("queue %r keeps an earlier dead_letter_queue: %s", name, printable(error))
     if changes:
         try:
-            await target.update_queue(name, **changes)
+            await update(target, name, changes)
         except InvalidArgument as error:
             log.warning("queue %r keeps the options that it had when its move began: %s", name, printable(error))

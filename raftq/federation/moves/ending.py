@@ -18,6 +18,7 @@ from raftq.base.redaction import printable
 from raftq.base.reserved_names import MOVE_LABEL
 from raftq.base.text.commands import raftq_command
 from raftq.base.wire import operations as ops
+from raftq.client.administration.older_clusters import with_known_options
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import AccessDenied, Busy, ConnectionFailed, QueueNotFound, RaftqError, Timeout
 from raftq.federation.clusters.registry import Registry
@@ -77,7 +78,11 @@ async def copy_config(target: MemberClient, queue: QueueId, config: Mapping[str,
     copied = {k: v for k, v in config.items() if k not in ("colocate_with", _LABEL_OPTION)}
     if attempt is not None:
         copied = marked(copied, attempt)
-    await target.call(ops.CONFIGURE_IMPORT(id=queue, config=cast("ops.StoredConfig", copied)))
+
+    async def configure(known: dict[str, Any]) -> None:
+        await target.call(ops.CONFIGURE_IMPORT(id=queue, config=cast("ops.StoredConfig", known)))
+
+    await with_known_options(configure, copied)
 
 
 async def end_move(member: MemberClient, move: int, *, switch: bool) -> bool:

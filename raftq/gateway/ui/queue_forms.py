@@ -9,6 +9,8 @@ from contextlib import suppress
 from typing import Final
 
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.limits import FEATURE_LEVEL
+from raftq.base.retry_defaults import with_defaults
 from raftq.errors import AccessDenied, InvalidArgument, QueueExists, QueueNotFound
 from raftq.gateway.settings import ANY_QUEUE
 from raftq.gateway.sqs.sqs_queue import SqsQueue
@@ -41,7 +43,7 @@ def _type(params: Params) -> str:
 def _creation_form(visit: Visit, kind: str) -> tuple[list[QueueSetting], Options]:
     defaults = {each.name: each.default for each in applicable(kind)}
     if kind == "native":
-        return applicable(kind), defaults
+        return applicable(kind), defaults | with_defaults({}, FEATURE_LEVEL)
     gateway = visit.call.settings
     defaults["encrypted"] = gateway.encrypt_by_default and gateway.has_key(ANY_QUEUE)
     limits = (*SHARED_LIMITS, *KEY_LIMITS)
@@ -51,12 +53,13 @@ def _creation_form(visit: Visit, kind: str) -> tuple[list[QueueSetting], Options
 
 def _edited(settings: Iterable[QueueSetting], params: Params, before: Options) -> Options:
     """The posted settings that differ from what the form showed at first."""
-    return {
-        each.name: each.parse(params[each.name])
-        for each in settings
-        if each.name in params
-        and params[each.name].strip() != params.get(WAS + each.name, each.text(before[each.name]))
-    }
+    posted = {each.name: each for each in settings if each.name in params}
+    names = [
+        name for name, each in posted.items() if params[name].strip() != params.get(WAS + name, each.text(before[name]))
+    ]
+    if "backoff" in names and params.get("max_backoff", "").strip():
+        names.append("max_backoff")  # A backoff alone would reset what the form shows.
+    return {name: posted[name].parse(params[name]) for name in names if name in posted}
 
 
 def _split(visit: Visit, kind: str, edited: Options, before: Options) -> tuple[Options, Options]:

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 from raftq import QueueDescription, QueueSummary
 from raftq.base.queue_options import BY_GROUP, GROUPS, OPTIONS, Kind, Option
 from raftq.base.reserved_names import SQS_LABEL_PREFIX
+from raftq.base.retry_defaults import spared_by_limit
 from raftq.base.text.parsing import exact_duration, exact_size, parse_duration, parse_size
 from raftq.base.text.rates import exact_rate, parse_rate
 from raftq.base.text.units import OPTIONS_NEEDING_UNIT, parse_duration_with_unit
@@ -132,7 +133,7 @@ _BASIC: Final = (
 _ALL: Final = (*_BASIC, *(_setting(each) for each in BY_GROUP if all(each.name != basic.name for basic in _BASIC)))
 _SHOWN_ONLY: Final = (
     *("min_partitions", "max_partitions", "partition_size", "colocate_with", "dedicated"),
-    *("reorder_window", "paused"),
+    *("reorder_window", "paused", "implicit_limit"),
 )
 SETTINGS: Final = tuple(each for each in _ALL if each.name not in _SHOWN_ONLY)
 _SQS_ONLY: Final = tuple(each.name for each in _BASIC if each.name not in OPTIONS)
@@ -206,7 +207,9 @@ def _rows(queue: SqsQueue, values: Options) -> Iterator[tuple[str, str, str]]:
     basic = [each.name for each in applicable(type_of(queue)) if each.is_basic]
     for each in _ALL:
         value = values.pop(each.name, each.default)
-        if each.name in basic or value != each.default:
+        if each.name == "delivery_limit" and (spared := spared_by_limit(queue.config)):
+            yield each.group, each.label, f"{each.shown(value)}, but unlimited for {spared}"
+        elif each.name != "implicit_limit" and (each.name in basic or value != each.default):
             yield each.group, each.label, each.shown(value)
     values.pop("labels", None)
     for name, value in values.items():  # Options of a newer release.

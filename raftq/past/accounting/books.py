@@ -17,7 +17,7 @@ from raftq.log.machine import ClockLead
 from raftq.past.accounting.duplicates import DedupWindow
 from raftq.past.accounting.filters import ValuesByHeader
 from raftq.past.accounting.key_order import KeyQueues
-from raftq.past.accounting.limits import InFlightLimits
+from raftq.past.accounting.limits import NO_KEY, InFlightLimits
 from raftq.past.accounting.range_map import RangeMap
 from raftq.past.accounting.sizes import BacklogSizes, SizedRun, uses_sizes
 
@@ -176,7 +176,14 @@ class PartitionBooks:
         """The limit in force; 0 is none. An SQS queue has none while its dead-letter queue does not exist."""
         config = self.config
         lacks_target = self.missing_target and self.missing_target == config.dead_letter_queue
-        return 0 if config.is_sqs and lacks_target else config.delivery_limit
+        return 0 if config.is_sqs and (lacks_target or config.is_limit_unasked) else config.delivery_limit
+
+    def under_limit(self, start: int, stop: int) -> list[tuple[int, int]]:
+        """The messages of the range that the limit applies to. One that nobody has named spares an ordered key."""
+        if not (self.config.is_limit_unasked and self.config.ordering == BY_KEY):
+            return [(start, stop)]
+        keyed = union((offset, offset + 1) for key, offset in self.keyed(start, stop) if key != NO_KEY)
+        return list(keyed.missing(start, stop))
 
     def kept_by_redrive(self, account: Account, offsets: Iterable[tuple[int, int]], now: int) -> RangeSet:
         """Those of the messages that retention must leave: they are redriven, and neither expired nor removed."""

@@ -110,6 +110,10 @@ def end_attempt(step: Step, books: PartitionBooks, account: Account, change: Mes
     """Take messages out of their delivery. The audit `settled` reports those that it did not hold."""
     is_failure = _is_failure(step, books, account, change)
     nack: Nack | None = step.command if change.kind in _NACKS and step.kind == layout.NACK else None
+    is_lease = not change.session
+    # In an SQS queue, the next receive applies the limit to a lease.
+    meets_limit = not (is_lease and (books.config.is_sqs or books.config.is_limit_unasked))
+    backs_off = books.config.backoff_us and not (is_lease and books.config.has_default_pause)
     for start, stop, hold in account.held.take(change.start, change.stop):
         if change.kind == _TIMED_OUT and step.now < hold.deadline:
             text = f"timed out {hold.deadline - step.now} microseconds before their deadline"
@@ -123,17 +127,21 @@ def end_attempt(step: Step, books: PartitionBooks, account: Account, change: Mes
             failures = earlier + is_failure
             if is_failure:
                 account.failures.put(low, high, failures)
-            is_left_to_receive = books.config.is_sqs and not change.session
             if nack is not None and nack.reject:
                 step.permitted.setdefault((account, REJECTED), RangeSet()).include(low, high)
                 text = "were rejected, but did not become dead letters"
                 step.duties.append(Duty(BALANCE, books, account, [(low, high)], text))
-            elif is_failure and not is_left_to_receive and is_exhausted(failures, books.delivery_limit):
+                continue
+            is_at_limit = is_failure and meets_limit and is_exhausted(failures, books.delivery_limit)
+            spent = books.under_limit(low, high) if is_at_limit else []
+            if spent:
                 text = f"have failed {failures} times, which is the limit, but still wait"
-                step.duties.append(Duty(RULES, books, account, [(low, high)], text))
-            elif nack is not None and nack.delay:
+                step.duties.append(Duty(RULES, books, account, spent, text))
+            if spent == [(low, high)]:
+                continue
+            if nack is not None and nack.delay:
                 account.retries.put(low, high, step.now + nack.delay)
-            elif is_failure and books.config.backoff_us:
+            elif is_failure and backs_off:
                 # The jitter is the state machine's choice, within the documented bounds.
                 shortest, longest = backoff_bounds(books.config, failures)
                 wait = min(max((change.due or 0) - step.now, shortest), longest)

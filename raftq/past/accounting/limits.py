@@ -45,5 +45,6 @@ def is_exhausted(failures: int, delivery_limit: int) -> bool:
 
 def backoff_bounds(config: QueueConfig, failures: int) -> tuple[int, int]:
     """The shortest and the longest wait after a failure. It doubles each time, less up to half as jitter."""
-    longest = min(config.backoff_us << min(failures - 1, _DOUBLINGS_MAX), BACKOFF_MICROS_MAX)
+    cap = max(config.max_backoff_us, config.backoff_us) if config.max_backoff_us else BACKOFF_MICROS_MAX
+    longest = min(config.backoff_us << min(failures - 1, _DOUBLINGS_MAX), cap)
     return longest - longest // 2, longest

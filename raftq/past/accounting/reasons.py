@@ -62,7 +62,8 @@ class _Claim(NamedTuple):
     def exhausted(self) -> _Ranges:
         failed = self.account.failures.within(*self.bounds)
         limit = self.books.delivery_limit
-        return [(start, stop) for start, stop, failures in failed if is_exhausted(failures, limit)]
+        at_limit = [(start, stop) for start, stop, failures in failed if is_exhausted(failures, limit)]
+        return [part for each in at_limit for part in self.books.under_limit(*each)]
 
     def expired(self) -> _Ranges:
         if (self.books.config.on_expiry == DISCARD) != (self.change.kind == _DISCARDED):

@@ -23,6 +23,7 @@ from raftq.base.limits import SECOND
 from raftq.base.queue_options import DELIVERY_OPTIONS, STORED, options_of
 from raftq.base.text.parsing import parse_choice
 from raftq.base.text.plurals import abridged
+from raftq.client.administration.older_clusters import with_known_options
 from raftq.client.partitions import PartitionClient
 from raftq.client.results import SubscriptionCounts
 from raftq.client.transport.queue_info import QueueInfo
@@ -410,11 +411,14 @@ def _create_missing(
 ) -> tuple[ReplayTarget, list[str]]:
     """The target with all its queues, and the names of those that had to be created."""
 
+    async def create_one(client: PartitionClient, name: str, options: dict[str, Any]) -> None:
+        await client.create_queue(prefixed(settings.prefix, name), **options)
+
     async def create(client: PartitionClient) -> dict[str, QueueInfo]:
         created = {}
         for name, queue in recording.queues.items():
             if name not in existing:
-                await client.create_queue(prefixed(settings.prefix, name), **_target_options(queue, not_copied))
+                await with_known_options(partial(create_one, client, name), _target_options(queue, not_copied))
                 created[name] = await client.queue_info(prefixed(settings.prefix, name))
         return created
 

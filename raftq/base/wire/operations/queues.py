@@ -92,6 +92,8 @@ class StoredConfig(TypedDict, total=False):
     index_keys: bool
     keep_last: int
     forget_keys: bool
+    max_backoff_us: int
+    implicit_limit: bool
 
 
 PartitionRoute = TypedDict("PartitionRoute", {"partition": int, "group": GroupId, "home": NotRequired[GroupId]})
@@ -140,12 +142,14 @@ class QueueTies(TypedDict):
 class NewQueue(ConfigureQueue):
     creator: NotRequired[Word | None]
     ties: NotRequired[Annotated[QueueTies, Field("map")] | None]
+    default_retries: NotRequired[bool]
 
 
 CREATE_QUEUE = Operation("create_queue", NewQueue, Configured, "manage", "metadata leader")
 """Creates a queue. `config` has the [options of a queue](reference/queue-options.md), with durations in
 seconds. Naming a `dead_letter_queue` also needs the send permission on that queue. An
-administrator may name another user as the `creator`, and give the `ties` of a queue that is being restored."""
+administrator may name another user as the `creator`, and give the `ties` of a queue that is being restored.
+A new queue gets the default retries that `config` leaves out; at feature level 9, only with `default_retries`."""
 UPDATE_QUEUE = Operation("update_queue", ConfigureQueue, Configured, "manage", "metadata leader", linearizable=True)
 """Changes the options in `config` and keeps the others."""
 

@@ -11,15 +11,18 @@ Rules:
    messages instead (`state.suspects`). In an SQS queue, a timeout counts against all, as at Amazon.
 2. At the limit, the same command dead-letters the message, so that no receive can take it again.
    A lease of an SQS queue leaves that to the next receive (`receive_limit`).
+   A limit that nobody has asked for spares leases, which would vanish from an SQS client's counts, and the keyed
+   messages of a queue ordered by key, whose key would go on without them.
 3. Retention, removal by key and times to live leave a message in flight, where it can still be
    acknowledged. They take effect if it comes back, or it would be delivered again after its end.
    Only in an SQS queue does an expiry end a lease at once (`administration.expiry`).
    A redriven message is spared those that came before its redrive, and retention (`Subscription.spared`).
 4. A failed message waits for the nack's delay, or else for the queue's backoff, which doubles with
-   each failure.
+   each failure up to `max_backoff`. A lease does not wait for the default backoff: SQS makes it visible at once.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import groupby
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -27,8 +30,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftq.base import levels
 from raftq.base.endings import DELIVERY_LIMIT, REJECTED, RETENTION, TTL_EXPIRED
-from raftq.base.limits import BACKOFF_MICROS_MAX
-from raftq.broker.queue.config import DISCARD
+from raftq.broker.queue.config import BY_KEY, DISCARD
 from raftq.broker.queue.consuming.delivery_lookup import FoundDelivery, end_delivery
 from raftq.broker.queue.effects import DeadLettered, Effect
 from raftq.broker.queue.journal import GIVEN_BACK
@@ -122,9 +124,15 @@ def requeue(
     flight = held.flight
     now = meta.log_time
     attempt = Attempt(held.delivery, flight.session, flight.since, now, ending.outcome, ending.error)
-    is_sqs = partition.config.is_sqs
-    # 0 is no limit here: for an SQS lease, the next receive applies it (rule 2).
-    limit = 0 if is_sqs and not flight.session else partition.delivery_limit
+    config = partition.config
+    is_sqs = config.is_sqs
+    is_lease = not flight.session
+    # 0 is no limit here: for a lease of an SQS queue, the next receive applies it (rule 2).
+    limit = 0 if is_lease and (is_sqs or config.is_limit_unasked) else partition.delivery_limit
+    spares_keyed = config.is_limit_unasked and config.ordering == BY_KEY
+    if spares_keyed and ending.counts:
+        taken = list(_split_at_limit(partition, taken, limit))
+    backs_off = ending.counts and config.backoff_us and not (is_lease and config.has_default_pause)
     dead: list[MessageSpan] = []
     dead_lettered: list[DeadLettered] = []
     reason = REJECTED if ending.reject else DELIVERY_LIMIT
@@ -142,13 +150,14 @@ def requeue(
             history = (*history[1 - HISTORY_ATTEMPTS :], attempt)
         span = MessageSpan(start, stop, delivery_count, failures, history)
         subscription.in_flight_messages -= stop - start
-        if ending.reject or (ending.counts and limit and failures >= limit):
+        is_at_limit = ending.counts and 0 < limit <= failures
+        if ending.reject or (is_at_limit and not (spares_keyed and _has_key(partition, start))):
             if partition.journal is not None:  # Only a replay for inspection keeps one.
                 _record_end(held, span, ending, due=None)
             dead.append(span)
             continue
         due = ending.due
-        if not due and ending.counts and partition.config.backoff_us:
+        if not due and backs_off:
             due = now + _backoff(partition, span)
         if partition.journal is not None:
             _record_end(held, span, ending, due=max(due, now))
@@ -173,6 +182,25 @@ def requeue(
     return [*(subscription.available if wakes_receivers else ()), *dict.fromkeys(dead_lettered)]
 
 
+def _split_at_limit(partition: Partition, spans: list[MessageSpan], limit: int) -> Iterator[MessageSpan]:
+    """Split the spans that one more failure takes to the limit, so that all or none of a part's messages have keys."""
+    assert partition.traits.keys is not None, "the queue is ordered by key"
+    for span in spans:
+        if not 0 < limit <= span.failures + 1:
+            yield span
+            continue
+        start = span.start
+        for _, run in groupby(partition.traits.keys.values(span.start, span.stop), bool):
+            stop = start + len(list(run))
+            yield span._replace(start=start, stop=stop)
+            start = stop
+
+
+def _has_key(partition: Partition, offset: int) -> bool:
+    assert partition.traits.keys is not None, "the queue is ordered by key"
+    return partition.traits.keys.get(offset) != 0
+
+
 def _record_end(held: FoundDelivery, span: MessageSpan, ending: AttemptEnd, due: int | None) -> None:
     """Add the end of an attempt to the journal. `due` is None if no other attempt follows."""
     is_given_back = ending.outcome == NACKED and not ending.counts and not ending.error
@@ -186,7 +214,7 @@ def _backoff(partition: Partition, span: MessageSpan) -> int:
 
     The jitter spreads out retries. It is a hash, because every replica must compute the same time.
     """
-    longest = min(partition.config.backoff_us << min(span.failures - 1, 40), BACKOFF_MICROS_MAX)
+    longest = min(partition.config.backoff_us << min(span.failures - 1, 40), partition.config.longest_pause_micros)
     attempt = _ATTEMPT.pack(partition.queue, partition.number, span.start, span.failures)
     return longest - xxh3_64_intdigest(attempt) % (longest // 2 + 1)
 

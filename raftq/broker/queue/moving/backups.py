@@ -58,7 +58,7 @@ class BackupCaptures:
         """Capture an item that is about to change, if it belongs to the cut. `QueueGroupState.touch` calls this."""
         if not isinstance(item, Partition) or item not in self._unchanged:
             return
-        stream = state_stream.encode(self._unchanged.pop(item))
+        stream = state_stream.encode(self._unchanged.pop(item), is_external=True)
         first = next(stream)  # This step captures the state. The others only encode it.
         self._streams[item] = chain((first,), stream)
 

@@ -67,9 +67,13 @@ def needed_level(parts: Iterable[bytes]) -> int:
     return _RULES.get(head[-1], levels.BASE).level
 
 
-def encode(export: DetachedPartition) -> Iterator[bytes]:
-    """Yield the stream in parts. The first step captures the state, and an empty part only yields control."""
-    item = CapturedItem(_KIND, encoding.export_values(export), levels.CHUNKED_SNAPSHOTS.level)
+def encode(export: DetachedPartition, *, is_external: bool = False) -> Iterator[bytes]:
+    """Yield the stream in parts. The first step captures the state, and an empty part only yields control.
+
+    It `is_external` if it is for a backup or another cluster.
+    """
+    values = encoding.export_values(export, is_external=is_external)
+    item = CapturedItem(_KIND, values, levels.CHUNKED_SNAPSHOTS.level)
     whole = xxh3_64()
     version = _version_for(export.partition)
     for piece in chain((_MAGIC + bytes((version,)),), item.stream()):

@@ -22,7 +22,7 @@ from collections.abc import Generator, Iterable, Iterator
 from functools import cache
 from typing import Any, Final
 
-from raftq.base import levels
+from raftq.base import last_release, levels
 from raftq.base.ids import Index, QueueId, SessionId
 from raftq.base.ids import Partition as PartitionNumber
 from raftq.base.limits import FEATURE_LEVEL
@@ -62,6 +62,7 @@ _END, _SHARED, _PARTITION, _SESSION = range(4)
 _TRANSIT: Final = 5
 _TRANSIT_NUMBERS: Final = ("since", "audit_us", "destination", "copied", "stream", "size", "shift", "loaded_at")
 
+_CONFIG: Final = 3
 _PARTITION_EMPTIES: Final = slice(14, 18)
 _SUBSCRIPTIONS: Final = 20
 _SUBSCRIPTION_EMPTIES: Final = slice(11, 16)
@@ -196,10 +197,14 @@ def _subscription(subscription: Subscription) -> list[Any]:
     ]
 
 
-def export_values(export: DetachedPartition) -> list[Any]:
+def export_values(export: DetachedPartition, *, is_external: bool = False) -> list[Any]:
     # A partition that is frozen for a move, with the proxy sessions (guests) that move along.
     partition, guests, holders, next_delivery, lease_key, deleted, *times = export
-    items = [_partition(partition, extensions.EXPORTED_PARTITION), list(map(_session, guests))]
+    values = _partition(partition, extensions.EXPORTED_PARTITION)
+    if is_external:
+        # Another cluster may run the last release, and replaces the configuration with that of its own queue.
+        values[_CONFIG] = last_release.without_newer_options(values[_CONFIG])
+    items = [values, list(map(_session, guests))]
     return [*items, list(holders.items()), next_delivery, lease_key, list(deleted.items()), *times]
 
 

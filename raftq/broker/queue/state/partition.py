@@ -285,10 +285,13 @@ class Partition:
 
     @property
     def delivery_limit(self) -> int:
-        """The delivery limit in force; 0 is none. An SQS queue has none while its dead-letter queue does not exist."""
+        """The delivery limit in force; 0 is none.
+
+        An SQS queue has none while its dead-letter queue does not exist, or if nobody has asked for one.
+        """
         config, missing = self.config, self.missing_target
-        is_suspended = missing and config.is_sqs and missing == config.dead_letter_queue
-        return 0 if is_suspended else config.delivery_limit
+        lacks_target = missing and missing == config.dead_letter_queue
+        return 0 if config.is_sqs and (lacks_target or config.is_limit_unasked) else config.delivery_limit
 
     @property
     def timed_spans(self) -> int:

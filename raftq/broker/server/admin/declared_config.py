@@ -1,7 +1,8 @@
-"""Keeps the labels that raftq writes by itself from making a program's `create_queue` fail.
+"""Keeps what raftq writes into a configuration by itself from making a program's `create_queue` fail.
 
 Creating a queue that exists succeeds only if the configurations are equal. But raftq records filtered
 subscriptions and redrives in a queue's labels (like SQS tags), which the declaring program cannot know.
+And the retries that a queue got by default depend on the release that created it.
 """
 
 from collections.abc import Mapping
@@ -9,15 +10,17 @@ from typing import Any
 
 from raftq.base.queue_options import LABEL_PREFIX
 from raftq.base.reserved_names import is_compared
+from raftq.base.retry_defaults import with_defaults_of
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.server.subscriptions import filter_label
 
 
-def with_records_of(declared: dict[str, Any], present: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a declared configuration with the present records of filters and redrives.
+def declared_again(options: Mapping[str, Any], present: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the configuration for these options, with the present default retries and records.
 
     Raises: InvalidArgument.
     """
+    declared = QueueConfig.from_user(with_defaults_of(options, present)).to_map()
     config = {key: value for key, value in declared.items() if not _is_record(key)}
     config |= {key: value for key, value in present.items() if _is_record(key)}
     in_stored_order = QueueConfig.from_map(config).to_map()

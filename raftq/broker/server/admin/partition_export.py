@@ -74,8 +74,8 @@ class StateReader:
 class _StateStream(StateReader):
     """The encoded state of a fenced partition, and how far the mover has read it."""
 
-    def __init__(self, group: Group, number: int, export: DetachedPartition) -> None:
-        encoded = state_stream.encode(export)
+    def __init__(self, group: Group, number: int, export: DetachedPartition, *, is_external: bool) -> None:
+        encoded = state_stream.encode(export, is_external=is_external)
         super().__init__(excusing_gaps(group, export.partition, encoded))
         self.number, self.export = number, export
 
@@ -127,7 +127,7 @@ class PartitionExport:
 
     @serves(ops.EXPORT_STATE)
     async def _state(self, call: ServerCall, fields: ops.ExportState) -> ops.ExportedState:
-        move_command(call, fields, is_source=True)  # Refuses a move that has ended.
+        command = move_command(call, fields, is_source=True)  # Refuses a move that has ended.
         if (export := _fenced(call.group, fields)) is None:
             raise InvalidArgument(f"move {fields['move']} has not fenced this partition")
         key = (call.group.group, fields["queue"], fields["partition"])
@@ -135,7 +135,7 @@ class PartitionExport:
         wanted = (fields["stream"], fields["position"])
         if stream is None or stream.export is not export or (stream.number, stream.position) != wanted:
             number = call.context.environment.entropy.bits(63) + 1
-            stream = self._streams[key] = _StateStream(call.group, number, export)
+            stream = self._streams[key] = _StateStream(call.group, number, export, is_external=command.is_external)
         position, (data, done) = stream.position, stream.read()
         return {
             "stream": stream.number,

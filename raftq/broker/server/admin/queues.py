@@ -13,6 +13,7 @@ from typing import Any, cast
 from msgspec import UNSET, UnsetType, ValidationError, convert
 from msgspec.structs import replace
 
+from raftq.base import levels, retry_defaults
 from raftq.base.limits import MAX_ADOPTED_MESSAGES, MAX_RECONFIGURED_MESSAGES, SECOND
 from raftq.base.placement.plan import NodeState
 from raftq.base.security.permissions import SYSTEM_QUEUES
@@ -34,7 +35,7 @@ from raftq.broker.queue.administration.reconfigure import visits_backlog
 from raftq.broker.queue.config import BY_KEY, QueueConfig
 from raftq.broker.server.admin import colocation, queue_ids
 from raftq.broker.server.admin.create_pacing import CreatePacer
-from raftq.broker.server.admin.declared_config import with_records_of
+from raftq.broker.server.admin.declared_config import declared_again
 from raftq.broker.server.admin.paging import PAGE_BYTES, SLICE_QUEUES
 from raftq.broker.server.admin.queue_names import list_names
 from raftq.broker.server.admin.tenants import creator_of
@@ -83,7 +84,8 @@ class QueueOperations:
 
     @serves(ops.CREATE_QUEUE, check=lambda fields: QueueConfig.from_user(fields["config"]))
     async def _create_queue(self, call: ServerCall, fields: ops.NewQueue) -> ops.Configured:
-        name, config = fields["name"], QueueConfig.from_user(fields["config"]).to_map()
+        name = fields["name"]
+        config = QueueConfig.from_user(_options_of_new_queue(call, fields)).to_map()
         request, metadata = call.request, call.metadata
         if metadata.queue_by_name(name) is None:
             await self._wait_for_turn(call)
@@ -108,7 +110,7 @@ class QueueOperations:
         _check_new_groups(call, command)
         if call.metadata.queue_by_name(name) is None:
             queue_ids.check_next_is_unused(call)
-        return {"queue": await _once_active(call, name, await _declare(call, command))}
+        return {"queue": await _once_active(call, name, await _declare(call, command, fields["config"]))}
 
     async def _wait_for_turn(self, call: ServerCall) -> None:
         """Wait as long as the pacing of creations demands.
@@ -215,6 +217,23 @@ class QueueOperations:
         return {}
 
 
+def _options_of_new_queue(call: ServerCall, fields: ops.NewQueue) -> dict[str, Any]:
+    """The given options, with the default retries unless the last release has a part in the creation.
+
+    Its tools leave out the options that a copy must keep, and its nodes would refuse to create the queue again.
+    """
+    host = call.context.host
+    level = host.identity.level
+    if levels.DEFAULT_RETRIES.at(level):
+        if not levels.DEFAULT_RETRIES.at(call.metadata.level):
+            raise Busy("the feature level is being activated", retry_after=0.1)
+        return retry_defaults.with_defaults(fields["config"], level)
+    has_old_node = any(each.name in host.links.of_last_release for each in host.identity.members)
+    if has_old_node or not fields.get("default_retries"):
+        return fields["config"]
+    return retry_defaults.with_defaults(fields["config"], level)
+
+
 def _forwarding_user(call: ServerCall, changes: dict[str, Any]) -> int | UnsetType:
     """The caller, if the request names a dead-letter queue."""
     user = call.request.user_id
@@ -274,16 +293,16 @@ def _check_new_groups(call: ServerCall, command: CreateQueue | GrowQueue) -> Non
             )
 
 
-async def _declare(call: ServerCall, command: CreateQueue) -> QueueReply:
-    """Create the queue, or check that the present one equals it, apart from the labels that raftq writes.
+async def _declare(call: ServerCall, command: CreateQueue, options: dict[str, Any]) -> QueueReply:
+    """Create the queue, or check that the present one has these `options`, apart from what raftq has added.
 
-    It retries if those labels change meanwhile, as they do during a redrive.
+    It retries if raftq's labels change meanwhile, as they do during a redrive.
     """
     while True:
         present = call.metadata.queue_by_name(command.name)
         config = command.config
         if present is not None and present.state != "deleting":
-            config = with_records_of(config, present.config)
+            config = declared_again(options, present.config)
         try:
             return await call.change(replace(command, config=config), QueueReply)
         except QueueExists:

@@ -41,7 +41,7 @@ from raftq.base.wire import operations as ops
 from raftq.base.wire.operations.internal import FullPartition
 from raftq.broker.presence.facts import Consumer
 from raftq.broker.queue.administration.queries import HOLDERS_MAX
-from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
+from raftq.broker.queue.config import BY_KEY, DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.broker.queue.ordering.message_groups import SEARCH_WINDOW
 from raftq.broker.queue.state.throttle import PAUSED
 from raftq.broker.server.admin.limit_reasons import limit_reasons
@@ -285,7 +285,7 @@ class _SubscriptionTotals:
 
 
 def _moving_or_not(state: SubscriptionSituation, total: _SubscriptionTotals) -> Iterator[QueueReason]:
-    failing = [_failing(state.queue, total.failures)] if total.is_failing else []
+    failing = [_failing(state.queue, state.config, total.failures)] if total.is_failing else []
     yield from total.limits
     if total.unscanned:
         yield _indexing(total)
@@ -324,7 +324,7 @@ def _moving_or_not(state: SubscriptionSituation, total: _SubscriptionTotals) -> 
         yield _delayed(total)
 
 
-def _failing(queue: str, failures: RecentFailures) -> QueueReason:
+def _failing(queue: str, config: QueueConfig, failures: RecentFailures) -> QueueReason:
     clauses = []
     if failures.retrying:
         clauses.append(f"{_messages(failures.retrying)} being retried after a failure")
@@ -339,6 +339,11 @@ def _failing(queue: str, failures: RecentFailures) -> QueueReason:
         text += _commonest_error(failures)
     else:
         text += f". Check the consumers of {queue!r}, and that the visibility timeout is long enough"
+    if failures.retrying and config.is_limit_unasked and config.ordering == BY_KEY:
+        text += (
+            ". A message with a key is retried until it succeeds, and its key waits; "
+            f"`{raftq_command('queue update', queue, '--delivery-limit', 'N')}` gives it up after N failures"
+        )
     commonest = failures.errors.most_common(_NAMED_MAX)
     facts = {
         "retrying": failures.retrying,

@@ -25,7 +25,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raftq.base.limits import MAX_RECEIVE_MESSAGES, SECOND, VISIBILITY_MICROS_MAX
-from raftq.base.queue_options import DEFAULTS
+from raftq.base.retry_defaults import limit_of
 from raftq.base.task_groups import together
 from raftq.base.text.plurals import counted
 from raftq.base.text.rates import parse_rate
@@ -215,7 +215,7 @@ class ConsumerSlots:
             await message.ack()
             return
         config = self._queue.config
-        limit = config.get("delivery_limit", DEFAULTS["delivery_limit"])
+        limit = limit_of(config, has_key=bool(message.key))
         is_at_limit = bool(limit) and message.failures + 1 >= limit
         if step.action is ScriptAction.DEAD_LETTER and not is_at_limit:
             await message.nack(reason=step.error, reject=True)

@@ -1,0 +1,50 @@
+"""Creates and configures queues in a cluster that may run the last release, or be at its feature level."""
+
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from raftq.base import last_release, retry_defaults
+from raftq.base.limits import LOWEST_LIVE_LEVEL
+from raftq.base.wire import operations as ops
+from raftq.client.transport.retry import RetryDeadline
+from raftq.client.transport.routing import Router
+from raftq.errors import InvalidArgument, QueueExists, UnsupportedVersion
+
+_Result = TypeVar("_Result")
+
+
+async def with_known_options(
+    send: Callable[[dict[str, Any]], Awaitable[_Result]], options: Mapping[str, Any]
+) -> _Result:
+    """Call `send` with the options or the configuration of a copy, and again without those that its cluster lacks."""
+    known = last_release.without_newer_options(options)
+    try:
+        return await send(dict(options))
+    except (InvalidArgument, UnsupportedVersion) as error:
+        is_unknown = any(f"has no option {name!r}" in str(error) for name in last_release.NEWER_OPTIONS)
+        if len(known) == len(options) or not (is_unknown or isinstance(error, UnsupportedVersion)):
+            raise
+    return await send(known)
+
+
+async def create_queue(router: Router, name: str, config: dict[str, object], seconds: float) -> ops.Configured:
+    """Create a queue with the default retries, unless a node of the last release has a part in it."""
+
+    async def names_release(deadline: RetryDeadline) -> bool:
+        return (await router.to_any(deadline.left())).names_release
+
+    if await router.with_retries(names_release, seconds):
+        try:
+            return await router.call(ops.CREATE_QUEUE(name=name, config=config, default_retries=True), seconds)
+        except InvalidArgument as error:
+            if "has no field 'default_retries'" not in str(error):  # The metadata leader may be older.
+                raise
+    try:
+        return await router.call(ops.CREATE_QUEUE(name=name, config=config), seconds)
+    except QueueExists:
+        # This release may have created it, before a rollback.
+        completed = retry_defaults.with_defaults(config, LOWEST_LIVE_LEVEL)
+        with suppress(QueueExists):
+            return await router.call(ops.CREATE_QUEUE(name=name, config=completed), seconds)
+        raise
