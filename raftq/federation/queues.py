@@ -40,7 +40,7 @@ from raftq.errors import (
 )
 from raftq.federation.clusters.health import least_utilized
 from raftq.federation.clusters.registry import REFRESH_SECONDS, Registry
-from raftq.federation.clusters.tenancy import create_part
+from raftq.federation.clusters.tenancy import create_copy, create_part
 from raftq.federation.clusters.unregistered import clusters_with_messages
 from raftq.federation.member import MemberClient, log
 from raftq.federation.sending import moving_error
@@ -221,12 +221,13 @@ class QueueAdministration:
             for config in options, *(each.options for each in adopted.values()):
                 _check_can_split(name, config)
         await extend_dead_letter_queue(registry, options, clusters)
-        agreed = options
         if exist_ok:  # One part decides, so that concurrent calls leave all parts equal.
             first = registry.member(min(adopted or clusters))
             agreed = (await first.create_queue(name, exist_ok=True, **options)).options
             await extend_dead_letter_queue(registry, agreed, clusters)
-        made = await apply_all(each.create_queue(name, **agreed) for each in members)
+            made = await apply_all(create_copy(each, name, agreed) for each in members)
+        else:
+            made = await apply_all(each.create_queue(name, **options) for each in members)
         if adopted:
             new = [each for each in members if each.name not in adopted]
             with after_effect():

@@ -9,6 +9,7 @@ import typer
 from raftq.base.filters.text import filter_as_json, filter_as_text
 from raftq.base.limits import MAX_INDEXED_KEYS
 from raftq.base.queue_options import DEFAULTS, FILTERS_KEY
+from raftq.base.retry_defaults import spared_by_limit
 from raftq.base.text.commands import queue_command
 from raftq.base.text.parsing import exact_duration, exact_size
 from raftq.base.text.plurals import counted
@@ -207,8 +208,10 @@ def describe(
     for stored in found.deleted_data:
         until = "" if stored.until is None else f" until {iso(stored.until)}"
         print_text(f"  deleted data is still stored{until}: {stored.text}")
-    for option, value in sorted(found.config.items()):
-        if option != FILTERS_KEY:  # The cluster's own record, which says nothing to people.
+    for option, value in sorted({"delivery_limit": DEFAULTS["delivery_limit"], **found.config}.items()):
+        if option == "delivery_limit" and (spared := spared_by_limit(found.config)):
+            print_text(f"  {_setting(option, value)}, but unlimited for {spared}")
+        elif option not in {FILTERS_KEY, "implicit_limit"}:  # The cluster's own records say nothing to people.
             print_text(f"  {_setting(option, value)}")
     print_table(
         ("partition", "group", "leader", "truncated below", "first offset", "next offset"),

@@ -18,6 +18,7 @@ from raftq.base.text.parsing import Duration
 from raftq.base.wire import operations as ops
 from raftq.base.wire.control import LETTERS_MAX, check_cursor, check_queue_name, check_subscription
 from raftq.base.wire.operations import Status
+from raftq.client.administration import older_clusters
 from raftq.client.administration.cancelling import Cancellation
 from raftq.client.administration.cluster import ClusterAdmin
 from raftq.client.administration.existing import check_exist_ok, check_kind, differences, log_differences
@@ -96,6 +97,7 @@ class Administration:
         """Create a queue. This succeeds if it already exists with the same configuration.
 
         `paused` applies only to a new queue: an existing one stays paused or running.
+        So do the default retries: an existing queue keeps those that it was created with.
 
         Args:
             name: The name of the queue.
@@ -116,7 +118,7 @@ class Administration:
         deadline = self._router.deadline(self._seconds)
         while True:
             try:
-                reply = await self._call(ops.CREATE_QUEUE(name=name, config=config))
+                reply = await older_clusters.create_queue(self._router, name, config, self._seconds)
                 return _summary(reply["queue"])
             except (QueueExists, AccessDenied) as refusal:
                 if not exist_ok:
