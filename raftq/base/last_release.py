@@ -7,7 +7,16 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
-from raftq.errors import Busy, ClusterMismatch, ProtocolError, QueueExists, QueueNotFound, Reason, UnsupportedVersion
+from raftq.errors import (
+    Busy,
+    ClusterMismatch,
+    InvalidArgument,
+    ProtocolError,
+    QueueExists,
+    QueueNotFound,
+    Reason,
+    UnsupportedVersion,
+)
 from raftq.version import RELEASE_FEATURE
 
 VERSION: Final = "0.9.0"
@@ -20,11 +29,14 @@ FIXED_REPLIES: Final = {
 }
 """The operations that only 0.9.0 calls. A node has no older clients to count, and acknowledges no letters in bulk."""
 
-LEADERS_IGNORE_CURSORS: Final = True
-"""A metadata leader of 0.9.0 deletes a log whose readers are behind, so the client checks that too."""
+LEADERS_IGNORE_RETAINED: Final = True
+"""At 0.9.0's level, a metadata leader deletes a log with retained messages, so the client checks that too."""
 
 NEWER_OPTIONS: Final = ("max_backoff", "max_backoff_us", "implicit_limit")
 """The queue options, as given or as stored, that 0.9.0 and feature level 9 refuse. Most new queues have them."""
+
+RECEIVES_CREATE: Final = True
+"""A client of 0.9.0 creates its subscription by a receive without the flag `existing`, or a watch without a wait."""
 
 _CLIENT: Final = "raftq-python"
 
@@ -35,6 +47,7 @@ _SENTENCES: Final[tuple[tuple[int, re.Pattern[str], Reason], ...]] = (
     (Busy.code, re.compile("^a cluster has at most"), "cluster_limit"),
     (Busy.code, re.compile(" is moving"), "moving"),
     (ClusterMismatch.code, re.compile("was removed from the cluster; its data directory"), "node_removed"),
+    (InvalidArgument.code, re.compile("^the subscription .* has ended"), "no_subscription"),
     (ProtocolError.code, re.compile("not finished in time"), "too_slow"),
     (ProtocolError.code, re.compile("^no operation is called"), "unknown_operation"),
 )

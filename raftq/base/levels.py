@@ -199,6 +199,8 @@ ENDED_HOLDS: Final = Rule(9, "ending old holds at a promotion")
 
 FOREIGN_DISCARDS: Final = Rule(10, "returning a dead letter to one subscription")
 """A returned dead letter is discarded for the other subscriptions as it is published."""
+KEPT_LOGS: Final = Rule(10, "refusing to delete a log with retained messages")
+"""The metadata leader refuses that to any client, unless it is forced. No state changes."""
 FIRST_SINGLES: Final = Rule(10, "splitting off a batch's first message")
 """A replica splits a kept batch even if its first message is live. No state changes."""
 OLDEST_TIMES_OUT: Final = Rule(10, "counting a timeout for one message")

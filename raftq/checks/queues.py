@@ -41,7 +41,7 @@ def _unconsumed(queue: ops.NamedSample, name: str, remedies: Remedies, *, is_las
         "waiting and no consumer. Start its consumer."
     )
     if not is_last:
-        command = remedies.raftq("queue unsubscribe", queue["name"], name)
+        command = remedies.raftq("queue unsubscribe --force", queue["name"], name)
         return Risk(f"{text} If nobody needs it, delete it with its messages:", command)
     # Without its last subscription, the queue would drop all later messages.
     options = f"--subscription={shlex.quote(name)} --max {subscription['ready']} --wait 1 --json"

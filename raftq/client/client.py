@@ -449,12 +449,12 @@ class BaseClient(Administration, DirectSettler, Leasing, UserAdministration, Man
             queue: The name of the queue.
             max_messages: The most messages to return.
             wait: Seconds to wait for the first message.
-            subscription: The subscription to consume; it is created if missing.
+            subscription: The subscription to consume, which must exist.
             visibility_timeout: Seconds until unsettled messages are redelivered. None uses the
                 queue's setting.
 
         Raises:
-            InvalidArgument: An argument is invalid.
+            InvalidArgument: An argument is invalid, or the subscription does not exist.
             QueueNotFound: The queue does not exist.
         """
         if tracing.is_enabled and tracing.is_outermost():
@@ -503,7 +503,8 @@ class BaseClient(Administration, DirectSettler, Leasing, UserAdministration, Man
 
         Args:
             queue: The name of the queue.
-            subscription: The subscription to consume; it is created if missing.
+            subscription: The subscription to consume, which must exist unless `filter` is given. If it is
+                missing or ends, the iteration raises `InvalidArgument`.
             filter: The filter to create it with, as in `subscribe`. Opening the consumer raises
                 `InvalidArgument` if the subscription exists and has never had this filter.
             prefetch: The most unacknowledged messages, 0 to 10,000. None fetches about a quarter

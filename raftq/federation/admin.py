@@ -352,7 +352,8 @@ class FederationAdministration:
                 return
             await close_part(target, queue.name, copy.id, None)
         await target.subscribe(queue.name, DEFAULT_SUBSCRIPTION, start="earliest")
-        await target.unsubscribe(queue.name, MOVE_GUARD_PREFIX)  # Or a rebuild would take it for a mere copy.
+        # Otherwise a rebuild would take it for a mere copy.
+        await target.unsubscribe(queue.name, MOVE_GUARD_PREFIX, force=True)
         raise QueueNotEmpty(
             f"the move of queue {queue.name!r} is cancelled, but its copy on cluster {target.name!r} is kept, because "
             "messages were sent to it directly; consume and delete it through that cluster's URL"

@@ -179,7 +179,7 @@ class FederatedConsumer(Generic[AnyFederated]):
             self._notify()
 
     async def _subscribe(self, layout: Layout) -> RaftqError | None:
-        """Make sure that every part has the subscription. Return the error if no part may be opened yet."""
+        """Check that every part has the subscription. Return the error if no part may be opened yet."""
         try:
             await self._subscriptions.ensure(self._queue, self._subscription, layout)
         except RaftqError as error:

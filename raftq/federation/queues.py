@@ -21,8 +21,8 @@ from raftq.base.queue_options import FILTERS_KEY, exported_options
 from raftq.base.task_groups import cancel_all, together
 from raftq.base.text.parsing import Duration, parse_choice
 from raftq.base.wire import operations as ops
+from raftq.client.administration.deleting import check_nothing_retained
 from raftq.client.administration.existing import check_exist_ok, check_kind, differences, log_differences
-from raftq.client.administration.unread import check_read
 from raftq.client.arguments import own_argument
 from raftq.client.internal.requests import ControlRequests
 from raftq.client.options import QueueOptions, Start, read_queue_options
@@ -273,14 +273,14 @@ class QueueAdministration:
                 check_unfiltered(queue.name, described.filters)
 
     async def _share_subscriptions(self, name: str, adopted: MemberClient, new: list[MemberClient]) -> None:
-        """Give new parts the subscriptions of an adopted queue, if the user may subscribe."""
-        for member in new:
-            try:
+        """Give new parts the subscriptions of an adopted queue. Without them, those would miss a part's messages."""
+        try:
+            for member in new:
                 await copy_subscriptions(adopted, member, name, self._registry.timeout)
-            except AccessDenied as error:
-                log.warning(
-                    "the new part of queue %r on %r lacks the subscriptions of the others: %s", name, member.name, error
-                )
+        except AccessDenied:
+            # A later call would adopt these parts as they are.
+            await apply_all(member.delete_queue(name) for member in new)
+            raise
 
     async def _confirm(
         self,
@@ -464,7 +464,7 @@ class QueueAdministration:
             return all(await apply_all(each.update_labels(name, changes) for each in others))
 
     async def delete_queue(self, name: str, *, force: bool = False) -> None:
-        """Delete every part; a queue with messages, or a log with a cursor that is behind, only with `force`."""
+        """Delete every part; a queue with unfinished, dead or retained messages only with `force`."""
         members = await self._parts(name)
         queue = await self._registry.lookup(name)
         for member in () if force else members:
@@ -475,8 +475,7 @@ class QueueAdministration:
                         "or delete it with force"
                     )
                 found = await member.call(ops.METADATA(queue=name, fresh=True))
-                # Refuses a log with a cursor that is behind.
-                await check_read(member.call, found["queues"][0])
+                await check_nothing_retained(member.call, found["queues"][0])
         for done, member in enumerate(members):
             with after_effect(has_effect=done > 0), suppress(QueueNotFound):
                 part = queue.layout.parts[member.name]
@@ -524,9 +523,9 @@ class QueueAdministration:
             "federated queue cannot have one; use a queue in one cluster"
         )
 
-    async def unsubscribe(self, name: str, subscription: str) -> None:
-        """Remove a subscription from every part."""
-        await self._subscriptions.delete(name, subscription, await self._settled_layout(name))
+    async def unsubscribe(self, name: str, subscription: str, *, force: bool = False) -> None:
+        """Remove a subscription from every part; one with unfinished messages or dead letters only with `force`."""
+        await self._subscriptions.delete(name, subscription, await self._settled_layout(name), force=force)
 
     async def purge_queue(self, name: str, *, subscription: str = DEFAULT_SUBSCRIPTION) -> int:
         """Discard ready and delayed messages. Returns how many."""

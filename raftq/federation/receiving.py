@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 from weakref import WeakValueDictionary
 
+from raftq.base.placement.federation import Layout
 from raftq.base.task_groups import race
 from raftq.client.consuming.receive import WAITING_CALLS_MAX, WATCH_SECONDS_MAX
 from raftq.client.transport.wait_queue import TimedSemaphore
@@ -58,7 +59,7 @@ class FederatedReceiver:
     ) -> list[Item]:
         """Call `take` on each part for what is still wanted. Fails only if no part responds.
 
-        A `take` that would create the subscription needs `subscriptions`.
+        With `subscriptions`, it checks first that every part has the subscription.
         """
         registry = self._registry
         begun = responded = registry.now()
@@ -74,14 +75,17 @@ class FederatedReceiver:
                 try:
                     if subscriptions is not None:
                         await subscriptions.ensure(queue, subscription, layout)
-                except ConnectionFailed as error:
+                except RaftqError as error:
+                    if not (isinstance(error, ConnectionFailed) or await self._has_moved(queue, layout, error)):
+                        raise
                     problem = error
                 names = [] if problem else rotated(layout.readable, turn)
                 for member in map(registry.member, names):
                     try:
                         found += await member.run(take(member, max_messages - len(found)))
                     except RaftqError as error:
-                        if not (found or error.retriable or isinstance(error, QueueNotFound)):
+                        is_passing = found or error.retriable or isinstance(error, QueueNotFound)
+                        if not (is_passing or await self._has_moved(queue, layout, error)):
                             raise
                         problem = error
                         continue
@@ -106,6 +110,12 @@ class FederatedReceiver:
         finally:
             if has_place:
                 places.release()
+
+    async def _has_moved(self, queue: str, layout: Layout, error: RaftqError) -> bool:
+        """Whether a subscription is missing only because a move has removed it from a part of an outdated layout."""
+        if error.reason != "no_subscription":
+            return False
+        return (await self._registry.fetch(queue)).layout != layout
 
     async def _watch(self, members: list[MemberClient], queue: str, subscription: str, *, seconds_max: float) -> None:
         """Wait until one of the parts may have a message, or it is time to start over (rule 1)."""

@@ -1,6 +1,6 @@
 """Keeps the subscriptions alike in all parts of a federated queue (its queues on single clusters).
 
-Every part gets a new subscription before a receiver takes a message from any of them.
+A receiver creates no subscription, and takes no message while an available part lacks it.
 """
 
 from collections.abc import Awaitable, Callable, Iterable
@@ -17,10 +17,12 @@ from raftq.base.reserved_names import is_copied
 from raftq.base.single_flight import SingleFlight
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
+from raftq.base.wire.refusals import missing_subscription
+from raftq.client.administration.deleting import check_no_backlog
 from raftq.client.ports import SECOND_US
-from raftq.errors import ConnectionFailed, InvalidArgument, QueueNotFound, RaftqError
+from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import Registry
-from raftq.federation.member import PROBE_SECONDS, MemberClient, log
+from raftq.federation.member import PROBE_SECONDS, MemberClient
 from raftq.federation.subscription_markers import SubscriptionMarker
 
 _CHECK_SECONDS: Final = 30.0
@@ -92,8 +94,6 @@ class PartSubscriptions:
         self._registry = registry
         self._checked: dict[tuple[str, str], tuple[object, float]] = {}
         """The parts that were available, and until when the check holds."""
-        self._unfinished: set[tuple[str, str]] = set()
-        """The queues and subscriptions whose creation by this client has reached only some parts."""
         self._checks = SingleFlight[None]()
 
     async def create(
@@ -127,30 +127,33 @@ class PartSubscriptions:
         may_be_new = not available or None in found.values()
         if may_be_new:
             await note.drop(members)
-        self._unfinished.add((queue, name))
         for done, member in enumerate(members):
             with after_effect(has_effect=done > 0):
                 await subscribe(member)
-        self._unfinished.discard((queue, name))
         with after_effect():
             if may_be_new:
                 found = await _find(members, queue, name)
             if len(found) == len(members) and all(map(_is_lasting, found.values())):
                 await note.write(members)
 
-    async def delete(self, queue: str, name: str, layout: Layout) -> None:
-        """Remove the subscription from every part. Raises: RaftqError."""
+    async def delete(self, queue: str, name: str, layout: Layout, *, force: bool) -> None:
+        """Remove the subscription from every part. Raises: QueueNotEmpty unless it is forced; RaftqError."""
         self._checked.pop((queue, name), None)
         members = list(map(self._registry.member, layout.involved))
         await together(member.reach() for member in members)
-        if len(members) > 1:
-            await SubscriptionMarker(queue, name, layout).drop(members)
-        await apply_all(member.unsubscribe(queue, name) for member in members)
+        if len(members) == 1:
+            await members[0].unsubscribe(queue, name, force=force)
+            return
+        if not force:
+            # If each part decided alone, those without messages would lose the subscription.
+            await together(check_no_backlog(member.call, queue, name) for member in members)
+        await SubscriptionMarker(queue, name, layout).drop(members)
+        await apply_all(member.unsubscribe(queue, name, force=True) for member in members)
 
     async def ensure(self, queue: str, name: str, layout: Layout) -> None:
-        """Create the subscription where it is missing, and keep it from expiring in any part.
+        """Check that the available parts have the subscription, and keep it from expiring in any.
 
-        Raises: ConnectionFailed if it is new and a part is unavailable; RaftqError.
+        Raises: InvalidArgument if one lacks it; RaftqError.
         """
         if name == DEFAULT_SUBSCRIPTION or len(layout.readable) < 2:
             return
@@ -168,24 +171,16 @@ class PartSubscriptions:
         members = list(map(self._registry.member, layout.readable))
         key = queue, name
         found = await _find(members, queue, name)
-        if not (found or key in self._unfinished):
+        if not found:
             return  # The receive reports what is wrong, or is served by the groups that are left.
-        spec = next(filter(None, found.values()), SubscriptionSpec(name))
-        if key in self._unfinished or not any(found.values()):
-            if down := [each.name for each in members if each not in found]:
-                raise ConnectionFailed(
-                    f"creating subscription {name!r} needs every part of queue {queue!r}, and cluster "
-                    f"{down[0]!r} is unavailable; see `raftq federation status`"
-                )
-            note = SubscriptionMarker(queue, name, layout)
-            await note.drop(members)
-            self._unfinished.add(key)
-            await together(each.run(subscribe_like(each, queue, spec)) for each in members)
-            self._unfinished.discard(key)
-            if not (layout.move or spec.expires_us):
-                await note.write(members)
-        else:
-            await together(_keep(m, queue, spec, is_missing=not s) for m, s in found.items())
+        specs = {member: spec for member, spec in found.items() if spec is not None}
+        check_unfiltered(queue, [name for spec in specs.values() if spec.filter])
+        if len(specs) < len(found):
+            lacking = next(member.name for member in found if member not in specs)
+            raise missing_subscription(queue, name, cluster=lacking if specs else "")
+        # A receive may be filled by one part, and must count as use in the others.
+        await together(renew(member, queue, spec) for member, spec in specs.items())
+        spec = next(iter(specs.values()))
         now, seconds = self._registry.now(), spec.expires_us / SECOND_US / 4 or _CHECK_SECONDS
         self._checked = {each: row for each, row in self._checked.items() if row[1] > now}
         self._checked[key] = parts, now + min(seconds, _CHECK_SECONDS)
@@ -249,17 +244,6 @@ async def _try_specs(member: MemberClient, queue: str) -> dict[str, Subscription
         if error.retriable or isinstance(error, QueueNotFound):
             return None
         raise
-
-
-async def _keep(member: MemberClient, queue: str, spec: SubscriptionSpec, *, is_missing: bool) -> None:
-    if is_missing:
-        log.warning(
-            "subscription %r of queue %r is missing in cluster %r, and starts at the earliest message there",
-            *(spec.name, queue, member.name),
-        )
-        await member.run(subscribe_like(member, queue, spec))
-    else:  # A receive may be filled by other parts.
-        await renew(member, queue, spec)
 
 
 async def renew(member: MemberClient, queue: str, spec: SubscriptionSpec) -> None:

@@ -22,7 +22,7 @@ _BLOCKED_CHECKS: Final = 20
 """Ready messages that no worker has taken for this long are behind a delayed one with their key."""
 
 _MISSING_CHECKS: Final = 300
-"""A consumer's first receive creates its subscription. One that is missing for this long is an error."""
+"""A consumer with a filter creates its subscription as it starts. One that is missing for this long is an error."""
 
 
 class BurstWaiter:

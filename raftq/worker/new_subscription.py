@@ -1,4 +1,4 @@
-"""Lets a CLI command warn that it creates a subscription. A mistyped one would retain messages unnoticed."""
+"""Lets a command with a filter say that it creates a subscription. A mistyped one would retain messages unnoticed."""
 
 import asyncio
 from collections.abc import Awaitable
@@ -23,11 +23,10 @@ async def is_missing(describing: Awaitable[QueueDescription], subscription: str)
     return False
 
 
-def describe_new(queue: str, subscription: str, *, has_filter: bool) -> str:
+def describe_new(queue: str, subscription: str) -> str:
     """Say what a new subscription retains, and how to delete it."""
-    kept = "every later message that matches" if has_filter else "every message"
-    command = raftq_command("queue unsubscribe", queue, subscription)
+    command = raftq_command("queue unsubscribe", queue, subscription, options=["--force"])
     return (
-        f"{subscription} is a new subscription of {queue} and retains {kept} until it is "
-        f"consumed; if it was created by mistake: {command}"
+        f"{subscription} is a new subscription of {queue} and retains every later message that matches until "
+        f"it is consumed; if it was created by mistake: {command}"
     )

@@ -76,7 +76,7 @@ class Worker:
         max_tasks: With `processes`: replace a process after it has handled this many messages.
         max_memory: With `processes`: replace a process whose resident memory exceeds this after a
             handler, in bytes or as text such as "500MB". Its other handlers finish first.
-        subscription: The subscription to consume; it is created if missing.
+        subscription: The subscription to consume. It must exist, unless `filter` is given.
         filter: The subscription's filter, as for `subscribe`. The worker creates the subscription
             with it, and fails if the subscription exists and has never had it.
         backoff: Seconds before the first retry, doubled with each failure and shortened at random
@@ -378,11 +378,11 @@ class Worker:
         return TickFilterWarning(self._queues, options["subscription"], wanted)
 
     async def _announce_subscription(self, client: QueueClient[Any], queue: str) -> None:
-        """Warn if consuming the queue will create the worker's subscription."""
+        """Warn if the worker's filter will create its subscription."""
         subscription = self._consumer_options["subscription"]
-        if await is_missing(client.describe_queue(queue), subscription):
-            has_filter = self._consumer_options.get("filter") is not None
-            log.warning("subscribing: %s", describe_new(queue, subscription, has_filter=has_filter))
+        has_filter = self._consumer_options.get("filter") is not None
+        if has_filter and await is_missing(client.describe_queue(queue), subscription):
+            log.warning("subscribing: %s", describe_new(queue, subscription))
 
     def _burst(self, client: QueueClient[Any]) -> BurstWaiter | None:
         if not self._is_burst:

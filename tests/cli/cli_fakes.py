@@ -211,8 +211,8 @@ class FakeClient:
     async def subscribe(self, name, subscription, **options):
         self._asked("subscribe", name, subscription, **options)
 
-    async def unsubscribe(self, name, subscription):
-        self._asked("unsubscribe", name, subscription)
+    async def unsubscribe(self, name, subscription, *, force):
+        self._asked("unsubscribe", name, subscription, force=force)
 
     async def cursors(self, name):
         self._asked("cursors", name)

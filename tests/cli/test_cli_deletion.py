@@ -18,14 +18,13 @@ def test_a_terminal_is_asked_and_a_script_is_refused(run, tmp_path, monkeypatch,
         raftq.FederatedClient(node.url, timeout=60) as federation,
     ):
         federation.add_cluster("home", node.url)
-        for name in "events", "forced", "agreed", "plain":
+        for name in "events", "forced", "plain":
             federation.create_queue(name, retain="until_settled" if name == "plain" else "log")
             client.send_many(name, [b"x"] * 12)
             client.purge_queue(name)
-        reader = client.reader("events", cursor="report")
-        next(reader)
-        reader.commit()
-        assert "11 of 12 messages unread" in delete(answer="y\n").stderr
+        refused = delete(answer="y\n").stderr
+        assert "still holds 12 retained messages" in refused
+        assert "force" in refused
 
         monkeypatch.setattr(deletion, "can_ask", lambda: True)
         for flag in "--yes", "--json":
@@ -34,9 +33,7 @@ def test_a_terminal_is_asked_and_a_script_is_refused(run, tmp_path, monkeypatch,
             declined = delete(answer=answer)
             assert declined.exit_code != 0
             assert "would be deleted, read or not: 12" in declined.stderr
-            assert ("11 of 12 messages unread" in declined.stderr) == (noun == "queue")
         assert delete(answer="y\n").exit_code == 0
         assert delete("--force", name="forced").exit_code == 0
-        assert delete("--yes", name="agreed").exit_code == 0
         assert delete(name="plain").exit_code == 0
         assert client.list_queues() == []

@@ -95,8 +95,8 @@ def test_received_messages_are_printed_and_acknowledged(client, run):
     assert result.exit_code == 0
     assert result.stdout_bytes == b"one\n\xff\n"
     assert [message.offset for message in client.acked] == [10, 11]
-    assert [name for name, *_ in client.calls[:2]] == ["describe_queue", "receive"]
-    assert client.calls[1][2] == {"max_messages": 2, "wait": 0.5, "subscription": "default", "visibility_timeout": None}
+    assert client.calls[0][0] == "receive"
+    assert client.calls[0][2] == {"max_messages": 2, "wait": 0.5, "subscription": "default", "visibility_timeout": None}
 
 
 def test_received_messages_as_json(client, objects):
@@ -131,9 +131,9 @@ def test_an_empty_queue_is_reported_except_with_json(client, run):
 
 
 def test_a_new_subscription_is_named_with_how_to_end_it(client, run):
-    said = run("receive", "orders", "-s", "typo").stderr
-    assert said.startswith("typo is a new subscription of orders and retains every message")
-    assert "raftq queue unsubscribe orders typo\n" in said
+    said = run("receive", "orders", "-s", "typo", "--filter", "a=b").stderr
+    assert said.startswith("typo is a new subscription of orders and retains every later message")
+    assert "raftq queue unsubscribe orders typo --force\n" in said
     assert run("receive", "orders", "-s", "default").stderr == "nothing is ready in orders\n"
 
 

@@ -170,8 +170,8 @@ def test_delete_key(client, objects, run):
     printed = objects("queue", "delete-key", "orders", "zoë", "--before", "7", "--dead-letters")
     assert printed == [{"name": "orders", "removed": 4}]
     assert client.calls[0] == ("delete_key", ("orders", "zoë".encode(), 7), {})
-    assert run("queue", "delete-key", "orders", "ada", "--dead-letters").stderr == ""
-    warned = run("queue", "delete-key", "orders", "ada", "--json")
+    assert run("queue", "delete-key", "orders", "ada").stderr == ""
+    warned = run("queue", "delete-key", "orders", "ada", "--no-dead-letters", "--json")
     assert warned.stderr == '{"warning": "it has left 2 dead letters"}\n'
 
 

@@ -26,6 +26,7 @@ def node(tmp_path_factory):
         with node.client() as client:
             client.create_queue("q", retain="log")
             client.send("q", b"1")
+            client.subscribe("q", "other")
         yield node
 
 

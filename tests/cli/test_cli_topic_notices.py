@@ -128,18 +128,26 @@ def test_unsubscribe_counts_what_it_drops(node, admin):
     planned = json.loads(command(node, "queue unsubscribe orders billing --dry-run --json").stdout)
     assert planned["dropped"] == {"ready": 4, "delayed": 5, "in_flight": 2, "dead": 1}
     assert planned["subscribed"]
-    said = command(node, "queue unsubscribe orders billing").stdout
+    kept = command(node, "queue unsubscribe orders billing").stderr
+    assert "11 unfinished messages and 1 dead letter" in kept
+    assert "raftq queue unsubscribe orders billing --force" in kept
+    said = command(node, "queue unsubscribe orders billing --force").stdout
     assert "dropped 12 messages: 4 ready, 5 scheduled or delayed, 2 in flight, 1 dead" in said
     assert "nothing to drop" in command(node, "queue unsubscribe orders billing").stdout
     refused = command(node, "queue unsubscribe orders analytics --dry-run")
     assert refused.exit_code == command(node, "queue unsubscribe orders analytics").exit_code != 0
 
 
-def test_receive_and_a_worker_say_when_they_create_a_subscription(node, admin, caplog, monkeypatch):
+def test_receive_and_a_worker_create_a_subscription_only_with_a_filter(node, admin, caplog, monkeypatch):
     monkeypatch.setattr("raftq.worker.new_subscription._LOOK_SECONDS", 600)
     create_topic(admin, "events")
+    with pytest.raises(raftq.InvalidArgument, match="raftq queue subscribe events typo"):
+        Worker(print, "events", url=node.url, subscription="typo").run()
+    refused = command(node, "receive events --wait 0")
+    assert refused.exit_code != 0
+    assert "raftq queue subscribe events default" in refused.stderr
     for _ in range(2):
-        Worker(print, "events", url=node.url, subscription="typo", burst=True).run()
+        Worker(print, "events", url=node.url, subscription="typo", filter={"a": "b"}, burst=True).run()
     assert caplog.text.count("typo is a new subscription of events") == 1
-    assert "default is a new subscription" in command(node, "receive events --wait 0").stderr
-    assert "new subscription" not in command(node, "receive events --wait 0").stderr
+    assert "new is a new subscription" in command(node, "receive events -s new --filter a=b --wait 0").stderr
+    assert "new subscription" not in command(node, "receive events -s new --filter a=b --wait 0").stderr

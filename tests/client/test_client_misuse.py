@@ -89,7 +89,7 @@ def test_a_misspelt_subscription_is_no_queue_without_work():
             with pytest.raises(InvalidArgument, match="no subscription 'biling', only billing, def"):
                 await client.describe_queue("orders", subscription="biling")
             await client.subscribe("orders", "billing")
-            await client.unsubscribe("orders", "default")
+            await client.unsubscribe("orders", "default", force=True)
             assert (await client.describe_queue("orders")).subscriptions.keys() == {"billing"}
 
     run(scenario, groups=2)

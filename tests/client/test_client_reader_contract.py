@@ -227,7 +227,7 @@ def test_duplicates_are_known_from_any_start_to_a_user_who_may_only_receive():
         await client.create_queue("log", retain="log", dedup_window=2)
         await client.send_many("log", [each.encode() for each in ids], dedup_id=ids)
         await client.subscribe("log", "late", start="latest")
-        await client.unsubscribe("log", "default")
+        await client.unsubscribe("log", "default", force=True)
         await asyncio.sleep(3)
         for _ in range(2):
             await client.send("log", b"after the window", dedup_id="0")
@@ -255,7 +255,7 @@ def test_duplicates_are_known_without_their_subscription(world):
         await client.send_many("log", [b""] * 3, dedup_id=["a", "a", "b"])
         await asyncio.sleep(2)
         await client.subscribe("log", "late", start="latest")
-        await client.unsubscribe("log", "default")
+        await client.unsubscribe("log", "default", force=True)
         reader = client.reader("log", follow=False, skip_duplicates=False)
         assert [each.offset async for each in reader if each.duplicate] == [2]
 

@@ -40,7 +40,7 @@ READING_COMMANDS = """
 CHANGING_COMMANDS = """
     queue create other --partitions 2 | queue update other --label team=a | send other a b
     send other later --delay 1h | receive other | queue subscribe other second
-    queue unsubscribe other second | queue cancel other 0/9 | queue purge other
+    queue unsubscribe other second + --force | queue cancel other 0/9 | queue purge other
     queue cursors jobs --drop mark | dead redrive jobs --dry-run | dead purge other
     mirror other --to {url} --target-queue copy --once
     mirror other --to {url} --target-queue copy --remove
@@ -134,8 +134,10 @@ class Recorder(ExitStack):
         return call
 
     def commands(self, cluster_url, lines, **values):
-        for line in filter(str.strip, lines.replace("\n", "|").split("|")):
-            arguments = [word.format(**values) for word in shlex.split(line)]
+        for written in filter(str.strip, lines.replace("\n", "|").split("|")):
+            # What follows a plus is left out of the name, under which the last release's output is stored.
+            line, _, added = written.partition(" + ")
+            arguments = [word.format(**values) for word in shlex.split(f"{line} {added}")]
             for printed in command(cluster_url, *arguments):
                 self.note(f"raftq {line.strip()}", printed)
 

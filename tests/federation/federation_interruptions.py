@@ -33,11 +33,11 @@ async def interrupt_switch(client, monkeypatch, step, **options):
     original = getattr(owner, name)
     phases = [""]
 
-    async def fail_in_switch(*arguments):
+    async def fail_in_switch(*arguments, **keywords):
         is_step = step != "delete" or arguments[1]["do"] == "delete_queue"
         if is_step and phases[-1].endswith("switching"):
             raise InterruptedMoveError
-        return await original(*arguments)
+        return await original(*arguments, **keywords)
 
     with monkeypatch.context() as patch:
         patch.setattr(owner, name, fail_in_switch)

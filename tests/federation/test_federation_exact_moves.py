@@ -198,6 +198,7 @@ def test_a_send_that_is_lost_at_the_fence_is_stored_once(lost):
         await client.create_queue("q", clusters=["a"], ordering="key")
         async with world.client("far") as far:
             await far.send("q", b"0", key=b"k")
+            await far.subscribe("q", "other")
             await far.receive("q", max_messages=1, subscription="other")
             world.fabric.block(*(("a", "far") if lost == "response" else ("far", "a")))
             sends = [

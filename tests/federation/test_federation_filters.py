@@ -22,6 +22,7 @@ def test_the_cluster_with_the_record_refuses_a_filter_on_its_part():
             await home.create_queue("namesake")
             await home.subscribe("namesake", "billing", filter={"n": 1})
         await client.send_many("q", numbered(4))
+        await client.subscribe("q", "billing")
         assert len(await take_all(client, subscription="billing")) == 4
 
     simulate(scenario, members="a")

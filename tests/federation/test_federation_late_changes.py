@@ -69,6 +69,7 @@ async def test_a_cancelled_message_stays_cancelled_when_a_log_moves_twice(world,
     await client.move_queue("q", "b")
     await client.move_queue("q", "c")
     assert bodies(await take_all(client)) == [b"1"]
+    await client.subscribe("q", "replay")
     assert bodies(await take_all(client, subscription="replay")) == [b"1"]
 
 

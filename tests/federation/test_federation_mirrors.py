@@ -47,12 +47,13 @@ async def test_a_stopped_mirror_takes_no_room_and_does_not_block_deletion(world,
     for start in range(0, 20, 5):
         await a.send_many("q", numbered(start + 5, start), dedup_id=numbered(start + 5, start))
         await take_all(a)
+    await a.subscribe("q", "late")
     assert await take_all(a, subscription="late") == []
     assert [each.messages for each in await list_holds(a, "q")] == [20]
     await Mirror(a, b, "q").run(once=True)
     assert bodies(await take_all(b)) == numbered(20)
     await a.send("q", b"uncopied")
-    await a.unsubscribe("q", "late")
+    await a.unsubscribe("q", "late", force=True)
     await take_all(a)
     await a.delete_queue("q")
 

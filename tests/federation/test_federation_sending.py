@@ -11,6 +11,7 @@ import raftq
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient
 from raftq.federation.part_producer import PartProducer
+from raftq.federation.subscriptions import PartSubscriptions
 
 
 def counting(kind, method):
@@ -121,9 +122,10 @@ def test_concurrent_first_calls_share_their_openings():
         with counting(Registry, "fetch") as fetches, counting(PartProducer, "open") as openings:
             await asyncio.gather(*(new.send("q", body) for body in numbered(100)))
         assert (fetches.call_count, openings.call_count) == (1, 2)
-        with counting(MemberClient, "subscribe") as subscriptions:
+        await client.subscribe("q", "new")
+        with counting(PartSubscriptions, "_check") as checks:
             await asyncio.gather(*(new.receive("q", subscription="new") for _ in range(10)))
-        assert subscriptions.call_count == 2
+        assert checks.call_count == 1
         async with new, new.producer("q") as producer:
             with counting(MemberClient, "current_queue") as lookups:
                 submits = [producer.submit(bytes(3000)) for _ in range(50)]

@@ -33,12 +33,33 @@ async def test_filters_are_refused_before_anything_is_copied(world, client):
 
 
 @simulated
-async def test_a_first_receive_subscribes_every_part(world, client):
+async def test_a_receive_creates_the_subscription_in_no_part(world, client):
     await client.create_queue("q", clusters=["a", "b"], partitions=2)
     await client.send_many("q", numbered(40))
-    assert len(await client.receive("q", subscription="billing")) == 1
-    assert len(await take_all(client)) == 40
-    assert len(await client.receive("q", subscription="billing", max_messages=100)) == 39
+    for take in client.receive, client.lease:
+        with pytest.raises(raftq.InvalidArgument, match="never existed;"):
+            await take("q", subscription="billing")
+    await client._registry.member("a").subscribe("q", "billing")
+    for _ in range(8):  # Each begins with any part.
+        with pytest.raises(raftq.InvalidArgument, match="never existed in cluster 'b'"):
+            await client.receive("q", subscription="billing")
+    async with client.consumer("q", subscription="billing") as consumer:
+        with pytest.raises(raftq.InvalidArgument, match="never existed in cluster 'b'"):
+            await anext(consumer)
+    await client.subscribe("q", "billing")
+    assert len(await take_all(client, subscription="billing")) == 40
+
+
+@simulated
+async def test_no_part_loses_a_subscription_that_has_messages_in_another(world, client):
+    await client.create_queue("q", clusters=["a", "b"])
+    await client.subscribe("q", "billing")
+    await client._registry.member("b").send("q", b"waiting")
+    with pytest.raises(raftq.QueueNotEmpty, match="1 unfinished message"):
+        await client.unsubscribe("q", "billing")
+    assert [set(await expiries(client, part, "q")) for part in "ab"] == [{"default", "billing"}] * 2
+    await client.unsubscribe("q", "billing", force=True)
+    assert [set(await expiries(client, part, "q")) for part in "ab"] == [{"default"}] * 2
 
 
 @simulated
@@ -49,10 +70,10 @@ async def test_only_an_existing_subscription_works_while_a_part_is_down(world, c
     world.power_loss("b")
     assert await client.receive("q", subscription="old")
     async with world.client(timeout=5) as impatient:
-        with pytest.raises(raftq.ConnectionFailed, match="needs every part"):
+        with pytest.raises(raftq.InvalidArgument, match="never existed"):
             await impatient.receive("q", subscription="new")
         async with impatient.consumer("q", subscription="new") as consumer:
-            with pytest.raises(raftq.ConnectionFailed, match="needs every part"):
+            with pytest.raises(raftq.InvalidArgument, match="never existed"):
                 await anext(consumer)
     assert set(await specs_of(client._registry.member("a"), "q", 5)) == {"default", "old"}
 
@@ -159,7 +180,7 @@ async def interrupt(world, client, call, name, *, failing, down):
 def test_a_subscribe_that_stopped_halfway_is_not_taken_for_done(history):
     async def scenario(world, client):
         await client.create_queue("q", clusters=["a", "b"])
-        await client.receive("q", subscription="whole")
+        await client.subscribe("q", "whole")
         if history != "new":
             await client.subscribe("q", "billing")
         if history == "deleted":

@@ -55,7 +55,7 @@ def test_a_change_is_not_applied_only_if_no_part_of_it_is():
             ("update_queue", lambda: client.update_queue("q", delivery_limit=3)),
             ("update_queue", lambda: client.pause_queue("q")),
             ("purge_queue", lambda: client.purge_queue("q")),
-            ("unsubscribe", lambda: client.unsubscribe("q", "other")),
+            ("unsubscribe", lambda: client.unsubscribe("q", "other", force=True)),
         ]
         a, b = map(client._registry.member, "ab")
         others = [(raftq.Busy(), "not_applied"), (raftq.Timeout(outcome="unknown"), "unknown"), (None, "unknown")]

@@ -33,7 +33,7 @@ async def bury(client, **options):
 
 
 async def recreate(client, wanted):
-    await client.unsubscribe("q", "billing")
+    await client.unsubscribe("q", "billing", force=True)
     if wanted:
         await client.subscribe("q", "billing", filter=wanted)
 
@@ -154,7 +154,7 @@ def test_the_dead_letter_queue_needs_a_single_subscription_of_any_name():
         await client.subscribe("dead", "operators")
         with pytest.raises(InvalidArgument, match="other subscriptions"):
             await return_billing(client, dry_run=True)
-        await client.unsubscribe("dead", "default")
+        await client.unsubscribe("dead", "default", force=True)
         assert await return_billing(client) == (2, {})
         assert await take(client, "billing") == ["refund", "paid"]
         assert len(await take(client, "operators", "dead")) == 2

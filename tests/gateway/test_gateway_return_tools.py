@@ -89,7 +89,7 @@ def bury(client, types, queue="orders", key=None, **options):
 
 
 def narrow(client):
-    client.unsubscribe("orders", "billing")
+    client.unsubscribe("orders", "billing", force=True)
     client.subscribe("orders", "billing", filter={"type": "paid"})
 
 
@@ -165,7 +165,7 @@ def test_a_move_task_says_that_it_could_not_reach_blocked_letters(client, http):
 
 def test_the_letter_of_a_deleted_subscription_moves_to_those_that_match(client, http):
     bury(client, ["paid"])
-    client.unsubscribe("orders", "billing")
+    client.unsubscribe("orders", "billing", force=True)
     client.create_queue("other")
     client.subscribe("other", "refunds", filter={"type": "refund"})
     client.unsubscribe("other", "default")
@@ -177,7 +177,7 @@ def test_the_letter_of_a_deleted_subscription_moves_to_those_that_match(client, 
 @pytest.mark.parametrize("tool", ["command", "dashboard"])
 def test_a_retry_says_that_a_job_stays_dead(node, client, http, monkeypatch, tool):
     async def unsubscribe_meanwhile(own_client, _holder):
-        await own_client.unsubscribe("orders", "default")
+        await own_client.unsubscribe("orders", "default", force=True)
 
     bury(client, ["paid"])
     client.send("orders", json.dumps({"task": "charge", "id": "0" * 32}).encode())

@@ -243,7 +243,7 @@ def test_only_a_copy_for_one_of_several_subscriptions_of_its_origin_is_marked():
         assert await names("q") == [RETURNED_HEADER]
         assert await names("other") == await names("q", keep_last=1) == []
         await client.subscribe("q", "billing")
-        await client.unsubscribe("q", "mail")
+        await client.unsubscribe("q", "mail", force=True)
         assert await names("q") == []
 
     run(scenario)

@@ -311,6 +311,6 @@ def test_a_dead_letter_queue_without_the_default_subscription_fails_no_check(cre
     jobs = create(queue_options={"dead_letter_queue": f"{prefix}dead"})
     clean(jobs).enqueue("ada")
     client.subscribe(f"{prefix}dead", "alerts")
-    client.unsubscribe(f"{prefix}dead", "default")
+    client.unsubscribe(f"{prefix}dead", "default", force=True)
     client.send(f"{prefix}dead", b"letter")
     assert not jobs.check().problems

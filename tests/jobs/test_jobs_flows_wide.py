@@ -39,7 +39,7 @@ def test_each_member_has_its_own_result(create, client, prefix, read_keys, log):
         if number == 0 and log == "busy":
             client.send(results, bytes(500_000), key=b"another job")
         if number == 0 and log == "replaced":
-            client.delete_queue(results)
+            client.delete_queue(results, force=True)
         if number == 5 and current().attempt == 1:
             raise Retry(0)
         return [number, current().attempt]

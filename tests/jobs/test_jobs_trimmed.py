@@ -19,7 +19,7 @@ def test_a_dead_job_is_found_after_its_message_was_removed(removal):
         await client.create_queue("q", retain="log", index_keys=True)
         await client.send("q", encode(Call(task="charge", id=token)), key=b"k")
         await client.nack(await client.receive("q"), reject=True, reason="declined")
-        await (client.trim("q", before=1) if removal == "trim" else client.delete_key("q", b"k"))
+        await (client.trim("q", before=1) if removal == "trim" else client.delete_key("q", b"k", dead_letters=False))
         cluster_jobs = ClusterJobs(client, jobs.settings, jobs._tasks)
         job = await cluster_jobs.find(f"q:0:0:{token}")
         for status in (await job.status(), (await job.wait(5)).status):

@@ -194,7 +194,7 @@ async def rare_cases(client, world):
     await client.subscribe("joined", "late")
     await asyncio.sleep(2)
     await take("joined", subscription="late")
-    await client.unsubscribe("joined", "late")
+    await client.unsubscribe("joined", "late", force=True)
     await asyncio.sleep(1)
     await client.subscribe("joined", "late")
     await (await take("joined", subscription="late")).ack()

@@ -41,7 +41,7 @@ def no_jvm(monkeypatch):
 def add_filters(client, queue):
     for name, wanted in FILTERS.items():
         client.subscribe(queue, name, filter=wanted)
-    client.unsubscribe(queue, "default")
+    client.unsubscribe(queue, "default", force=True)
 
 
 def consume(client, queue, subscription):
@@ -134,7 +134,7 @@ def test_consumers_are_not_played_under_another_filter(cluster, spark):
     cluster.fill(name, [1])
     consume(client, name, "billing")
     for queue, refusal in (f"copy-{name}", "in its filter"), (name, "with another filter"):
-        client.unsubscribe(queue, "billing")
+        client.unsubscribe(queue, "billing", force=True)
         client.subscribe(queue, "billing", start="latest")
         cluster.fill(name, [0])
         with pytest.raises(raftq.InvalidArgument, match=refusal):

@@ -54,7 +54,7 @@ async def fill(client, retain):
     await client.create_queue("orders", partitions=1, retain=retain)
     for name, pattern in ("billing", "*.paid"), ("shipping", "#.shipped"), ("idle", "refund.#"):
         await client.subscribe("orders", name, filter={"type": pattern})
-    await client.unsubscribe("orders", "default")
+    await client.unsubscribe("orders", "default", force=True)
     for start in range(0, SENT, BATCH):
         offsets = range(start, start + BATCH)
         headers = [{"type": TYPES[offset % 3]} for offset in offsets]
@@ -201,7 +201,7 @@ def test_freed_unmatched_messages_are_no_loss_but_a_wanted_one_is(tmp_path):
     async def scenario(client):
         await client.create_queue("orders", partitions=1, audit_retention=0)
         await client.subscribe("orders", "billing", filter={"type": "paid"})
-        await client.unsubscribe("orders", "default")
+        await client.unsubscribe("orders", "default", force=True)
         await client.send("orders", LAST, headers={"type": "paid"})
         for _ in range(80):
             await client.send("orders", bytes(8_000), headers={"type": "noise"})

@@ -66,4 +66,4 @@ async def _release_below(client, offset):
 
 async def replace_subscriptions(client, start="earliest"):
     await client.subscribe("orders", "next", start=start)
-    await client.unsubscribe("orders", "default")
+    await client.unsubscribe("orders", "default", force=True)

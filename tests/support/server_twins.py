@@ -98,7 +98,7 @@ class Twin:
         await self.client.subscribe(self.name, self.random.choice("ab"), start=start)
 
     async def unsubscribe(self):
-        await self.client.unsubscribe(self.name, self.random.choice("ab"))
+        await self.client.unsubscribe(self.name, self.random.choice("ab"), force=True)
 
     async def purge(self):
         purge = self.random.choice([self.client.purge_queue, self.client.purge_dead])

@@ -24,14 +24,14 @@ def test_a_burst_waits_for_the_job_of_another_worker():
         world.carry_out(scenario)
 
 
-def test_a_burst_waits_until_its_first_receive_has_created_the_subscription():
+def test_a_burst_waits_until_its_consumer_has_created_the_subscription():
     async def scenario(client):
         await client.create_queue("jobs")
         burst = BurstWaiter(["jobs"], partial(client.describe_queue, subscription="new"))
         waiting = asyncio.create_task(burst.wait(is_busy=lambda: False))
         await asyncio.sleep(5)
         assert not waiting.done()
-        await client.receive("jobs", subscription="new")
+        await client.subscribe("jobs", "new", filter={"type": "new"})
         await asyncio.wait_for(waiting, 1)
 
     with ServerCluster("n1", groups=1) as world:

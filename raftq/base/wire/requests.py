@@ -134,8 +134,7 @@ class Receive(NamedTuple):
     is the number of workers that wait behind it, which is only for statistics.
 
     Empty `partitions` means all of the queue's partitions in this group. A missing subscription is
-    created, unless `existing` says that the client has received from it before, so it must have
-    been deleted.
+    an error. Only a client of 0.9.0 leaves out `existing`, or watches without a wait, to have it created.
     """
 
     group: GroupId

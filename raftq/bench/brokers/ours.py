@@ -302,7 +302,7 @@ class Raftq(Driver):
             # A queue's last subscription cannot be deleted.
             for old, new in (("default", "spare"), ("spare", "default")):
                 await client.subscribe(queue, new)
-                await client.unsubscribe(queue, old)
+                await client.unsubscribe(queue, old, force=True)
 
     async def reader(self) -> RaftqReader:
         return RaftqReader(await self.client().connect(), queue_name(0))

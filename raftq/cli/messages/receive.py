@@ -88,7 +88,8 @@ def receive(
     wanted = parse_filter_flags(filters)
 
     async def work(client: AsyncClient) -> int:
-        await _prepare_subscription(client, queue, subscription, wanted, as_json=as_json)
+        if wanted is not None:
+            await _subscribe(client, queue, subscription, wanted, as_json=as_json)
         received = 0
         while received < max_messages:
             messages = await client.receive(
@@ -127,16 +128,13 @@ def _require_output() -> None:
         raise typer.BadParameter("standard output is closed, so the messages would be lost")
 
 
-async def _prepare_subscription(
-    client: AsyncClient, queue: str, subscription: str, wanted: Filter | None, *, as_json: bool
-) -> None:
+async def _subscribe(client: AsyncClient, queue: str, subscription: str, wanted: Filter, *, as_json: bool) -> None:
     """Create the subscription with its filter, or check its existing one. Tell the user if it is new."""
     is_new = await is_missing(client.describe_queue(queue), subscription)
-    if wanted is not None:
-        with printing_client_warnings(as_json=as_json):
-            await client.subscribe(queue, subscription, filter=wanted)
+    with printing_client_warnings(as_json=as_json):
+        await client.subscribe(queue, subscription, filter=wanted)
     if is_new:
-        print_note(describe_new(queue, subscription, has_filter=wanted is not None))
+        print_note(describe_new(queue, subscription))
 
 
 def tail(

@@ -335,7 +335,8 @@ def delete(
 ) -> None:
     """Delete a queue and its messages.
 
-    At a terminal, it asks before it deletes the retained messages of a log, unless --force is given.
+    It needs --force if the queue has unfinished messages or dead letters, or is a log that retains messages.
+    For such a log, it asks instead at a terminal.
 
     ```
     raftq queue delete orders
@@ -412,15 +413,19 @@ def delete_key(
         int | None, typer.Option(min=0, help="The first offset to keep; by default none is kept.")
     ] = None,
     dead_letters: Annotated[
-        bool, typer.Option("--dead-letters", help="Also purge the key's dead letters, in every subscription.")
-    ] = False,
+        bool,
+        typer.Option(
+            "--dead-letters/--no-dead-letters",
+            help="Purge the key's dead letters. Otherwise a redrive delivers them.",
+        ),
+    ] = True,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Permanently remove a key's messages from a queue with --index-keys.
 
     ```
-    raftq queue delete-key customers ada --dead-letters
+    raftq queue delete-key customers ada
     ```
     """
     key_bytes = key.encode("utf-8", "surrogateescape")

@@ -10,9 +10,7 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from raftq.base.wire import operations as ops
 from raftq.cli.framework.output import print_note
-from raftq.client.administration.unread import unread
 from raftq.client.client import AsyncClient
 from raftq.client.results import QueueDescription
 from raftq.errors import InvalidArgument, QueueNotFound
@@ -49,11 +47,6 @@ async def losses(client: "AsyncClient | AsyncFederatedClient", name: str) -> str
         if not count:
             return None
         lines = [f"{name} is a log. Retained messages that would be deleted, read or not: {count}"]
-        if isinstance(client, AsyncClient):
-            send = client._call  # noqa: SLF001
-            [queue] = (await send(ops.METADATA(queue=name, fresh=True)))["queues"]
-            if problem := await unread(send, queue):
-                lines.append(f"It {problem}.")
         if unfinished := backlogs(log):
             lines.append(f"It holds {unfinished}.")
         return "\n".join(lines)

@@ -7,6 +7,7 @@ import typer
 
 from raftq.base.filters import Filter, decode_filter
 from raftq.base.filters.text import filter_as_json, filter_as_text, parse_filter_flags
+from raftq.base.text.commands import raftq_command
 from raftq.base.text.plurals import counted
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.message_names import MessagesArgument, find_messages, read_names
@@ -24,7 +25,7 @@ from raftq.cli.framework.tables import print_table
 from raftq.client.administration.filter_changes import changed_filter
 from raftq.client.client import AsyncClient
 from raftq.client.results import SubscriptionCounts
-from raftq.errors import InvalidArgument, RaftqError
+from raftq.errors import InvalidArgument, QueueNotEmpty, RaftqError
 from raftq.jobs.calls.job_actions import refuse_plans
 
 SubscriptionArgument = Annotated[str, typer.Argument(metavar="SUBSCRIPTION", help="The subscription's name.")]
@@ -101,22 +102,25 @@ def unsubscribe(
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count what it would drop.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Delete it even if it has unfinished messages or dead letters.")
+    ] = False,
 ) -> None:
-    """Delete a subscription with its messages and dead letters, and count them.
+    """Delete a subscription. With --force, drop its messages and dead letters, and count them.
 
     Other subscriptions keep theirs. The counts are from just before the deletion.
     JSON has them in `dropped`, which is left out if a deletion has dropped nothing.
 
     ```
     raftq queue unsubscribe orders debugging --dry-run
-    raftq queue unsubscribe orders debugging
+    raftq queue unsubscribe orders debugging --force
     ```
     """
 
     async def work(client: AsyncClient) -> SubscriptionCounts | None:
         found = (await client.describe_queue(name)).subscriptions
         if not dry_run:
-            await client.unsubscribe(name, subscription)
+            await _unsubscribe(client, name, subscription, force=force)
         elif list(found) == [subscription]:
             raise InvalidArgument(
                 f"{subscription!r} is the last subscription of {name!r}, and cannot be deleted; "
@@ -138,6 +142,14 @@ def unsubscribe(
     if dry_run or any(by_state.values()):
         fields["dropped"] = by_state
     print_result(as_json, text, name=name, subscription=subscription, **fields)
+
+
+async def _unsubscribe(client: AsyncClient, name: str, subscription: str, *, force: bool) -> None:
+    try:
+        await client.unsubscribe(name, subscription, force=force)
+    except QueueNotEmpty as error:
+        forced = raftq_command("queue unsubscribe", name, subscription, options=["--force"])
+        raise QueueNotEmpty(f"{error}: {forced}") from error
 
 
 def _counts_by_state(counts: SubscriptionCounts) -> dict[str, int]:

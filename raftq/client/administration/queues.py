@@ -21,6 +21,7 @@ from raftq.base.wire.operations import Status
 from raftq.client.administration import older_clusters
 from raftq.client.administration.cancelling import Cancellation
 from raftq.client.administration.cluster import ClusterAdmin
+from raftq.client.administration.deleting import check_nothing_retained, delete_subscription
 from raftq.client.administration.existing import check_exist_ok, check_kind, differences, log_differences
 from raftq.client.administration.filter_changes import update_filter
 from raftq.client.administration.listings import list_completely, list_stats
@@ -38,7 +39,6 @@ from raftq.client.administration.subscribing import (
     warn_of_sooner_expiry,
 )
 from raftq.client.administration.trimming import trim_log
-from raftq.client.administration.unread import check_read
 from raftq.client.arguments import own_argument
 from raftq.client.encryption import Open
 from raftq.client.options import QueueOptions, Start, check_number, only_partition, read_queue_options
@@ -226,14 +226,14 @@ class Administration:
 
         Raises:
             QueueNotEmpty: `force` is false, and it holds unacknowledged messages or dead letters, or
-                is a log with a cursor that is behind.
+                is a log that retains messages, even consumed ones.
             QueueNotFound: The queue does not exist.
         """
         # Delete by id, so that a retry cannot delete a queue recreated under this name. The id
         # comes from the metadata leader, because a lagging node may still list an earlier queue.
         found = await self._call(ops.METADATA(queue=check_queue_name(name), fresh=True))
-        if not force and last_release.LEADERS_IGNORE_CURSORS:
-            await check_read(self._call, found["queues"][0])
+        if not force and last_release.LEADERS_IGNORE_RETAINED:
+            await check_nothing_retained(self._call, found["queues"][0])
         queue = found["queues"][0]["id"]
         tries = 0
 
@@ -340,7 +340,8 @@ class Administration:
         if not is_known and not found.restoring_from:
             raise InvalidArgument(
                 f"queue {name!r} has no subscription {subscription!r}, only "
-                f"{', '.join(sorted(found.subscriptions))}; subscribe or receive to create it"
+                f"{', '.join(sorted(found.subscriptions))}; create it with `subscribe`",
+                reason="no_subscription",
             )
         return found
 
@@ -446,7 +447,7 @@ class Administration:
             check_number(partition, "partition")
         await trim_log(self._router, self._seconds, log, partition=partition, before=before, force=force)
 
-    async def delete_key(self, log: str, key: bytes, before: int | None = None, *, dead_letters: bool = False) -> int:
+    async def delete_key(self, log: str, key: bytes, before: int | None = None, *, dead_letters: bool = True) -> int:
         """Remove a key's messages, and return how many the queue had retained.
 
         When it returns, `read_key` and new readers no longer give them. Subscriptions lose them as they do
@@ -459,8 +460,8 @@ class Administration:
             log: The name of a queue with `index_keys=True`.
             key: A key, as for `send`.
             before: The first offset to keep. Messages that are sent after the call began may stay too.
-            dead_letters: Also purge the key's dead letters in every subscription of this queue, including
-                those that an earlier deletion has left. Otherwise a redrive delivers them.
+            dead_letters: Purge the key's dead letters in every subscription of this queue, including
+                those that an earlier deletion has left. With False they stay, and a redrive delivers them.
 
         Raises:
             InvalidArgument: An argument is invalid, or the queue does not index its keys.
@@ -563,20 +564,22 @@ class Administration:
         """
         return await update_filter(self._router, self._seconds, name, subscription, filter, dry_run=dry_run)
 
-    async def unsubscribe(self, name: str, subscription: str) -> None:
-        """Delete a subscription with its unsettled messages. Other subscriptions keep theirs.
+    async def unsubscribe(self, name: str, subscription: str, *, force: bool = False) -> None:
+        """Delete a subscription, if it exists. Other subscriptions keep their messages.
 
         Args:
             name: The name of the queue.
             subscription: The name of the subscription.
+            force: Delete it even if it has unfinished messages or dead letters, which are then lost.
 
         Raises:
+            QueueNotEmpty: `force` is false, and it has unfinished messages or dead letters.
             InvalidArgument: It is the queue's last subscription.
             QueueNotFound: The queue does not exist.
             NoQuorum: One of the queue's groups is down.
         """
         check_subscription(subscription)
-        await self._call(ops.UNSUBSCRIBE(name=name, subscription=subscription))
+        await delete_subscription(self._router, self._seconds, name, subscription, force=force)
 
     async def cursors(self, name: str) -> dict[str, dict[int, int]]:
         """Return the committed reader positions as {cursor: {partition: offset}}.

@@ -749,14 +749,12 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
                     await receiver.run(flow)
                 finally:
                     self._flow = None
-            await self._take(receiver, existing=True)
+            await self._take(receiver)
 
         try:
             with receiver.observing(self._options_changed):
                 self._report(True)
-                if not feed.wanted():  # The first receive may be far off.
-                    await receiver.subscribe()
-                await self._reconnect.run(partial(self._take, receiver, existing=False))
+                await self._reconnect.run(partial(self._take, receiver))
                 while self.is_open:
                     self._flow = receiver.flow(
                         demand, seconds=self._seconds, visibility_us=self._visibility_us, prefetch=True
@@ -768,7 +766,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             self._keep_alive.extend_now()  # If the queue is gone, so are its deliveries.
             self._fail(error)
 
-    async def _take(self, receiver: Receiver[AnyMessage], *, existing: bool) -> None:
+    async def _take(self, receiver: Receiver[AnyMessage]) -> None:
         self._report(True)
         await self._requeue_skipped()
         while not (wanted := self.feed.wanted()):
@@ -784,7 +782,6 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             seconds=self._seconds,
             visibility_us=self._visibility_us,
             max_bytes=self.feed.wanted_bytes(),
-            existing=existing,
             prefetch=True,
         )
         if messages:

@@ -12,8 +12,8 @@ Rules:
 3. A delivered message that this client cannot return, because its batch is missing from the
    response or its codec is not installed, is requeued without counting a failure. A message that no
    client could decode is rejected.
-4. The first receive creates a missing subscription. If it is deleted later, the receiver gets an
-   error.
+4. No request creates a missing subscription. A deleted or expired one would deliver its messages again, and a
+   mistyped one would keep them for ever.
 5. Each request states its `placement`, the version of the assignment of partitions to groups. If a partition
    has moved since, the request gets Moved, and the receiver looks the groups up again. Until the client knows
    of a first move, the old group relays its requests.
@@ -143,7 +143,6 @@ class Receiver(Generic[AnyMessage]):
         """
         clock = self._router.outside.clock
         until = clock.monotonic() + int(wait * SECOND_US)
-        is_first = True
         has_place = False
         try:
             while True:
@@ -153,9 +152,7 @@ class Receiver(Generic[AnyMessage]):
                     visibility_us=visibility_us,
                     max_bytes=max_bytes,
                     one_group=one_group,
-                    existing=not is_first,
                 )
-                is_first = False
                 left = until - clock.monotonic()
                 if found or left <= 0:
                     return found
@@ -226,7 +223,6 @@ class Receiver(Generic[AnyMessage]):
                     visibility_us,
                     max_bytes,
                     deadline if len(groups) == 1 else deadline.part(GROUP_RETRY_SECONDS),
-                    existing=True,
                     prefetch=prefetch,
                     credit=credit,
                 )
@@ -295,11 +291,6 @@ class Receiver(Generic[AnyMessage]):
         """Look the queue up in the background, unless the client has done so recently."""
         self._router.suspect_move(self._info.name, QUEUE_CACHE_US)
 
-    async def subscribe(self) -> None:
-        """Try to create the subscription if it is missing, without receiving anything."""
-        with suppress(RaftqError):
-            await self._watch(0)
-
     async def renew_while(self, is_due: Callable[[], bool]) -> None:
         """Keep the subscription from expiring whenever `is_due`. Returns if it has no expiry."""
         name, expires_us = self._subscription, 0
@@ -308,7 +299,6 @@ class Receiver(Generic[AnyMessage]):
             if not is_due():
                 continue
             with suppress(RaftqError):  # The next receive reports what is wrong.
-                # Without a wait, the watch would create a subscription that was deleted.
                 _, problem = await self._watch(0.001, connect_seconds=GROUP_RETRY_SECONDS)
                 if isinstance(problem, Moved):
                     await self._follow_move(self._info, GROUP_RETRY_SECONDS)
@@ -371,11 +361,9 @@ class Receiver(Generic[AnyMessage]):
         visibility_us: int = 0,
         max_bytes: int = MAX_RECEIVE_BYTES,
         one_group: bool = False,
-        existing: bool = False,
         prefetch: bool = False,
     ) -> list[AnyMessage]:
-        """Return up to `max_messages` without waiting. With `existing`, a missing subscription is
-        an error.
+        """Return up to `max_messages` without waiting.
 
         Raises: RaftqError.
         """
@@ -398,9 +386,7 @@ class Receiver(Generic[AnyMessage]):
                 tried = deadline if len(order) == 1 else deadline.part(GROUP_RETRY_SECONDS)
                 tried.holds_messages = bool(found)
                 try:
-                    some = await self._take_from(
-                        group, wanted, visibility_us, max_bytes, tried, existing=existing, prefetch=prefetch
-                    )
+                    some = await self._take_from(group, wanted, visibility_us, max_bytes, tried, prefetch=prefetch)
                 except Moved as error:
                     if found:
                         return found
@@ -505,7 +491,6 @@ class Receiver(Generic[AnyMessage]):
         max_bytes: int,
         deadline: RetryDeadline,
         *,
-        existing: bool,
         prefetch: bool,
         credit: ReceiveCredit | None = None,
     ) -> list[AnyMessage]:
@@ -515,7 +500,7 @@ class Receiver(Generic[AnyMessage]):
             return Receive(
                 group, header.session, header.attachment, header.number, header.wanted, self._info.id,
                 self._subscription, wanted, max_bytes, visibility_us, 0,
-                existing=existing, prefetch=prefetch, placement=placement, partitions=self._relayed,
+                existing=True, prefetch=prefetch, placement=placement, partitions=self._relayed,
                 failures=True,
             )  # fmt: skip
 

@@ -65,7 +65,8 @@ class ReadinessWatches:
         """
         connection = self._router.open_to(group) or self._connections[group]
         self._connections[group] = connection
-        watch = self._request(group, session, messages, wait_us)
+        # A watch without a wait would ask the node to create a missing subscription.
+        watch = self._request(group, session, messages, max(wait_us, 1))
         if workers:
             watch = watch._replace(number=workers)
         # The node responds with Moved once the queue has more partitions than this.

@@ -199,7 +199,7 @@ class KeyDeletion:
         elif deleted.dead:
             yield (
                 f"{has_left} {counted(deleted.dead, 'dead letter')}, which a redrive would deliver; "
-                "to purge them, repeat it with dead_letters=True or --dead-letters"
+                "to purge them, repeat it without dead_letters=False or --no-dead-letters"
             )
         if deleted.unsettled:
             yield (

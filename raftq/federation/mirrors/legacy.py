@@ -20,7 +20,7 @@ def subscription_offsets(page: ops.Unsettled) -> dict[str, int]:
 
 async def remove_subscriptions(source: PartitionClient, queue: str, hold: str) -> None:
     for suffix in _SUFFIXES:
-        await source.unsubscribe(queue, hold + suffix)
+        await source.unsubscribe(queue, hold + suffix, force=True)
 
 
 async def release_subscriptions(source: PartitionClient, queue: str, hold: str, page: ops.Unsettled) -> bool:
@@ -34,7 +34,7 @@ async def release_subscriptions(source: PartitionClient, queue: str, hold: str, 
         await remove_subscriptions(source, queue, hold)
         return True
     old, new = own if own[0] in present else reversed(own)
-    await source.unsubscribe(queue, new)
+    await source.unsubscribe(queue, new, force=True)
     await source.subscribe(queue, new, start="latest")
-    await source.unsubscribe(queue, old)
+    await source.unsubscribe(queue, old, force=True)
     return False

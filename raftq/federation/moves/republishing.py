@@ -64,7 +64,7 @@ async def adopt_copy(target: MemberClient, name: str) -> int:
         # If the source was lost, the copy may not have reached every subscription's start.
         for each in [s for s in queue.subscriptions if s != MOVE_GUARD_PREFIX] or [DEFAULT_SUBSCRIPTION]:
             await target.subscribe(name, each, start="latest")
-        await target.unsubscribe(name, MOVE_GUARD_PREFIX)
+        await target.unsubscribe(name, MOVE_GUARD_PREFIX, force=True)
     return queue.id
 
 
@@ -94,11 +94,11 @@ async def remove_guards(registry: Registry, queue: QueueRecord, source: MemberCl
         return
     if others := sorted(queue.layout.parts.keys() - {source.name}):
         model = registry.member(others[0])
-        with suppress(ConnectionFailed):  # A receiver then creates its subscription.
+        with suppress(ConnectionFailed):  # A receiver is then told to subscribe again.
             await model.run(copy_subscriptions(model, source, name, registry.timeout))
     if (await source.describe_queue(name)).subscriptions.keys() <= set(guards):
         await source.subscribe(name, DEFAULT_SUBSCRIPTION)
-    await together(source.unsubscribe(name, each) for each in guards)
+    await together(source.unsubscribe(name, each, force=True) for each in guards)
 
 
 async def close_part(source: MemberClient, name: str, queue: int, destination: Destination | None) -> None:
@@ -168,7 +168,7 @@ class RepublishingMove:
             raise QueueExists(f"cluster {self._target.name!r} has a queue {self._name!r} of its own")
         await create_part(self._source, self._target, self._name, exported_options(config))
         await self._target.subscribe(self._name, MOVE_GUARD_PREFIX)
-        await self._target.unsubscribe(self._name, DEFAULT_SUBSCRIPTION)
+        await self._target.unsubscribe(self._name, DEFAULT_SUBSCRIPTION, force=True)
 
     async def _replace_lost_target(self) -> None:
         """Create the target again if it was deleted during an interruption. The last step cannot be cancelled."""
@@ -213,7 +213,7 @@ class RepublishingMove:
                 await self._copy()
                 if not self._is_merge:
                     await follow_options(self._registry, source, self._target, name)
-                await together(source.unsubscribe(name, each) for each in older)
+                await together(source.unsubscribe(name, each, force=True) for each in older)
                 if summary.config.get("protected"):
                     await source.update_queue(name, protected=False)
             with suppress(QueueNotEmpty, QueueNotFound):

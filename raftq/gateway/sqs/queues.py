@@ -167,7 +167,7 @@ async def delete_queue(call: SqsCall, request: QueueRequest) -> None:
     queue = subscription.queue
     if subscription.is_selected:  # The name spells out a subscription.
         await subscriptions.require_existing(call.client, subscription)
-        await call.client.unsubscribe(queue.name, subscription.name)
+        await call.client.unsubscribe(queue.name, subscription.name, force=True)
         return
     if queue.dead_letter_queue and not queue.config.get("protected"):
         # Otherwise raftq would move the remaining messages there. The delivery limit goes too: if the deletion

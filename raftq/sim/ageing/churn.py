@@ -148,7 +148,7 @@ class Churn:
         await self._owner.subscribe("events", name, start="latest", expires_after="1h")
         await _pass_message(self._service, "events")
         await self._service.receive("events", subscription=name)
-        await self._owner.unsubscribe("events", name)
+        await self._owner.unsubscribe("events", name, force=True)
 
     async def results(self, name: str) -> None:
         """Write and read new keys in a log like that of the tasks' results."""

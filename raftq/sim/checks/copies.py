@@ -311,7 +311,7 @@ class CopyCheck:
         await self._check_priorities(subscription)
         described = await self._drain(subscription, waits=waits)
         if subscription == _SUBSCRIPTION:
-            await self._client.unsubscribe(self._queue, subscription)
+            await self._client.unsubscribe(self._queue, subscription, force=True)
         self.delivered.sort()
         return described
 

@@ -40,6 +40,7 @@ from raftq.broker.server.access.guard import ConnectionGuard
 from raftq.broker.server.buffers.reserve import MemoryReserve
 from raftq.broker.server.buffers.responses import Reservation, ResponseMemory, ResponseRecipient
 from raftq.broker.server.controller.partition_moves import PartitionMover
+from raftq.broker.server.handlers import receive as receive_handler
 from raftq.broker.server.handlers import transaction
 from raftq.broker.server.handlers.dispatch import ReceiveDispatcher
 from raftq.broker.server.handlers.read import ReadHandler
@@ -577,7 +578,7 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "close_leaves_waiting": [Wrap(Reader, "close", lambda *_: asyncio.sleep(0))],
     # A reader takes duplicates for new messages.
     "duplicates_unmarked": [Wrap(ReaderDuplicates, "among", _returns(()))],
-    # A new subscription is created one partition at a time, as receives ask for it.
+    # A new subscription is created in only one partition.
     "subscribed_in_part": [Wrap(plan, "next_step", _create_in_one_partition)],
     # Only a delivery counts as use of a subscription.
     "polls_are_no_use": [
@@ -647,7 +648,10 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # A new partition gets the queue's subscriptions without their filters.
     "growth_drops_filter": [Wrap(copies, "confirmed", _without_filters)],
     # A receive creates a subscription again that has had a filter.
-    "receive_recreates_unfiltered": [Wrap(coordinator._SubscriptionChange, "_check_filter", _returns(None))],
+    "receive_recreates_unfiltered": [
+        Wrap(receive_handler, "_asks_to_create", _returns(True)),
+        Wrap(coordinator._SubscriptionChange, "_check_filter", _returns(None)),
+    ],
     # A receiver does not notice that a redriven dead letter is for another subscription.
     "letter_returns_to_all": [
         Wrap(foreign, "_contains_name", _returns(False)),

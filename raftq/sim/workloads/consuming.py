@@ -164,10 +164,9 @@ class TemporarySubscriber(ReceivingWorker):
         try:
             messages = await receiving
         except RaftqError as error:
-            # If the subscription expired before the receive, it is recreated, and its backlog may not
-            # fit the queue. If it expires while a fault keeps the receive away, the receive fails.
+            # The subscription can expire while a fault keeps the receive away.
             ended = (InvalidArgument,) if loop.now - begun > EXPIRES_SECONDS * MICROS else ()
-            self.failed("receive", error, plan.refusals + ended)
+            self.failed("receive", error, ended)
             messages = []
         else:
             self.succeeded("receive")
@@ -175,8 +174,7 @@ class TemporarySubscriber(ReceivingWorker):
             self.workload.delivered(messages)
             await self._ack(messages)
         if loop.now - begun < SHORT_MICROS and THROTTLES not in plan.features:
-            # After a slower attempt, the receive may have recreated the subscription without an
-            # expiry. It can even expire early, if log time stalled without a quorum of clocks and
+            # After a slower attempt it can expire early, if log time stalled without a quorum of clocks and
             # then caught up. One that a limit holds back does not expire.
             self.workload.subscription_deadlines[name] = Micros(loop.now + LEFT_SECONDS_MAX * MICROS)
 

@@ -49,7 +49,7 @@ class FilteredSubscriber(ReceivingWorker):
                 await self._consume(plan, name, given)
                 if self.workload.changes_filters and not self.choose.randrange(_CHANGE_ONE_IN):
                     await self.call("change filter", given.change(self.client))
-        if await self.call_ok("unsubscribe", self.client.unsubscribe(plan.name, name)):
+        if await self.call_ok("unsubscribe", self.client.unsubscribe(plan.name, name, force=True)):
             # The queue model notices if this recreates the subscription.
             receiving = self.client.receive(plan.name, subscription=name)
             await self.call("receive", receiving, (InvalidArgument,))

@@ -319,10 +319,10 @@ class Describer(WorkloadWorker):
         workload.is_drained = self._times_empty >= EMPTY_TIMES
 
     async def _end_subscription(self, queue: str, subscription: str) -> None:
-        """Check that a subscription expires. Delete one that a late receive may have recreated."""
+        """Check that a subscription expires. Delete one that has no deadline."""
         until = self.workload.subscription_deadlines.get(subscription)
         if until is None:
-            await self.call("unsubscribe", self.client.unsubscribe(queue, subscription))
+            await self.call("unsubscribe", self.client.unsubscribe(queue, subscription, force=True))
             return
         now = self.workload.loop.now
         first_seen = self._first_seen.setdefault(subscription, now)

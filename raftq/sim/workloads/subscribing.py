@@ -1,15 +1,17 @@
 """The task of the simulator's main workload that checks new subscriptions.
 
-However a subscription was created, it must exist in every partition at once, and get every later message.
+A subscription must exist in every partition at once, and get every later message. It is deleted without
+`force` only if it has no messages.
 """
 
 import asyncio
+from functools import partial
 from typing import Final
 
 from raftq.base.ids import Partition, QueueId
 from raftq.client.client import AsyncClient
 from raftq.client.message import Message
-from raftq.errors import InvalidArgument, RaftqError
+from raftq.errors import InvalidArgument, QueueNotEmpty, RaftqError
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.environment.loop import MICROS
 from raftq.sim.workloads.worker import WorkloadWorker
@@ -69,21 +71,31 @@ class FanOutSubscriber(WorkloadWorker):
         if self._expires:  # The next round may meet its expiry.
             await asyncio.sleep(self.choose.choice((0, self.choose.uniform(2.8, 3.6))))
         else:
-            await self.call("unsubscribe", self.client.unsubscribe(QUEUE, self._name))
+            await self._end()
+
+    async def _end(self) -> None:
+        """Delete the subscription while it has messages, and try to receive from it."""
+        unsubscribing = partial(self.client.unsubscribe, QUEUE, self._name)
+        if await self._send() and await self.call_ok("unsubscribe", unsubscribing(), (QueueNotEmpty,)):
+            raise ViolationError(f"{self._name} was deleted with its messages, without force")
+        if not await self.call_ok("unsubscribe", unsubscribing(force=True)):
+            return
+        if await self.call_ok("receive", self.client.receive(QUEUE, subscription=self._name), (InvalidArgument,)):
+            raise ViolationError(f"a receive has created {self._name} again")
 
     async def _begin(self) -> bool:
-        """Subscribe, or take the first message under a new or expiring name."""
+        """Subscribe under a new name, or under one that may be expiring."""
         is_reused = self._expires and self.choose.randrange(2)
         if not is_reused:
             self._name = f"{self.payloads.run}.{self.workload.loop.now}"
             self._expires = not self.choose.randrange(3)
         self._polled_at, self._may_have_expired = self.workload.loop.now, False
-        if self._expires and not is_reused:
+        if self._expires:
             request = self.client.subscribe(QUEUE, self._name, expires_after=EXPIRES_SECONDS)
             self._expires = await self.call_ok("subscribe", request)
             return self._expires
         await self._send()
-        return bool(await self._poll(1))
+        return await self.call_ok("subscribe", self.client.subscribe(QUEUE, self._name))
 
     async def _send(self) -> set[tuple[int, int]]:
         keys = [b"%d" % self.choose.randrange(100) for _ in range(8)]
@@ -105,7 +117,7 @@ class FanOutSubscriber(WorkloadWorker):
             if messages and None in after:
                 raise ViolationError(f"{self._name} got a message before every partition had it")
             is_replaced = any(old is not new for old, new in zip(before, after, strict=False))
-            if is_replaced and most > 1:
+            if is_replaced:
                 raise ViolationError(f"a partition lacked {self._name}, or expired it during use")
         self._polled_at = begun
         self._owed -= {(each.partition, each.offset) for each in messages}

@@ -113,7 +113,7 @@ class TopicLoad(SideLoad):
         await self._operator.send(TOPIC, b"before the filters")
         await self._operator.ack(await self._operator.receive(TOPIC, wait=1))
         await self._operator.subscribe(TOPIC, _PLACEHOLDER, start="latest")
-        await self._operator.unsubscribe(TOPIC, DEFAULT_SUBSCRIPTION)
+        await self._operator.unsubscribe(TOPIC, DEFAULT_SUBSCRIPTION, force=True)
 
     async def _grant(self) -> None:
         """Grant each service its subscription, retrying until the feature level allows that."""
@@ -131,7 +131,7 @@ class TopicLoad(SideLoad):
         if len(self._handled) < len(LASTING):
             return
         if self._has_placeholder:
-            await self._operator.unsubscribe(TOPIC, _PLACEHOLDER)
+            await self._operator.unsubscribe(TOPIC, _PLACEHOLDER, force=True)
             self._has_placeholder = False
         choose = self._choose
         bodies = [b"%d" % next(self._numbers) for _ in range(choose.choice((1, 4, 12)))]

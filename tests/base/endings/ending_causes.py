@@ -146,7 +146,7 @@ async def duplicate(queue):
 @cause()
 async def filtered(queue):
     await queue.client.subscribe(queue.name, WITH_FILTER, filter={"role": "witness"})
-    await queue.client.unsubscribe(queue.name, "default")
+    await queue.client.unsubscribe(queue.name, "default", force=True)
     await queue.send_subject(headers={"role": "subject"})
     await queue.send_witness(headers={"role": "witness"})
 
@@ -158,7 +158,7 @@ async def foreign(queue):
     seconds = int(time.time())
     marker = marker_for("spare", queue=queue.name, time_us=seconds * 1_000_000)
     await queue.send_subject(headers={RETURNED_HEADER: marker}, timestamp=seconds)
-    await queue.client.unsubscribe(queue.name, "spare")
+    await queue.client.unsubscribe(queue.name, "spare", force=True)
 
 
 @cause()
@@ -187,7 +187,7 @@ async def settled_before(queue):
 async def _resubscribe(queue, *, start, **options):
     """Replace the subscription "default", which the observers use. A queue must always have one."""
     await queue.client.subscribe(queue.name, "spare", start=start)
-    await queue.client.unsubscribe(queue.name, "default")
+    await queue.client.unsubscribe(queue.name, "default", force=True)
     await queue.client.subscribe(queue.name, "default", start=start, **options)
 
 
@@ -236,7 +236,7 @@ async def deleted_acked(queue):
 @cause()
 async def deleted_dead(queue):
     await dead(queue)
-    await queue.client.delete_key(queue.name, KEY)
+    await queue.client.delete_key(queue.name, KEY, dead_letters=False)
 
 
 @cause(node="erasing", audit_retention=0)

@@ -396,7 +396,7 @@ def test_a_queue_and_a_log_are_the_same_thing_seen_two_ways(run):
         assert await take(client, "events", 1, subscription="newcomer") == [b"new"]
         await asyncio.sleep(39)  # The leaders are rebalanced meanwhile, which adds a quarter.
         assert "replay" not in (await client.describe_queue("events")).subscriptions
-        await client.unsubscribe("events", "analyst")
+        await client.unsubscribe("events", "analyst", force=True)
         assert sorted((await client.describe_queue("events")).subscriptions) == [
             "default", "newcomer",
         ]  # fmt: skip

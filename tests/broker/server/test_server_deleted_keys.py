@@ -78,7 +78,7 @@ def test_dead_letters_are_purged_in_every_subscription(world, monkeypatch, caplo
         for name in SUBSCRIPTIONS:
             await reject_all(client, name)
         if earlier == "deletion":
-            assert await client.delete_key("log", b"a") == 50
+            assert await client.delete_key("log", b"a", dead_letters=False) == 50
             [warning] = warnings(caplog)
             assert "50 dead letters" in warning
             caplog.clear()
@@ -90,10 +90,9 @@ def test_dead_letters_are_purged_in_every_subscription(world, monkeypatch, caplo
             await until_async(lambda: partition.bounds.removed.count() == 98)
         elif earlier == "no log":
             await client.update_queue("log", retain="until_settled")
-        await client.delete_key("log", b"a", before=98, dead_letters=True)
+        await client.delete_key("log", b"a", before=98)
         for name in SUBSCRIPTIONS:
             assert await dead_keys(client, name) == "b" * 49 + "ab"
-        await client.delete_key("log", b"a", dead_letters=True)
         await client.delete_key("log", b"a")
         await client.redrive("log")
         assert await drain(client, "log") == [b"b"] * 50
@@ -107,7 +106,7 @@ def test_a_repeated_deletion_takes_what_was_redriven(world):
         await client.create_queue("log", retain="log", index_keys=True)
         await send(client, "ab")
         await reject_all(client)
-        await client.delete_key("log", b"a")
+        await client.delete_key("log", b"a", dead_letters=False)
         await client.redrive("log")
         await client.delete_key("log", b"a")
         assert await drain(client, "log") == [b"b"]
@@ -172,7 +171,7 @@ def test_the_description_finds_a_dead_letter_behind_many_others(world, monkeypat
         await reject_all(client)
         await client.delete_key("log", b"a", dead_letters=True)
         assert "dead_letters" not in await reasons(client)
-        await client.delete_key("log", b"c")
+        await client.delete_key("log", b"c", dead_letters=False)
         assert "dead_letters" in await reasons(client)
 
     world.play(scenario)
@@ -263,9 +262,9 @@ def test_a_trimmed_dead_letter_is_not_read_when_its_log_becomes_a_queue(world, d
         await reject_all(client)
         await send(client, "b")
         if deletes_first:
-            await client.delete_key("log", b"a")
+            await client.delete_key("log", b"a", dead_letters=False)
         await client.trim("log", before=1)
-        await client.delete_key("log", b"a")
+        await client.delete_key("log", b"a", dead_letters=False)
         await client.update_queue("log", retain="until_settled")
         assert list((await client.read_key("log", b"a")).messages) == []
         assert await read_keys(client) == "b"

@@ -38,7 +38,7 @@ async def drop_in_every_way(client):
     await client.nack(await client.receive("jobs"), reject=True)
     await client.purge_dead("jobs")
     await client.purge_queue("jobs")
-    await client.unsubscribe("jobs", "removed")
+    await client.unsubscribe("jobs", "removed", force=True)
 
     await client.create_queue("gone")
     await client.send_many("gone", [b"x"] * 8)
@@ -83,7 +83,7 @@ def test_filtered_messages_are_no_drops_and_have_no_depth_or_age():
     async def send_unwanted(client):
         await client.create_queue("orders")
         await client.subscribe("orders", "billing", filter={"type": "paid"})
-        await client.unsubscribe("orders", "default")
+        await client.unsubscribe("orders", "default", force=True)
         await client.send_many("orders", [b"x"] * 7)
 
     with ServerCluster(groups=1) as world:

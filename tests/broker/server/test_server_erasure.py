@@ -786,7 +786,7 @@ def test_the_description_says_until_when_audits_keep_deleted_data(world, ending)
 def test_the_description_names_a_dead_letter_of_a_deleted_key(world):
     async def reject_and_delete(client):
         await client.nack(await client.receive("q", max_messages=1, wait=5), reject=True)
-        await client.delete_key("q", SECRET["key"])
+        await client.delete_key("q", SECRET["key"], dead_letters=False)
 
     send_secret(world, **INDEXED)
     world.carry_out(reject_and_delete)

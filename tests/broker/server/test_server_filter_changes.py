@@ -136,7 +136,7 @@ def test_a_consumer_still_ends_if_its_subscription_was_created_again(world):
     async def scenario(client):
         await create_topic(client)
         async with client.consumer("q", subscription="billing", filter=wanting("a"), prefetch=0) as consumer:
-            await client.unsubscribe("q", "billing")
+            await client.unsubscribe("q", "billing", force=True)
             await client.subscribe("q", "billing", filter=wanting("b"))
             await change(client, "c")
             await send(client, "c")

@@ -52,7 +52,7 @@ def test_a_filter_is_applied_reported_and_not_changed_by_subscribing(world):
         await client.create_queue("q", partitions=6)
         await send_mixed(client)
         await client.subscribe("q", "billing", filter=PAID)
-        await client.unsubscribe("q", "default")
+        await client.unsubscribe("q", "default", force=True)
         await client.subscribe("q", "billing", filter={"type": ["order.*.paid"] * 2})
         await client.subscribe("q", "billing")
         with pytest.raises(InvalidArgument, match="exists with another filter"):
@@ -129,7 +129,6 @@ def test_a_receive_or_growth_during_the_creation_keeps_the_filter(world):
         return any(FILTERS_KEY in queue.config for queue in queues)
 
     async def receive(client, delay):
-        # A receive that comes before the creation's first step makes the subscription itself, and `subscribe` fails.
         await until_async(has_begun, every=0.000_5)
         return await after(delay, client.receive("q", subscription="billing"))
 
@@ -144,7 +143,7 @@ def test_a_receive_or_growth_during_the_creation_keeps_the_filter(world):
                 after(0.004 * step, client.update_queue("q", partitions=5)),
                 return_exceptions=True,
             )
-            assert received == [] or "may have had a filter" in str(received)
+            assert received == [] or "has ended or never existed" in str(received)
             assert filters(world) == ['{"type":["order.*.paid"]}'] * 5
             await send_mixed(client)
             assert await drain(client) == WANTED
@@ -205,7 +204,7 @@ def test_only_subscribe_brings_a_deleted_subscription_back(world):
             with pytest.raises(InvalidArgument):
                 await take("q", subscription="billing")
         assert filters(world) == []
-        await client.receive("q", subscription="audit")
+        await client.subscribe("q", "audit")
         await client.subscribe("q", "billing")
         await send_mixed(client)
         assert await drain(client) == await drain(client, "audit") == set(KEYS)
@@ -224,7 +223,7 @@ def test_a_receive_does_not_recreate_it_after_the_loss_of_every_partition():
         world.replace(node)
         world.call(client.cluster.abandon(all_lost=True))
         world.call(client.send("topic", b"unwanted"))
-        with pytest.raises(InvalidArgument, match="subscribe again, with the filter"):
+        with pytest.raises(InvalidArgument, match="has ended or never existed"):
             world.call(client.receive("topic", subscription="billing"))
         world.call(client.subscribe("topic", "billing", filter=PAID))
         assert world.call(client.receive("topic", subscription="billing")) == []
@@ -375,7 +374,7 @@ def test_an_old_message_that_was_redriven_ends_when_its_key_is_deleted_again(wor
             await drain(client)
         [letter] = await client.receive("q", subscription="refunds", max_messages=1)
         await letter.nack(reject=True)
-        await client.delete_key("q", letter.key)
+        await client.delete_key("q", letter.key, dead_letters=False)
         assert (await client.redrive("q", subscription="refunds")).count == 1
         await client.delete_key("q", letter.key)
         assert await drain(client, "refunds") == set(KEYS[4::3])

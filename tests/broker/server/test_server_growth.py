@@ -160,7 +160,7 @@ def test_an_elastic_queue_follows_its_backlog(world):
 
 
 @pytest.mark.parametrize("step", ["opened", "visible"])
-def test_a_first_receive_subscribes_to_partitions_that_its_client_does_not_know(step):
+def test_a_subscription_reaches_partitions_that_its_client_does_not_know(step):
     async def scenario(client):
         await client.create_queue("jobs")
         async with another(world) as late:
@@ -168,7 +168,7 @@ def test_a_first_receive_subscribes_to_partitions_that_its_client_does_not_know(
             growing = asyncio.create_task(client.update_queue("jobs", partitions=6))
             while not STEPS[step](world, world.nodes["n1"].metadata.queue("jobs")):  # noqa: ASYNC110
                 await asyncio.sleep(0.0005)
-            await late.receive("jobs", subscription="late")
+            await late.subscribe("jobs", "late")
             await growing
         await client.send_many("jobs", KEYS, keys=KEYS)
         await drain(client, "jobs")

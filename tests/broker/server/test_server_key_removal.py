@@ -150,7 +150,7 @@ def test_subscriptions_of_a_queue_that_is_no_log_lose_a_deleted_key(world):
         assert await client.delete_key("log", b"a") == 2
         assert await offsets(client, b"a") == []
         assert await drain(client, "log") == [b"other"]
-        assert (await client.describe_queue("log")).counts.dead == 1
+        assert (await client.describe_queue("log")).counts.dead == 0
 
     run(world, scenario)
 

@@ -10,6 +10,7 @@ from support.waiting import until_async
 
 from raftq.base.placement.partitioner import partition_for
 from raftq.client.client import AsyncClient
+from raftq.errors import InvalidArgument
 from raftq.worker.dispatch import DispatchOptions, JobDispatcher, WorkerStats
 from raftq.worker.shutdown import ShutdownDeadline
 
@@ -308,14 +309,12 @@ def test_an_idle_consumer_notices_a_new_limit_with_its_first_messages():
     run(scenario)
 
 
-def test_a_subscription_exists_before_the_first_message_is_asked_for():
+def test_a_consumer_that_fetches_on_demand_reports_a_missing_subscription():
     async def scenario(fleet):
         async with fleet.client.consumer("q", subscription="audit") as consumer:
             await asyncio.sleep(0.2)
-            await fleet.send(1)
-            await fleet.client.ack(await fleet.client.receive("q"))
-            await asyncio.sleep(2)
-            assert (await asyncio.wait_for(anext(consumer), 1)).body == b"x"
+            with pytest.raises(InvalidArgument, match="never existed"):
+                await asyncio.wait_for(anext(consumer), 1)
 
     run(scenario, delivery_rate=5)
 

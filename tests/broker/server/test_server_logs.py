@@ -1,4 +1,4 @@
-"""A log's messages are data: readers keep it from being deleted, and it needs no consumer."""
+"""A log's messages are data: they keep it from being deleted, and it needs no consumer."""
 
 import asyncio
 from dataclasses import replace
@@ -44,18 +44,15 @@ async def codes(client, **options):
 @pytest.mark.parametrize(
     ("lags", "options", "refusal"),
     [
-        ({("a", 0): 0, ("a", 1): 2, ("b", 1): 3}, {}, "3 of 20 messages unread"),
-        ({("raftq-report", 0): 1, ("checkpoint", 1): 1}, {}, "2 of 20"),
-        ({("a", 0): 0}, {}, "none is committed after partition 0"),
-        ({("a", 1): 2}, {}, "with 2 of 20"),
-        ({("a", 1): 0}, {}, None),
-        ({("a", 0): 0, ("b", 1): 0}, {}, None),
-        ({}, {}, None),
+        ({("a", 0): 0, ("a", 1): 2}, {}, "holds 20 retained messages"),
+        ({("a", 0): 0, ("a", 1): 0}, {}, "holds 20 retained messages"),
+        ({}, {}, "holds 20 retained messages"),
+        ({}, {"retain_bytes": 10**9}, "holds 20 retained messages"),
         ({("a", 0): 3}, {"retain": "until_settled"}, None),
         ({("a", 0): 3}, {"retain_seconds": 5}, None),
     ],
 )
-def test_a_log_is_kept_while_a_cursor_is_behind(lags, options, refusal):
+def test_a_log_is_kept_while_it_retains_messages(lags, options, refusal):
     async def scenario(client):
         await fill(client, lags, **options)
         await consume(client)
@@ -73,14 +70,14 @@ def test_a_log_is_kept_while_a_cursor_is_behind(lags, options, refusal):
         world.carry_out(scenario)
 
 
-def test_protection_comes_before_the_cursors():
+def test_protection_comes_before_the_retained_messages():
     async def scenario(client):
         await fill(client, {("a", 0): 3}, retain="log", protected=True)
         await consume(client)
         with pytest.raises(InvalidArgument, match="is protected"):
             await client.delete_queue("events")
         await client.update_queue("events", protected=False)
-        with pytest.raises(QueueNotEmpty, match="log 'events' has a cursor that is behind"):
+        with pytest.raises(QueueNotEmpty, match="log 'events' still holds 20"):
             await client._call(ops.DELETE_QUEUE(name="events", force=False))
         assert len(await client.list_queues()) == 1
 
@@ -99,10 +96,9 @@ def test_the_check_needs_only_the_manage_permission():
         world.add_user("reader", receive="events")
         with pytest.raises(AccessDenied):
             delete("reader")
-        with pytest.raises(QueueNotEmpty, match="3 of 20"):
+        with pytest.raises(QueueNotEmpty, match="20 retained"):
             delete("owner")
-        world.call(lambda client: client.drop_cursor("events", "a"))
-        delete("owner")
+        world.call(lambda client: client.delete_queue("events", force=True), "owner")
 
 
 def test_a_log_that_is_only_read_reports_its_size_and_lag():
@@ -204,7 +200,7 @@ def test_a_cursor_of_all_partitions_is_behind_in_added_ones(before, commits):
         world.carry_out(scenario)
 
 
-def test_other_cursors_in_added_partitions_do_not_hide_one_from_a_deletion():
+def test_other_cursors_in_added_partitions_do_not_hide_one_from_the_lag():
     async def scenario(client):
         await client.create_queue("events", retain="log", partitions=2)
         await read_all(client, partition="all")
@@ -213,8 +209,8 @@ def test_other_cursors_in_added_partitions_do_not_hide_one_from_a_deletion():
             position = {"partition": number, "offset": ends[number]}
             await client._call(ops.COMMIT_CURSOR(name="events", cursor=cursor, **position))
         await consume(client)
-        with pytest.raises(QueueNotEmpty, match=f"{ends[2]} of 20 messages unread"):
-            await client.delete_queue("events")
+        [stats] = await client.queue_stats("events")
+        assert stats.cursor_lag == ends[2]
 
     with ServerCluster("n1", groups=2) as world:
         world.carry_out(scenario)

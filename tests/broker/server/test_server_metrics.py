@@ -128,6 +128,7 @@ def test_queues_and_subscriptions_beyond_the_limits_share_a_label():
             await client.create_queue(name)
             await client.send(name, b"x")
         for number in range(20):
+            await client.subscribe("a", f"s{number}")
             await client.receive("a", subscription=f"s{number}")
         await scraper.scrape()
         assert len(scraper.values("queue_depth")) == queue_metrics.SUBSCRIPTIONS_MAX + 2

@@ -87,7 +87,7 @@ OPERATIONS = {
     "wake": lambda client, name, delayed: MessageWaker(client, name).wake(list(delayed)),
     "subscribe": lambda client, name, _: client.subscribe(name, "new", start="earliest"),
     "subscribe-at": lambda client, name, _: call(client, ops.SUBSCRIBE(name=name, subscription="new", start=2)),
-    "unsubscribe": lambda client, name, _: client.unsubscribe(name, "audit"),
+    "unsubscribe": lambda client, name, _: client.unsubscribe(name, "audit", force=True),
     "purge": lambda client, name, _: client.purge_queue(name),
     "purge-dead": lambda client, name, _: client.purge_dead(name),
     "redrive": lambda client, name, _: client.redrive(name),

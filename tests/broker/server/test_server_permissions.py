@@ -233,6 +233,7 @@ def test_an_error_that_quotes_the_request_names_no_hidden_queue(world, node):
 
 def test_an_administrator_cleans_up_after_consumers_of_the_trail(world):
     async def consume(client):
+        await client.subscribe("__audit", "export")
         messages = await client.receive("__audit", subscription="export", max_messages=1)
         await client.nack(messages, reject=True)
 

@@ -374,7 +374,8 @@ def test_an_invalid_receive_does_not_affect_other_receives(world):
     assert bodies_of(other.delivered(waiting)) == [b"x"]
 
 
-def test_the_first_receive_creates_a_subscription(world):
+def test_the_first_receive_of_the_last_release_creates_a_subscription(world):
+    """Its requests lack the flag `existing`."""
     world.client.publish(world.queue, [b"before"])
     client, session = consumer(world)
     first = client.receive(session, world.queue, subscription="billing", max_messages=10)

@@ -333,7 +333,7 @@ def test_a_cursor_does_not_lag_by_removed_messages(world):
         reasons = " ".join(reason.text for reason in await client.why("log"))
         assert f"'from-0' is {len(LEFT)} behind" in reasons
         assert "'from-8' is 5 behind" in reasons
-        with pytest.raises(QueueNotEmpty, match=f"with {len(LEFT)} of {len(LEFT)} messages"):
+        with pytest.raises(QueueNotEmpty, match=f"holds {len(LEFT)} retained messages"):
             await client.delete_queue("log")
 
         await client.drop_cursor("log", "from-0")

@@ -138,7 +138,7 @@ async def use_queues(client):
     await client.redrive("q")
     await client.purge_dead("q")
     await client.purge_queue("q")
-    await client.unsubscribe("q", "other")
+    await client.unsubscribe("q", "other", force=True)
     await client.update_queue("graves", semantics="sqs")
     await client.delete_queue("graves")
 

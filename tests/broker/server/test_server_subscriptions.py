@@ -21,6 +21,7 @@ def test_consumers_fail_when_their_subscription_is_deleted(world):
 
     async def scenario(client):
         await client.create_queue("ended", partitions=4)
+        await client.subscribe("ended", "billing")
         loop, seen = asyncio.get_running_loop(), []
         consuming = loop.create_task(consume(client, "ended", "billing", seen))
         waiting = loop.create_task(client.receive("ended", subscription="billing", wait=60.0))
@@ -40,6 +41,7 @@ def test_consumers_fail_when_their_subscription_is_deleted(world):
 def test_many_tasks_that_receive_do_not_make_it_again(world):
     async def scenario(client):
         await client.create_queue("shared", partitions=3)
+        await client.subscribe("shared", "billing")
 
         async def work():
             while True:

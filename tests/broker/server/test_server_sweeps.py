@@ -223,7 +223,7 @@ def test_deleting_a_subscription_waits_for_its_sweep(world):
     async def scenario(client):
         await fail_every_second(client, reject=False, partitions=1)
         await client.subscribe("jobs", "other", start="latest")
-        await client.unsubscribe("jobs", "default")
+        await client.unsubscribe("jobs", "default", force=True)
         assert list((await client.describe_queue("jobs")).subscriptions) == ["other"]
         with pytest.raises(InvalidArgument, match="no subscription"):
             await client.purge_dead("jobs")
@@ -231,11 +231,12 @@ def test_deleting_a_subscription_waits_for_its_sweep(world):
     world.carry_out(scenario)
 
 
-def test_a_first_receive_waits_until_its_subscription_has_the_backlog(world, monkeypatch):
+def test_subscribe_waits_until_its_subscription_has_the_backlog(world, monkeypatch):
     monkeypatch.setattr(operations, "MAX_SUBSCRIBE_RANGES", 4)
 
     async def scenario(client):
         await fail_every_second(client, reject=False, partitions=1)
+        await client.subscribe("jobs", "late")
         received = await client.receive("jobs", subscription="late", max_messages=1)
         assert len(received) == 1
         await client.purge_queue("jobs")

@@ -59,13 +59,13 @@ def down(monkeypatch):
     return groups
 
 
-def test_a_first_receive_subscribes_every_partition(world):
+def test_subscribe_reaches_every_partition(world):
     async def scenario(client):
         await client.create_queue("q", partitions=6)
         await client.send_many("q", KEYS, keys=KEYS)
-        await client.ack(await client.receive("q", subscription="billing"))
+        await client.subscribe("q", "billing")
         await client.send_many("q", KEYS, keys=KEYS)
-        assert (await drain(client, "default"), await drain(client, "billing")) == (120, 119)
+        assert (await drain(client, "default"), await drain(client, "billing")) == (120, 120)
         assert not any(each.cursors for each in partitions(world))
 
     world.carry_out(scenario)
@@ -185,7 +185,9 @@ def test_a_change_that_stops_at_any_write_delivers_nothing_partly_and_is_recover
                 await client.subscribe("q", name)
             left[0] = writes
             with pytest.raises(RaftqError):
-                await getattr(client, goal)("q", name)
+                await (
+                    client.subscribe("q", name) if goal == "subscribe" else client.unsubscribe("q", name, force=True)
+                )
             assert await client.cursors("q") == {}
             if 0 < holders(world, name) < 6:
                 partial += 1
@@ -438,7 +440,8 @@ def test_dead_letters_from_after_its_time_do_not_keep_a_subscription(world):
         await client.send("dead", b"earlier")
         await client.create_queue("q", dead_letter_queue="dead")
         await client.subscribe("q", "billing", expires_after=3)
-        await client.unsubscribe("q", "default")  # A queue's last subscription outlasts its time.
+        # A queue's last subscription outlasts its time.
+        await client.unsubscribe("q", "default", force=True)
         await client.send("q", b"expiring", ttl=6)
         await asyncio.sleep(7)
         assert len(await client.dead_letters("q", subscription="billing")) == 1

@@ -36,7 +36,7 @@ async def fill(client, **options):
     for name in "billing", "deleted":
         await client.subscribe("orders", name, filter=FILTER)
     for name in "default", "deleted":
-        await client.unsubscribe("orders", name)
+        await client.unsubscribe("orders", name, force=True)
     await send(client, "eu", "us")
 
 

@@ -172,8 +172,8 @@ class DeleteQueue(QueueRequest):
 
 DELETE_QUEUE = Operation("delete_queue", DeleteQueue, Empty, "manage", "metadata leader", linearizable=True)
 """Deletes a queue. With `id`, a queue that was created again under the same name is not deleted. Without
-`force`, it fails with QueueNotEmpty if a subscription has messages, or if a cursor of a log is behind, unless the
-log has moved to another cluster."""
+`force`, it fails with QueueNotEmpty if a subscription has messages, or from feature level 10 if a log retains
+any, unless the log has moved to another cluster."""
 
 
 class Queues(Freshness):
@@ -877,8 +877,15 @@ that maps header names to lists of values: topic patterns, integers, booleans, `
 hex}`. The request fails with InvalidArgument if the subscription exists and has never had that filter. A former
 filter changes nothing, and the reply then has the `newer_filter`, unless a group is down. Likewise it has
 `sooner_expiry`, the `expires_after` of an existing subscription that expires sooner than requested."""
-UNSUBSCRIBE = Operation("unsubscribe", OfSubscription, Empty, "manage", "all group leaders", cleans_system_queues=True)
-"""Deletes a subscription with its unsettled messages."""
+
+
+class Unsubscribe(OfSubscription):
+    force: NotRequired[bool | None]
+
+
+UNSUBSCRIBE = Operation("unsubscribe", Unsubscribe, Empty, "manage", "all group leaders", cleans_system_queues=True)
+"""Deletes a subscription with its unsettled messages and dead letters. If `force` is false, it fails with
+QueueNotEmpty if there are any. A request without that field, as 0.9.0 sends it, is forced."""
 
 
 class OfNotes(TypedDict):

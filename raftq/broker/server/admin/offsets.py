@@ -25,6 +25,7 @@ from raftq.broker.server.routing.executors import check_partitions
 from raftq.broker.server.routing.fan_out import by_group, each_partition
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.broker.server.stats.hosted import open_partition
+from raftq.broker.server.subscriptions.backlog import check_no_backlog
 from raftq.broker.server.subscriptions.coordinator import change_subscription, check_reachable
 from raftq.broker.server.subscriptions.existing import renew_if_complete
 from raftq.broker.server.subscriptions.filtered import canonical_filter
@@ -107,8 +108,10 @@ async def _create_subscription(
 
 
 @serves(ops.UNSUBSCRIBE)
-async def _unsubscribe(call: ServerCall, fields: ops.OfSubscription) -> ops.Empty:
+async def _unsubscribe(call: ServerCall, fields: ops.Unsubscribe) -> ops.Empty:
     queue, spec = call.queue(fields["name"]), SubscriptionSpec(fields["subscription"])
+    if not fields.get("force", True):  # A client of 0.9.0 sends no such field.
+        await check_no_backlog(call, queue, spec.name)
     await change_subscription(call.context, call.cluster, queue.queue, "delete", spec)
     return {}
 

@@ -38,8 +38,8 @@ from raftq.broker.server.admin.create_pacing import CreatePacer
 from raftq.broker.server.admin.declared_config import declared_again
 from raftq.broker.server.admin.paging import PAGE_BYTES, SLICE_QUEUES
 from raftq.broker.server.admin.queue_names import list_names
+from raftq.broker.server.admin.retained import check_nothing_retained
 from raftq.broker.server.admin.tenants import creator_of
-from raftq.broker.server.admin.unread import check_cursors
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.controller.new_groups import surplus_nodes
 from raftq.broker.server.routing.dispatcher import serves
@@ -194,7 +194,7 @@ class QueueOperations:
         if present.config.get("protected") and not is_copy:
             raise InvalidArgument(f"queue {name!r} is protected; update it with protected=False (--unprotected) first")
         if not fields["force"]:
-            await check_cursors(call, present)
+            await check_nothing_retained(call, present)
         command = DeleteQueue(name=name, force=fields["force"], queue=present.queue)
         reply = await call.change(command, QueueReply)
 

@@ -1,4 +1,4 @@
-"""Handles RECEIVE: validates it, creates a missing subscription, and responds with the messages.
+"""Handles RECEIVE: validates it, and responds with the messages.
 
 A receive that waits is a long poll in the leader's memory (`dispatch.py`). It costs no log entry, and ends
 with its connection, its timeout or the leadership. A *watch* is a receive with `notify_only`: it is told
@@ -9,12 +9,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from raftq.base.ids import GENERATION_OFFSETS, GroupId, Partition, QueueId
+from raftq.base import last_release
+from raftq.base.ids import GroupId, Partition, QueueId
 from raftq.base.limits import MAX_RECEIVE_BYTES, MAX_RECEIVE_MESSAGES, MAX_WAIT_MICROS, VISIBILITY_MICROS_MAX
 from raftq.base.observability.histogram import Histogram
 from raftq.base.wire import control, requests
 from raftq.base.wire.errors import Moved
 from raftq.base.wire.frames import FrameKind
+from raftq.base.wire.refusals import missing_subscription
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.replies import Delivery
 from raftq.broker.server.context import NodeContext, machine_of
@@ -30,14 +32,9 @@ from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.request import Request
 from raftq.broker.server.routing.router import Router
 from raftq.broker.server.stats.node_stats import NodeStats
-from raftq.broker.server.subscriptions.coordinator import ended_error
 from raftq.broker.server.subscriptions.upkeep import SubscriptionUpkeep, Work
 from raftq.errors import Busy, InvalidArgument, QueueNotFound, RaftqError, SessionExpired
 from raftq.log.host import Group
-
-ENDED_KEPT = 1_000
-
-Key = tuple[GroupId, QueueId, str]
 
 
 class ReceiveHandler:
@@ -62,12 +59,10 @@ class ReceiveHandler:
         self._recent = OpenBatches()
         self.dispatcher = ReceiveDispatcher(context, self._respond, self._prepare, arriving_bytes)
         self.upkeep = SubscriptionUpkeep(context, calls, self.dispatcher.find)
-        self._ended: dict[Key, None] = {}
-        """Recently deleted subscriptions, which their former consumers must not create again."""
         self.delivery_ages = Histogram()
         router.serve(FrameKind.RECEIVE, self.handle)
         context.events.led.listen(self._led)
-        context.events.deposed.listen(self._deposed)
+        context.events.deposed.listen(self.dispatcher.deposed)
         context.events.metadata_changed.listen(self._queues_changed)
         context.events.closed.listen(self.dispatcher.stop)
 
@@ -120,7 +115,7 @@ class ReceiveHandler:
             raise QueueNotFound(problem)
 
     def _serve_after(self, work: Work, group: Group, request: Request, receive: requests.Receive) -> None:
-        """Create or renew the subscription, and then handle the request again."""
+        """Complete or renew the subscription, and then handle the request again."""
 
         def done(error: RaftqError | None) -> None:
             if request.is_answered:
@@ -131,21 +126,9 @@ class ReceiveHandler:
                 request.fail(error)
 
         name = control.check_subscription(receive.subscription)
-        if work == "create" and not self._may_create(group, receive):
-            work = "complete"
+        if work == "create" and not _asks_to_create(receive):
+            work = "complete"  # That fails unless another partition has the subscription.
         self.upkeep.start(work, group, receive.queue, name, done)
-
-    def _may_create(self, group: Group, receive: requests.Receive) -> bool:
-        """Whether this receive may create its subscription: it is a consumer's first, or a watch without a wait."""
-        key = (group.group, receive.queue, receive.subscription)
-        # `existing` says that the client has received from it before.
-        if not receive.existing or (receive.notify_only and not receive.wait_us):
-            self._ended.pop(key, None)
-            return True
-        # It can also vanish without being deleted, when a lost group restarts empty.
-        partitions = machine_of(group).partitions_of(receive.queue)
-        was_restarted = any(each.next_offset >= GENERATION_OFFSETS for each in partitions)
-        return was_restarted and key not in self._ended
 
     def _receive(self, group: Group, request: Request, receive: requests.Receive) -> None:
         machine = machine_of(group)
@@ -250,16 +233,12 @@ class ReceiveHandler:
         self.dispatcher.available(group.group, queue, subscription)
 
     def ended(self, group: Group, queue: QueueId, subscription: str) -> None:
-        """Fail the current and future receives of a deleted subscription's consumers."""
-        key = (group.group, queue, subscription)
-        self._ended.pop(key, None)
-        self._ended[key] = None
-        if len(self._ended) > ENDED_KEPT:
-            del self._ended[next(iter(self._ended))]
-        if waiters := self.dispatcher.find(*key):
+        """Fail the waiting receives of a deleted subscription."""
+        if waiters := self.dispatcher.find(group.group, queue, subscription):
+            name = self._context.metadata.name_of(queue) or str(queue)
             for waiter in waiters.all():
                 if waiter.receive.existing:
-                    self.dispatcher.fail(waiter, ended_error(queue, subscription))
+                    self.dispatcher.fail(waiter, missing_subscription(name, subscription))
                 else:
                     waiter.request.cancel()
 
@@ -268,9 +247,10 @@ class ReceiveHandler:
         waiters = self.dispatcher.find(group, queue, subscription)
         return waiters.consumers() if waiters else 0
 
-    def _deposed(self, group: Group) -> None:
-        self._ended = {key: None for key in self._ended if key[0] != group.group}
-        self.dispatcher.deposed(group)
+
+def _asks_to_create(receive: requests.Receive) -> bool:
+    is_first = not receive.existing or (receive.notify_only and not receive.wait_us)
+    return is_first and last_release.RECEIVES_CREATE
 
 
 def _are_applied(machine: QueueMachine, deliveries: tuple[Delivery, ...]) -> bool:

@@ -8,6 +8,7 @@ partition has a copy, keep them, and otherwise delete the pending ones. See deci
     upkeep          what a group's leader does for receivers and on its own: use, expiry and recovery
     coordinator     runs a change, on the leader of the queue's first partition
     existing        recognizes a complete subscription while a group is down
+    backlog         refuses to delete one that has messages, unless that is forced
     filtered        checks a requested filter
     filter_label    remembers in the metadata which names have had a filter
     filter_changes  replaces a filter, without making any copy pending

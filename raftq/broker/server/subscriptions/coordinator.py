@@ -14,9 +14,9 @@ Rules:
    subscription. Concurrent changes would be safe, but would keep fencing each other.
 2. A change begins only if every group responds. Otherwise it would leave pending copies, which stop the
    subscription's receives until the last group is back.
-3. The goal "complete" never creates a subscription that no partition has. Otherwise a receiver that is
-   still running would bring back one that was deleted.
-4. A receive never creates a subscription whose name has had a filter. It knows no filter, so its consumer
+3. The goal "complete" never creates a subscription that no partition has. Otherwise a receive would
+   bring back one that was deleted, with messages that it has acknowledged.
+4. The receive of a client of 0.9.0 creates a subscription, but not one whose name has had a filter. Its consumer
    would get every message. The metadata records the name first, since partitions can be lost (`filter_label.py`).
 """
 
@@ -29,6 +29,7 @@ from raftq.base.ids import Partition, QueueId
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WIRE_ERRORS, NotLeader, WireError
+from raftq.base.wire.refusals import missing_subscription
 from raftq.broker.metadata import Queue
 from raftq.broker.metadata.commands import UpdateQueue
 from raftq.broker.queue.administration.operations import no_room_to_subscribe, still_joining
@@ -94,10 +95,6 @@ def _leaderless_error(queue: QueueId, name: str) -> NoQuorum:
         f"creating or deleting subscription {name!r} needs every group of queue "
         f"{queue}, and one has no leader; see `raftq cluster status`"
     )
-
-
-def ended_error(queue: QueueId, name: str) -> InvalidArgument:
-    return InvalidArgument(f"the subscription {name!r} of queue {queue} has ended; subscribe again to continue")
 
 
 def _queue(context: NodeContext, queue_id: QueueId) -> Queue:
@@ -212,7 +209,7 @@ class _SubscriptionChange:
 
     def _check(self, goal: ops.SubscriptionGoal, states: set[ops.CopyState]) -> None:
         if goal == "complete" and states <= {"absent", "deleting"}:  # Rule 3.
-            raise ended_error(self._queue.queue, self.spec.name)
+            raise missing_subscription(self._queue.name, self.spec.name)
         # Every copy exists, but one is still reading a large backlog and cannot serve yet. The caller
         # waits for that by retrying.
         if goal in {"create", "complete"} and "joining" in states and "absent" not in states:
@@ -238,7 +235,8 @@ class _SubscriptionChange:
             raise InvalidArgument(
                 f"the subscription {self.spec.name!r} of queue {self._queue.name!r} has ended or never "
                 "existed, and a receive does not create one that may have had a filter; "
-                "subscribe again, with the filter if it needs one"
+                "subscribe again, with the filter if it needs one",
+                reason="no_subscription",
             )
 
     def _note_sooner_expiry(self, step: ChangeStep | None, reports: Sequence[ops.SubscriptionSurvey]) -> None:

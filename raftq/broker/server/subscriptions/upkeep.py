@@ -188,12 +188,10 @@ class SubscriptionUpkeep:
             self._running[job].append(done)
 
     async def prepare(self, group: Group, queue: QueueId, name: str) -> None:
-        """Wait until a receiver that must not create its subscription may be served. Raises: RaftqError."""
+        """Wait until a receiver may be served. Raises: RaftqError."""
         work = self.needs(group, queue, name)
         if work is None:
             return
-        if not _with_copy(group, queue, name):
-            return  # The caller's own command finds that this group lacks the subscription.
         if work == "create":
             work = "complete"  # That adds missing copies, but never brings a subscription back.
         outcome = EagerSignal[RaftqError | None](loop=self._context.loop)

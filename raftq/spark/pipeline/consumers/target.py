@@ -100,7 +100,7 @@ def subscribed(target: ReplayTarget, subscriptions: Sequence[RecordedSubscriptio
 
     async def delete_keepers(client: PartitionClient) -> None:
         for queue in kept:
-            await client.unsubscribe(queue, REPLAY_SUBSCRIPTION)
+            await client.unsubscribe(queue, REPLAY_SUBSCRIPTION, force=True)
 
     try:
         target.connection.call(subscribe)

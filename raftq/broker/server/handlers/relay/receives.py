@@ -213,7 +213,7 @@ class RelayedReceives:
             if len(state["hosted"]) < len(asked):
                 problems.append(Moved())
             if state["missing"] and not state["delivered"]:  # Partitions lack the subscription.
-                # A short watch creates or renews the subscription, as the receive itself would.
+                # A short watch completes or renews the subscription, as the receive itself would.
                 watch = _as_watch(receive._replace(wait_us=1), target, asked, self._relay.queue(receive.queue))
                 await _body(self._send(group, None, watch))
                 state["ready"] += state["missing"]
