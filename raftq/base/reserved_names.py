@@ -149,8 +149,8 @@ REPLAY_SUBSCRIPTION: Final = _declare(ReservedName(
 
 FILTERS_LABEL: Final = _declare(ReservedName(
     "label", "raftq:filters", owner="server.subscriptions.filter_label",
-    meaning="A Bloom filter of the subscription names that have had a filter, so that a receive does not create "
-            "such a subscription again without it. Clients do not show it.",
+    meaning="A Bloom filter of the subscription names that have had a filter, so that a receive of 0.9.0 does not "
+            "create such a subscription again without it. Clients do not show it.",
     is_copied=True,
 ))
 MOVE_LABEL: Final = _declare(ReservedName(

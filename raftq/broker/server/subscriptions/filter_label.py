@@ -1,8 +1,8 @@
 """Reads and writes the label in which a queue remembers which subscription names have had a filter.
 
-Partitions know that too, but they can be lost, or recovered from a replica that lags. A consumer's next receive
-would then create its subscription again, without the filter. The label is in the metadata, and is written
-before any partition has the subscription. Backups, standbys and mirrors copy it with the configuration.
+Partitions know that too, but they can be lost, or recovered from a replica that lags. The next receive of a
+client of 0.9.0 would then create its subscription again, without the filter. The label is in the metadata, and is
+written before any partition has the subscription. Backups, standbys and mirrors copy it with the configuration.
 
 Its value is a Bloom filter in Base64, so its size is fixed. It never misses a name. After 100 names it
 mistakes one other name in a thousand for one of them, and such a subscription needs an explicit `subscribe`.
