@@ -21,7 +21,6 @@ from raftq.base.reserved_names import MOVE_GUARD_PREFIX
 from raftq.base.task_groups import cancel_all, together
 from raftq.base.text.commands import raftq_command
 from raftq.base.wire import operations as ops
-from raftq.client.results import require_complete
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.url import parse_url
 from raftq.errors import (
@@ -376,7 +375,7 @@ class FederationAdministration:
         while not cancel and (queues := await self._queues_on(name)):
             member = registry.member(name)
             await member.reach()
-            fed = {each.config.get("dead_letter_queue") for each in require_complete(await member.list_queues())}
+            fed = {each.config.get("dead_letter_queue") for each in await member.list_queues()}
             for queue in [each for each in queues if each.name not in fed] or queues[:1]:
                 if to := await self._move_away(queue.name, name, progress, redrive=redrive):
                     moved[queue.name] = to

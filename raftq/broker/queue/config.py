@@ -340,7 +340,8 @@ def _check_growth(before: QueueConfig, after: QueueConfig) -> None:
     if before.ordering != BY_ARRIVAL:
         raise InvalidArgument(
             f"partitions cannot be raised with ordering={before.ordering!r}: keys would move to "
-            "other partitions, which breaks the order per key; create another queue"
+            "other partitions, which breaks the order per key; send to a new queue, and consume it "
+            "once this one is empty"
         )
     if before.index_keys:
         raise InvalidArgument(

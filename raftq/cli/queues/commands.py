@@ -19,6 +19,7 @@ from raftq.cli.framework.declared import App, takes
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
     DEFAULT_SUBSCRIPTION,
+    OFFSET,
     JsonOption,
     QueueArgument,
     ServerOptions,
@@ -30,7 +31,6 @@ from raftq.cli.framework.output import (
     print_json,
     print_result,
     print_text,
-    print_warning,
     printing_client_warnings,
 )
 from raftq.cli.framework.tables import print_table
@@ -48,12 +48,10 @@ from raftq.cli.queues import (
 from raftq.cli.queues.queue_options import CREATE_FLAGS, UPDATE_FLAGS, given
 from raftq.client.client import AsyncClient
 from raftq.client.results import (
-    POSSIBLY_INCOMPLETE,
     Outlook,
     PartitionDescription,
     QueueDescription,
     QueueSummary,
-    is_possibly_incomplete,
 )
 from raftq.errors import QueueExists, QueueNotEmpty
 
@@ -77,8 +75,8 @@ def create(
 
     ```
     raftq queue create orders
-    raftq queue create orders --partitions 4 --ordering key --visibility-timeout 60
-    raftq queue create mails --backoff 10 --delivery-limit 8 --message-ttl 86400 --exist-ok
+    raftq queue create orders --partitions 4 --ordering key --visibility-timeout 1m
+    raftq queue create mails --backoff 10s --delivery-limit 8 --message-ttl 1d --exist-ok
     raftq queue create reports --fair --max-in-flight-per-key 5 --delivery-rate 600/m
     raftq queue create readings --retain-seconds 604800 --label team=shop
     ```
@@ -105,7 +103,7 @@ def update(
     """Change the given options of a queue and keep the others.
 
     ```
-    raftq queue update orders --visibility-timeout 120
+    raftq queue update orders --visibility-timeout 2m
     raftq queue update orders --max-in-flight 50 --delivery-rate 0
     ```
     """
@@ -124,7 +122,6 @@ def list_queues(servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = 
     partition is unavailable, it is a lower bound (`depth_is_partial`) or unknown (null). A log also
     shows the messages that it retains, and its lag: those that some cursor has not passed.
     The table leaves out a log's subscription "default" until something receives from it.
-    While the metadata group has no quorum, it warns, and each JSON line has `possibly_incomplete`.
 
     ```
     raftq queue list --json | jq -r .name
@@ -139,20 +136,16 @@ def list_queues(servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = 
 
     listed, their_depths = with_client(servers, work)
     queues = list(zip(listed, their_depths, strict=True))
-    mark = {}
-    if is_possibly_incomplete(listed):
-        mark = {"possibly_incomplete": True}
-        print_warning(POSSIBLY_INCOMPLETE, as_json=as_json)
     if as_json:
         for queue, depth in queues:
             figures = {"depth": depth.messages, "depth_is_partial": depth.is_partial}
             log = {"retained_messages": depth.retained_messages, "cursor_lag": depth.cursor_lag}
-            print_json(summary_map(queue) | figures | log | mark)
+            print_json(summary_map(queue) | figures | log)
     elif queues:
         rows = [_listed(queue, depth) for queue, depth in queues]
         headers = [name for name in rows[0] if any(row[name] != "" for row in rows)]
         print_table(headers, [[row[name] for name in headers] for row in rows])
-    elif not mark:
+    else:
         print_text("there are no queues; create one: raftq queue create NAME")
 
 
@@ -410,7 +403,7 @@ def delete_key(
     name: QueueArgument,
     key: Annotated[str, typer.Argument(help="The key, as text.")],
     before: Annotated[
-        int | None, typer.Option(min=0, help="The first offset to keep; by default none is kept.")
+        int | None, typer.Option(help="The first offset to keep; by default none is kept.", **OFFSET)
     ] = None,
     dead_letters: Annotated[
         bool,

@@ -13,7 +13,7 @@ from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.message_names import MessagesArgument, find_messages, read_names
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
-    DURATION,
+    DURATION_WITH_UNIT,
     FilterOption,
     JsonOption,
     QueueArgument,
@@ -44,7 +44,8 @@ def subscribe(
         ),
     ] = None,
     expires_after: Annotated[
-        float | None, typer.Option(help="Delete the subscription after this long without use.", **DURATION)
+        float | None,
+        typer.Option(help="Delete the subscription after this long without use, like 1d.", **DURATION_WITH_UNIT),
     ] = None,
     filters: FilterOption = None,
     servers: ServerOptions = DEFAULT_SERVERS,
@@ -56,7 +57,7 @@ def subscribe(
 
     ```
     raftq queue subscribe orders billing
-    raftq queue subscribe orders debugging --start latest --expires-after 86400
+    raftq queue subscribe orders debugging --start latest --expires-after 1d
     raftq queue subscribe orders refunds --filter 'type=refund.#' --filter region=eu
     raftq receive orders --subscription billing
     ```
@@ -179,7 +180,7 @@ def cancel(
     """Cancel scheduled messages, or with --ready all that are waiting. Messages in flight are not affected.
 
     ```
-    raftq send reminders --delay 3600 "call back"
+    raftq send reminders --delay 1h "call back"
     raftq queue cancel reminders 0/17
     raftq queue cancel exports 2/40 --ready
     ```

@@ -287,7 +287,7 @@ class Administration:
         if name is None:
             found = await list_completely(self._router, self._seconds, fetch_all)
         else:
-            found = await list_stats(self._call, {"name": name})
+            found = Listing(await list_stats(self._call, {"name": name}))  # It lacks no queue, even if unconfirmed.
         found.sort(key=lambda queue: queue.name)
         return found
 

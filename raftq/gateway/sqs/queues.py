@@ -15,6 +15,7 @@ from raftq.base.filters import Filter, encode_filter
 from raftq.base.observability.logs import logger
 from raftq.base.reserved_names import SQS_CREATED_LABEL, SQS_LABEL_PREFIX
 from raftq.base.security.permissions import User, names_subscription
+from raftq.client.internal.results import require_complete
 from raftq.errors import InvalidArgument, QueueExists, QueueNotFound
 from raftq.gateway.listing import queue_names
 from raftq.gateway.sqs import attributes, content, filter_policy, permissions, redrive, scopes, sse, subscriptions
@@ -297,7 +298,7 @@ async def _page(
         raise invalid("Invalid NextToken value.") from None
     size = request.max_results or MAX_RESULTS
     rest = await queue_names(call.client, prefix=prefix, after=after, limit=size + 1, dead_letter_queue=target)
-    page = rest[:size]
+    page = require_complete(rest)[:size]
     token = page[-1].encode().hex() if len(rest) > len(page) else ""
     return [call.url(name) for name in page], _unless_empty("NextToken", token)
 
