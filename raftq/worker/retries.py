@@ -33,7 +33,7 @@ def worker_backoff(
 ) -> Backoff[float] | None:
     """The pauses that a worker with these options asks for, in seconds; None leaves them to the queue."""
     of_queue = config.get("backoff_us", 0) / SECOND
-    is_unnamed = not of_queue or has_default_pause(config) or (bool(job.name) and _is_default_at_level_9(config))
+    is_unnamed = not of_queue or has_default_pause(config) or _lacks_default_cap(config, job, max_backoff)
     longest = max_backoff
     if longest is None:
         named_by_queue = 0 if is_unnamed else config.get("max_backoff_us", 0) / SECOND
@@ -49,10 +49,15 @@ def worker_backoff(
     return None
 
 
-def _is_default_at_level_9(config: Mapping[str, Any]) -> bool:
-    """Whether this is a queue of jobs that could not store the default `max_backoff`. Its attempts would take weeks."""
+def _lacks_default_cap(config: Mapping[str, Any], job: JobOptions, max_backoff: float | None) -> bool:
+    """Whether the worker must cap the default pause of a queue from feature level 9, which could not store a cap.
+
+    Otherwise a job's attempts would take weeks, and the worker's `max_backoff` would be ignored. Other such queues
+    need the long pauses, because they have few attempts.
+    """
     is_uncapped = config.get("backoff_us") == BACKOFF_SECONDS * SECOND and not config.get("max_backoff_us")
-    return is_uncapped and limit_of(config, has_key=False) >= DELIVERY_LIMIT
+    has_many_attempts = bool(job.name) and limit_of(config, has_key=False) >= DELIVERY_LIMIT
+    return is_uncapped and (has_many_attempts or max_backoff is not None)
 
 
 def queue_pause(config: Mapping[str, Any], message: BaseMessage) -> float:

@@ -61,7 +61,7 @@ def test_another_process_finds_a_job_and_its_result(create, client, prefix, func
     assert found.result(timeout=0) == reader.get(job.id).result() == job.result() == value
     assert (found.status().state, found.cancel()) == ("acked", False)
     options = client.get_queue(f"{prefix}default").options
-    assert (options["delivery_limit"], options["backoff"], options["priorities"]) == (30, 10, 10)
+    assert (options["delivery_limit"], options["backoff"], options["priorities"]) == (70, 0.5, 10)
 
 
 def test_the_async_twins_work_on_any_loop(jobs):
@@ -210,25 +210,21 @@ def test_retry_sets_the_delay_and_may_count(jobs, cluster):
     assert attempts == [1, 1, 1, 2]
 
 
-def test_the_default_retries_outlast_an_hour_and_stay_frequent(jobs, cluster):
+def test_the_default_retries_outlast_half_an_hour_and_stay_frequent(jobs, cluster, caplog):
     @jobs.task
     def fails():
         raise OSError
 
-    job, pauses = fails.enqueue(), []
+    job = fails.enqueue()
     with working(jobs) as worker:
-        for attempt in range(1, 30):
-            status = until(
-                job.status,
-                every=0.005,
-                holds=lambda it: worker.stats.failed >= attempt and it.state == "delayed",  # noqa: B023
-            )
-            pauses.append(status.until - cluster.now().timestamp())
-            cluster.advance(max(pauses[-1], 0))
+        while (status := until(job.status, every=0.005, holds=lambda it: it.state in {"delayed", "dead"})).until:
+            cluster.advance(max(status.until - cluster.now().timestamp(), 0))
         assert failure_of(job).reason == "delivery_limit"
-    assert worker.stats.failed == 30
-    assert sum(pauses) > 3_600
-    assert max(pauses) <= 301
+    assert worker.stats.failed == 70
+    pauses = [each.retry_seconds for each in caplog.records if hasattr(each, "retry_seconds")]
+    assert pauses[0] < 1
+    assert max(pauses) <= 60
+    assert sum(pauses) > 1_800
 
 
 def test_using_changes_one_call(jobs, cluster):

@@ -197,6 +197,20 @@ def test_a_byte_limit_of_release_0_2_0_stops_counting_headers(connect, node, pre
     assert drain(queue) == [1, 2]
 
 
+@pytest.mark.parametrize("arguments", [{}, {"x-queue-type": "quorum"}, {"x-delivery-limit": 3}])
+def test_a_declared_queue_has_no_pause(connect, node, prefix, arguments):
+    declare(connect(), "q", queue_arguments=arguments)
+    with node.client() as client:
+        assert not client.get_queue(f"{prefix}q").config.get("backoff_us")
+
+
+@pytest.mark.parametrize(("options", "counts"), [({}, False), ({"delivery_limit": 3}, True)])
+def test_a_requeue_counts_only_against_a_named_limit(node, prefix, options, counts):
+    with node.client() as client:
+        config = client.create_queue(f"{prefix}q", **options).config
+    assert QueueSettings.of("q", config).counts_requeues is counts
+
+
 def test_a_queue_of_release_0_2_0_gets_the_arguments_it_ignored(connect, node, prefix):
     with node.client() as client:
         old = {"message_ttl": 600, "max_messages": 1, "overflow": "drop_oldest"}

@@ -24,6 +24,7 @@ from django_shop import BACKEND
 from support.waiting import until
 
 import raftq
+from raftq.base.retry_defaults import has_default_pause, limit_of
 from raftq.contrib.django import RaftqBackend
 from raftq.contrib.django.api import InvalidTask, base, signals, task_backends
 from raftq.contrib.django.declared import UnknownTask, find_task
@@ -79,6 +80,14 @@ def renamed():
 
 renamed_task = base.task(renamed)
 nameless = (lambda: None,)
+
+
+@pytest.mark.parametrize("ordering", ["arrival", "key"])
+def test_a_new_queue_has_the_default_retries_also_if_ordered_by_key(configured, client, prefix, ordering):
+    with configured(queue_options={"ordering": ordering}):
+        echo.enqueue()
+    config = client.get_queue(f"{prefix}default").config
+    assert (limit_of(config, has_key=True), has_default_pause(config)) == (70, True)
 
 
 def test_a_task_gets_its_arguments_in_a_queue_made_on_first_use(configured, client, prefix):
