@@ -115,7 +115,9 @@ class Twin:
 
     async def read(self):
         partition = self.random.randrange(PARTITIONS)
-        reader = self.client.reader(self.name, partition=partition, start="earliest", cursor="c", follow=False)
+        reader = self.client.reader(
+            self.name, partition=partition, start="earliest", cursor="c", follow=False, skip_duplicates=False
+        )
         found = [(each.offset, each.body) async for each in reader]
         await reader.commit()
         return found, await self.client.cursors(self.name)

@@ -242,7 +242,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
             keys: One key for all messages, or a list with one per message.
             headers: One mapping for all messages, or a list with one per message.
             partition: By default that of the keys, or 0 if there are none.
-            expected_offset: The offset that must be the partition's next.
+            expected_offset: The offset that must be the partition's next. With several, give `partition` or a key.
             expected_versions: The versions that keys must have, from `read_key`, a receipt or a
                 `Conflict`. None stands for a key that was never written. The queue needs `index_keys`.
             expected_queue_id: The `id` that the queue must have, such as a receipt's `queue_id`.

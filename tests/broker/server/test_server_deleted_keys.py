@@ -44,7 +44,7 @@ async def dead_keys(client, subscription="default"):
 async def read_keys(client):
     """Read from the start, and write "-" for each gap."""
     keys = ""
-    async with client.reader("log", follow=False) as reader:
+    async with client.reader("log", start="earliest", follow=False) as reader:
         while True:
             try:
                 async for message in reader:
