@@ -10,8 +10,8 @@ from typing import Final
 from raftq.base.text.parsing import parse_duration, parse_timestamp
 from raftq.errors import InvalidArgument
 
-OPTIONS_NEEDING_UNIT: Final = ("retain_seconds", "audit_retention", "message_ttl", "delay", "dedup_window")
-"""The queue options at whose end a message is deleted or delivered."""
+OPTIONS_NEEDING_UNIT: Final = ("audit_retention", "message_ttl", "delay", "dedup_window")
+"""The queue options at whose end a message is deleted or delivered, and whose names have no unit."""
 
 _OFFSET_PREFIX: Final = "offset:"
 _RECENT_SECONDS_MIN: Final = 10**9

@@ -29,7 +29,7 @@ def _flag(option: Option) -> Any:
     word = name.replace("_", "-")
     if kind == "flag":
         return optional(bool, option.group, text, f"--{word}/--{_OPPOSITES.get(name, f'no-{word}')}")
-    if name in OPTIONS_NEEDING_UNIT and not name.endswith("_seconds"):
+    if name in OPTIONS_NEEDING_UNIT:
         return optional(float, option.group, text, **DURATION_WITH_UNIT)
     return optional(_TYPES.get(kind, str), option.group, text, **_SETTINGS.get(kind, {}))
 

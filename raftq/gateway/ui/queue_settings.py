@@ -68,7 +68,8 @@ class QueueSetting(NamedTuple):
                 raise InvalidArgument(f"{self.label} needs a value")
             return None
         if self.kind == "duration":
-            parse = parse_duration_with_unit if self.name in OPTIONS_NEEDING_UNIT else parse_duration
+            needs_unit = self.name in (*OPTIONS_NEEDING_UNIT, "retain_seconds")  # Its label names no unit.
+            parse = parse_duration_with_unit if needs_unit else parse_duration
             if not isfinite(seconds := parse(text, self.label)):
                 raise InvalidArgument(f"{self.label} must be a finite duration")
             return seconds

@@ -9,6 +9,7 @@ from typing import Any
 from raftq import QueueSummary
 from raftq.base.queue_options import OPTIONS
 from raftq.base.text.commands import queue_command
+from raftq.base.text.units import OPTIONS_NEEDING_UNIT
 from raftq.errors import InvalidArgument
 
 
@@ -88,5 +89,6 @@ def _flag_value(name: str, value: Any) -> str:
     if value is None:
         return allowed.default if allowed.kind in {"choice", "queue"} else "0"
     if allowed.kind == "duration":
-        return f"{value:.6f}".rstrip("0").removesuffix(".") + "s"
+        unit = "s" if name in OPTIONS_NEEDING_UNIT else ""
+        return f"{value:.6f}".rstrip("0").removesuffix(".") + unit
     return str(value)
