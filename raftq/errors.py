@@ -25,6 +25,7 @@ from raftq.base.redaction import redact
 Outcome = Literal["not_applied", "unknown"]
 
 Reason = Literal[
+    "already_settled",
     "certificate_dates",
     "cluster_limit",
     "missing",
@@ -40,6 +41,7 @@ Reason = Literal[
 ]
 
 REASONS: Final[Mapping[Reason, str]] = {
+    "already_settled": "The message was settled in another way, and the first settlement of a delivery stands.",
     "certificate_dates": "A TLS certificate has expired, or is not valid yet.",
     "cluster_limit": "The cluster has as many queues, partitions, groups or nodes as it can have.",
     "missing": "No queue has this name.",

@@ -63,6 +63,31 @@ def test_a_message_that_was_written_in_part_is_not_acknowledged(node):
         assert len(client.receive("q", wait=30)) == 1
 
 
+@pytest.mark.parametrize("reader", ["head -2", "(read a; read b; echo $a; echo $b; sleep 0.5)"])
+def test_only_what_a_pipes_reader_takes_is_acknowledged(node, reader):
+    with node.client() as client:
+        client.send_many("q", [b"x"] * 50)
+        assert shell(node, f"-m raftq receive q -n 50 | {reader}").stdout == "x\nx\n"
+        assert [(each.offset, each.failures) for each in client.receive("q", max_messages=50)] == [
+            (offset, 0) for offset in range(2, 50)
+        ]
+
+
+def test_messages_stay_in_flight_for_a_slow_reader(node):
+    with node.client() as client:
+        client.send_many("q", [b"x"] * 3)
+        done = shell(node, "-m raftq receive q -n 3 --visibility-timeout 2 | (read a; sleep 3; cat)")
+        assert (done.stdout, done.stderr, client.describe_queue("q").depth) == ("x\nx\n", "", 0)
+
+
+def test_a_cursor_does_not_pass_what_a_pipes_reader_has_left(node):
+    with node.client() as client:
+        client.send_many("q", [b"%d" % number for number in range(9)])
+    tail = "-m raftq tail q --cursor c --start earliest --no-follow"
+    assert shell(node, f"{tail} | (read a; sleep 0.5)").stdout == ""
+    assert shell(node, tail).stdout.endswith("".join(f"{number}\n" for number in range(1, 9)))
+
+
 @pytest.mark.parametrize("encoding", ["ascii", "ascii:surrogateescape"])
 def test_text_that_cannot_be_encoded_is_escaped(node, encoding):
     described = shell(node, "-m raftq queue describe q", encoding=encoding)

@@ -3,6 +3,7 @@
 import sys
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
+from functools import partial
 from typing import Annotated, Any
 
 import typer
@@ -31,6 +32,7 @@ from raftq.cli.framework.output import (
     print_warning,
     printing_client_warnings,
 )
+from raftq.cli.messages.pipe import OutputPipe, PipedMessages
 from raftq.client.client import AsyncClient
 from raftq.client.consuming.reader import Reader
 from raftq.client.message import BaseMessage, Message
@@ -72,9 +74,8 @@ def receive(
     With --json, each line is an object, where a binary body is in base64 under body_base64, and
     a header of bytes is an object: {"base64": "/w=="}.
 
-    A message counts as printed once it is in the pipe, even if nothing reads it. So
-    `raftq receive orders -n 2000 | head -2` acknowledges as many as fit in the pipe, not two.
-    Limit them with --max, or look without consuming them with `raftq tail`.
+    In a pipe, each message is printed when the reader has taken the one before, and only those that
+    it takes are acknowledged. So `raftq receive orders -n 2000 | head -2` consumes two.
 
     ```
     raftq receive orders
@@ -86,6 +87,7 @@ def receive(
         raise typer.BadParameter("--wait cannot be negative")
     _require_output()
     wanted = parse_filter_flags(filters)
+    pipe = OutputPipe.find() if acknowledge else None
 
     async def work(client: AsyncClient) -> int:
         if wanted is not None:
@@ -101,19 +103,12 @@ def receive(
             )
             if not messages:
                 break
-            try:
-                for message in messages:
-                    _print_message(message, as_json=as_json)
-                sys.stdout.flush()
-            except BrokenPipeError:
-                raise
-            except OSError as error:
-                raise OSError(
-                    f"cannot print ({error.strerror}); the last "
-                    f"{counted(len(messages), 'message was', 'messages were')} "
-                    "not acknowledged and will be redelivered: free some space, or redirect the output"
-                ) from error
             received += len(messages)
+            if pipe is not None:
+                piped = PipedMessages(client, pipe, messages, visibility_timeout)
+                await piped.print_all(partial(_print_message, as_json=as_json))
+                continue
+            _print_received(messages, as_json=as_json)
             if acknowledge:
                 await client.ack(messages)
         return received
@@ -121,6 +116,21 @@ def receive(
     received = with_client(servers, work)
     if not received and not as_json:
         print_note(f"nothing is ready in {queue}")
+
+
+def _print_received(messages: list[Message], *, as_json: bool) -> None:
+    try:
+        for message in messages:
+            _print_message(message, as_json=as_json)
+        sys.stdout.flush()
+    except BrokenPipeError:
+        raise
+    except OSError as error:
+        raise OSError(
+            f"cannot print ({error.strerror}); the last "
+            f"{counted(len(messages), 'message was', 'messages were')} "
+            "not acknowledged and will be redelivered: free some space, or redirect the output"
+        ) from error
 
 
 def _require_output() -> None:
@@ -210,18 +220,21 @@ async def _warn_if_started(client: AsyncClient, queue: str, cursor: str, *, as_j
 
 async def _print_all(reader: Reader[Message], most: int, *, commits: bool, as_json: bool) -> None:
     count, is_printed = 0, True
+    pipe = OutputPipe.find() if commits else None
     try:
         async for message in reader:
             is_printed = False
             _print_read(message, as_json=as_json)
             count, is_printed = count + 1, True
+            if pipe is not None:
+                await pipe.wait_until_empty()
             if count == most:
                 break
             if commits and not count % COMMIT_MESSAGES:
                 await reader.commit()
     finally:
         await reader.close()  # The last commit must not wait through an outage.
-        if commits and is_printed:
+        if commits and is_printed and (pipe is None or pipe.is_empty()):
             await reader.commit()
 
 
