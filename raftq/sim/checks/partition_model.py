@@ -469,7 +469,9 @@ class PartitionModel:
             return False
         message = subscription.messages.get(offset)
         if message is not None and message.ended:
-            return message.ended == "rejected"
+            removal = self.removed.get(offset)
+            may_be_deleted = removal is not None and removal.at <= message.ended_at
+            return message.ended == "rejected" and not may_be_deleted
         return not (self._has_left_log(offset) or self.may_end_unsettled(subscription, offset))
 
     def is_certainly_gone(self, offset: int) -> bool:

@@ -109,6 +109,8 @@ class FanOutSubscriber(WorkloadWorker):
         try:
             messages = await request
         except RaftqError as error:
+            if error.reason == "no_subscription" and not self._is_excused():
+                raise ViolationError(f"a partition lacked {self._name}, or expired it during use") from error
             self.failed("receive", error, (InvalidArgument,) if self._is_excused() else ())
             return []
         self.succeeded("receive")
