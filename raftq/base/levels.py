@@ -201,6 +201,10 @@ FOREIGN_DISCARDS: Final = Rule(10, "returning a dead letter to one subscription"
 """A returned dead letter is discarded for the other subscriptions as it is published."""
 KEPT_LOGS: Final = Rule(10, "refusing to delete a log with retained messages")
 """The metadata leader refuses that to any client, unless it is forced. No state changes."""
+SPARED_BACKLOGS: Final = Rule(10, "keeping unfinished messages beyond retain_seconds")
+"""The age of a log's messages ends them only for readers, and in a "default" that no receive has asked for."""
+BARE_LOGS: Final = Rule(10, "a log without a subscription")
+"""The last subscription of a log can be deleted, or expire."""
 FIRST_SINGLES: Final = Rule(10, "splitting off a batch's first message")
 """A replica splits a kept batch even if its first message is live. No state changes."""
 OLDEST_TIMES_OUT: Final = Rule(10, "counting a timeout for one message")

@@ -139,6 +139,12 @@ MOVE_GUARD_PREFIX: Final = _declare(ReservedName(
     meaning="Keeps a queue's messages while it moves between clusters.",
     is_copied=True,
 ))
+STAND_IN_SUBSCRIPTION: Final = _declare(ReservedName(
+    "subscription", "raftq-stand-in", owner="queue.snapshots.portable",
+    meaning="In a copy of a log without subscriptions, the one that feature level 9 requires. "
+            "It expires as soon as the log may be without it.",
+    is_copied=False,
+))
 REPLAY_SUBSCRIPTION: Final = _declare(ReservedName(
     "subscription", "raftq-replay-verification", owner="spark.pipeline.consumers",
     meaning="Keeps the messages of a replay with consumers until they have been verified.",

@@ -37,6 +37,7 @@ RULES: Final[dict[str, Callable[[Facts, Remedies], Iterator[Risk]]]] = {
     "token_expiring": access.token_expiring,
     "login_refused": access.login_refused,
     "unconsumed_subscription": queues.unconsumed_subscription,
+    "beyond_retention": queues.beyond_retention,
     "unmatched_messages": queues.unmatched_messages,
 }
 """The rules by the names of their risks. Scripts rely on those names."""

@@ -1,7 +1,7 @@
 """Finds the risks of subscriptions, for `raftq cluster check`.
 
-These are messages that nobody consumes, and messages that are dropped because they match no filter.
-It also notes the queues that acknowledge sends early.
+These are messages that nobody consumes, in a log also beyond its retention, and messages that are dropped because
+they match no filter. It also notes the queues that acknowledge sends early.
 """
 
 import shlex
@@ -18,6 +18,7 @@ from raftq.checks.report import SHOWN_MAX, Finding, Risk
 from raftq.checks.thresholds import UNCONSUMED_SECONDS
 
 _INTERNAL_PREFIX: Final = "__"
+_LOSING: Final = "From feature level 10 only retain_bytes takes them, and it holds those beyond retain_seconds."
 
 
 def unconsumed_subscription(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
@@ -70,6 +71,20 @@ def _is_unconsumed(subscription: ops.SubscriptionSample, *, is_growing: bool) ->
         return False
     is_overdue = subscription["oldest_age_us"] >= UNCONSUMED_SECONDS * SECOND
     return is_growing or is_overdue or not subscription["settled"]
+
+
+def beyond_retention(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
+    for queue in facts.each_queue():
+        for name, subscription in sorted(queue["subscriptions"].items()):
+            who = f"Subscription {name} of log {queue['name']}"
+            if subscription.get("is_losing"):
+                text = f"{who} is so far behind that it loses messages to the log's retention. {_LOSING}"
+            elif held := subscription.get("beyond_retention"):
+                text = f"{who} holds {counted(held, 'message')} beyond retain_seconds, which stay on disk."
+            else:
+                continue
+            command = remedies.raftq("queue unsubscribe --force", queue["name"], name)
+            yield Risk(f"{text} Start its consumer. If nobody needs it, delete it with its messages:", command)
 
 
 def unmatched_messages(facts: Facts, remedies: Remedies) -> Iterator[Risk]:

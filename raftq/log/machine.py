@@ -302,6 +302,10 @@ class PartitionRetention(NamedTuple):
     """A kept batch may be split even if its first message is needed: from level 10, or with removal or erasure."""
     keeps_last: bool = False
     """It has `keep_last`, so its kept files are rewritten sooner."""
+    floor: Offset = Offset(0)
+    """The messages below this offset have expired."""
+    trimmed: Offset = Offset(0)
+    """Those below this one have expired without being spared."""
 
 
 class RetentionBound(NamedTuple):
@@ -413,8 +417,11 @@ class Retaining(Protocol):
         """Like `release_command`, but the entries may hold needed messages, and there may be no new ones."""
         ...
 
-    def expire_command(self, bounds: tuple[RetentionBound, ...]) -> bytes:
-        """The header of the command that expires the messages below `bounds` in partitions with retain="log"."""
+    def expire_command(self, bounds: tuple[RetentionBound, ...], *, is_by_age: bool = False) -> bytes:
+        """The header of the command that expires the messages below `bounds` in partitions with retain="log".
+
+        With `is_by_age`, it may spare those that are still needed.
+        """
         ...
 
     @property

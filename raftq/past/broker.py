@@ -52,6 +52,9 @@ class MachineBroker:
         in_service = [(queue, number) for queue, number, _ in self._machine.partitions()]
         return [*in_service, *filter(self.is_fenced, self._machine.transits)]
 
+    def partitions_of(self, queue: int) -> Iterable[PartitionKey]:
+        return [(queue, each.number) for each in self._machine.partitions_of(QueueId(queue))]
+
     def has(self, key: PartitionKey) -> bool:
         return self._find(key) is not None
 
@@ -71,6 +74,7 @@ class MachineBroker:
             is_sealed=partition.sealed,
             missing_target=partition.missing_target,
             floor=partition.bounds.floor,
+            trimmed=partition.bounds.trimmed,
         )
         for name, subscription in partition.subscriptions.items():
             books.accounts[name] = _account(subscription, partition.next_offset)
@@ -180,6 +184,8 @@ def _account(subscription: Subscription, end: int) -> Account:
         subscription.name,
         subscription.start,
         can_expire=subscription.expires_us > 0,
+        is_asked_for=subscription.used > 0,
+        unasked_below=max((each.stop for each in subscription.sweeps if each.action == sweeps.RAISE_FLOOR), default=0),
         is_leaving=subscription.is_running(sweeps.REMOVE),
         waiting=union(subscription.finished.missing(subscription.start, end)),
         forwarding=union(subscription.dead.forwarding),

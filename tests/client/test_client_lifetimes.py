@@ -10,19 +10,21 @@ from raftq.client.transport.queue_info import QueueInfo
 def test_each_way_to_send_warns_once_of_a_delay_beyond_a_lifetime(caplog):
     async def scenario(client):
         await client.create_queue("brief", message_ttl=60)
-        await client.create_queue("brief-log", retain_seconds=60)
+        await client.create_queue("also-brief", message_ttl=60)
+        await client.create_queue("log", retain_seconds=60)
+        await client.send("log", b"a", delay=90)
         await client.send_many("brief", [b"a", b"b"], delay=[1, 30], ttl=[2, None])
         assert "before it is due" not in caplog.text
         for _ in range(2):
             await client.send("brief", b"a", delay=30, ttl=10)
         await client.send_many("brief", [b"a", b"b"], delay=[1, 90])
         async with client.transaction() as tx:
-            await tx.send("brief-log", b"a", delay=90)
+            await tx.send("also-brief", b"a", delay=90)
 
     with SecuredWorld(secured=False, groups=1) as world:
         world.carry_out(scenario)
-    for limit in ("its ttl", "message_ttl", "retain_seconds"):
-        assert caplog.text.count(f"{limit}, so it can be removed") == 1
+    for limit, queues in ("its ttl", 1), ("message_ttl", 2):
+        assert caplog.text.count(f"{limit}, so it can be removed") == queues
 
 
 @pytest.mark.parametrize(("ahead_us", "warns"), [(-1, False), (10, False), (11, True)])

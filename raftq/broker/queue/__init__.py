@@ -4,7 +4,7 @@ Model
 -----
 Each group has one `QueueMachine`. It reads batch headers and columns, never message bodies, and keeps state
 per range of offsets, not per message. A partition has its offsets, producers and subscriptions. It starts with
-the subscription "default" unless ADD_PARTITION names others, and the last one cannot be removed. Within a
+the subscription "default" unless ADD_PARTITION names others, and only a log can lose the last one. Within a
 subscription, each message is in exactly one state:
 
     DELAYED -> READY -> IN_FLIGHT -> SETTLED | DEAD          (or discarded, with a reason)
@@ -62,7 +62,7 @@ The first byte of a header is its kind; `commands.layout` has the rest. A featur
     60 OPEN_AS             [3] OPEN_SESSION or OPEN_PRODUCER for a user, within that user's quota
     61 MOVE                [3] one step of a partition's move into or out of this group (`moving`)
     62 OPEN_GUEST          [3] open a proxy for another group's session, whose partition has moved here
-    63 RENEW_SUBSCRIPTION  [5] record that a subscription with an expiry is in use
+    63 RENEW_SUBSCRIPTION  [5] record that a subscription with an expiry, or a log's "default", is in use
     64 EXPIRE_SUBSCRIPTION  [5] UNSUBSCRIBE of a subscription that was idle in all partitions
     65 RELEASE_PAST        [5] RELEASE_HISTORY past needed messages, which replicas copy to files first
     66 CLEAN_UP            [5] drop what deleted queues and subscriptions, and idle partitions, have left
@@ -75,6 +75,8 @@ The first byte of a header is its kind; `commands.layout` has the rest. A featur
     73 CANCEL_FILTERED     [7] CANCEL_READY that says which subscriptions have filtered its messages
     74 SET_FILTER          [8] replace a subscription's filter, from the next message on
     75 WAKE                [8] make chosen scheduled messages or retries ready now
+    76 AGE_OUT             [10] EXPIRE that leaves the subscriptions their unfinished messages
+    77 DISCARD_UNASKED     [10] discard those in a "default" that no receive has asked for
 
 Rules
 -----
@@ -104,8 +106,9 @@ Rules
     `retain` can change at any time; a log's history starts at the change.
 10. Each RELEASE_HISTORY names the previous one, and apply verifies its outcome totals
     (`administration.retention`). Subscriptions keep only totals of truncated messages.
-11. The floor never falls. Below it, ready, delayed and requeued messages are discarded ("retention"), and dead
-    letters stay. EXPIRE and RELEASE_HISTORY have no session, because a duplicate changes nothing.
+11. The floor never falls. Below an EXPIRE's offset, ready, delayed and requeued messages are discarded
+    ("retention"), and dead letters stay (`administration.trimming`).
+    EXPIRE and RELEASE_HISTORY have no session, because a duplicate changes nothing.
 12. A message is never delivered before it is due, or after a tick has expired it. A message with a known dedup
     id gets an offset and is discarded at once ("repeated"). Later subscriptions do not receive expired,
     cancelled or repeated messages either.

@@ -10,6 +10,7 @@ from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.activate import ActivateLevel
 from raftq.broker.queue.effects import Effect, Result
 from raftq.broker.queue.replies import LevelActivated
+from raftq.broker.queue.snapshots import portable
 from raftq.broker.queue.state import stranded
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.errors import UnsupportedVersion
@@ -27,6 +28,11 @@ def activate(state: QueueGroupState, _: Meta, command: ActivateLevel) -> Result[
             state.touch(partition)
             # From here on, it records the options under which messages were published.
             partition.origins.begin(partition.next_offset, was_reconfigured=partition.version > 1)
+    if levels.SPARED_BACKLOGS.begins(state.level, command.level):
+        for partition in state.partitions.values():
+            if partition.bounds.floor:
+                state.touch(partition)
+                portable.begin_sparing(partition)
     # Below this level, queues ordered by key look only at a window of their messages.
     opens_windows = levels.FULL_KEY_SCANS.begins(state.level, command.level)
     if command.level > state.level:

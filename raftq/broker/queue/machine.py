@@ -25,6 +25,7 @@ from raftq.broker.queue.administration import (
     retention,
     sweeps,
     tick,
+    trimming,
     waking,
 )
 from raftq.broker.queue.administration.idle_state import IdleScan
@@ -39,7 +40,7 @@ from raftq.broker.queue.commands.leases import SettleLeases, TakeLeases
 from raftq.broker.queue.commands.move import Move
 from raftq.broker.queue.commands.reader import decode
 from raftq.broker.queue.commands.removal import encode_set_erasure
-from raftq.broker.queue.commands.retention import encode_expire, encode_release_history
+from raftq.broker.queue.commands.retention import encode_age_out, encode_expire, encode_release_history
 from raftq.broker.queue.config import REJECT
 from raftq.broker.queue.consuming import lease_changes, leases, receive_limit, session_commands, settle, transactions
 from raftq.broker.queue.consuming.deliver import deliver, deliveries_in_flight
@@ -102,7 +103,9 @@ _PLAIN: Final[dict[int, Callable[[QueueGroupState, Meta, Any], Result[object]]]]
     layout.DELIVER: deliver,
     layout.LEASE: leases.take,
     layout.SETTLE_LEASES: lease_changes.settle,
-    layout.EXPIRE: retention.expire,
+    layout.EXPIRE: trimming.expire,
+    layout.AGE_OUT: trimming.age_out,
+    layout.DISCARD_UNASKED: trimming.discard_unasked,
     layout.COMMIT: transactions.commit,
     layout.FORWARD: operations.forward,
     layout.SET_MISSING_TARGET: receive_limit.set_missing_target,
@@ -386,7 +389,9 @@ class QueueMachine:
     def release_past_command(self, through: Index, chain: bytes, bounds: tuple[TruncationBound, ...]) -> bytes:
         return encode_release_history(retention.past_summary(self._state, through, chain, bounds))
 
-    def expire_command(self, bounds: tuple[RetentionBound, ...]) -> bytes:
+    def expire_command(self, bounds: tuple[RetentionBound, ...], *, is_by_age: bool = False) -> bytes:
+        if is_by_age and self._state.has(levels.SPARED_BACKLOGS):
+            return encode_age_out(sorted(bounds))
         return encode_expire(sorted(bounds))
 
     @property

@@ -123,6 +123,7 @@ from raftq.broker.server.subscriptions import filter_changes
 from raftq.broker.server.subscriptions.coordinator import SubscriptionCoordinator
 from raftq.broker.server.subscriptions.copies import SubscriptionCopies
 from raftq.broker.server.subscriptions.filter_upkeep import FilterUpkeep
+from raftq.broker.server.subscriptions.unasked import UnaskedDefaults
 from raftq.log.host import Group, Host, Identity
 from raftq.log.host import identity as identities
 from raftq.log.host.copies import rival
@@ -267,6 +268,7 @@ class Node:
         add(group_operations.GroupProposals())
         add(SubscriptionCoordinator(upkeep.renew))
         FilterUpkeep(context, calls)
+        UnaskedDefaults(context, calls)
         add(GuestOperations(relay, upkeep))  # Guests stand in for sessions of other groups.
         add(LeaseOperations(context, stats, relay, upkeep))
         self.access = AccessControl(context, router, self.dispatcher, calls)

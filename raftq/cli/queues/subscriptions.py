@@ -122,7 +122,7 @@ def unsubscribe(
         found = (await client.describe_queue(name)).subscriptions
         if not dry_run:
             await _unsubscribe(client, name, subscription, force=force)
-        elif list(found) == [subscription]:
+        elif list(found) == [subscription] and (await client.get_queue(name)).config.get("retain") != "log":
             raise InvalidArgument(
                 f"{subscription!r} is the last subscription of {name!r}, and cannot be deleted; "
                 "subscribe another first, or delete the queue"

@@ -1,4 +1,4 @@
-"""Warns of a send whose message will expire, or be deleted by retention, before its delay ends."""
+"""Warns of a send whose message will expire before its delay ends."""
 
 import logging
 from functools import lru_cache
@@ -26,8 +26,6 @@ def warn_if_never_due(queue: QueueInfo, *, due: int, ttl_us: int, now: int) -> N
         _warn(queue.name, "its ttl")
     elif 0 < (config.get("message_ttl_us") or 0) < delay_us:
         _warn(queue.name, "the queue's message_ttl")
-    elif 0 < (config.get("retain_seconds_us") or 0) < delay_us:
-        _warn(queue.name, "the queue's retain_seconds")
 
 
 def warn_if_one_never_due(queue: QueueInfo, envelope: Envelope, clock: Clock) -> None:

@@ -62,7 +62,7 @@ async def check_move(
         check_unfiltered(name, present.filters)
         config, [stats] = present.config, await first.queue_stats(name)
         for row in present.partitions:
-            load[row.partition, "max_messages"] = max(s.depth for s in row.subscriptions.values())
+            load[row.partition, "max_messages"] = max((s.depth for s in row.subscriptions.values()), default=0)
             load[row.partition, "max_bytes"] = stats.backlog_bytes // len(present.partitions)
     for source in sources:
         queue = await source.run(source.describe_queue(name))
@@ -116,7 +116,7 @@ def why_unreadable(page: ops.Unsettled, partition: int) -> str | None:
     if "unreadable" not in page:
         return None
     return (
-        f"retention has removed dead letters or redriven messages such as {partition}/{page['unreadable']} "
+        f"retention has removed dead letters or unfinished messages such as {partition}/{page['unreadable']} "
         "for readers, so they cannot be published again; consume or purge them first"
     )
 

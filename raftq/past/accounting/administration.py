@@ -11,7 +11,7 @@ from raftq.base.endings import LOST, SETTLED_BEFORE
 from raftq.broker.queue.commands import layout, sweep
 from raftq.broker.queue.commands.core import EARLIEST, LATEST
 from raftq.broker.queue.commands.leases import LeaseChange
-from raftq.broker.queue.config import QueueConfig
+from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.broker.queue.journal import MessageChange
 from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.errors import Busy, RaftqError
@@ -32,8 +32,9 @@ def _configure(step: Step, books: PartitionBooks, broker: Broker) -> None:
     old = books.config
     books.configure(command.version, command.config)
     books.is_sealed = command.sealed
+    books.keep_an_account()
     if not (books.config.is_log or levels.LASTING_FLOORS.at(step.level)):
-        books.floor = 0
+        books.floor = books.trimmed = 0
     if not uses_sizes(old):  # A snapshot may have only estimates of the backlog's sizes, and the limit counts those.
         books.sizes.add(broker.sizes(books.key, 0, books.next_offset))
     if _retimes_backlog(old, books.config):
@@ -149,6 +150,19 @@ ON_ONE_PARTITION: Final[dict[int, Callable[[Step, PartitionBooks, Broker], None]
 def _raise_floor(_: Step, books: PartitionBooks, bound: Any, _broker: Broker) -> None:
     if books.config.is_log:
         books.floor = max(books.floor, min(bound.offset, books.next_offset))
+        books.trimmed = max(books.trimmed, min(bound.offset, books.next_offset))
+
+
+def _age_out(step: Step, books: PartitionBooks, bound: Any, broker: Broker) -> None:
+    if books.config.is_log:
+        books.floor = max(books.floor, min(bound.offset, books.next_offset))
+        _discard_unasked(step, books, bound, broker)
+
+
+def _discard_unasked(_: Step, books: PartitionBooks, bound: Any, _broker: Broker) -> None:
+    default = books.accounts.get(DEFAULT_SUBSCRIPTION)
+    if default is not None and not default.is_asked_for:
+        default.unasked_below = max(default.unasked_below, min(bound.offset, books.floor))
 
 
 def _give_up(step: Step, books: PartitionBooks, lost: Any, broker: Broker) -> None:
@@ -182,6 +196,8 @@ def _change_lease(step: Step, books: PartitionBooks, change: LeaseChange, broker
 _Rows = Callable[[Any], Iterable[tuple[int, Any]]]
 ON_ROWS: Final[dict[int, tuple[_Rows, Callable[[Step, PartitionBooks, Any, Broker], None]]]] = {
     layout.EXPIRE: (lambda command: ((row.queue, row) for row in command.bounds), _raise_floor),
+    layout.AGE_OUT: (lambda command: ((row.queue, row) for row in command.bounds), _age_out),
+    layout.DISCARD_UNASKED: (lambda command: ((row.queue, row) for row in command.bounds), _discard_unasked),
     layout.DISCARD_LOST: (lambda command: ((row.queue, row) for row in command.ranges), _give_up),
     layout.SETTLE_LEASES: (lambda command: ((command.queue, row) for row in command.changes), _change_lease),
 }

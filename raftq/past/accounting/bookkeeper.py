@@ -149,6 +149,8 @@ class Bookkeeper:
             return None
         if step.kind == layout.SET_LEAD:
             self._lead = command.lead
+        elif step.kind == layout.RENEW_SUBSCRIPTION:
+            self._renew(command.queue, command.subscription, broker)
         elif step.kind in administration.ON_ROWS:
             rows_of, enter = administration.ON_ROWS[step.kind]
             for queue, row in rows_of(command):
@@ -156,12 +158,19 @@ class Bookkeeper:
                     enter(step, books, row, broker)
         return None
 
+    def _renew(self, queue: int, name: str, broker: Broker) -> None:
+        for key in broker.partitions_of(queue):
+            books = self._in_service(key)
+            if books is not None and name in books.accounts:
+                books.accounts[name].is_asked_for = True
+
     # --- The changes --------------------------------------------------------------------------
 
     def _check(
         self, step: Step, books: PartitionBooks, account: Account, change: MessageChange, broker: Broker
     ) -> None:
         if change.kind == "delivered":
+            account.is_asked_for = True
             # A tick in the partition's former group says nothing about its timers here.
             has_had_tick = self._ticks > books.opened_at_tick
             deliveries.deliver(step, books, account, change, self._ticked if has_had_tick else EXPIRED_ALREADY)
@@ -185,6 +194,7 @@ class Bookkeeper:
             step.violations.append(Violation(BALANCE, *books.key, account.name, None, text))
         self.history.extend([_deleted(books, account, reason)])
         books.remove(account)
+        books.keep_an_account()
         self._sweeping.pop(account, None)
 
     # --- After the changes --------------------------------------------------------------------

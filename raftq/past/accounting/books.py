@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
 from raftq.broker.queue.commands.forward import DeadLetterShipment
-from raftq.broker.queue.config import BY_KEY, QueueConfig
+from raftq.broker.queue.config import BY_KEY, DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.log.machine import ClockLead
 from raftq.past.accounting.duplicates import DedupWindow
@@ -64,6 +64,10 @@ class Account:
     filter: ValuesByHeader = field(default_factory=dict)
     can_expire: bool = False
     """Whether the subscription is deleted when it is not used."""
+    is_asked_for: bool = False
+    """Whether it has had a delivery or a renewal."""
+    unasked_below: int = 0
+    """A log's "default" may lose the messages below this offset, which expired before a receive asked for it."""
     is_leaving: bool = False
     """Whether a command has begun to delete it in steps."""
     waiting: RangeSet = field(default_factory=RangeSet)
@@ -142,6 +146,8 @@ class PartitionBooks:
     """The name of a dead-letter queue that does not exist."""
     floor: int = 0
     """A log's retention has passed the offsets below this."""
+    trimmed: int = 0
+    """Subscriptions may lose the messages below this offset. From feature level 10, age does not raise it."""
     opened_at_tick: int = 0
     """How many ticks the bookkeeper had seen when it opened these books."""
     configured_at_tick: int = 0
@@ -250,6 +256,11 @@ class PartitionBooks:
             self.forget(start, stop)
             self._forget_sizes(start, stop)
 
+    def keep_an_account(self) -> None:
+        """A queue that is no log gets "default" if it has no subscription."""
+        if not self.accounts and not self.config.is_log:
+            self.accounts[DEFAULT_SUBSCRIPTION] = Account(DEFAULT_SUBSCRIPTION, self.next_offset)
+
     def forget(self, start: int, stop: int) -> None:
         """Drop the facts of those of the messages that no subscription has."""
         if self.facts:
@@ -292,6 +303,10 @@ class Broker(Protocol):
 
     def partitions(self) -> Iterable[PartitionKey]:
         """The partitions that are in service or fenced."""
+        ...
+
+    def partitions_of(self, queue: int) -> Iterable[PartitionKey]:
+        """The queue's partitions that are in service."""
         ...
 
     def has(self, key: PartitionKey) -> bool: ...

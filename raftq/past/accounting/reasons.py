@@ -133,7 +133,8 @@ class _Claim(NamedTuple):
 
     def trimmed(self) -> _Ranges:
         kept = self.books.kept_by_redrive(self.account, [self.bounds], self.step.now)
-        return kept.missing(self.change.start, min(self.change.stop, self.books.floor))
+        bound = max(self.books.trimmed, self.account.unasked_below)
+        return kept.missing(self.change.start, min(self.change.stop, bound))
 
     def removed(self) -> _Ranges:
         return self.books.facts.removed.covered(*self.bounds)

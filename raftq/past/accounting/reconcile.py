@@ -50,6 +50,7 @@ def _settings_that_differ(books: PartitionBooks, state: PartitionBooks) -> list[
     agrees = {
         "options": (books.config, books.delivery_limit) == (state.config, state.delivery_limit),
         "offsets": books.next_offset == state.next_offset and books.floor >= state.floor,
+        "trims": books.trimmed >= state.trimmed,
         "subscriptions or filters": subscriptions(books) == subscriptions(state),
         "dedup ids": books.dedup.originals == state.dedup.originals,
     }

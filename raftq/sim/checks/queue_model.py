@@ -42,7 +42,7 @@ from raftq.broker.queue.commands.lead import SetLead
 from raftq.broker.queue.commands.offsets import Cancel, SetCursor
 from raftq.broker.queue.commands.reader import decode
 from raftq.broker.queue.commands.removal import RemoveMessages
-from raftq.broker.queue.commands.retention import Expire
+from raftq.broker.queue.commands.retention import AgeOut, Expire
 from raftq.broker.queue.commands.set_filter import SetFilter
 from raftq.broker.queue.commands.wake import Wake
 from raftq.broker.queue.config import BY_KEY, REJECT
@@ -135,6 +135,7 @@ class QueueModel:
             SetFilter: self._set_filter,
             SetLead: self._set_lead,
             Expire: self._expire,
+            AgeOut: self._expire,
             RemoveMessages: self._remove,
             ActivateLevel: self._activate,
             move.Move: self._move,
@@ -569,7 +570,7 @@ class QueueModel:
     def _wake(self, _: Meta, command: Wake, reply: Any) -> None:
         apply_wake(self.partitions[command.queue, command.partition], command, reply)
 
-    def _expire(self, _: Meta, command: Expire, _reply: object) -> None:
+    def _expire(self, _: Meta, command: Expire | AgeOut, _reply: object) -> None:
         for queue, number, offset in command.bounds:
             if (partition := self.partitions.get((queue, number))) is not None:
                 partition.trimmed = max(partition.trimmed, offset)

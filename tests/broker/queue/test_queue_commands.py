@@ -40,10 +40,14 @@ from raftq.broker.queue.commands.offsets import (
 from raftq.broker.queue.commands.reader import check, decode
 from raftq.broker.queue.commands.restart import RestartPartition, encode_restart_partition
 from raftq.broker.queue.commands.retention import (
+    AgeOut,
+    DiscardUnasked,
     Expire,
     OutcomeCount,
     ReleasedRange,
     ReleaseHistory,
+    encode_age_out,
+    encode_discard_unasked,
     encode_expire,
     encode_release_history,
 )
@@ -157,6 +161,8 @@ HEADERS = {
     "activate_level": encode_activate_level(2),
     "start": commands.encode_start(BY, ITEMS),
     "expire": encode_expire(BOUNDS),
+    "age_out": encode_age_out(BOUNDS),
+    "discard_unasked": encode_discard_unasked(BOUNDS),
     "commit": encode_commit(BY, ITEMS, [encode_stamp(*stamp) for stamp in STAMPS]),
     "forward": encode_forward(7, 3, "billing", SHIPMENT, [(5, 7), (2**40, 2**41)]),
 }
@@ -217,6 +223,8 @@ MEANINGS = {
     "activate_level": ActivateLevel(2),
     "start": commands.Start(CommandSender(*BY), ITEMS),
     "expire": Expire(BOUNDS),
+    "age_out": AgeOut(BOUNDS),
+    "discard_unasked": DiscardUnasked(BOUNDS),
     "commit": Commit(CommandSender(*BY), ITEMS, tuple(Stamp(*stamp, 0) for stamp in STAMPS)),
     "forward": Forward(7, 3, "billing", SHIPMENT, ((5, 7), (2**40, 2**41))),
 }
@@ -403,7 +411,7 @@ def test_apply_answers_bytes_that_are_no_command_with_a_refusal():
 
 
 def test_the_package_docstring_lists_every_command_with_its_feature_level():
-    rows = re.findall(r"^ +(\d+) ([A-Z_]+)  +(?:\[(\d)\])?", raftq.broker.queue.__doc__, re.MULTILINE)
+    rows = re.findall(r"^ +(\d+) ([A-Z_]+)  +(?:\[(\d+)\])?", raftq.broker.queue.__doc__, re.MULTILINE)
     listed = [(int(kind), name, int(level or 1)) for kind, name, level in rows]
     names = {kind: name for name, kind in vars(layout).items() if isinstance(kind, int)}
     assert names.keys() == reader._READERS.keys()

@@ -10,6 +10,7 @@ from support.sparse_world import END, GONE, LEFT, LOG, SIZES, WHOLE, SparseWorld
 
 from raftq import AsyncClient
 from raftq.base.addresses import Address
+from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.wire import operations as ops
 from raftq.base.wire.handshake import REMOVED
 from raftq.broker.server.admin import offsets as offset_operations
@@ -338,6 +339,6 @@ def test_a_cursor_does_not_lag_by_removed_messages(world):
 
         await client.drop_cursor("log", "from-0")
         await client.drop_cursor("log", "from-8")
-        assert log_status(world.leading("log")[1], "log")["cursor_lag"] == 0
+        assert log_status(world.leading("log")[1], "log", FEATURE_LEVEL)["cursor_lag"] == 0
 
     world.play(scenario)

@@ -213,6 +213,7 @@ class SubscriptionSurvey(TypedDict):
     is_idle: bool
     can_mark: bool
     was_filtered: NotRequired[bool]
+    is_asked_for: NotRequired[bool]
 
 
 SURVEY_SUBSCRIPTION = Operation(

@@ -225,9 +225,10 @@ class SubscriptionSample(Counts):
     `consumers` includes an estimate of the lease clients. `is_polled` says whether one of those made a request
     in the last 30 seconds. `failed_spans` and `deliverable` are as in `SubscriptionStatus`. `limit` is
     "paused", an option that blocks ready messages, or "". `is_unused` marks the subscription "default" of a
-    log, while it has no consumer and has never received. `retrying` estimates the unsettled messages that have
+    log, while it has no consumer and was never asked for. `retrying` estimates the unsettled messages that have
     failed, and `repeating` those that did three times. `died` is a lower bound of the dead letters of the last
-    five minutes. `is_failing` says that these need attention.
+    five minutes. `is_failing` says that these need attention. `beyond_retention` and `is_losing` are as in
+    `LogStatus`.
     """
 
     oldest_age_us: int
@@ -244,6 +245,8 @@ class SubscriptionSample(Counts):
     died: int
     is_failing: bool
     filter: str
+    beyond_retention: NotRequired[int]
+    is_losing: NotRequired[bool]
 
 
 class QueueSample(TypedDict):
@@ -339,12 +342,16 @@ class SubscriptionStatus(TypedDict):
 
 class LogStatus(TypedDict):
     """A partition of a log. `cursor_lag` is that of the reader's cursor that is furthest behind, or null
-    without one. `default_is_unused` says that the subscription "default" has never received.
+    without one. `default_is_unused` says that no receive has asked for the subscription "default".
+    `beyond_retention` counts the unfinished messages that are older than `retain_seconds`, by subscription.
+    `losing` names the subscriptions that have lost messages to the log's limits, and consumed none since.
     """
 
     retained_bytes: int
     cursor_lag: int | None
     default_is_unused: bool
+    beyond_retention: NotRequired[dict[str, int]]
+    losing: NotRequired[list[str]]
 
 
 class ErasureStatus(TypedDict):

@@ -49,7 +49,7 @@ def _overdue_block(state: QueueGroupState, partition: Partition, most: int) -> t
     expires_at, offset, schedule = expiry
     if expires_at > state.shared.unfinished_tick:
         return None
-    start, stop = block_around(offset, most // len(partition.subscriptions))
+    start, stop = block_around(offset, most // (len(partition.subscriptions) or 1))
     entry = schedule.first()
     assert entry is not None, "the next expiry heads its schedule"
     _, _, entry_stop = entry
@@ -101,7 +101,7 @@ def _pop_step(partition: Partition, now: int, most: int) -> tuple[RangeSet, int]
     A long entry is cut where it has too many separate ranges or SQS leases.
     """
     ended, entries = RangeSet(), 0
-    each = _EXPIRY_WORK * len(partition.subscriptions)
+    each = _EXPIRY_WORK * (len(partition.subscriptions) or 1)
     left = max(most // each, 1)
     while left > 0 and (first := partition.timers.next_expiry()) and first[0] <= now:
         entry = first[2].first()

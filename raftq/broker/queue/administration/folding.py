@@ -107,7 +107,7 @@ def _limit(partition: Partition, now: int) -> int:
 
 def _reach(partition: Partition, start: int, stop: int, most: int) -> int:
     """An end up to which the subscriptions together have about `most` records of each kind."""
-    most = most // len(partition.subscriptions) or 1
+    most = most // (len(partition.subscriptions) or 1) or 1
     records = [partition.bounds.folded, *partition.bounds.undeliverable]
     records += partition.origins.annulled.values()
     for each in partition.subscriptions.values():

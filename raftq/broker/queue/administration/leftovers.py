@@ -1,7 +1,8 @@
 """Finds leftovers: messages that were removed by key or expired by retention, but that a subscription still has.
 
-A leftover is a dead letter, is in flight, or was redriven. Its body stays on disk until it is purged or
-acknowledged, so an erasure or a deletion of its key is not complete before then.
+A leftover is a dead letter, is in flight, was redriven, or has expired only for readers.
+Its body stays on disk until it is purged or acknowledged, so an erasure or a deletion of its key is not complete
+before then.
 """
 
 from typing import Final, NamedTuple
@@ -22,14 +23,18 @@ class LeftoverOffsets(NamedTuple):
 
 def next_leftovers(partition: Partition, start: int, stop: int) -> LeftoverOffsets:
     """Take one step of the search in [start, stop)."""
-    # A subscription that never had a consumer, like a log's "default", gets leftovers only from dead letters.
+    # A subscription that never had a consumer, like a log's "default", has few ways to get leftovers.
     subscriptions = [
         subscription
         for subscription in partition.subscriptions.values()
-        if subscription.used or subscription.dead.messages or subscription.spared or partition.bounds.deleted_in_use
+        if subscription.used
+        or subscription.dead.messages
+        or subscription.spared
+        or partition.bounds.deleted_in_use
+        or subscription.first_unfinished(0) < partition.bounds.floor
     ]
     offsets: list[int] = []
-    for _ in range(1 + _STEP_LOOKUPS // len(partition.subscriptions)):
+    for _ in range(1 + _STEP_LOOKUPS // (len(partition.subscriptions) or 1)):
         if start >= partition.bounds.floor:
             start, _ = next(partition.bounds.removed.covered(start, stop), (stop, stop))
         if start >= stop:
@@ -55,8 +60,12 @@ def _next_candidate(partition: Partition, subscription: Subscription, start: int
 
 
 def is_spared(partition: Partition, offset: int) -> bool:
-    """Whether a redrive has exempted the message from retention and removals in any subscription."""
-    return any(each.spared.overlaps(offset, offset + 1) for each in partition.subscriptions.values())
+    """Whether any subscription would deliver the leftover: it was redriven, or has expired only for readers."""
+    is_aged = partition.bounds.trimmed <= offset < partition.bounds.floor
+    return any(
+        each.spared.overlaps(offset, offset + 1) or (is_aged and each.first_unfinished(offset) == offset)
+        for each in partition.subscriptions.values()
+    )
 
 
 def has_dead_letter(partition: Partition, start: int, stop: int) -> bool:

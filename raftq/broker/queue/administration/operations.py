@@ -44,6 +44,7 @@ from raftq.broker.queue.commands.forward import Forward
 from raftq.broker.queue.commands.offsets import SetCursor
 from raftq.broker.queue.commands.restart import RestartPartition
 from raftq.broker.queue.commands.sweep import Sweep
+from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.consuming.delivery_lookup import FoundDelivery
 from raftq.broker.queue.consuming.fairness import apply_limits
 from raftq.broker.queue.consuming.receive_limit import return_dead_letters
@@ -111,6 +112,8 @@ def configure(state: QueueGroupState, meta: Meta, command: Configure) -> Result[
         return Applied(UnsupportedVersion("delivery limits need feature level 3; upgrade every node"))
     if refusal := _filters_unsupported(state, command):
         return Applied(refusal)
+    if not subscriptions and not may_be_bare(state.level, config):
+        return Applied(InvalidArgument(f"a partition of queue {queue} needs a subscription"))
     effects: tuple[Effect, ...] = ()
     if state.was_dropped(queue, number):
         return Applied(no_partition(queue, number))
@@ -155,6 +158,8 @@ def restart_partition(state: QueueGroupState, meta: Meta, command: RestartPartit
     queue, number, version, config, _, subscriptions = command.partition
     if refusal := _filters_unsupported(state, command.partition):
         return Applied(refusal)
+    if not subscriptions:
+        return Applied(InvalidArgument(f"a partition of queue {queue} needs a subscription"))
     transit = state.transits.get((queue, number))  # The record of a move in or out.
     is_held = (queue, number) in state.partitions or (transit and transit.phase != GONE)
     if state.was_dropped(queue, number) or is_held:
@@ -400,13 +405,18 @@ def unsubscribe(state: QueueGroupState, meta: Meta, command: Unsubscribe) -> Res
     subscription = partition.subscriptions.get(command.subscription)
     if subscription is None:
         return Applied(Unsubscribed())
-    if not has_other_subscription(partition, subscription):
+    if not has_other_subscription(partition, subscription) and not may_be_bare(state.level, partition.config):
         return Applied(last_subscription(command.queue, command.subscription))
     reason = SUBSCRIPTION_EXPIRED if command.has_expired else UNSUBSCRIBED
     if not remove_subscription(state, partition, subscription, meta.log_time, reason):
         text = f"subscription {subscription.name!r} of queue {command.queue} is being deleted"
         return Applied(Busy(f"{text}; retry to wait for that", outcome="unknown", retry_after=RETRY_SOON_SECONDS))
     return Applied(Unsubscribed(), (Ended(command.queue, command.subscription),))
+
+
+def may_be_bare(level: int, config: QueueConfig) -> bool:
+    """Whether a queue may have no subscription. A log keeps its messages for readers and later subscriptions."""
+    return config.is_log and levels.BARE_LOGS.at(level)
 
 
 def has_other_subscription(partition: Partition, subscription: Subscription) -> bool:

@@ -12,7 +12,7 @@ Rules:
    in flight. A dead letter stays, and a redrive delivers it. No later subscription gets the message.
 3. Offsets that are removed already, expired or truncated are ignored. A repeated command would otherwise discard
    a dead letter that was redriven in between. But `delete_key` ends a redriven message that is spared
-   (`Subscription.spared`), because nothing else would.
+   (`Subscription.spared`), and one that has expired only for readers, because nothing else would.
 4. A key is forgotten only if it still has the version that the leader saw. A concurrent write would otherwise
    become unreadable.
 """
@@ -44,7 +44,7 @@ _RANGE_APPLY_COST: Final = 4
 
 def ranges_max(partition: Partition) -> int:
     """The most ranges that one REMOVE_MESSAGES should have. `in_steps` also bounds their lengths."""
-    return max(_STEP_RANGES // len(partition.subscriptions), 1)
+    return max(_STEP_RANGES // (len(partition.subscriptions) or 1), 1)
 
 
 def in_steps(partition: Partition, offsets: Iterable[int]) -> Iterator[list[tuple[int, int]]]:
@@ -84,7 +84,7 @@ def remove_messages(state: QueueGroupState, meta: Meta, command: RemoveMessages)
     if command.reason == SUPERSEDED:
         # The progress of `keep_last`, whose removals have this reason.
         partition.examined_to = command.examined_to
-    ranges = _not_yet_removed(partition, command.ranges)
+    ranges = _not_yet_removed(partition, command.ranges, command.reason)
     for subscription in partition.subscriptions.values():
         _discard_waiting(state, partition, subscription, ranges, command.reason)
         if subscription.spared and command.reason == KEY_DELETED:
@@ -100,9 +100,10 @@ def remove_messages(state: QueueGroupState, meta: Meta, command: RemoveMessages)
     return Applied(Removed(messages), partition.freed)  # `freed` wakes unblocked receives.
 
 
-def _not_yet_removed(partition: Partition, ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+def _not_yet_removed(partition: Partition, ranges: Iterable[tuple[int, int]], reason: str) -> list[tuple[int, int]]:
     """The parts of a command's ranges that rule 3 leaves, disjoint and ascending."""
-    first = partition.bounds.readable_from
+    bounds = partition.bounds
+    first = bounds.skip_truncated(bounds.trimmed) if reason == KEY_DELETED else bounds.readable_from
     parts: list[tuple[int, int]] = []
     for start, stop in sorted(ranges):
         start = max(start, first)

@@ -28,13 +28,13 @@ class RetainedMessages:
     def span(self) -> range:
         partition = self._partition
         stop = partition.examined_to if partition.config.keep_last else partition.next_offset
-        return range(partition.bounds.earliest, stop)
+        return range(partition.bounds.deliverable_from, stop)
 
     @property
     def may_have_gaps(self) -> bool:
         partition = self._partition
         all_retained_from = max(partition.bounds.removed.end, partition.bounds.keep_from)
-        return bool(partition.config.keep_last) or partition.bounds.earliest < all_retained_from
+        return bool(partition.config.keep_last) or partition.bounds.deliverable_from < all_retained_from
 
     @property
     def unsplit_from(self) -> int:
@@ -45,14 +45,14 @@ class RetainedMessages:
 
     def first_from(self, start: int) -> int:
         partition = self._partition
-        return partition.first_needed(max(start, partition.bounds.earliest))
+        return partition.first_needed(max(start, partition.bounds.deliverable_from))
 
     def ranges(self, start: int, stop: int) -> list[tuple[int, int]]:
         partition = self._partition
-        start = max(start, partition.bounds.earliest)
+        start = max(start, partition.bounds.deliverable_from)
         if start >= min(stop, partition.bounds.keep_from):
             return list(partition.bounds.removed.missing(start, stop))
-        # What was sent before the queue became a log is retained only until it is settled.
+        # What is below the floor, or was sent before the queue became a log, counts only until it is settled.
         unsettled = partition.gone(start, stop).missing(start, stop)
         return [part for each in unsettled for part in partition.bounds.removed.missing(*each)]
 

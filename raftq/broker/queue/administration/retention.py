@@ -1,8 +1,7 @@
 """Tells the host which messages its storage must keep, and applies the commands that let it delete the others.
 
 RELEASE_HISTORY and RELEASE_PAST truncate the Raft log. The fields named `released` are the truncation point: an
-index for the group, and an offset for each partition. EXPIRE raises the *floor* of a queue with retain="log", the
-offset below which its messages have expired. SET_HOLD sets a mirror's retention hold.
+index for the group, and an offset for each partition. SET_HOLD sets a mirror's retention hold.
 
 Rules:
 1. Only unneeded messages are truncated, and they are never needed again: a later subscription counts them as
@@ -10,9 +9,7 @@ Rules:
 2. A truncation names the previous one, the log's hash chain at both, and each subscription's outcome totals
    for the messages in between. Outcomes below `needed_from` are final, so apply recomputes them and rejects
    any mismatch. The cost is linear in the ranges of discarded messages; the remainder was settled.
-3. Raising the floor discards the ready and delayed messages below it, and those in flight when they are
-   requeued. From feature level 3, ticks continue the work if they are too many for one command.
-   Dead letters stay, and so do redriven ones. Below feature level 9, those go when the floor rises again.
+3. A queue with retain="log" needs all messages from its *floor* on, which `trimming` raises.
 4. A partition that is moving in or out keeps all its batches. One that has left needs none, and keeps them
    for audits as if they were settled, so that its move does not end the history of the group.
    A standby keeps what its oldest saved checkpoint needs.
@@ -29,14 +26,13 @@ from typing import Final
 from raftq.base import levels
 from raftq.base.ids import Index, Micros, Offset, QueueId
 from raftq.base.ids import Partition as PartitionNumber
-from raftq.broker.queue.administration import folding, trimming
+from raftq.broker.queue.administration import folding
 from raftq.broker.queue.administration.skipped import skipped, unexplained
 from raftq.broker.queue.commands.holds import SetHold
 from raftq.broker.queue.commands.packing import OFFSET_MAX
-from raftq.broker.queue.commands.retention import Expire, OutcomeCount, ReleasedRange, ReleaseHistory
-from raftq.broker.queue.effects import Effect, Result
-from raftq.broker.queue.replies import HistoryReleased, HoldSet, LogsExpired, no_partition
-from raftq.broker.queue.state import sweeps
+from raftq.broker.queue.commands.retention import OutcomeCount, ReleasedRange, ReleaseHistory
+from raftq.broker.queue.effects import Result
+from raftq.broker.queue.replies import HistoryReleased, HoldSet, no_partition
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.transit import FENCED, GONE, TransitRecord
@@ -202,6 +198,8 @@ def _kept(state: QueueGroupState, partition: Partition) -> PartitionRetention:
         partition.arrival,
         splits_first=partition.is_opted_in or state.has(levels.FIRST_SINGLES),
         keeps_last=config.keep_last > 0,
+        floor=Offset(partition.bounds.floor),
+        trimmed=Offset(partition.bounds.trimmed),
     )
 
 
@@ -371,40 +369,3 @@ def _refused(state: QueueGroupState, found: ReleasedRange, *, passes: bool) -> I
             f"queue {queue}, partition {number}: the messages {before} to {offset} did not end as this truncation says"
         )
     return None
-
-
-def expire(state: QueueGroupState, meta: Meta, command: Expire) -> Result[LogsExpired]:
-    """Apply EXPIRE: raise the floor of each of its partitions (rule 3)."""
-    messages = 0
-    freed: list[Effect] = []
-    for bound in command.bounds:
-        partition = state.partitions.get((bound.queue, bound.partition))
-        if partition is not None:
-            messages += _expire(state, partition, bound.offset, meta.log_time)
-            freed += partition.freed
-    return Applied(LogsExpired(messages), tuple(freed))
-
-
-def _expire(state: QueueGroupState, partition: Partition, bound: int, now: int) -> int:
-    """Raise a log's floor to `bound`; return the number of messages discarded."""
-    if not partition.bounds.is_log:
-        return 0
-    floor = min(bound, partition.next_offset)
-    if floor <= partition.bounds.floor:
-        return 0
-    state.touch(partition)
-    # What still waits below the old floor was redriven, or is left to a sweep that is running.
-    start = partition.bounds.floor if state.has(levels.SPARED_REDRIVES) else 0
-    partition.bounds.raise_floor(floor)
-    messages = 0
-    for subscription in partition.subscriptions.values():
-        stop = floor
-        if state.has(levels.BACKLOGS_IN_STEPS):
-            # This is as far as one step gets. A sweep, which ticks continue, does the rest.
-            stop = trimming.step_end(partition, subscription, start, sweeps.STEP_SPANS)
-        if stop < floor:
-            subscription.start_sweep(sweeps.SweepProgress(sweeps.RAISE_FLOOR, now, floor, cursor=stop))
-            state.watch_sweeps(partition)
-        messages += trimming.discard_waiting(state, partition, subscription, start, stop)
-    partition.trim()
-    return messages

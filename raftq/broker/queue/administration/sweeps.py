@@ -218,8 +218,9 @@ class _SweepRunner:
     def _discard_below_floor(self) -> None:
         partition, subscription, progress = self._partition, self._subscription, self._progress
         start = progress.cursor
-        progress.stop = partition.bounds.floor
-        progress.cursor = trimming.step_end(partition, subscription, start, self._most)
+        if not self._state.has(levels.SPARED_BACKLOGS):  # Otherwise the command has set the end.
+            progress.stop = partition.bounds.floor
+        progress.cursor = trimming.step_end(partition, subscription, start, progress.stop, self._most)
         self._effects += partition.freed
         trimming.discard_waiting(self._state, partition, subscription, start, progress.cursor)
 

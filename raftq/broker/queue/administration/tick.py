@@ -261,7 +261,7 @@ def _wake_scheduled(state: QueueGroupState, meta: Meta, due: Deadline, most: int
     """Wake the partition's ranges that are due; returns work and effects."""
     partition = state.partitions[due.queue, due.partition]
     state.touch(partition)
-    each = len(partition.subscriptions)
+    each = len(partition.subscriptions) or 1
     # Only a queue that is ordered by key has a scan budget.
     if partition.traits.scan_budget is not None and not partition.config.is_sqs:
         ranges = _pop_due(partition, meta.log_time, messages=most * _SCATTERED_PER_WORK // each or 1)

@@ -1,16 +1,129 @@
-"""Discards the ready and delayed messages below a log's floor, a step at a time. Redriven ones are spared."""
+"""Applies EXPIRE, AGE_OUT and DISCARD_UNASKED, which enforce the retention of a queue with retain="log".
 
+The *floor* is the offset below which its messages have expired for readers and for new subscriptions.
+
+Rules:
+1. AGE_OUT, for `retain_seconds`, raises only the floor. Subscriptions keep what they have not finished, or a consumer
+   that is away would lose messages that nobody has given up.
+2. But a "default" that no receive has asked for in any partition keeps nothing, or a log that only readers use would
+   never shrink. If other groups have partitions, the leader asks them, and then proposes DISCARD_UNASKED.
+3. EXPIRE, for `retain_bytes` and trims, also raises `OffsetBounds.trimmed`. It discards the ready and delayed
+   messages below that, and those in flight when they are requeued. Below feature level 10, it serves age too.
+4. From feature level 3, ticks continue the work if the messages are too many for one command.
+5. Dead letters stay, and so do redriven ones. Below feature level 9, those go when the floor rises again.
+"""
+
+from collections.abc import Callable
 from itertools import islice
 
+from raftq.base import levels
 from raftq.base.endings import RETENTION
+from raftq.broker.queue.commands.retention import AgeOut, DiscardUnasked, Expire
+from raftq.broker.queue.effects import Effect, Result
+from raftq.broker.queue.replies import LogsExpired
+from raftq.broker.queue.state import sweeps
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
+from raftq.log.machine import Applied, Meta, RetentionBound
 
 
-def step_end(partition: Partition, subscription: Subscription, start: int, most: int) -> int:
-    """Return an end, at most the floor, that limits a step from `start` to about `most` spans of each kind."""
-    stop = subscription.reach(start, partition.bounds.floor, partition.timers.scheduled.waiting, most)
+def expire(state: QueueGroupState, meta: Meta, command: Expire) -> Result[LogsExpired]:
+    return _apply_to_each(state, meta, command.bounds, _expire)
+
+
+def age_out(state: QueueGroupState, meta: Meta, command: AgeOut) -> Result[LogsExpired]:
+    return _apply_to_each(state, meta, command.bounds, _age_out)
+
+
+def discard_unasked(state: QueueGroupState, meta: Meta, command: DiscardUnasked) -> Result[LogsExpired]:
+    return _apply_to_each(state, meta, command.bounds, _discard_unasked)
+
+
+def _apply_to_each(
+    state: QueueGroupState,
+    meta: Meta,
+    bounds: tuple[RetentionBound, ...],
+    apply: Callable[[QueueGroupState, Partition, int, int], int],
+) -> Result[LogsExpired]:
+    """Call `apply` with each partition, its bound and the time. It returns the number of messages discarded."""
+    messages = 0
+    freed: list[Effect] = []
+    for bound in bounds:
+        partition = state.partitions.get((bound.queue, bound.partition))
+        if partition is not None:
+            messages += apply(state, partition, min(bound.offset, partition.next_offset), meta.log_time)
+            freed += partition.freed
+    return Applied(LogsExpired(messages), tuple(freed))
+
+
+def _expire(state: QueueGroupState, partition: Partition, bound: int, now: int) -> int:
+    bounds = partition.bounds
+    if not bounds.is_log or bound <= bounds.trimmed:
+        return 0
+    state.touch(partition)
+    # What still waits below the old bound was redriven, or is left to a sweep that is running.
+    start = bounds.trimmed if state.has(levels.SPARED_REDRIVES) else 0
+    _raise_floor(partition, max(bound, bounds.floor), trimmed=bound)
+    messages = sum(_discard(state, partition, each, start, bound, now) for each in partition.subscriptions.values())
+    partition.trim()
+    return messages
+
+
+def _age_out(state: QueueGroupState, partition: Partition, bound: int, now: int) -> int:
+    if not partition.bounds.is_log or bound <= partition.bounds.floor:
+        return 0
+    state.touch(partition)
+    _raise_floor(partition, bound, trimmed=partition.bounds.trimmed)
+    partition.trim()
+    here = state.queues[partition.queue]
+    is_unasked = len(here) == partition.config.partitions and all(each.unasked_default for each in here)
+    return _discard_unasked(state, partition, bound, now) if is_unasked else 0
+
+
+def _discard_unasked(state: QueueGroupState, partition: Partition, bound: int, now: int) -> int:
+    default = partition.unasked_default
+    if default is None:
+        return 0
+    state.touch(partition)
+    messages = _discard(state, partition, default, partition.bounds.trimmed, min(bound, partition.bounds.floor), now)
+    partition.trim()
+    return messages
+
+
+def _raise_floor(partition: Partition, floor: int, *, trimmed: int) -> None:
+    in_flight_from = floor
+    if trimmed < floor and partition.bounds.removed:
+        for subscription in partition.subscriptions.values():
+            if subscription.first_unfinished(trimmed) < floor:
+                starts = (span.start for _, _, span in subscription.in_flight.overlapping(trimmed, floor))
+                in_flight_from = min(in_flight_from, min(starts, default=floor))
+    partition.bounds.raise_floor(floor, trimmed=trimmed, in_flight_from=in_flight_from)
+
+
+def _discard(
+    state: QueueGroupState, partition: Partition, subscription: Subscription, start: int, stop: int, now: int
+) -> int:
+    """Discard the waiting messages in [start, stop), as far as one step gets. A sweep does the rest."""
+    if state.has(levels.SPARED_BACKLOGS):
+        start = subscription.first_unfinished(start)
+        if start >= stop:
+            return 0
+        for running in subscription.sweeps:
+            if running.action == sweeps.RAISE_FLOOR and running.stage == sweeps.RUNNING:
+                running.stop = max(running.stop, stop)
+    end = stop
+    if state.has(levels.BACKLOGS_IN_STEPS):
+        end = step_end(partition, subscription, start, stop, sweeps.STEP_SPANS)
+    if end < stop:
+        subscription.start_sweep(sweeps.SweepProgress(sweeps.RAISE_FLOOR, now, stop, cursor=end))
+        state.watch_sweeps(partition)
+    return discard_waiting(state, partition, subscription, start, end)
+
+
+def step_end(partition: Partition, subscription: Subscription, start: int, stop: int, most: int) -> int:
+    """Return an end, at most `stop`, that limits a step from `start` to about `most` spans of each kind."""
+    stop = subscription.reach(start, stop, partition.timers.scheduled.waiting, most)
     stop, _ = next(islice(subscription.spared.covered(start, stop), most, None), (stop, stop))
     return stop
 

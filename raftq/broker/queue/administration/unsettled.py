@@ -116,7 +116,7 @@ def unsettled(partition: Partition, start: int, shared: SharedState) -> dict[str
 
 
 def _unreadable(partition: Partition, start: int) -> dict[str, Any]:
-    """The first dead letter or unfinished redriven message below the floor. It stays, but no reader gets it."""
+    """The first dead letter or spared message below the floor. It stays, but no reader gets it."""
     floor = partition.bounds.floor
     if floor <= start:
         return {}
@@ -127,6 +127,9 @@ def _unreadable(partition: Partition, start: int) -> dict[str, Any]:
         redriven = (part for whole in spared for part in each.finished.missing(*whole))
         for ranges in (each.dead.ranges(start, floor), redriven):
             firsts += [max(low, start) for low, _ in islice(ranges, 1)]
+        aged = each.first_unfinished(max(start, partition.bounds.trimmed))
+        if aged < floor and each is not partition.unasked_default:
+            firsts.append(aged)
     return {"unreadable": min(firsts)} if firsts else {}
 
 
@@ -166,7 +169,7 @@ def undelivered(partition: Partition, start: int) -> dict[str, Any]:
         stop = each.dead.reach(start, stop, _PAGE_RANGES)
         for gone in each.discarded_ranges.values():
             stop, _ = next(islice(gone.covered(start, stop), _PAGE_RANGES, None), (stop, stop))
-    parts = [(start, stop)]
+    parts = [(start, stop)] if subscriptions else []
     for subscription in subscriptions:
         missed = _missed(partition, subscription, start, stop)
         parts = [left for part in parts for left in missed.covered(*part)]
@@ -175,12 +178,12 @@ def undelivered(partition: Partition, start: int) -> dict[str, Any]:
     overflows = {each: each.discarded.get(OVERFLOW, 0) for each in subscriptions}
     # A filtered subscription counts only the dropped messages that it wanted.
     unfiltered = [count for each, count in overflows.items() if not each.filter]
-    dropped = min(unfiltered, default=max(overflows.values()))
+    dropped = min(unfiltered, default=max(overflows.values(), default=0))
     page = {"ranges": _page_of(parts, partition, stop), "dropped": dropped}
     if partition.has_filtered:
         unreceived = _unreceived(partition, start, stop)
         page["unreceived"] = _page_of(list(unreceived), partition, stop)
-        forgotten_below = max(each.filtered_from for each in subscriptions)
+        forgotten_below = max((each.filtered_from for each in subscriptions), default=0)
         if start < forgotten_below:
             lost = _lost(partition, start, stop)
             possible = [part for each in lost for part in unreceived.covered(*each)]

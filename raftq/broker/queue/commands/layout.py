@@ -67,6 +67,7 @@ Session commands start with:
     RENEW_SUBSCRIPTION  kind, version, two zeros | queue u32 | subscription (a name)
     EXPIRE         kind, version, two zeros | count u32 | bounds
       a bound:     queue u32 | partition u32 | offset u64
+    AGE_OUT, DISCARD_UNASKED  as EXPIRE
     CLEAN_UP       kind, version | bounds u16 | count u32 | count x (first queue u32 | last queue u32) | bounds
     DISCARD_LOST   kind, version, two zeros | count u32 | count x (queue u32 | partition u32 | start u64 | stop u64)
     REMOVE_MESSAGES  kind, version, reason u8 (0 superseded, 1 key_deleted), zero | count u32 | queue u32
@@ -149,6 +150,8 @@ SUBSCRIBE_FILTERED: Final = 72
 CANCEL_FILTERED: Final = 73
 SET_FILTER: Final = 74
 WAKE: Final = 75
+AGE_OUT: Final = 76
+DISCARD_UNASKED: Final = 77
 
 NEEDS: Final[dict[int, levels.Rule]] = {
     CLAIM: levels.USERS,
@@ -178,6 +181,8 @@ NEEDS: Final[dict[int, levels.Rule]] = {
     CANCEL_FILTERED: levels.FILTERS,
     SET_FILTER: levels.FILTER_CHANGES,
     WAKE: levels.WAKES,
+    AGE_OUT: levels.SPARED_BACKLOGS,
+    DISCARD_UNASKED: levels.SPARED_BACKLOGS,
 }
 """The feature, and so the feature level, that a kind of command needs, if not `levels.BASE`."""
 

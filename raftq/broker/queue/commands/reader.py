@@ -49,7 +49,16 @@ from raftq.broker.queue.commands.offsets import Cancel, SetCursor, mask_bytes
 from raftq.broker.queue.commands.origin import CommandSender
 from raftq.broker.queue.commands.packing import OFFSET_MAX, check_end, exactly, read_names, unpacked
 from raftq.broker.queue.commands.restart import RestartPartition
-from raftq.broker.queue.commands.retention import Expire, ReleaseHistory, read_expire, read_release_history
+from raftq.broker.queue.commands.retention import (
+    AgeOut,
+    DiscardUnasked,
+    Expire,
+    ReleaseHistory,
+    read_age_out,
+    read_discard_unasked,
+    read_expire,
+    read_release_history,
+)
 from raftq.broker.queue.commands.set_filter import SetFilter, read_filter_text, read_set_filter
 from raftq.broker.queue.commands.sweep import Sweep, read_sweep
 from raftq.broker.queue.commands.tenant import split_open_as
@@ -85,6 +94,8 @@ Command = (
     | SetMissingTarget
     | ReleaseHistory
     | Expire
+    | AgeOut
+    | DiscardUnasked
     | CleanUp
     | DiscardLost
     | removal.RemoveMessages
@@ -375,7 +386,7 @@ def _read_add_partition(header: bytes) -> core.Configure:
     except (ValueError, RecursionError) as error:
         raise ProtocolError(f"malformed ADD_PARTITION: {error}") from error
     specs = tuple(starmap(_spec, settings.items()))
-    if not specs or not all(0 <= spec.expires_us <= DELAY_MICROS_MAX for spec in specs):
+    if not all(0 <= spec.expires_us <= DELAY_MICROS_MAX for spec in specs):
         raise ProtocolError("ADD_PARTITION needs subscriptions with valid expiry times")
     command = _read_configure(header[:size] + bytes(config))
     return command._replace(subscriptions=specs)
@@ -479,6 +490,8 @@ _READERS: Final[dict[int, Callable[[bytes], Command]]] = {
     layout.FORGET_KEYS: removal.read_forget_keys,
     layout.SET_ERASURE: removal.read_set_erasure,
     layout.EXPIRE: read_expire,
+    layout.AGE_OUT: read_age_out,
+    layout.DISCARD_UNASKED: read_discard_unasked,
     layout.LEASE: leases.read_take,
     layout.SETTLE_LEASES: leases.read_settle,
     layout.COMMIT: _read_commit,

@@ -1,4 +1,4 @@
-"""RELEASE_HISTORY, RELEASE_PAST and EXPIRE: the commands that let replicas delete old messages.
+"""RELEASE_HISTORY, RELEASE_PAST, EXPIRE, AGE_OUT and DISCARD_UNASKED, which let replicas delete old messages.
 
 The leader's host proposes them without a session, and `administration.retention` applies them. The first two
 truncate the Raft log: in these stored names, "release" means truncation. RELEASE_PAST may also truncate past
@@ -61,6 +61,18 @@ class Expire(NamedTuple):
     """Ascending by queue and partition."""
 
 
+class AgeOut(NamedTuple):
+    """Expire the messages below these offsets for readers, and leave them to the subscriptions."""
+
+    bounds: tuple[RetentionBound, ...]
+
+
+class DiscardUnasked(NamedTuple):
+    """Discard the messages below these offsets in "default", unless a receive has asked for it."""
+
+    bounds: tuple[RetentionBound, ...]
+
+
 def encode_release_history(command: ReleaseHistory) -> bytes:
     names = NameTable()
     rows, outcomes = [], []
@@ -89,8 +101,20 @@ def encode_release_history(command: ReleaseHistory) -> bytes:
 
 
 def encode_expire(bounds: Iterable[RetentionBound]) -> bytes:
+    return _encode_bounds(layout.EXPIRE, bounds)
+
+
+def encode_age_out(bounds: Iterable[RetentionBound]) -> bytes:
+    return _encode_bounds(layout.AGE_OUT, bounds)
+
+
+def encode_discard_unasked(bounds: Iterable[RetentionBound]) -> bytes:
+    return _encode_bounds(layout.DISCARD_UNASKED, bounds)
+
+
+def _encode_bounds(kind: int, bounds: Iterable[RetentionBound]) -> bytes:
     rows = [packed(layout.BOUND_STRUCT, *bound) for bound in bounds]
-    return b"".join((packed(layout.EXPIRE_STRUCT, layout.EXPIRE, FORMAT_VERSION, len(rows)), *rows))
+    return b"".join((packed(layout.EXPIRE_STRUCT, kind, FORMAT_VERSION, len(rows)), *rows))
 
 
 def read_release_history(header: bytes) -> ReleaseHistory:
@@ -125,6 +149,18 @@ def read_release_history(header: bytes) -> ReleaseHistory:
 
 
 def read_expire(header: bytes) -> Expire:
+    return Expire(_read_bounds(header))
+
+
+def read_age_out(header: bytes) -> AgeOut:
+    return AgeOut(_read_bounds(header))
+
+
+def read_discard_unasked(header: bytes) -> DiscardUnasked:
+    return DiscardUnasked(_read_bounds(header))
+
+
+def _read_bounds(header: bytes) -> tuple[RetentionBound, ...]:
     _, _, count = unpacked(layout.EXPIRE_STRUCT, header)
     if len(header) != layout.EXPIRE_STRUCT.size + count * layout.BOUND_STRUCT.size:
         raise ProtocolError(f"an expiry claims {count} bounds in {len(header)} bytes")
@@ -133,7 +169,7 @@ def read_expire(header: bytes) -> Expire:
         RetentionBound(QueueId(queue), Partition(partition), Offset(offset)) for queue, partition, offset in rows
     )
     _ascending(bounds)
-    return Expire(bounds)
+    return bounds
 
 
 def _ascending(bounds: Sequence[tuple[int, int, int]]) -> None:

@@ -117,7 +117,7 @@ def step_end(partition: Partition, start: int) -> int:
     subscriptions = partition.subscriptions.values()
     stop = partition.next_offset
     start = max(start, _oldest_ready(partition))
-    most = EVICTED_SPANS // len(subscriptions) or 1
+    most = EVICTED_SPANS // (len(subscriptions) or 1) or 1
     for each in subscriptions:
         stop = each.reach(start, stop, partition.timers.scheduled.waiting, most)
     return stop

@@ -11,6 +11,7 @@ Rules:
 
 from itertools import chain
 
+from raftq.base import levels
 from raftq.broker.queue.config import BY_KEY
 from raftq.broker.queue.effects import Effect
 from raftq.broker.queue.ordering.fair import FairQueue
@@ -33,7 +34,8 @@ def apply_limits(state: QueueGroupState, partition: Partition, now: int, *, was_
         subscription.refill(now)  # At the old rates.
     adapt(partition)
     for subscription in partition.subscriptions.values():
-        if was_paused:
+        # `used` also says that a receive has asked for a log's "default".
+        if was_paused and (subscription.expires_us or not state.has(levels.SPARED_BACKLOGS)):
             subscription.used = now  # It could not have been used.
         state.watch_limits(partition, subscription)  # The `watch_` methods set timers.
         state.watch_unsorted(partition, subscription)

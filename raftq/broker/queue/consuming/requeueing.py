@@ -234,7 +234,7 @@ def _unless_ended(
 ) -> list[MessageSpan]:
     start = span.start
     stop = span.stop
-    if start < partition.bounds.floor:  # A log's retention has expired what is below.
+    if start < partition.bounds.trimmed:  # A trim or `retain_bytes` has ended what is below.
         start = partition.bounds.skip_trimmed(start, stop)
         partition.discard(subscription, span.start, start, RETENTION)
         subscription.ready_queue.end(span.start, start)

@@ -17,6 +17,7 @@ from raftq.broker.queue.moving import state_stream
 from raftq.broker.queue.moving.guests import guest_id
 from raftq.broker.queue.moving.rebase import rebase
 from raftq.broker.queue.replies import Committed
+from raftq.broker.queue.snapshots import portable
 from raftq.broker.queue.state.export import DetachedPartition
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
@@ -175,6 +176,10 @@ def install(state: QueueGroupState, transit: TransitRecord, now: int) -> tuple[E
     partition.arrival = transit.arrival  # Storage indexes batches by this count of imports.
     partition.last_move = transit.move
     partition.bounds.change_group(transit.passed)
+    if state.has(levels.SPARED_BACKLOGS):
+        portable.begin_sparing(partition)
+    if state.has(levels.BARE_LOGS):
+        portable.drop_stand_in(partition)
     if transit.replaced:
         partition.configure(*transit.replaced, sealed=False, keeps_floor=state.has(levels.LASTING_FLOORS))
         adapt(partition)  # Gives it the ready queues and limits of that configuration.

@@ -50,7 +50,8 @@ def _promote(
     state.remove_transit(transit)
     chosen = standby.at(max(generation, standby.committed))
     if chosen is None:
-        configure(state, meta, update._replace(subscriptions=tuple(standby.subscriptions)))
+        subscriptions = tuple(standby.subscriptions) or update.subscriptions
+        configure(state, meta, update._replace(subscriptions=subscriptions))
         # Storage indexes batches by `arrival`, the count of the partition's imports.
         state.partitions[key].arrival = transit.arrival + 1  # Its offsets start at 0 again.
         return (Opened(*key),)

@@ -2,6 +2,7 @@
 
 from xxhash import xxh3_64_intdigest
 
+from raftq.base.reserved_names import STAND_IN_SUBSCRIPTION
 from raftq.broker.queue.state.partition import Partition
 
 
@@ -22,6 +23,7 @@ def totals_digest(partition: Partition) -> int:
             sum(each.discarded.values()),
         )
         for name, each in sorted(partition.subscriptions.items())
+        if name != STAND_IN_SUBSCRIPTION  # Only a copy has it.
     ]
     sizes = len(partition.producers), len(partition.dedup), len(partition.cursors)
     totals = (partition.next_offset, partition.backlog.messages, partition.backlog.message_bytes, sizes)

@@ -112,6 +112,8 @@ def apply_options(
     if has_markers:
         state.apply_cost += header.count
         foreign.discard(partition, header, body, base, duplicates=dict(repeated))
+    if not partition.subscriptions:
+        _end_without_subscription(partition, [base + position for position, _ in repeated], stale)
     effects: dict[Effect, None] = {}
     for subscription in partition.subscriptions.values():
         for position, _ in repeated:
@@ -131,6 +133,14 @@ def apply_options(
         for start, stop in list(subscription.finished.missing(base, end)):
             partition.enqueue(subscription, start, stop)
     return repeated, (*available, *effects)
+
+
+def _end_without_subscription(partition: Partition, duplicates: list[int], stale: Iterable[tuple[int, int]]) -> None:
+    """Keep the records that subscriptions would, for readers and for later subscriptions."""
+    for offset in duplicates:
+        partition.origins.annulled[REPEATED].include(offset, offset + 1)
+    for part in stale:
+        partition.bounds.annul(*part)
 
 
 def _stale(

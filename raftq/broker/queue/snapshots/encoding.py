@@ -31,7 +31,7 @@ from raftq.broker.queue.commands.forward import DeadLetterShipment
 from raftq.broker.queue.config import QueueConfig, shared_config
 from raftq.broker.queue.ordering.fair import FairQueue
 from raftq.broker.queue.replies import decode_stored, encode_stored
-from raftq.broker.queue.snapshots import extensions, legacy
+from raftq.broker.queue.snapshots import extensions, legacy, portable
 from raftq.broker.queue.snapshots.chunks import FRAME, CapturedItem, read_item
 from raftq.broker.queue.snapshots.reader import SliceReader
 from raftq.broker.queue.state import empties
@@ -98,7 +98,7 @@ def tail(items: int) -> bytes:
 def capture(item: StateItem, level: int) -> CapturedItem:
     """Freeze the item as it is now, in the format of this feature level."""
     if isinstance(item, Partition):
-        return CapturedItem(_PARTITION, _partition(item, extensions.PARTITION), level)
+        return CapturedItem(_PARTITION, _partition(item, is_exported=False), level)
     if isinstance(item, Session):
         return CapturedItem(_SESSION, _session(item), level)
     if isinstance(item, TransitRecord):
@@ -148,7 +148,9 @@ def _session(session: Session) -> list[Any]:
     return [*numbers, replies, *extensions.encode(extensions.SESSION, session)]
 
 
-def _partition(partition: Partition, added: dict[str, extensions.SnapshotField]) -> list[Any]:
+def _partition(partition: Partition, *, is_exported: bool) -> list[Any]:
+    added = extensions.EXPORTED_PARTITION if is_exported else extensions.PARTITION
+    subscriptions = portable.exported_subscriptions(partition) if is_exported else partition.subscriptions.values()
     return [
         partition.queue,
         partition.number,
@@ -170,7 +172,7 @@ def _partition(partition: Partition, added: dict[str, extensions.SnapshotField])
         partition.dedup.encoded(),
         list(partition.cursors.items()),
         partition.producers.encoded(),
-        [_subscription(subscription) for subscription in partition.subscriptions.values()],
+        [_subscription(subscription) for subscription in subscriptions],
         *extensions.encode(added, partition),
     ]
 
@@ -200,7 +202,7 @@ def _subscription(subscription: Subscription) -> list[Any]:
 def export_values(export: DetachedPartition, *, is_external: bool = False) -> list[Any]:
     # A partition that is frozen for a move, with the proxy sessions (guests) that move along.
     partition, guests, holders, next_delivery, lease_key, deleted, *times = export
-    values = _partition(partition, extensions.EXPORTED_PARTITION)
+    values = _partition(partition, is_exported=True)
     if is_external:
         # Another cluster may run the last release, and replaces the configuration with that of its own queue.
         values[_CONFIG] = last_release.without_newer_options(values[_CONFIG])

@@ -125,6 +125,7 @@ EXPORTED_PARTITION: Final[dict[str, SnapshotField]] = {
 }
 
 PARTITION: Final = EXPORTED_PARTITION | {
+    "aged": attribute("bounds.aged"),
     "passed": attribute("bounds.passed"),
     "audit_from": attribute("bounds.audit_from"),
     "delivered_time": attribute("traits.delivered_time"),
@@ -132,7 +133,10 @@ PARTITION: Final = EXPORTED_PARTITION | {
     "fold_from": _of_folding("fold_from"),
     "refold_from": _of_folding("refold_from"),
 }
-"""The fields beyond `EXPORTED_PARTITION` refer to one group's log, so they do not move with the partition."""
+"""The fields beyond `EXPORTED_PARTITION` do not move with the partition.
+
+They refer to one group's log, except "aged", which an import derives (`portable`).
+"""
 
 TRANSIT: Final = {
     "passed": attribute("passed"),

@@ -83,8 +83,9 @@ class Backlog:
 
         Returns whether the record of message sizes is due to be coarsened (`Partition.thin`).
         """
-        self.messages += sum(counts)
-        self.message_bytes += sum(sizes)
+        if self._subscriptions:
+            self.messages += sum(counts)
+            self.message_bytes += sum(sizes)
         return self._sizes.extend(counts, sizes)
 
     def finish(self, subscription: Subscription, start: int, stop: int) -> None:

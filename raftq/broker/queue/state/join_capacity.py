@@ -60,6 +60,8 @@ def _dead_letters(partition: Partition, start: int, stop: int, most: int) -> tup
 def _finished_in_log(partition: Partition, start: int, most: int) -> tuple[int, int]:
     """Return a bound on the receivable messages and bytes from `start` on that every subscription has finished."""
     end = partition.next_offset
+    if not partition.subscriptions:
+        return partition.bounds.unremoved_from(start)
     slowest = max(partition.subscriptions.values(), key=lambda each: _unfinished(each, start, end))
     annulled = partition.bounds.annulled.count_between(start, end)
     messages = end - start - _unfinished(slowest, start, end) - annulled

@@ -10,6 +10,7 @@ once it is acknowledged, discarded or dead. "A log" here is a queue with retain=
        remain        audits, mirrors   unfinished or dead    unless removed
 
 In a log, `keep_from` is the higher of `log_start` and `floor`. In any other queue it is `end`.
+Subscriptions keep their unfinished messages below the floor too, down to `trimmed`.
 
 Two more boundaries say where the bodies are, and move independently of those above. The Raft log can be
 truncated past messages that are still needed, which each replica first copies to "kept files" beside it:
@@ -42,6 +43,7 @@ class OffsetBounds:
 
     __slots__ = (
         "_sizes",
+        "aged",
         "annulled",
         "audit_from",
         "deleted_in_use",
@@ -68,6 +70,8 @@ class OffsetBounds:
         """The offset at which retain="log" took effect; None if the partition is not a log."""
         self.floor = 0
         """Retention has expired the messages below this offset. Below feature level 9, `end_log` resets it."""
+        self.aged = 0
+        """How many offsets just below the floor have expired only for readers, by their age. See `trimmed`."""
         self.passed = 0
         """A RELEASE_PAST has taken the messages below this offset out of this group's Raft log."""
         self.audit_from = 0
@@ -95,6 +99,8 @@ class OffsetBounds:
         """Describe each invariant that does not hold. Between two commands, all of them must."""
         if not self.released <= self.needed_from <= self.keep_from <= self.end:
             yield "released, needed_from, keep_from and end are out of order"
+        if not 0 <= self.aged <= self.floor:
+            yield "trimmed and floor are out of order"
         if self.passed > self.end:
             yield "passed and end are out of order"
         for ranges in self.annulled, self.lost, self.folded, self.removed, self.deleted_in_use:
@@ -132,6 +138,16 @@ class OffsetBounds:
     def earliest(self) -> int:
         """The lowest offset at which a new subscription can start."""
         return max(self.floor, self.needed_from)
+
+    @property
+    def trimmed(self) -> int:
+        """Subscriptions lose the messages below this offset. Below feature level 10, it is the floor."""
+        return self.floor - self.aged
+
+    @property
+    def deliverable_from(self) -> int:
+        """The lowest offset that a subscription may still have, apart from dead letters and redriven messages."""
+        return max(self.trimmed, self.needed_from)
 
     @property
     def readable_from(self) -> int:
@@ -180,8 +196,8 @@ class OffsetBounds:
         return min(self.released, stop)
 
     def skip_trimmed(self, start: int, stop: int) -> int:
-        """The first offset of [start, stop) that a log's retention has not expired, or else `stop`."""
-        return start if start >= self.floor else min(stop, self.floor)
+        """The first offset of [start, stop) that is not below `trimmed`, or else `stop`."""
+        return min(stop, max(start, self.trimmed))
 
     # Questions about the sets.
 
@@ -259,12 +275,19 @@ class OffsetBounds:
             self.floor = 0
         self.removed_bytes = 0
 
-    def raise_floor(self, floor: int) -> None:
-        """Expire a log's messages below `floor`. The caller discards those that wait."""
+    def raise_floor(self, floor: int, *, trimmed: int, in_flight_from: int) -> None:
+        """Expire a log's messages below `floor`. The caller discards those that wait below `trimmed`.
+
+        From `in_flight_from` on, a requeue still needs to know which messages are removed.
+        """
         self.removed_bytes -= self._removed_bytes_in(0, floor)
         self.floor = floor
+        self.spare_from(trimmed)
         # Behind an old dead letter nothing is truncated, so these records would otherwise pile up.
-        self.removed.forget_below(min(floor, self.audit_from))
+        self.removed.forget_below(min(floor, self.audit_from, in_flight_from))
+
+    def spare_from(self, trimmed: int) -> None:
+        self.aged = self.floor - trimmed
 
     def raise_needed_from(self, lowest: int) -> bool:
         """Note the lowest offset that a subscription needs; return whether `needed_from` rose."""

@@ -20,7 +20,7 @@ from raftq.base.batch import CODECS
 from raftq.base.endings import KEY_DELETED, SETTLED_BEFORE, SUPERSEDED
 from raftq.base.ids import Partition as PartitionNumber
 from raftq.base.ids import QueueId
-from raftq.broker.queue.config import BY_KEY, BY_TIME, REJECT, QueueConfig
+from raftq.broker.queue.config import BY_KEY, BY_TIME, DEFAULT_SUBSCRIPTION, REJECT, QueueConfig
 from raftq.broker.queue.delivery_limits import limits_of
 from raftq.broker.queue.effects import Available
 from raftq.broker.queue.journal import REMOVED, WAITING, MessageChange
@@ -280,6 +280,12 @@ class Partition:
         return self.bounds.has_lasting_floor or any(each.spared for each in self.subscriptions.values())
 
     @property
+    def unasked_default(self) -> Subscription | None:
+        """The subscription "default", if this partition has no record that a receive has asked for it."""
+        default = self.subscriptions.get(DEFAULT_SUBSCRIPTION)
+        return None if default is None or default.used else default
+
+    @property
     def next_offset(self) -> int:
         return self.sizes.end_offset
 
@@ -342,7 +348,13 @@ class Partition:
             self.bounds.begin_log()
         elif not config.is_log and self.bounds.is_log:
             self.bounds.end_log(keeps_floor=keeps_floor)
+            self._keep_a_subscription()
             self.trim()
+
+    def _keep_a_subscription(self) -> None:
+        """Only a log may have none. Any other queue would confirm its sends, and then drop them."""
+        if not self.subscriptions and not self.config.is_log:
+            self.begin(Subscription(self.queue, DEFAULT_SUBSCRIPTION, self.next_offset), sorts_later=False)
 
     def annul(self, start: int, stop: int) -> None:
         """Prevent these messages from being delivered again, even to a later subscription or after a past redrive."""
@@ -562,6 +574,7 @@ class Partition:
             self.filters.note_deleted(subscription.name)
         self.record("unsubscribed", subscription, 0, 0)
         self._note_subscriptions()
+        self._keep_a_subscription()
         self.trim()
 
     def rename(self, queue: QueueId) -> None:

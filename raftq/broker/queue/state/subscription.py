@@ -99,7 +99,10 @@ class Subscription:
         self.filtered_from = 0
         """Below this offset, filtered messages can no longer be told from settled ones."""
         self.used = 0
-        """The log time of the last delivery or renewal, or of its creation."""
+        """The log time of the last delivery or renewal, or of its creation if it can expire; else 0.
+
+        The first receive from a log's "default" renews it, so that one in vain leaves a record too.
+        """
         self.check_at = 0
         """The log time of the next idle check; 0 is never. From feature level 5, leaders check instead."""
         self.delayed = empties.RETRIES if shares else Retries()
@@ -254,6 +257,10 @@ class Subscription:
         if not self.is_running(progress.action):
             self.sweeps.append(progress)
             self.sweep_at = self.sweep_at or progress.started + 1
+
+    def first_unfinished(self, start: int) -> int:
+        """The lowest offset from `start` on that is ready, delayed or in flight, or has yet to be published."""
+        return self.finished.first_missing(max(start, self.start))
 
     def lowest_needed(self) -> int:
         """The lowest offset that is neither settled nor discarded."""

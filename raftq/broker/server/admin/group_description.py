@@ -133,7 +133,7 @@ class GroupDescription:
             row = rows[partition.number]
             if partition.config.is_log:
                 name = call.context.metadata.name_of(partition.queue) or ""
-                row["log"] = log_status(partition, name)
+                row["log"] = log_status(partition, name, call.machine.level)
             if partition.filters.unmatched:
                 row["unmatched"] = partition.filters.unmatched
             if partition.config.overflow == DROP_OLDEST:

@@ -50,8 +50,8 @@ async def _trim(call: ServerCall, fields: ops.Trim) -> ops.Empty:
     # This refuses a standby copy.
     check_in_service(call.context.metadata, call.group, call.partition[0])
     expected = [] if fields["force"] else await _expected_cursors(call, name)
-    # The floor is the lowest retained offset. Check it again: EXPIRE does nothing once the partition moves.
-    while (log := _hosted_log(call, name)).bounds.floor < before:
+    # Check it again: EXPIRE does nothing once the partition moves.
+    while (log := _hosted_log(call, name)).bounds.trimmed < before:
         if before > log.next_offset:
             raise OffsetOutOfRange(f"cannot trim {where} before {before}: its next offset is {log.next_offset}")
         # `behind` describes the cursors, subscriptions and mirrors that still need such a message.

@@ -174,6 +174,8 @@ def reasons(state: SubscriptionSituation) -> Iterator[QueueReason]:
         if state.status.get("failed_spans", 0) >= MAX_FAILED_SPANS:
             yield _too_many_failed(_SubscriptionTotals(state, state.status))
         yield from _with_log(state, _moving_or_not(state, _SubscriptionTotals(state, state.status)))
+    elif state.log is not None and not (state.leaderless or state.fenced):
+        yield _log(state, state.log, ". It has no subscription, and readers need none")
     yield from map(_slow, state.slow)
     yield from (_damaged(each) for each in state.damages if each.is_led_elsewhere)
 
@@ -192,16 +194,21 @@ def _with_log(state: SubscriptionSituation, found: Iterable[QueueReason]) -> Ite
             yield reason
     if log is None or not (log.cursors or is_only_read):
         return
+    remark = ""
+    if is_only_read:
+        remark = ". The subscription 'default' has never received, and readers do not need it"
+        if state.config.max_messages or state.config.max_bytes:
+            remark += ", but its backlog counts toward max_messages and max_bytes"
+    yield _log(state, log, remark)
+
+
+def _log(state: SubscriptionSituation, log: LogRetention, remark: str) -> QueueReason:
     text = f"{_messages(log.retained_messages)} retained in this log ({log.retained_bytes} bytes)"
     if state.leaderless:
         text += ", not counting its unavailable partitions"
     for name, lag in list(log.cursors.items())[:_NAMED_MAX]:
         text += f"; cursor {name!r} is {f'{lag} behind' if lag else 'at the end'}"
-    if is_only_read:
-        text += ". The subscription 'default' has never received, and readers do not need it"
-        if state.config.max_messages or state.config.max_bytes:
-            text += ", but its backlog counts toward max_messages and max_bytes"
-    yield QueueReason("log", text, log._asdict())
+    return QueueReason("log", text + remark, log._asdict())
 
 
 def _slow(slow: ops.Slow) -> QueueReason:

@@ -56,7 +56,7 @@ async def _end_delays(call: ServerCall, name: str, offsets: list[int], wanted_co
         for offset, each in standings_at(partition, subscription, offsets).items()
         if each.delivery_count == wanted_count and _state(call.group, partition, each) == DELAYED
     ]
-    together = _WOKEN_TOGETHER // len(partition.subscriptions)
+    together = _WOKEN_TOGETHER // (len(partition.subscriptions) or 1)
     for start in range(0, len(chosen), together):
         ranges = tuple(union(chosen[start : start + together]))
         command = Wake(partition.queue, partition.number, name, wanted_count, ranges)

@@ -30,6 +30,7 @@ from raftq.broker.server.admin.reasons import (
     restoring,
     standby,
 )
+from raftq.broker.server.admin.retention_reasons import retention_reasons
 from raftq.broker.server.admin.subscription_status import joined_by_name
 from raftq.broker.server.admin.topic_reasons import fullest
 from raftq.broker.server.context import NodeContext
@@ -67,10 +68,15 @@ class WhyOperation:
             situation = collector.situation(name, list(zip(parts, replies, strict=True)))
             consumers = list(situation.consumers)
             found = list(reasons(situation._replace(log=await _log(call, queue, replies))))
+            found += retention_reasons(situation.config, _log_statuses(replies))
         return {
             "reasons": [{"code": code, "text": text, "facts": facts} for code, text, facts in found],
             "consumers": consumers,
         }
+
+
+def _log_statuses(replies: list[Reply]) -> list[ops.LogStatus]:
+    return [row["log"] for reply in replies if isinstance(reply, dict) for row in reply["partitions"] if "log" in row]
 
 
 def _failures(parts: Iterable[ops.GroupPart]) -> RecentFailures:

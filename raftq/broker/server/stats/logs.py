@@ -6,22 +6,54 @@ queue's status and metrics use these figures, and so does a trim, which must not
 
 from collections.abc import Iterable
 
-from raftq.base.endings import REMOVALS, RETENTION
+from raftq.base import levels
+from raftq.base.endings import FILTERED, RETENTION
 from raftq.base.reserved_names import is_internal_cursor
 from raftq.base.wire import operations as ops
 from raftq.base.wire.cursors import cursor_lag
-from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
-from raftq.broker.queue.ordering.ready_queue import FifoQueue
 from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.state.subscription import Subscription
+from raftq.broker.queue.structures.ranges import RangeSet
 
 
-def log_status(partition: Partition, queue: str) -> ops.LogStatus:
+def log_status(partition: Partition, queue: str, level: int) -> ops.LogStatus:
     lowest_cursor = min(_reader_cursors(partition, queue).values(), default=None)
-    return {
+    status: ops.LogStatus = {
         "retained_bytes": partition.bounds.bytes_from(partition.bounds.earliest),
         "cursor_lag": None if lowest_cursor is None else _lag(partition, lowest_cursor),
-        "default_is_unused": _default_is_unused(partition),
+        "default_is_unused": partition.unasked_default is not None,
     }
+    subscriptions = [each for each in partition.subscriptions.values() if each is not partition.unasked_default]
+    if held := {each.name: count for each in subscriptions if (count := _beyond_retention(partition, each))}:
+        status["beyond_retention"] = held
+    if losing := [each.name for each in subscriptions if _is_losing(partition, each, level)]:
+        status["losing"] = losing
+    return status
+
+
+def _beyond_retention(partition: Partition, subscription: Subscription) -> int:
+    """The number of its unfinished messages that are older than `retain_seconds`."""
+    first = subscription.first_unfinished(0)
+    floor = partition.bounds.floor
+    if first >= floor or not partition.config.retain_seconds_us:
+        return 0
+    return floor - first - subscription.finished.count_between(first, floor)
+
+
+def _is_losing(partition: Partition, subscription: Subscription, level: int) -> bool:
+    """Whether the log's limits have taken messages from the subscription, and it has consumed none since."""
+    config = partition.config
+    bounds = partition.bounds
+    is_limited = config.retain_bytes or (config.retain_seconds_us and not levels.SPARED_BACKLOGS.at(level))
+    if not is_limited or not subscription.discarded.get(RETENTION):
+        return False
+    filtered = subscription.discarded_ranges.get(FILTERED, RangeSet())
+    if filtered.first_missing(bounds.trimmed) < subscription.first_unfinished(bounds.trimmed):
+        return False
+    if lost := subscription.discarded_ranges.get(RETENTION):
+        return filtered.first_missing(lost.end) >= bounds.trimmed
+    # Truncation has left only the total, and may have taken acknowledged messages since.
+    return bounds.released >= bounds.trimmed and bool(subscription.unfinished or not subscription.settled)
 
 
 def unexamined(partition: Partition) -> int:
@@ -58,32 +90,13 @@ def needing(partition: Partition, queue: str, before: int, expected: Iterable[st
     positions = [("cursor", name, offset) for name, offset in cursors.items()]
     positions += [("cursor", name, 0) for name in expected if name not in partition.cursors]
     positions += [
-        ("subscription", name, each.finished.first_missing(max(each.start, partition.bounds.earliest)))
+        ("subscription", name, each.first_unfinished(partition.bounds.deliverable_from))
         for name, each in partition.subscriptions.items()
-        if name != DEFAULT_SUBSCRIPTION or not _default_is_unused(partition, may_scan=True)
+        if each is not partition.unasked_default
     ]
     positions += [("mirror", name, offset) for name, (offset, _) in partition.holds.items()]
     return [
         f"{kind} {name!r} is at offset {offset}"
         for kind, name, offset in positions
-        if max(offset, partition.bounds.readable_from) < before
+        if offset < before and (kind == "subscription" or partition.bounds.readable_from < before)
     ]
-
-
-def _default_is_unused(partition: Partition, *, may_scan: bool = False) -> bool:
-    found = partition.subscriptions.get(DEFAULT_SUBSCRIPTION)
-    if found is None or found.settled or found.in_flight_messages:
-        return False
-    if not found.used:
-        return True
-    # Resuming a queue sets `used` too, so it counts only if a delivery may have failed.
-    if found.failed_spans or found.discarded.keys() - {RETENTION, *REMOVALS}:
-        return False
-    ready = found.ready_queue
-    if type(ready) is FifoQueue:
-        if not (ready.waiting and partition.bounds.removed):
-            return not ready.waiting
-        # A removal splits the new messages into spans, which wait among those that were tried.
-        if not may_scan:
-            return not ready.waiting.first().delivery_count  # Deliveries begin with this span.
-    return may_scan and not any(ready.tried())

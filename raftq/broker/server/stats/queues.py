@@ -52,7 +52,7 @@ class SubscriptionSample(Struct, gc=False):
     limit: str = ""
     """Why ready messages wait in some partition: "paused", the name of a delivery limit, or ""."""
     is_unused: bool = False
-    """It is the "default" of a queue with `retain="log"`, has never received, and has no consumer."""
+    """It is the "default" of a queue with `retain="log"`, was never asked for, and has no consumer."""
     retrying: int = 0
     repeating: int = 0
     died: int = 0
@@ -60,6 +60,8 @@ class SubscriptionSample(Struct, gc=False):
     is_failing: bool = False
     """Set only in the sum over a whole queue."""
     filter: str = ""
+    beyond_retention: int = 0
+    is_losing: bool = False
 
     def add(self, other: "SubscriptionSample") -> None:
         self.ready += other.ready
@@ -81,6 +83,8 @@ class SubscriptionSample(Struct, gc=False):
         self.repeating += other.repeating
         self.died += other.died
         self.filter = self.filter or other.filter
+        self.beyond_retention += other.beyond_retention
+        self.is_losing |= other.is_losing
 
 
 class QueueSample(Struct):
@@ -164,15 +168,14 @@ def sample_queue(
             total.unmatched += unmatched
             if group.raft.log_time() - partition.filters.unmatched_at >= UNMATCHED_QUIET_MICROS:
                 total.old_unmatched += unmatched
-        publish_rate, is_unused = 0.0, False
-        if partition.config.is_log:
-            log = log_status(partition, queue_name)
+        publish_rate = 0.0
+        log = log_status(partition, queue_name, machine.level) if partition.config.is_log else None
+        if log is not None:
             total.log_partitions += 1
             total.retained_messages += partition.next_offset - partition.bounds.earliest
             total.retained_messages -= partition.bounds.removed_messages
             total.retained_bytes += log["retained_bytes"]
             total.cursor_lag += log["cursor_lag"] or 0
-            is_unused = log["default_is_unused"]
         if partition.versions is not None:  # With `index_keys`: each key hash's last offset.
             total.indexed_partitions += 1
             total.keys += len(partition.versions)
@@ -180,7 +183,10 @@ def sample_queue(
             total.keep_last_lag += unexamined(partition)
         for name, subscription in partition.subscriptions.items():
             sample = SubscriptionSample(*backlog.counts(subscription))
-            sample.is_unused = is_unused and name == DEFAULT_SUBSCRIPTION
+            if log is not None:
+                sample.is_unused = log["default_is_unused"] and name == DEFAULT_SUBSCRIPTION
+                sample.beyond_retention = log.get("beyond_retention", {}).get(name, 0)
+                sample.is_losing = name in log.get("losing", ())
             sample.filter = subscription.filter
             sample.failed_spans = subscription.failed_spans
             sample.deliverable = subscription.deliverable
@@ -196,6 +202,8 @@ def sample_queue(
                 found = rates.rates(queue, partition.number, name)
                 publish_rate, sample.deliver_rate, sample.settle_rate = found
             total.add_subscription(name, sample)
+        if rates is not None and not partition.subscriptions:
+            publish_rate = rates.rates(queue, partition.number, "").published
         total.publish_rate += publish_rate
     for name, sample in total.subscriptions.items():
         sample.consumers = busy_clients(partitions, name, activity) if sample.in_flight else 0

@@ -6,6 +6,7 @@ no copy is deleted until all are pending. One rule therefore finishes any interr
 partition has a copy, keep them, and otherwise delete the pending ones. See decision 0031.
 
     upkeep          what a group's leader does for receivers and on its own: use, expiry and recovery
+    unasked         decides whether a log's "default" keeps messages beyond `retain_seconds`
     coordinator     runs a change, on the leader of the queue's first partition
     existing        recognizes a complete subscription while a group is down
     backlog         refuses to delete one that has messages, unless that is forced

@@ -17,20 +17,21 @@ Rules:
 3. The marker is committed before a copy is created, and removed only after it is deleted. An
    interrupted step can therefore leave a marker without a copy, but never a copy that looks confirmed.
 4. No deletion begins unless a confirmed subscription remains. Two deletions could otherwise each count
-   on the other's subscription, and the state machine would refuse one of them halfway.
+   on the other's subscription, and the state machine would refuse one of them halfway. A log needs none.
 5. A pending copy counts as "deleting" from the first message that its deletion has discarded. A recovery would
    otherwise confirm a subscription that has lost its backlog.
 """
 
 from collections.abc import Callable, Iterable, Sequence
 
+from raftq.base import levels
 from raftq.base.endings import SUBSCRIPTION_EXPIRED, UNSUBSCRIBED
 from raftq.base.filters.revisions import newest
 from raftq.base.ids import GroupId, QueueId
 from raftq.base.limits import MAX_CURSORS
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.base.wire import operations as ops
-from raftq.broker.queue.administration.operations import last_subscription
+from raftq.broker.queue.administration.operations import last_subscription, may_be_bare
 from raftq.broker.queue.commands import SESSIONLESS, encode_subscribe, encode_unsubscribe
 from raftq.broker.queue.commands.offsets import encode_set_cursor
 from raftq.broker.queue.state import sweeps
@@ -69,6 +70,8 @@ class SubscriptionCopies:
         has_filter = any(subscription.filter for subscription in subscriptions)
         if has_filter or any(partition.filters.was_filtered(name) for partition in partitions):
             report["was_filtered"] = True
+        if levels.SPARED_BACKLOGS.at(call.machine.level) and any(each.used for each in subscriptions):
+            report["is_asked_for"] = True
         return report
 
     @serves(ops.STEP_SUBSCRIPTION)
@@ -83,7 +86,7 @@ class SubscriptionCopies:
             expected = [SubscriptionCopy(*row) for row in fields["copies"]]
             if [_copy(partition, name) for partition in partitions] != expected:  # Rule 1.
                 raise _changing(queue, name)
-            if action == "mark" and any(_must_stay(partition, name) for partition in partitions):
+            if action == "mark" and any(_must_stay(call.machine.level, partition, name) for partition in partitions):
                 raise last_subscription(queue, name)
             leaves_copies_pending = action in {"mark", "create"}
             if leaves_copies_pending:
@@ -162,8 +165,10 @@ def _can_mark(partition: Partition, name: str) -> bool:
     return len(partition.cursors) < MAX_CURSORS or token_of(partition, name) != 0
 
 
-def _must_stay(partition: Partition, name: str) -> bool:
+def _must_stay(level: int, partition: Partition, name: str) -> bool:
     """Return whether rule 4 forbids marking this copy."""
+    if may_be_bare(level, partition.config):
+        return False
     if token_of(partition, name):
         # Marking a pending copy only changes its token, which every recovery has to do.
         return False

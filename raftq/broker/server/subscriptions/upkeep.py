@@ -30,7 +30,9 @@ from raftq.base.limits import SECOND
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WIRE_ERRORS, WireError
+from raftq.broker.queue.administration.operations import may_be_bare
 from raftq.broker.queue.commands.core import encode_renew_subscription
+from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.server.context import NodeContext, machine_of
@@ -56,8 +58,9 @@ _RECOVERY_MICROS: Final = 2 * SECOND
 _SCANNED_PER_TICK: Final = 500
 """A new leader looks at this many queues in each tick, so that thousands do not stall the node."""
 
-Work = ops.SubscriptionGoal | Literal["renew", "tidy"]
-"""A change with this goal, a record of use, or the removal of markers that have no copy."""
+Work = ops.SubscriptionGoal | Literal["renew", "ask", "tidy"]
+"""A change with this goal, a record of use, the first such record for a log's "default" (`unasked.py`),
+or the removal of markers that have no copy."""
 Done = Callable[[RaftqError | None], object]
 
 
@@ -155,6 +158,8 @@ class SubscriptionUpkeep:
                 work = "recover"  # Rule 3.
             elif subscription.expires_us and work is None:
                 work = "renew"
+            elif not subscription.used and work is None and name == DEFAULT_SUBSCRIPTION and partition.bounds.is_log:
+                work = "ask"
         if work == "renew":
             is_record_due = self._note_poll(group, queue, name)
             if not is_record_due:
@@ -216,7 +221,7 @@ class SubscriptionUpkeep:
             numbers: list[int] = [partition.number for partition in partitions]
             request = ops.DROP_MARKERS(group=group.group, queue=queue, partitions=numbers)
             return self._calls.gather([request])
-        if work == "renew":
+        if work in ("renew", "ask"):
             header = encode_renew_subscription(queue, name)
             return self._calls.gather([ops.GROUP_PROPOSE(group=group.group, header=header)])
         spec = SubscriptionSpec(name)
@@ -366,8 +371,9 @@ class SubscriptionUpkeep:
             return min(now + use.interval // _LOOKS_PER_INTERVAL, use.renew_at)
         if now >= max(use.idle_at, use.retry_at):
             use.retry_at = now + max(use.interval, SECOND)
-            # A queue's last subscription cannot be deleted, because its messages would be nobody's.
-            if all(len(partition.subscriptions) > 1 for partition in copies):
+            # Only a log may lose its last subscription. Any other queue's messages would be nobody's.
+            level = machine_of(group).level
+            if all(len(each.subscriptions) > 1 or may_be_bare(level, each.config) for each in copies):
                 self.start("expire", group, queue, name)
         return max(use.idle_at, use.retry_at)
 

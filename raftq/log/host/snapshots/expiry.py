@@ -12,6 +12,7 @@ Rules:
 3. Measuring the retained bytes (`log/storage/retained_size.py`) reads batches. No round waits for that, or a large
    log would delay all expiry by age.
 4. A measurement is dropped if its partition changes groups or options, or it could enforce an old limit.
+5. Age and size have separate commands, because only age spares the messages that a subscription has not finished.
 """
 
 from collections.abc import Iterator
@@ -23,7 +24,7 @@ from raftq.base.limits import KIB
 from raftq.base.observability.logs import logger
 from raftq.errors import RaftqError
 from raftq.log.host.history import log_time
-from raftq.log.host.snapshots.proposer import RetentionProposer
+from raftq.log.host.snapshots.proposer import Purpose, RetentionProposer
 from raftq.log.host.view import ReplicaView
 from raftq.log.machine import PartitionRetention, Retaining, RetentionBound
 from raftq.log.storage.retained_size import Measurable, RetainedSize, RetainedView
@@ -74,27 +75,30 @@ class LogQueueExpiry:
     def _round_steps(self) -> Iterator[bool]:
         """Yield True after each step but the last."""
         self._sizes = {key: size for key, size in self._sizes.items() if self._is_valid(key)}
-        floors: list[RetentionBound] = []
+        by_age: list[RetentionBound] = []
+        by_size: list[RetentionBound] = []
         for visited, needs in enumerate(self._machine.expiring(), 1):
             floor = _floor_by_age(self._group, needs)
-            by_size = _floor_by_stored_bytes(self._group, needs)
-            if by_size > floor and not self._measures(needs, by_size):
-                floor = by_size
-            if floor > needs.needed_from:
-                floors.append(RetentionBound(needs.queue, needs.partition, floor))
+            if floor > max(needs.needed_from, needs.floor):
+                by_age.append(RetentionBound(needs.queue, needs.partition, floor))
+            floor = _floor_by_stored_bytes(self._group, needs)
+            if floor > max(needs.needed_from, needs.trimmed) and not self._measures(needs, floor):
+                by_size.append(RetentionBound(needs.queue, needs.partition, floor))
             if visited % _PARTITIONS_PER_STEP == 0:
-                self._propose(floors)
-                floors = []
+                self._propose(by_age, "expire")
+                self._propose(by_size, "expire by stored size")
+                by_age, by_size = [], []
                 yield True
-                while self._proposer.is_in_flight("expire"):
+                while self._proposer.is_in_flight("expire") or self._proposer.is_in_flight("expire by stored size"):
                     yield True
-        self._propose(floors)
+        self._propose(by_age, "expire")
+        self._propose(by_size, "expire by stored size")
 
-    def _propose(self, floors: list[RetentionBound]) -> None:
+    def _propose(self, floors: list[RetentionBound], what: Purpose) -> None:
         # While an earlier round's command is in flight, these floors are dropped, so that commands do not
         # pile up in a group that cannot commit. The next round finds them again.
-        if floors and not self._proposer.is_in_flight("expire"):
-            self._proposer.propose(self._machine.expire_command(tuple(floors)), "expire")
+        if floors and not self._proposer.is_in_flight(what):
+            self._proposer.propose(self._machine.expire_command(tuple(floors), is_by_age=what == "expire"), what)
 
     # --- Measuring retained bytes -------------------------------------------------------------
 

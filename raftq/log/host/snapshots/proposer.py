@@ -12,7 +12,7 @@ from raftq.log.host.view import ReplicaView
 
 _log = logger("raftq.host")
 
-Purpose = Literal["release", "expire", "expire by size"]
+Purpose = Literal["release", "expire", "expire by size", "expire by stored size"]
 """What a command is for, as the log message spells it: "release" is a truncation."""
 
 

@@ -1,0 +1,74 @@
+"""Expresses an exported partition in the terms of feature level 9, and recovers the rest when it arrives at level 10.
+
+A copy must load at both levels, so it has no field of level 10. It needs none: a message that waits below the floor
+is deliverable at either level. Only those in flight need care, because level 9 discards them when they come back.
+Level 9 also needs a subscription, so a log without one gets a stand-in, which expires once there is another.
+"""
+
+from copy import copy
+
+from raftq.base.endings import FAILOVER
+from raftq.base.limits import SECOND
+from raftq.base.queue_options import SubscriptionSpec
+from raftq.base.reserved_names import STAND_IN_SUBSCRIPTION
+from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.state.subscription import Subscription
+from raftq.broker.queue.structures.ranges import union
+
+
+def exported_subscriptions(partition: Partition) -> list[Subscription]:
+    """Return the subscriptions as a copy stores them. The partition does not change."""
+    if not partition.subscriptions:
+        spec = SubscriptionSpec(STAND_IN_SUBSCRIPTION, expires_us=SECOND)
+        stand_in = Subscription.of(partition.queue, spec, partition.next_offset)
+        stand_in.ready_queue = partition.new_ready_queue(stand_in)
+        return [stand_in]
+    return [_with_spared_deliveries(partition, each) for each in partition.subscriptions.values()]
+
+
+def _with_spared_deliveries(partition: Partition, subscription: Subscription) -> Subscription:
+    """Count the messages in flight that only their age has put below the floor as `Subscription.spared`."""
+    bounds = partition.bounds
+    in_flight = _deliverable_in_flight(partition, subscription, bounds.trimmed) if bounds.aged else []
+    if not in_flight:
+        return subscription
+    exported = copy(subscription)
+    exported.spared = union((*subscription.spared, *in_flight))
+    return exported
+
+
+def drop_stand_in(partition: Partition) -> None:
+    """Remove the stand-in, unless it has been used. It then expires as any subscription does."""
+    stand_in = partition.subscriptions.get(STAND_IN_SUBSCRIPTION)
+    if stand_in is None or len(partition.subscriptions) > 1 or stand_in.used:
+        return
+    # Only a subscription records the offsets that a promotion has skipped, until the leader has marked them.
+    if FAILOVER not in stand_in.discarded_ranges:
+        partition.origins.inherit(stand_in)
+        partition.remove(stand_in)
+
+
+def begin_sparing(partition: Partition) -> None:
+    """Spare the messages below the floor of a state of level 9, except those that end at their requeue.
+
+    One of those may have been deleted by key, and must not be delivered again.
+    """
+    ends = [
+        stop
+        for subscription in partition.subscriptions.values()
+        for part in _deliverable_in_flight(partition, subscription, 0)
+        for _, stop in subscription.spared.missing(*part)
+    ]
+    partition.bounds.spare_from(max(ends, default=0))
+
+
+def _deliverable_in_flight(partition: Partition, subscription: Subscription, start: int) -> list[tuple[int, int]]:
+    """The messages in flight from `start` up to the floor that are neither expired nor removed."""
+    bounds = partition.bounds
+    if subscription.first_unfinished(start) >= bounds.floor:
+        return []
+    return [
+        part
+        for _, _, span in subscription.in_flight.overlapping(start, bounds.floor)
+        for part in bounds.receivable(max(span.start, start), min(span.stop, bounds.floor))
+    ]
