@@ -25,6 +25,7 @@ from raftq.copies.backup.next_steps import Credential
 
 _SETTINGS: Final = ("down_timeout_us", "max_moves", "auto_rebalance")
 """The replication factor and the number of groups depend on a cluster's size."""
+_NO_LIMITS: Final[dict[str, Any]] = {name: None for name in QuotaRow.__struct_fields__ if name != "subject"}
 
 
 class _SavedUser(msgspec.Struct):
@@ -106,7 +107,7 @@ class UserRestore:
             user = self._saved[name]
             for permission, queues in user.account.grants:
                 await client.grant(name, [permission], queues)
-            await self._cluster.call(ops.SET_QUOTA(user=name, **(_limits(user.quota) if user.quota else {})))
+            await client.set_quota(name, **_NO_LIMITS | (_limits(user.quota) if user.quota else {}))
             self.created.append(name)
 
     async def finish(self) -> list[str]:
