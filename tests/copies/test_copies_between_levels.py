@@ -34,6 +34,7 @@ async def redrive_behind_the_floor(client):
 async def left_after_a_nack(client):
     (message,) = await client.receive("q", wait=5)
     await message.nack()
+    await asyncio.sleep(1)  # The backoff.
     return await drain(client, "q")
 
 

@@ -7,6 +7,7 @@ from itertools import pairwise, product
 
 import pytest
 from federation_world import bodies, numbered, simulate, simulated, take_all, under_load, until
+from support.default_retries import RETRY_OPTIONS
 
 import raftq
 from raftq.base.wire import operations as ops
@@ -68,7 +69,7 @@ def test_exist_ok_accepts_a_queue_of_its_kind_and_keeps_its_parts_equal(shards, 
         await declare("adopted", clusters=["a", "b"])
         with pytest.raises(raftq.QueueExists, match="ordering"):
             await declare("adopted", ordering="arrival")
-        assert (await a.get_queue("adopted")).options == {"ordering": "key"}
+        assert (await a.get_queue("adopted")).options == RETRY_OPTIONS | {"ordering": "key"}
 
         await client.update_queue("q", visibility_timeout=60)
         world.power_loss("c" if shards else "a")

@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 import pytest
 from federation_world import audit, bodies, numbered, simulate, simulated, take_all, under_load, until
+from support.default_retries import PAUSE_CONFIG, RETRY_CONFIG
 
 import raftq
 from raftq.base.wire import operations as ops
@@ -289,7 +290,7 @@ async def test_the_old_part_refuses_everything_until_it_is_deleted(world, client
         await client.cancel_move("q")
     await client.move_queue("q", "b", source="a")
     await assert_only_on(world, client, "b")
-    assert (await client.get_queue("q")).config == {"protected": True}
+    assert (await client.get_queue("q")).config == RETRY_CONFIG | {"protected": True}
 
 
 @simulated
@@ -311,7 +312,7 @@ async def test_changes_during_the_copy_arrive(world, client):
 
         with before(PartitionCopy, "fence", change), before(ExactMove, "_decide", change_while_fenced):
             await client.move_queue("q", "b")
-    config = {"dead_letter_queue": "dead", "delivery_limit": 1, "label:a": "b"}
+    config = PAUSE_CONFIG | {"dead_letter_queue": "dead", "delivery_limit": 1, "label:a": "b"}
     assert (await client.get_queue("q")).config == config
     assert bodies(await take_all(client, subscription="late")) == numbered(3)
     await client.nack(await client.receive("q"))
@@ -527,7 +528,7 @@ def test_removing_a_lost_cluster_keeps_the_other_side(owner, step, lost):
         world.power_loss(lost)
         await client.remove_cluster(lost, force=True)
         queue = await client.get_queue("q")
-        assert (queue.state, queue.config, queue.clusters) == ("active", {}, ("ab".strip(lost),))
+        assert (queue.state, queue.config, queue.clusters) == ("active", RETRY_CONFIG, ("ab".strip(lost),))
         assert bodies(await take_all(client)) == [b"0"]
 
     simulate(scenario, members="ab")

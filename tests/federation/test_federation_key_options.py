@@ -1,6 +1,7 @@
 """`keep_last` and `forget_keys` on whole clusters: what a mirror's target takes."""
 
 from federation_world import bodies, simulate, take_all
+from support.default_retries import RETRY_OPTIONS
 
 from raftq.federation.mirrors.mirror import Mirror
 
@@ -19,10 +20,10 @@ def test_a_mirrors_target_follows_the_options_if_it_is_indexed():
                 for name in "indexed", "q":
                     await a.update_queue(name, **options)
                     await Mirror(a, b, name).run(once=True)
-                assert (await b.get_queue("q")).options == {"retain": "log"}
+                assert (await b.get_queue("q")).options == RETRY_OPTIONS | {"retain": "log"}
                 return (await b.get_queue("indexed")).options
 
-            indexed = {"retain": "log", "index_keys": True}
+            indexed = RETRY_OPTIONS | {"retain": "log", "index_keys": True}
             assert await mirror_with(**OPTIONS) == indexed | OPTIONS
             assert await mirror_with(keep_last=5, forget_keys=False) == indexed | {"keep_last": 5}
             assert await mirror_with(keep_last=None) == indexed

@@ -6,6 +6,7 @@ from unittest.mock import patch
 
 import pytest
 from federation_world import FORGETFUL, audit, bodies, numbered, simulate, take_all, until
+from support.default_retries import RETRY_CONFIG
 
 import raftq
 from raftq.base.batch import ALWAYS_REPEATED, Batch
@@ -163,6 +164,8 @@ async def test_every_option_is_followed_and_reset(world, a, b):
         "max_message_bytes": 99,
         "compression": "zstd",
         "backoff": 2,
+        "max_backoff": 9,
+        "implicit_limit": False,
         "acks": "leader",
         "protected": True,
         "semantics": "sqs",
@@ -178,7 +181,7 @@ async def test_every_option_is_followed_and_reset(world, a, b):
     assert (await b.get_queue("q")).config == (await a.get_queue("changed")).config
     await a.create_queue("plain")
     await Mirror(a, a, "plain", "changed").run(once=True)
-    assert (await a.get_queue("changed")).config == {}
+    assert (await a.get_queue("changed")).config == RETRY_CONFIG
 
 
 @on_two_clusters

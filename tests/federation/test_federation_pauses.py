@@ -2,6 +2,7 @@
 
 import pytest
 from federation_world import bodies, numbered, simulate, take_all
+from support.default_retries import RETRY_OPTIONS
 
 import raftq
 from raftq.federation.mirrors.mirror import Mirror
@@ -20,7 +21,7 @@ def test_a_paused_queue_is_declared_and_moved_and_stays_paused(request, is_exact
         await client.create_queue("q", **options)
         await client.move_queue("q", to="c")
         assert await client.receive("q", wait=2) == []
-        assert (await client.resume_queue("q")).options == {"fair": True, "delivery_rate": 100}
+        assert (await client.resume_queue("q")).options == RETRY_OPTIONS | {"fair": True, "delivery_rate": 100}
         assert sorted(bodies(await take_all(client))) == sorted(numbered(20))
 
     simulate(scenario)
@@ -36,7 +37,7 @@ def test_a_mirror_copies_a_paused_queue_and_leaves_its_target_alone():
             await a.resume_queue("q")
             await b.update_queue("q", paused=True, max_in_flight=3)
             await Mirror(a, b, "q").run(once=True)
-            assert (await b.get_queue("q")).options == {"paused": True, "max_in_flight": 3}
+            assert (await b.get_queue("q")).options == RETRY_OPTIONS | {"paused": True, "max_in_flight": 3}
 
     simulate(scenario, members="", outsiders="ab")
 

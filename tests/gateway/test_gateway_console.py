@@ -11,6 +11,7 @@ from uuid import uuid4
 import pytest
 from dashboard_support import LOGIN, MARKUP, Visitor, words
 from gateway_support import Site, attributes_of, bodies, create, receive, send, until
+from support.default_retries import RETRY_OPTIONS
 
 import raftq
 from raftq.base.env.entropy import RealEntropy
@@ -83,7 +84,7 @@ def test_only_a_manager_pauses_and_resumes(site, name):
     assert f"{name} paused" in site.visitor.read(f"/ui?q={name}")
     assert f"{path}/resume" in site.visitor.get(path).text
     site.visitor.do(f"{path}/resume")
-    assert site.admin.get_queue(name).options == {}
+    assert site.admin.get_queue(name).options == RETRY_OPTIONS
 
 
 def test_only_a_reader_sees_the_largest_keys(site, name):

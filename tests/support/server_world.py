@@ -105,8 +105,9 @@ class Wire(asyncio.BufferedProtocol):
 
     # --- What a client does -------------------------------------------------------------------
 
-    def create(self, name, **config):
-        return self.control(do="create_queue", name=name, config=config)["queue"]
+    def create(self, name, *, backoff=None, **config):
+        """Create a queue, by default one whose failed messages are ready again at once."""
+        return self.control(do="create_queue", name=name, config=config | {"backoff": backoff})["queue"]
 
     def ask_publish(self, queue, bodies, *, partition=0, acks=requests.ACKS_QUORUM, timeout_ms=0, **options):
         data = batch.encode([bytes(body) for body in bodies], queue=queue["id"], partition=partition, **options)

@@ -57,7 +57,7 @@ def test_simultaneous_nacks_and_retries_are_spread_over_entries(world):
     async def scenario(client):
         async with AsyncExitStack() as stack:
             workers = [await connected(world, stack) for _ in range(WORKERS)]
-            await client.create_queue("q")
+            await client.create_queue("q", backoff=None)
             await client.send_many("q", [b"x"] * (WORKERS * JOBS))
             held = [await worker.receive("q", max_messages=JOBS) for worker in workers]
             ranges = Ranges(world)
@@ -94,7 +94,7 @@ def test_simultaneous_delayed_sends_and_disconnects_are_spread_over_entries(worl
 
 def test_a_large_nack_of_one_key_is_not_split_into_stale_parts(world):
     async def scenario(client):
-        await client.create_queue("q", ordering="key")
+        await client.create_queue("q", ordering="key", backoff=None)
         await client.send_many("q", [b"x"] * JOBS, keys=[b"k"] * JOBS)
         jobs = await client.receive("q", max_messages=JOBS)
         assert len(jobs) == JOBS

@@ -58,7 +58,7 @@ def assert_ready(world, body):
 def assert_timers_are_on_time(world, queue="timers"):
     async def scenario(client):
         clock = asyncio.get_running_loop().time
-        await client.create_queue(queue, visibility_timeout=4)
+        await client.create_queue(queue, visibility_timeout=4, backoff=None)
         await client.send_many(queue, [b"visibility", b"retry"])
         begun = clock()
         await client.receive(queue, wait=5)

@@ -116,7 +116,7 @@ def test_a_repeated_deletion_takes_what_was_redriven(world):
 
 def test_a_deletion_ends_a_trimmed_message_that_was_redriven_and_is_in_flight(world):
     async def scenario(client):
-        await client.create_queue("log", retain="log", index_keys=True)
+        await client.create_queue("log", retain="log", index_keys=True, backoff=None)
         await send(client, "ab")
         await reject_all(client)
         await client.trim("log", before=2)
@@ -257,7 +257,7 @@ def test_a_trimmed_value_does_not_return_when_its_log_becomes_a_queue(world):
 @pytest.mark.parametrize("deletes_first", [False, True])
 def test_a_trimmed_dead_letter_is_not_read_when_its_log_becomes_a_queue(world, deletes_first):
     async def scenario(client):
-        await client.create_queue("log", retain="log", index_keys=True)
+        await client.create_queue("log", retain="log", index_keys=True, backoff=None)
         await send(client, "a")
         await reject_all(client)
         await send(client, "b")

@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from support.default_retries import RETRY_OPTIONS
 from support.server_world import ServerCluster
 
 import raftq
@@ -40,7 +41,7 @@ def test_a_pause_holds_in_every_partition_and_survives_a_declaration(world):
         await client.send_many("paused", [b"x"] * 20, keys=[b"%d" % n for n in range(20)])
         [held] = await take(client, "paused", 1)
         for _ in range(2):
-            assert (await client.pause_queue("paused")).options == {"partitions": 4, "paused": True}
+            assert (await client.pause_queue("paused")).options == RETRY_OPTIONS | {"partitions": 4, "paused": True}
             assert await client.receive("paused", max_messages=100) == []
         assert (await client.create_queue("paused", partitions=4)).options["paused"]
         with pytest.raises(raftq.QueueExists, match="differs in partitions;"):
@@ -85,7 +86,7 @@ def test_rates_come_back_per_second_and_declare_the_same_queue(world):
             name = f"rate{number}"
             await client.create_queue(name, delivery_rate=given, delivery_rate_per_key=given)
             options = (await client.describe_queue(name)).options
-            assert options == {"delivery_rate": expected, "delivery_rate_per_key": expected}
+            assert options == RETRY_OPTIONS | {"delivery_rate": expected, "delivery_rate_per_key": expected}
             await client.create_queue(name, **options)
 
     world.carry_out(scenario)

@@ -121,7 +121,7 @@ def test_one_read_serves_adjacent_ranges_and_only_its_edges_are_cut(world, monke
     reads, batches = [], GroupLog.batches
 
     async def scenario(client):
-        await client.create_queue("jobs", partitions=1)
+        await client.create_queue("jobs", partitions=1, backoff=None)
         await client.send_many("jobs", bodies[:1_000])
         for body in bodies[1_000:1_010]:
             await client.send("jobs", body)

@@ -445,6 +445,7 @@ def test_the_most_filters_that_each_want_every_other_message_refuse_no_batch(wor
 def test_a_mirror_does_not_keep_updating_a_target_with_filters_of_its_own(world):
     async def scenario(client):
         client.current_queue = lambda name: client._router.queue(name, 5, refresh=True)
+        client.lacks_newer_options_until = 0
         await create_topic(client)
         source = filter_label.with_name({}, "shipping")
         target = await follow(client, await client.current_queue("q"), source)

@@ -5,6 +5,7 @@ from itertools import count
 
 import pytest
 from support.backup_world import drain, in_new_cluster, new_repository, run
+from support.default_retries import RETRY_CONFIG
 from support.server_moves import call
 from support.server_world import ServerCluster
 from support.standby_world import Sites, following, states, sync
@@ -211,7 +212,7 @@ def test_one_run_copies_changes_that_depend_on_each_other():
         await east.update_queue("a", dead_letter_queue=None)
         await east.update_queue("b", dead_letter_queue="a")
         await sync(east, west)
-        assert (await west.get_queue("b")).config == {"dead_letter_queue": "a"}
+        assert (await west.get_queue("b")).config == RETRY_CONFIG | {"dead_letter_queue": "a"}
         await east.delete_queue("colocated")
         await east.update_queue("base", partitions=2)
         await sync(east, west)

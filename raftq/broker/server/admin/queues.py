@@ -14,7 +14,7 @@ from msgspec import UNSET, UnsetType, ValidationError, convert
 from msgspec.structs import replace
 
 from raftq.base import levels, retry_defaults
-from raftq.base.limits import MAX_ADOPTED_MESSAGES, MAX_RECONFIGURED_MESSAGES, SECOND
+from raftq.base.limits import LOWEST_LIVE_LEVEL, MAX_ADOPTED_MESSAGES, MAX_RECONFIGURED_MESSAGES, SECOND
 from raftq.base.placement.plan import NodeState
 from raftq.base.security.permissions import SYSTEM_QUEUES
 from raftq.base.text.commands import queue_command, raftq_command
@@ -223,15 +223,13 @@ def _options_of_new_queue(call: ServerCall, fields: ops.NewQueue) -> dict[str, A
     Its tools leave out the options that a copy must keep, and its nodes would refuse to create the queue again.
     """
     host = call.context.host
-    level = host.identity.level
-    if levels.DEFAULT_RETRIES.at(level):
-        if not levels.DEFAULT_RETRIES.at(call.metadata.level):
-            raise Busy("the feature level is being activated", retry_after=0.1)
-        return retry_defaults.with_defaults(fields["config"], level)
+    level = call.metadata.level
+    if level == LOWEST_LIVE_LEVEL and levels.DEFAULT_RETRIES.at(host.identity.level):
+        raise Busy("the feature level is being activated", retry_after=0.1)
     has_old_node = any(each.name in host.links.of_last_release for each in host.identity.members)
-    if has_old_node or not fields.get("default_retries"):
-        return fields["config"]
-    return retry_defaults.with_defaults(fields["config"], level)
+    if levels.DEFAULT_RETRIES.at(level) or (fields.get("default_retries") and not has_old_node):
+        return retry_defaults.with_defaults(fields["config"], level)
+    return fields["config"]
 
 
 def _forwarding_user(call: ServerCall, changes: dict[str, Any]) -> int | UnsetType:
