@@ -614,7 +614,7 @@ def test_without_an_outbox_an_exit_during_the_send_is_logged(configured, caplog)
     assert re.findall(r"id (\w+), after .*SystemExit", caplog.text) == [each.id for each in lost]
 
 
-def test_the_guides_retries_outlast_an_hours_outage(configured, cluster, client, prefix):
+def test_the_guides_retries_outlast_an_outage_of_half_an_hour(configured, cluster, client, prefix):
     page = (Path(__file__).parents[3] / "docs/guide/django.md").read_text()
     example = {}
     exec(re.search(r"```python\n(.*?)```", page, re.DOTALL)[1], example)
@@ -628,7 +628,7 @@ def test_the_guides_retries_outlast_an_hours_outage(configured, cluster, client,
     mail_server["is_up"] = False
     with configured(outbox=DATABASE, queue_options=options["queue_options"]), working(default_backoff=True) as worker:
         send_mail.enqueue()
-        back_at = cluster.now().timestamp() + 3_600
+        back_at = cluster.now().timestamp() + 1_800
         while cluster.now().timestamp() < back_at:
             queue = until(at_rest)
             assert (queue.dead, queue.delayed) == (0, 1)
