@@ -205,6 +205,8 @@ SPARED_BACKLOGS: Final = Rule(10, "keeping unfinished messages beyond retain_sec
 """The age of a log's messages ends them only for readers, and in a "default" that no receive has asked for."""
 BARE_LOGS: Final = Rule(10, "a log without a subscription")
 """The last subscription of a log can be deleted, or expire."""
+DELETED_FAILURES: Final = Rule(10, "discarding a deleted key's message that fails")
+"""A message that is in flight when its key is deleted cannot become a dead letter."""
 FIRST_SINGLES: Final = Rule(10, "splitting off a batch's first message")
 """A replica splits a kept batch even if its first message is live. No state changes."""
 OLDEST_TIMES_OUT: Final = Rule(10, "counting a timeout for one message")

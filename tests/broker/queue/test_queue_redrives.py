@@ -165,6 +165,26 @@ def test_a_deletion_after_the_redrive_ends_the_message(floor, is_in_flight):
     assert received(client) == [1, 2, 3, 4]
 
 
+@pytest.mark.parametrize(("level", "left"), [(9, [0, 1, 2, 3, 4]), (10, [1, 2, 3, 4])])
+def test_a_message_that_is_deleted_in_flight_and_rejected_is_not_redriven(level, left):
+    world, client = log_with_dead_letter(level, index_keys=True)
+    redrive(world)
+    delivery = client.take(3)
+    delete_first(world)
+    client.nack(delivery, reject=True)
+    redrive(world)
+    assert received(client) == left
+
+
+def test_a_deleted_message_that_was_redriven_on_purpose_can_die_again():
+    world, client = log_with_dead_letter(10, index_keys=True)
+    delete_first(world)
+    redrive(world)
+    client.nack(client.take(1), reject=True)
+    redrive(world)
+    assert received(client) == [0, 1, 2, 3, 4]
+
+
 def captured(world):
     captures = backups.BackupCaptures(world.machine._state)
     captures.add(partition_of(world), NOON)

@@ -134,12 +134,12 @@ def test_a_message_in_flight_is_reported_and_can_be_purged_later(world, caplog):
         await client.create_queue("log", retain="log", index_keys=True)
         await client.send("log", b"", key=b"secret")
         messages = await client.receive("log")
-        await client.delete_key("log", b"secret", dead_letters=True)
+        await client.delete_key("log", b"secret")
         stored = (await client.describe_queue("log")).deleted_data
         assert {each.reason for each in stored} == {"unsettled", "audit_retention", "compaction"}
         await client.nack(messages, reject=True)
-        await client.delete_key("log", b"secret", dead_letters=True)
         assert await dead_keys(client) == ""
+        assert (await client.redrive("log")).count == 0
 
     world.play(scenario)
     [warning] = warnings(caplog)

@@ -15,6 +15,7 @@ Rules:
    messages of a queue ordered by key, whose key would go on without them.
 3. Retention, removal by key and times to live leave a message in flight, where it can still be
    acknowledged. They take effect if it comes back, or it would be delivered again after its end.
+   The message of a deleted key is discarded even if it is rejected, or a redrive would bring it back.
    Only in an SQS queue does an expiry end a lease at once (`administration.expiry`).
    A redriven message is spared those that came before its redrive, and retention (`Subscription.spared`).
 4. A failed message waits for the nack's delay, or else for the queue's backoff, which doubles with
@@ -29,7 +30,7 @@ from typing import Final, NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from raftq.base import levels
-from raftq.base.endings import DELIVERY_LIMIT, REJECTED, RETENTION, TTL_EXPIRED
+from raftq.base.endings import DELIVERY_LIMIT, KEY_DELETED, REJECTED, RETENTION, TTL_EXPIRED
 from raftq.broker.queue.config import BY_KEY, DISCARD
 from raftq.broker.queue.consuming.delivery_lookup import FoundDelivery, end_delivery
 from raftq.broker.queue.effects import DeadLettered, Effect
@@ -175,6 +176,8 @@ def requeue(
     # A nack requeues in two calls, and the first may have removed the delivery already.
     if not (flight.held or flight.stored) and held.delivery in subscription.in_flight:
         end_delivery(state, held)
+    if partition.bounds.deleted_in_use and state.has(levels.DELETED_FAILURES):
+        dead = [part for span in dead for part in _unless_deleted(partition, subscription, span)]
     for span in dead:
         dead_lettered.append(dead_letter(partition, subscription, span, reason, ending.error, now))
         subscription.ready_queue.end(span.start, span.stop)  # This unblocks its key.
@@ -217,6 +220,21 @@ def _backoff(partition: Partition, span: MessageSpan) -> int:
     longest = min(partition.config.backoff_us << min(span.failures - 1, 40), partition.config.longest_pause_micros)
     attempt = _ATTEMPT.pack(partition.queue, partition.number, span.start, span.failures)
     return longest - xxh3_64_intdigest(attempt) % (longest // 2 + 1)
+
+
+def _unless_deleted(partition: Partition, subscription: Subscription, span: MessageSpan) -> list[MessageSpan]:
+    """Return the parts of a span that can become dead letters; discard those of deleted keys (rule 3)."""
+    deleted = partition.bounds.deleted_in_use
+    kept = []
+    for part, is_spared in subscription.by_sparing(span):
+        if is_spared:
+            kept.append(part)
+            continue
+        kept += [part._replace(start=start, stop=stop) for start, stop in deleted.missing(part.start, part.stop)]
+        for start, stop in list(deleted.covered(part.start, part.stop)):
+            partition.discard(subscription, start, stop, KEY_DELETED)
+            subscription.ready_queue.end(start, stop)
+    return kept
 
 
 def _still_deliverable(
