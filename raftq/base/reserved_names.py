@@ -140,7 +140,7 @@ MOVE_GUARD_PREFIX: Final = _declare(ReservedName(
     is_copied=True,
 ))
 STAND_IN_SUBSCRIPTION: Final = _declare(ReservedName(
-    "subscription", "raftq-stand-in", owner="queue.snapshots.portable",
+    "subscription", "raftq-stand-in", owner="queue.state.portable",
     meaning="In a copy of a log without subscriptions, the one that feature level 9 requires. "
             "It expires as soon as the log may be without it.",
     is_copied=False,

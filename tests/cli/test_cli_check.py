@@ -370,6 +370,28 @@ def test_unconsumed_subscriptions_go_except_for_the_last(start, name):
     assert site.found() == []
 
 
+@pytest.mark.parametrize(
+    ("level", "options", "text"),
+    [
+        (10, {"retain_seconds": 1}, "holds 3 messages beyond retain_seconds"),
+        (10, {"retain_bytes": 1}, "loses messages"),
+        (9, {"retain_seconds": 1}, "loses messages"),
+    ],
+)
+def test_a_subscription_that_is_behind_its_logs_retention_is_named(start, level, options, text):
+    site = start(max_feature_level=level)
+    site.do(lambda client: client.create_queue("log", **options))
+    site.do(lambda client: client.subscribe("log", "billing"))
+    for _ in range(3):
+        site.do(lambda client: client.send("log", b"x"))
+    site.run(30)
+    [risk] = site.check()["risks"]
+    assert "Subscription billing of log log" in str(risk)
+    assert text in str(risk)
+    site.fix("beyond_retention")
+    assert site.found() == []
+
+
 def test_messages_that_are_meant_to_wait_are_no_risk(start):
     async def fill(client):
         await client.create_queue("log", retain="log")

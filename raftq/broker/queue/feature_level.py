@@ -10,8 +10,7 @@ from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.activate import ActivateLevel
 from raftq.broker.queue.effects import Effect, Result
 from raftq.broker.queue.replies import LevelActivated
-from raftq.broker.queue.snapshots import portable
-from raftq.broker.queue.state import stranded
+from raftq.broker.queue.state import portable, stranded
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.errors import UnsupportedVersion
 from raftq.log.machine import Applied, Meta

@@ -574,7 +574,7 @@ class Administration:
 
         Raises:
             QueueNotEmpty: `force` is false, and it has unfinished messages or dead letters.
-            InvalidArgument: It is the queue's last subscription.
+            InvalidArgument: It is the last subscription of a queue that is no log.
             QueueNotFound: The queue does not exist.
             NoQuorum: One of the queue's groups is down.
         """

@@ -33,7 +33,7 @@ class SubscriptionStats:
     held_by: str | None = field(default=None, kw_only=True)
     """"paused", or the delivery limit that holds ready messages back, such as "max_in_flight"."""
     is_unused: bool = field(default=False, kw_only=True)
-    """Whether it is the "default" of a log, has never received and has no consumer."""
+    """Whether it is the "default" of a log, and no receive or consumer has asked for it."""
     retrying: int | None = field(default=None, kw_only=True)
     """An estimate of the unacknowledged messages that have failed."""
     is_failing: bool = field(default=False, kw_only=True)

@@ -275,7 +275,7 @@ class _PartitionResend:
         """The source has ended every time to live before this log time."""
         self._subscriptions = [name for _, name, *_ in state["subscriptions"] if not name.startswith(HOLD_PREFIX)]
         self._earliest = state["earliest"]
-        """A message that waits below this offset was redriven after a log's retention had passed it."""
+        """A message that waits below this offset was spared by a log's retention, or redriven after it."""
         self._position = 0
         """The source's offset after the last message that this run has sent."""
         self._used_ids: set[bytes] = set()
@@ -342,7 +342,7 @@ class _PartitionResend:
             )
         if lacking := [offset for offset in unread if not self._sent.found.overlaps(offset, offset + 1)]:
             self._job.result.problem = (
-                f"retention has removed redriven messages such as {self._partition}/{min(lacking)} for readers, "
+                f"retention has removed unfinished messages such as {self._partition}/{min(lacking)} for readers, "
                 "so they cannot be sent again; consume them on the source"
             )
 

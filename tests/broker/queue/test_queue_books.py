@@ -7,15 +7,17 @@ from queue_random import KINDS, PARTITIONS, RandomRun, random_log
 from queue_world import QUEUE, SECOND, CheckedQueue, Client
 from support.books import apply_commands, audited
 
+from raftq.base import levels
 from raftq.base.filters import Matcher
 from raftq.base.limits import FEATURE_LEVEL
 from raftq.broker.queue import commands
-from raftq.broker.queue.administration import operations
+from raftq.broker.queue.administration import operations, trimming
 from raftq.broker.queue.commands import SESSIONLESS
 from raftq.broker.queue.commands.activate import encode_activate_level
 from raftq.broker.queue.commands.forward import DeadLetterShipment, encode_forward
 from raftq.broker.queue.commands.losses import DiscardLost, encode_discard_lost
 from raftq.broker.queue.commands.offsets import encode_cancel
+from raftq.broker.queue.commands.retention import encode_age_out
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.consuming import requeueing
 from raftq.broker.queue.ordering.outstanding_keys import OutstandingKeys
@@ -25,6 +27,7 @@ from raftq.broker.queue.state.dedup import DedupIndex
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.throttle import Throttle
+from raftq.log.machine import RetentionBound
 from raftq.past.accounting.balance import Balance
 from raftq.past.accounting.stretches import History
 
@@ -187,6 +190,29 @@ def redriven_and_trimmed():
     world.operate(commands.encode_redrive)
     world.expire((0, 2))
     return world
+
+
+def aged_out():
+    world = world_with(retain_seconds=1)
+    world.activate(levels.SPARED_BACKLOGS)
+    world.subscribe("billing")
+    for offset in 2, 4:
+        world.publish(2)
+        world.apply(encode_age_out([RetentionBound(QUEUE, 0, offset)]))
+        world.apply(commands.core.encode_renew_subscription(QUEUE, "default"))
+    world.expire((0, 1))
+    world.operate(commands.encode_unsubscribe)
+    return world
+
+
+def test_age_may_end_only_the_messages_of_an_unasked_default(monkeypatch):
+    world = aged_out()
+    for every in 1, 4, WHOLE:
+        findings, (billing, default) = audit(world, every)
+        assert (findings, billing.discarded["retention"], default.discarded["retention"]) == ([], 1, 2)
+    monkeypatch.setattr(trimming, "_age_out", trimming._expire)
+    findings, _ = audit(world)
+    assert len([each for each in findings if "no trim applies to them" in each]) == 3, findings
 
 
 def redriven_in_one_subscription():

@@ -238,7 +238,7 @@ def test_a_delayed_message_counts_toward_max_messages():
     assert isinstance(world.publish(1), QueueFull)
 
 
-@means("a delay", "a log's `retain_seconds`, `retain_bytes`")
+@means("a delay", "a log's `retain_bytes`")
 def test_a_log_may_forget_what_still_waits():
     world = CheckedQueue(retain="log")
     world.publish(1, due=[later(world, 9)])
@@ -361,7 +361,7 @@ def test_a_repetition_needs_room_and_takes_none():
 # --- Logs and subscriptions ------------------------------------------------------------------------
 
 
-@means("log retention", "in flight, dead letters")
+@means("`retain_bytes`, a trim", "in flight, dead letters")
 def test_expiring_offsets_spares_dead_letters_and_lets_deliveries_be_acked():
     world = CheckedQueue(retain="log")
     client = Client(world)

@@ -79,6 +79,24 @@ def test_drops_are_counted_by_reason_and_survive_failovers_and_snapshots():
             world.run(2)
 
 
+def test_what_retain_bytes_takes_from_a_default_in_use_meets_the_alerts_conditions():
+    async def overflow(client):
+        await client.create_queue("log", retain_bytes=1)
+        await client.receive("log")
+        for _ in range(3):
+            await client.send("log", b"x")
+        await asyncio.sleep(15)
+        return (await client.describe_queue("log")).subscriptions["default"].depth
+
+    with ServerCluster("n1", groups=1) as world:
+        left = world.carry_out(overflow)
+        assert left < 3
+        assert counted(world) == {("log", "default", "retention"): 3 - left}
+        scraper = Scraper(world)
+        world.carry_out(lambda _: scraper.scrape())
+        assert [each.value for each in scraper.samples if each.name == "raftq_queue_unused"] == [0]
+
+
 def test_filtered_messages_are_no_drops_and_have_no_depth_or_age():
     async def send_unwanted(client):
         await client.create_queue("orders")

@@ -142,6 +142,16 @@ def test_a_dead_message_leaves_a_quiet_node(single, ending):
     check_erased(single)
 
 
+@pytest.mark.parametrize("end", [ack_secret, ENDINGS["delete_key"][1]], ids=["ack", "delete_key"])
+def test_a_message_that_retention_has_spared_is_erased_once_it_ends(single, end):
+    send_secret(single, **INDEXED, retain_seconds=10)
+    single.carry_out(lambda client: client.lease("q", visibility_timeout=1))
+    single.run(30 + PERIOD)
+    check_stored(single)
+    single.carry_out(end)
+    check_erased(single)
+
+
 def test_a_superseded_value_is_erased(single):
     send_secret(single, **INDEXED, keep_last=1)
     single.carry_out(lambda client: client.send("q", b"new value", key=SECRET["key"]))

@@ -5,6 +5,7 @@ from contextlib import suppress
 
 import pytest
 from support.backup_world import drain
+from support.server_moves import move
 from support.server_world import ServerCluster
 
 from raftq.base.wire import operations as ops
@@ -114,6 +115,41 @@ def test_messages_that_are_gone_do_not_count_against_a_spared_one():
             await asyncio.sleep(30)
         await asyncio.sleep(400)
         assert await drain(client, "q") == [b"later"]
+
+    carry_out(scenario)
+
+
+def test_spared_messages_survive_moves_and_restarts_and_stay_within_retain_bytes():
+    async def before(client):
+        await client.create_queue("q", retain_seconds=3, audit_retention=0, compression="none")
+        for number in range(5):
+            await client.send("q", bytes([number]) * 10_000)
+        await client.lease("q", visibility_timeout=2 * AWAY_SECONDS)
+        await asyncio.sleep(AWAY_SECONDS)
+        await move(client, "q")
+        await asyncio.sleep(2 * AWAY_SECONDS)
+
+    async def after(client):
+        await client.update_queue("q", retain_bytes=35_000)
+        await asyncio.sleep(AWAY_SECONDS)
+        # The one that was in flight at the move counts as redriven.
+        assert [body[0] for body in await drain(client, "q")] == [0, 2, 3, 4]
+
+    with ServerCluster("n1", groups=3) as world:
+        world.carry_out(before)
+        world.kill("n1")
+        world.start("n1")
+        world.carry_out(after)
+
+
+def test_a_log_without_a_subscription_moves():
+    async def scenario(client):
+        await client.create_queue("q", retain="log")
+        await client.unsubscribe("q", "default")
+        await client.send_many("q", KEYS)
+        await move(client, "q")
+        assert (await client.describe_queue("q")).subscriptions == {}
+        assert await readable(client) == KEYS
 
     carry_out(scenario)
 

@@ -582,7 +582,7 @@ def test_a_redriven_message_behind_the_retention_is_reported_and_holds_up_no_oth
         await east.redrive("q")
         await east.update_queue("q", retain=retain)
         log, other = await resend(east, west, "*")
-        assert "retention has removed redriven messages such as 0/0" in log.problem
+        assert "retention has removed unfinished messages such as 0/0" in log.problem
         assert (log.resent, other) == (1, ResentQueue("z", resent=1))
         await (await take(east, "q")).ack()
         assert [each.problem for each in await resend(east, west, "*")] == [None, None]

@@ -17,7 +17,7 @@ from raftq.broker.queue.moving import state_stream
 from raftq.broker.queue.moving.guests import guest_id
 from raftq.broker.queue.moving.rebase import rebase
 from raftq.broker.queue.replies import Committed
-from raftq.broker.queue.snapshots import portable
+from raftq.broker.queue.state import portable
 from raftq.broker.queue.state.export import DetachedPartition
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition

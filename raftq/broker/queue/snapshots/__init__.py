@@ -2,5 +2,4 @@
 
 `encoding` has the format of feature level 1, `extensions` the fields added since, and `chunks` the framing of large
 structures. `legacy` reads the items of feature levels 1 and 2, which have no chunks.
-`portable` keeps an exported partition loadable at both live levels.
 """

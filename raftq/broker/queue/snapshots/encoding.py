@@ -31,10 +31,10 @@ from raftq.broker.queue.commands.forward import DeadLetterShipment
 from raftq.broker.queue.config import QueueConfig, shared_config
 from raftq.broker.queue.ordering.fair import FairQueue
 from raftq.broker.queue.replies import decode_stored, encode_stored
-from raftq.broker.queue.snapshots import extensions, legacy, portable
+from raftq.broker.queue.snapshots import extensions, legacy
 from raftq.broker.queue.snapshots.chunks import FRAME, CapturedItem, read_item
 from raftq.broker.queue.snapshots.reader import SliceReader
-from raftq.broker.queue.state import empties
+from raftq.broker.queue.state import empties, portable
 from raftq.broker.queue.state.backlog import Backlog
 from raftq.broker.queue.state.export import DetachedPartition
 from raftq.broker.queue.state.filters import PartitionFilters

@@ -135,7 +135,7 @@ PARTITION: Final = EXPORTED_PARTITION | {
 }
 """The fields beyond `EXPORTED_PARTITION` do not move with the partition.
 
-They refer to one group's log, except "aged", which an import derives (`portable`).
+They refer to one group's log, except "aged", which an import derives (`state.portable`).
 """
 
 TRANSIT: Final = {

@@ -101,8 +101,7 @@ _HELP: Final = {
     "raftq_queue_partitions": "Partitions that this node leads.",
     "raftq_queue_backlog_bytes": "Size of the unacknowledged messages.",
     "raftq_queue_unused": (
-        "For the subscription `default` of a log: 1 while it has never received and has no consumer; "
-        "aggregate with min."
+        "For the subscription `default` of a log: 1 while no receive or consumer has asked for it; aggregate with min."
     ),
     "raftq_queue_retained_messages": "Messages that a log retains.",
     "raftq_queue_retained_bytes": "Size of the messages that a log retains.",
