@@ -72,6 +72,16 @@ def test_a_close_that_drops_messages_without_a_warning_is_found(monkeypatch):
     assert_is_found("wrong warnings", no_fault, activities.produce)
 
 
+def test_a_close_that_drops_messages_without_an_error_is_found(monkeypatch):
+    wrap(monkeypatch, AsyncClient, "close", lambda close, client, **_: close(client, flush=False))
+    assert_is_found("silent close", no_fault, activities.produce)
+
+
+def test_a_nack_that_overtakes_an_ack_is_found(monkeypatch):
+    monkeypatch.setattr("raftq.client.consuming.consumer.claim_ack", lambda _: True)
+    assert_is_found("second settlement", no_fault, activities.send_many, activities.consume)
+
+
 def test_an_unknown_outcome_that_passes_for_not_applied_is_found(monkeypatch):
     async def deny(send_many, *arguments, **options):
         try:

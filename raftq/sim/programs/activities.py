@@ -228,6 +228,9 @@ async def consume(program: ClientProgram) -> None:
                 break
             acks.append(model.begin_ack(job))
             await job.ack()
+            with suppress(StaleReceipt):
+                await job.nack()
+                model.report("second settlement", f"{job!r} was nacked after its ack")
         if choose.randrange(2):
             await consumer.flush()
             for ack in acks:
