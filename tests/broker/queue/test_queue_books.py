@@ -60,6 +60,22 @@ def test_random_commands_add_up_wherever_the_intervals_end(seeds):
         assert audit(world, every=23) == ([], balances), seed
 
 
+@pytest.mark.parametrize("ordering", ["arrival", "key"])
+def test_receives_that_expire_until_their_oldest_message_dies_add_up(ordering):
+    world = world_with(ordering=ordering, delivery_limit=2, backoff=0.5)
+    world.publish(4, keys=[b"a", b"b", b"a", b"b"])
+    client = Client(world)
+    for _ in range(2):
+        client.take()
+        world.tick(31)
+        world.tick(1)
+    assert [letter.offset for letter in world.dead()] == [0]
+    client.ack(client.take())
+    for every in 1, WHOLE:
+        findings, [balance] = audit(world, every)
+        assert (findings, balance.acknowledged, balance.unexplained) == ([], 3, 0)
+
+
 def log_with_evictions_and_cancels(seed):
     """A random run whose queue gains, changes and loses a limit in bytes, and whose newest messages are cancelled."""
     run = RandomRun(seed)
