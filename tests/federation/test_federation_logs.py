@@ -21,6 +21,22 @@ async def test_a_subscription_starts_at_an_offset_only_in_a_queue_of_one_part(wo
         assert "new" not in (await a.describe_queue("wide")).subscriptions
 
 
+@pytest.mark.parametrize("is_subscribed", [False, True])
+@pytest.mark.parametrize("is_exact", [False, True])
+def test_a_move_deletes_its_source_although_that_retains_messages(is_subscribed, is_exact):
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a"], retain="log")
+        if not is_subscribed:
+            await client.unsubscribe("q", "default")
+        await client.send_many("q", numbered(20), keys=numbered(20))
+        await client.move_queue("q", "b")
+        async with world.direct("a") as a, world.direct("b") as b:
+            assert await a.list_queues() == []
+            assert len([each async for each in b.reader("q", follow=False)]) == 20
+
+    simulate(scenario, members="ab", republishes=not is_exact)
+
+
 @simulated
 async def test_no_part_is_deleted_while_one_retains_messages(world, operator):
     await operator.create_queue("q", clusters=["a", "b"], retain="log")

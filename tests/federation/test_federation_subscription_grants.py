@@ -23,6 +23,23 @@ async def secure(world):
 
 
 @simulated
+async def test_no_part_is_added_without_the_subscriptions_of_an_adopted_queue(world, client):
+    async with world.direct("a") as a:
+        await a.create_queue("own")
+        await a.subscribe("own", "shipping")
+    await client.close()
+    await secure(world)
+    for name in ("home", "a", "b"):
+        async with world.direct(name, **ADMIN) as direct:
+            await direct.grant("billing", ["manage"], queues="own")
+    async with world.client(**BILLING) as billing, world.direct("b", **ADMIN) as b:
+        with pytest.raises(raftq.AccessDenied, match="receive"):
+            await billing.create_queue("own", clusters=["a", "b"])
+        with pytest.raises(raftq.QueueNotFound):
+            await b.get_queue("own")
+
+
+@simulated
 async def test_a_subscriber_keeps_its_own_notes_and_no_others(world, client):
     await client.create_queue("q", clusters=["a", "b"])
     await client.subscribe("q", "shipping")

@@ -338,9 +338,9 @@ class Administration:
         # others.
         is_known = subscription in (DEFAULT_SUBSCRIPTION, *found.subscriptions)
         if not is_known and not found.restoring_from:
+            others = f", only {', '.join(sorted(found.subscriptions))}" if found.subscriptions else ""
             raise InvalidArgument(
-                f"queue {name!r} has no subscription {subscription!r}, only "
-                f"{', '.join(sorted(found.subscriptions))}; create it with `subscribe`",
+                f"queue {name!r} has no subscription {subscription!r}{others}; create it with `subscribe`",
                 reason="no_subscription",
             )
         return found

@@ -13,6 +13,7 @@ from support.server_world import SHORT_LOGS, ServerCluster
 from raftq import AccessDenied, InvalidArgument, QueueNotEmpty
 from raftq.base.limits import MAX_CURSORS
 from raftq.base.wire import operations as ops
+from raftq.broker.server.admin import queues
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
 
@@ -67,6 +68,23 @@ def test_a_log_is_kept_while_it_retains_messages(lags, options, refusal):
         assert await client.list_queues() == []
 
     with ServerCluster("n1", groups=2) as world:
+        world.carry_out(scenario)
+
+
+def test_a_send_during_the_deletion_of_a_log_without_subscriptions_keeps_it():
+    async def scenario(client):
+        async def send_after_the_check(*_):
+            await client.send("events", b"late")
+
+        await client.create_queue("events", retain="log")
+        await client.unsubscribe("events", "default")
+        with patch.object(queues, "check_nothing_retained", send_after_the_check), pytest.raises(QueueNotEmpty):
+            await client.delete_queue("events")
+        assert [each.body async for each in client.reader("events", follow=False)] == [b"late"]
+        await client.trim("events", before=1)
+        await client.delete_queue("events")
+
+    with ServerCluster("n1") as world:
         world.carry_out(scenario)
 
 

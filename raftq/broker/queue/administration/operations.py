@@ -128,7 +128,7 @@ def configure(state: QueueGroupState, meta: Meta, command: Configure) -> Result[
     elif version > partition.version:
         if partition.config.differs_in_order(config):
             return Applied(InvalidArgument(f"queue {queue} cannot change its ordering or priorities"))
-        left = _messages_left(partition)
+        left = _messages_left(partition) if partition.subscriptions else _retained_messages(partition)
         if sealed and left:
             return Applied(_not_empty(partition, left))
         state.touch(partition)
@@ -184,6 +184,11 @@ def _messages_left(partition: Partition) -> int:
     return sum(
         subscription.unfinished + subscription.dead.messages for subscription in partition.subscriptions.values()
     )
+
+
+def _retained_messages(partition: Partition) -> int:
+    """These keep a log without subscriptions from being sealed. Its deletion would lose a concurrent send."""
+    return partition.next_offset - partition.bounds.earliest - partition.bounds.removed_messages
 
 
 def _not_empty(partition: Partition, left: int) -> QueueNotEmpty:
