@@ -3,6 +3,7 @@
 A receiver creates no subscription, and takes no message while an available part lacks it.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
@@ -155,7 +156,7 @@ class PartSubscriptions:
 
         Raises: InvalidArgument if one lacks it; RaftqError.
         """
-        if name == DEFAULT_SUBSCRIPTION or len(layout.readable) < 2:
+        if len(layout.readable) < 2:
             return
         members, key = list(map(self._registry.member, layout.readable)), (queue, name)
         # A member has a `problem` while its cluster is down.
@@ -169,7 +170,10 @@ class PartSubscriptions:
     async def _check(self, queue: str, name: str, layout: Layout, parts: object) -> None:
         """Do the requests of `ensure`, and remember that they hold for these available `parts`."""
         members = list(map(self._registry.member, layout.readable))
-        key = queue, name
+        if name == DEFAULT_SUBSCRIPTION:
+            await together(ask_for_default(member, queue, PROBE_SECONDS) for member in members)
+            self._remember(queue, name, parts, _CHECK_SECONDS)
+            return
         found = await _find(members, queue, name)
         if not found:
             return  # The receive reports what is wrong, or is served by the groups that are left.
@@ -181,9 +185,12 @@ class PartSubscriptions:
         # A receive may be filled by one part, and must count as use in the others.
         await together(renew(member, queue, spec) for member, spec in specs.items())
         spec = next(iter(specs.values()))
-        now, seconds = self._registry.now(), spec.expires_us / SECOND_US / 4 or _CHECK_SECONDS
+        self._remember(queue, name, parts, spec.expires_us / SECOND_US / 4 or _CHECK_SECONDS)
+
+    def _remember(self, queue: str, name: str, parts: object, seconds: float) -> None:
+        now = self._registry.now()
         self._checked = {each: row for each, row in self._checked.items() if row[1] > now}
-        self._checked[key] = parts, now + min(seconds, _CHECK_SECONDS)
+        self._checked[queue, name] = parts, now + min(seconds, _CHECK_SECONDS)
 
 
 class PausedSubscriptions:
@@ -244,6 +251,15 @@ async def _try_specs(member: MemberClient, queue: str) -> dict[str, Subscription
         if error.retriable or isinstance(error, QueueNotFound):
             return None
         raise
+
+
+async def ask_for_default(member: MemberClient, queue: str, seconds: float) -> None:
+    """Make a log's `default` keep its messages beyond `retain_seconds` in this part, if that responds in time."""
+    with suppress(RaftqError, TimeoutError):
+        async with asyncio.timeout(seconds):
+            found = await member.run(member.call(ops.METADATA(queue=queue)))
+            if any(each["config"].get("retain") == "log" for each in found["queues"]):
+                await member.run(member.wait_for_messages(queue, DEFAULT_SUBSCRIPTION, 0))
 
 
 async def renew(member: MemberClient, queue: str, spec: SubscriptionSpec) -> None:

@@ -3,10 +3,11 @@
 A move that publishes again cannot read what a queue keeps behind its retention, and must not go on without it.
 """
 
+import asyncio
 from copy import copy
 
 import pytest
-from federation_world import SimulatedFederation, bodies, simulate, take_all
+from federation_world import SimulatedFederation, bodies, numbered, simulate, take_all
 
 from raftq.errors import InvalidArgument
 from raftq.federation.moves import republishing
@@ -40,6 +41,32 @@ def copy_with(world, **config):
     changed = copy(world)
     changed.config = world.config | config
     return changed
+
+
+def test_a_receive_that_one_part_fills_makes_all_spare_their_messages():
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a", "b"], retain_seconds=5)
+        await client.send_many("q", numbered(20), keys=numbered(20))
+        await client.ack(await client.receive("q"))
+        await asyncio.sleep(60)
+        assert len(await take_all(client)) == 19
+
+    simulate(scenario, members="ab")
+
+
+@pytest.mark.usefixtures("without_admin")
+@pytest.mark.parametrize("is_asked_for", [True, False])
+def test_a_republishing_move_keeps_whether_default_spares(is_asked_for):
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a"], retain_seconds=60)
+        if is_asked_for:
+            await client.receive("q")
+        await client.send("q", b"waiting")
+        assert not (await client.move_queue("q", "b")).is_exact
+        await asyncio.sleep(200)
+        assert bodies(await take_all(client)) == ([b"waiting"] if is_asked_for else [])
+
+    simulate(scenario, members="ab")
 
 
 async def log_with_a_dead_letter(client):

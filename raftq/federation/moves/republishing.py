@@ -46,7 +46,7 @@ from raftq.federation.moves.checks import expires_early, why_unreadable
 from raftq.federation.moves.copy_options import follow_options, loosen_limits
 from raftq.federation.moves.direct_messages import DirectMessages, producer_name
 from raftq.federation.moves.ending import find_queue
-from raftq.federation.subscriptions import check_unfiltered, copy_subscriptions, renew, specs_of
+from raftq.federation.subscriptions import ask_for_default, check_unfiltered, copy_subscriptions, renew, specs_of
 
 Progress = Callable[[str, int, int | None], None]
 """Takes a description of the step, the messages copied so far, and their total if it is known."""
@@ -211,6 +211,8 @@ class RepublishingMove:
                 await source.subscribe(name, guard, start="latest")
                 await self._renew_subscriptions()
                 await self._copy()
+                if summary.config.get("retain") == "log" and await self._is_default_in_use():
+                    await ask_for_default(self._target, name, self._registry.timeout)
                 if not self._is_merge:
                     await follow_options(self._registry, source, self._target, name)
                 await together(source.unsubscribe(name, each, force=True) for each in older)
@@ -224,6 +226,11 @@ class RepublishingMove:
             f"clients keep sending to {name!r} on cluster {source.name!r}; stop those that bypass "
             "the federation or cannot reach its home cluster, then repeat the move"
         )
+
+    async def _is_default_in_use(self) -> bool:
+        [stats] = await self._source.queue_stats(self._name)
+        default = stats.subscriptions.get(DEFAULT_SUBSCRIPTION)
+        return default is not None and not default.is_unused
 
     async def _renew_subscriptions(self) -> None:
         """Keep the target's subscriptions from expiring between the last copy and their receivers' arrival."""
