@@ -32,7 +32,6 @@ _BACKOFF_MICROS: Final = round(BACKOFF_SECONDS * SECOND)
 _MAX_BACKOFF_MICROS: Final = round(MAX_BACKOFF_SECONDS * SECOND)
 DEFAULT_PAUSE_MICROS: Final = (_BACKOFF_MICROS, _MAX_BACKOFF_MICROS)
 """The stored `backoff` and `max_backoff` of rule 1."""
-_UNNAMED_PAUSES_MICROS: Final = ((0, 0), (_BACKOFF_MICROS, 0), DEFAULT_PAUSE_MICROS)
 _UNNAMED_LIMITS: Final = (DEFAULTS["delivery_limit"], UNCAPPED_DELIVERY_LIMIT, DELIVERY_LIMIT)
 """What a queue may have without having named it, depending on the release and the level that created it."""
 
@@ -66,7 +65,8 @@ def with_defaults_of(options: Mapping[str, Any], present: Mapping[str, Any]) -> 
     defaults: dict[str, Any] = {}
     first = present.get("backoff_us", 0)
     longest = present.get("max_backoff_us", 0)
-    if "backoff" not in options and (first, longest) in _UNNAMED_PAUSES_MICROS:
+    is_cap_accepted = "max_backoff" in options or longest in {0, _MAX_BACKOFF_MICROS}
+    if "backoff" not in options and first in {0, _BACKOFF_MICROS} and is_cap_accepted:
         defaults["backoff"] = first / SECOND
         defaults["max_backoff"] = longest / SECOND
     limit = present.get("delivery_limit", DEFAULTS["delivery_limit"])

@@ -143,6 +143,16 @@ def test_a_refused_form_keeps_what_was_typed(site, name, fields):
     assert name not in [each.name for each in site.admin.list_queues()]
 
 
+def test_the_forms_show_and_keep_the_default_retries(site, name):
+    fields = site.visitor.form("/ui/create?type=native") | {"queue": name, "ordering": "key"}
+    assert (fields["delivery_limit"], parse_duration(fields["backoff"], "")) == ("70", 0.5)
+    page = site.visitor.read(site.visitor.do("/ui/create", **fields))
+    assert "Maximum deliveries 70, but unlimited for messages with a key and SQS consumers" in page
+    path = f"/ui/queues/{name}/edit"
+    site.visitor.do(path, **site.visitor.form(path) | {"backoff": "2s"})
+    assert site.admin.get_queue(name).options == RETRY_OPTIONS | {"ordering": "key", "backoff": 2}
+
+
 def test_an_edit_changes_only_what_was_edited(site, name):
     options = {"backoff": 0.1234, "max_bytes": 12_345, "retain": "log", "labels": {"a": MARKUP}}
     site.admin.create_queue(name, delivery_limit=None, protected=True, **options)

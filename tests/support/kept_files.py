@@ -19,8 +19,9 @@ EVENTS = [b"event %03d" % number for number in range(60)]
 
 
 async def age(client, retain="log"):
-    await client.create_queue("jobs", audit_retention=0)
-    await client.create_queue("events", retain=retain)
+    retries = {"delivery_limit": 5, "backoff": None}  # A group that is held at an old level refuses the default ones.
+    await client.create_queue("jobs", audit_retention=0, **retries)
+    await client.create_queue("events", retain=retain, **retries)
     await client.send("jobs", b"old")
     await client.nack(await client.receive("jobs", wait=5), reject=True)
     for event in EVENTS:

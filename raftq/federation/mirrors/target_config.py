@@ -42,7 +42,7 @@ async def create(target: ClusterClient, name: str, config: Mapping[str, Any]) ->
 
 def changes_between(present: Mapping[str, Any], wanted: Mapping[str, Any]) -> dict[str, Any]:
     """The update that turns one set of options into another. Both include `RESETS`."""
-    changes = {name: wanted.get(name) for name in wanted | present if wanted.get(name) != present.get(name)}
+    changes = {name: wanted.get(name) for name in {**wanted, **present} if wanted.get(name) != present.get(name)}
     for name, companion in _RESET_BY_NAMING.items():
         if name in changes and wanted.get(companion):
             changes[companion] = wanted[companion]

@@ -292,7 +292,7 @@ class _SubscriptionTotals:
 
 
 def _moving_or_not(state: SubscriptionSituation, total: _SubscriptionTotals) -> Iterator[QueueReason]:
-    failing = [_failing(state.queue, state.config, total.failures)] if total.is_failing else []
+    failing = [_failing(state, total.failures)] if total.is_failing else []
     yield from total.limits
     if total.unscanned:
         yield _indexing(total)
@@ -328,10 +328,10 @@ def _moving_or_not(state: SubscriptionSituation, total: _SubscriptionTotals) -> 
             {"in_flight": total.in_flight, "until": total.next_expiry, "holders": total.holders},
         )
     if total.delayed:
-        yield _delayed(total)
+        yield _delayed(state, total)
 
 
-def _failing(queue: str, config: QueueConfig, failures: RecentFailures) -> QueueReason:
+def _failing(state: SubscriptionSituation, failures: RecentFailures) -> QueueReason:
     clauses = []
     if failures.retrying:
         clauses.append(f"{_messages(failures.retrying)} being retried after a failure")
@@ -345,12 +345,9 @@ def _failing(queue: str, config: QueueConfig, failures: RecentFailures) -> Queue
     if failures.errors:
         text += _commonest_error(failures)
     else:
-        text += f". Check the consumers of {queue!r}, and that the visibility timeout is long enough"
-    if failures.retrying and config.is_limit_unasked and config.ordering == BY_KEY:
-        text += (
-            ". A message with a key is retried until it succeeds, and its key waits; "
-            f"`{raftq_command('queue update', queue, '--delivery-limit', 'N')}` gives it up after N failures"
-        )
+        text += f". Check the consumers of {state.queue!r}, and that the visibility timeout is long enough"
+    if failures.retrying:
+        text += _endless_retries(state)
     commonest = failures.errors.most_common(_NAMED_MAX)
     facts = {
         "retrying": failures.retrying,
@@ -369,11 +366,19 @@ def _commonest_error(failures: RecentFailures) -> str:
     return f". The commonest error is {error!r}"
 
 
-def _delayed(total: _SubscriptionTotals) -> QueueReason:
+def _endless_retries(state: SubscriptionSituation) -> str:
+    """Return a sentence on the retries of keyed messages, if the queue's default limit spares those; else ""."""
+    if not (state.config.is_limit_unasked and state.config.ordering == BY_KEY):
+        return ""
+    command = raftq_command("queue update", state.queue, "--delivery-limit", "N")
+    return f". A message with a key is retried until it succeeds, and its key waits; `{command}` sets a limit"
+
+
+def _delayed(state: SubscriptionSituation, total: _SubscriptionTotals) -> QueueReason:
     text = f"{_messages(total.delayed)} delayed; the first is ready at {total.when(total.next_due)}"
     if total.failures.retrying and not total.is_failing:
         text += f". {_messages(total.failures.retrying)} being retried after a failure"
-        text += _commonest_error(total.failures)
+        text += _commonest_error(total.failures) + _endless_retries(state)
     return QueueReason("delayed", text, {"delayed": total.delayed, "until": total.next_due})
 
 

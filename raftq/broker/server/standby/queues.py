@@ -8,6 +8,7 @@ primary was in the state of the last one.
 from msgspec import UNSET, UnsetType, ValidationError, convert
 
 from raftq.base.ids import METADATA_GROUP, QueueId
+from raftq.base.queue_options import needed_level
 from raftq.base.wire import cbor
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import MetadataMachine, Queue, QueueReply, commands
@@ -20,7 +21,7 @@ from raftq.broker.server.admin.queues import queue_map, ties_of
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.request import Request
 from raftq.broker.server.routing.server_call import ServerCall
-from raftq.errors import InvalidArgument, QueueExists, QueueNotFound
+from raftq.errors import InvalidArgument, QueueExists, QueueNotFound, UnsupportedVersion
 
 
 def _find(metadata: MetadataMachine, number: QueueId) -> tuple[Standby, Queue]:
@@ -116,6 +117,9 @@ async def _claim(call: ServerCall, fields: ops.OfRun) -> ops.OneStandby:
 async def _update(call: ServerCall, fields: ops.UpdateStandby) -> ops.OneStandby:
     _, queue = _find(call.metadata, fields["id"])
     old, new = old_and_new_config(queue, fields["config"])
+    # The metadata would store what the queue's groups refuse, and what a node of the last release cannot read.
+    if (level := needed_level(fields["config"])) > call.metadata.level:
+        raise UnsupportedVersion(f"the queue's options need feature level {level}; upgrade the standby cluster")
     user = _forwarding_user(call.request, new)
     ties = ties_of(call.request, fields.get("ties"))
     change: commands.UpdateQueue | commands.GrowQueue
