@@ -275,7 +275,7 @@ def main() -> None:
     else:
         with psycopg.connect(url, **CONNECTION) as database, raftq.Client() as client:
             database.execute(SCHEMA)
-            # With a delivery limit, a database outage would dead-letter good messages.
+            # Without a limit, no key goes on without one of its messages.
             client.create_queue(QUEUE, ordering="key", delivery_limit=None, dedup_window="1h")
 
 

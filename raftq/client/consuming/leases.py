@@ -305,7 +305,7 @@ class Leasing:
         Args:
             queue: The name of the queue.
             timeouts: Pairs of a handle and seconds from now. 0 ends the lease at once, which
-                counts against the queue's `delivery_limit` like any timeout.
+                counts as a failure, like any timeout.
             subscription: The subscription that they were leased from.
 
         Raises:
