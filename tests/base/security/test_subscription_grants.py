@@ -156,6 +156,7 @@ def test_a_service_causes_no_denial(world):
 
     async def serve(client):
         assert [each.name for each in await client.list_queues()] == ["sales"]
+        await client.subscribe("sales", **own)
         await client.nack(await client.receive("sales", max_messages=1, **own), reject=True)
         assert [each.body for each in await client.dead_letters("sales", **own)] == [b"x"]
         assert (await client.redrive("sales", **own)).count == 1
