@@ -30,6 +30,7 @@ from raftq.sim.checks.coverage import (
     LIMITS,
     ON_A_COPY,
     PIPELINE,
+    PLAIN,
     REMOVAL,
     RESTORE,
     SCALING,
@@ -50,6 +51,7 @@ from raftq.sim.workloads.appending import CRASH_IN_BURSTS, CRASHES, AppendLoad
 from raftq.sim.workloads.deep import DeepLoad
 from raftq.sim.workloads.filtering import FilteredSampleLoad
 from raftq.sim.workloads.pipeline import PACE, PipelineLoad
+from raftq.sim.workloads.plain import PlainLoad
 from raftq.sim.workloads.removing import SIZE_LIMITS, RemovalLoad
 from raftq.sim.workloads.samples import LINKED, SampleLoad
 from raftq.sim.workloads.side_load import SideLoad, watched
@@ -69,6 +71,7 @@ ERASURE_TURNS: Final = (False, True, True)
 FILTER_TURNS: Final = (*(False, True) * 6, False)
 """Whether a run has filters. The other runs test the code that only partitions without filters use."""
 WAKES_ONE_IN: Final = 3
+PLAIN_ONE_IN: Final = 2
 FILTER_CHANGE_TURNS: Final = (*(False, True) * 4, *(False,) * 5)
 """These are some of `FILTER_TURNS`."""
 ERASE_SECONDS: Final = 12
@@ -103,6 +106,8 @@ class FeatureMix(NamedTuple):
     """Whether the state machine's thresholds are shrunk (`bounds.py`), and queues are added that exceed them."""
     has_wakes: bool = False
     """Whether delayed messages of all queues are woken early."""
+    has_plain_programs: bool = False
+    """Whether programs with default options go through outages and absences."""
 
 
 def draw_feature_mix(seed: int) -> FeatureMix:
@@ -119,6 +124,7 @@ def draw_feature_mix(seed: int) -> FeatureMix:
         changes_filters=FILTER_CHANGE_TURNS[seed % len(FILTER_CHANGE_TURNS)],
         is_deep=is_deep(seed),
         has_wakes=generator(seed, "has wakes").randrange(WAKES_ONE_IN) == 0,
+        has_plain_programs=generator(seed, "has plain programs").randrange(PLAIN_ONE_IN) == 0,
     )
 
 
@@ -136,6 +142,7 @@ def draw_focused_feature_mix(seed: int, workload: str) -> FeatureMix:
         changes_filters=False,
         is_deep=False,
         has_wakes=False,
+        has_plain_programs=False,
     )
     if workload == REMOVAL and _erases(seed):
         return mix._replace(erase_within=FOCUSED_ERASE_SECONDS)
@@ -163,6 +170,8 @@ def _allows(seed: int, pair: CoveragePair) -> bool:
     if needs_changes and not mix.changes_filters:
         return False
     if pair.subject == DEEP and not mix.is_deep:
+        return False
+    if pair.subject == PLAIN and not mix.has_plain_programs:
         return False
     if pair.subject == GRANTS and not draw_setup(seed).has_users:
         return False
@@ -219,6 +228,8 @@ class FeatureMixRunner:
             )
         if mix.is_deep:
             self._loads.append(DeepLoad(cluster, generator(seed, "deep"), pace=mix.pace))
+        if mix.has_plain_programs:
+            self._loads.append(PlainLoad(cluster, generator(seed, "plain")))
         key_logs = KeyLogs()
         cluster.monitor.on_commit.append(key_logs.committed)
         pipeline_model = None

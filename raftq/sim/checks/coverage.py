@@ -36,6 +36,7 @@ PIPELINE: Final = "pipeline"
 LIMITS: Final = "limits"
 REMOVAL: Final = "removal"
 DEEP: Final = "deep"
+PLAIN: Final = "plain"
 
 SPLITTING: Final = "split batches"
 SUPERSEDING: Final = "superseded messages"
@@ -68,6 +69,7 @@ WORKLOADS: Final = (
     LIMITS,
     REMOVAL,
     DEEP,
+    PLAIN,
     *EFFECTS,
     *WITH_FILTERS,
     CHANGED_FILTERS,
