@@ -30,7 +30,7 @@ class StoredBatch(NamedTuple):
         """When the messages may first be delivered; 0 is at once."""
         if config.ordering == BY_TIME:
             window = config.reorder_window_us
-            return _runs(min(time, self.now + window) + window for time in self._timestamps())
+            return _runs(min(time, self.now + window) + window for time in self.timestamps())
         delay = self.header.delay or config.delay_us
         usual = self.now + delay if delay else 0
         dues = column(self.body, self.header, "due")
@@ -43,7 +43,7 @@ class StoredBatch(NamedTuple):
         if config.ordering != BY_TIME:
             return []
         oldest = self.now - config.reorder_window_us
-        return [position for position, time in enumerate(self._timestamps()) if time < oldest]
+        return [position for position, time in enumerate(self.timestamps()) if time < oldest]
 
     def own_expiries(self, config: QueueConfig) -> list[TimedRun]:
         """When the messages expire by their own time to live or their batch's; NEVER if they have none."""
@@ -70,7 +70,8 @@ class StoredBatch(NamedTuple):
         """Whether these are forwarded dead letters, whose retention in an SQS queue counts from their `due`."""
         return config.is_sqs and self.header.ttl == KEEPS_AGE
 
-    def _timestamps(self) -> list[int]:
+    def timestamps(self) -> list[int]:
+        """The times that the producer gave the messages, in log time."""
         header = self.header
         walls = column(self.body, header, "time") or [header.base_time] * header.count
         return [self.lead.log_time_of(wall) for wall in walls]

@@ -29,7 +29,7 @@ from raftq.broker.queue import commands
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.reader import decode
 from raftq.broker.queue.commands.removal import ForgetKeys, RemoveMessages
-from raftq.broker.queue.commands.retention import Expire
+from raftq.broker.queue.commands.retention import AgeOut, Expire
 from raftq.broker.queue.commands.sweep import PURGE_DEAD, Sweep
 from raftq.broker.queue.config import QueueConfig
 from raftq.errors import RaftqError
@@ -45,7 +45,14 @@ MARK_HEADER: Final = "mark"
 """The header by which a workload recognizes its messages. Unlike a body, it is never encrypted."""
 MARK_PATTERN: Final = re.compile(rb"MARK-\d{6}")
 
-_KINDS: Final = (layout.CONFIGURE, layout.EXPIRE, layout.REMOVE_MESSAGES, layout.FORGET_KEYS, layout.SWEEP)
+_KINDS: Final = (
+    layout.CONFIGURE,
+    layout.EXPIRE,
+    layout.AGE_OUT,
+    layout.REMOVE_MESSAGES,
+    layout.FORGET_KEYS,
+    layout.SWEEP,
+)
 
 
 class WrittenMessage(NamedTuple):
@@ -268,7 +275,7 @@ class KeyLogs:
                     self.logs[where] = KeyLog(where, command.config)
                 elif reply.version == command.version:
                     self.logs[where].configure(command.config)
-            case Expire():
+            case Expire() | AgeOut():
                 for bound in command.bounds:
                     if (log := self.logs.get((bound.queue, bound.partition))) is not None:
                         log.trim(bound.offset)

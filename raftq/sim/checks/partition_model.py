@@ -28,6 +28,7 @@ from raftq.sim.checks.cancellations import UncertainCancellations
 from raftq.sim.checks.filter_model import FILTERED_PREFIX, is_foreign
 from raftq.sim.checks.key_order import KeyOrder
 from raftq.sim.checks.replication import ViolationError
+from raftq.sim.checks.time_order import TimestampOrder
 
 PartitionKey = tuple[QueueId, Partition]
 
@@ -60,7 +61,7 @@ class MessageState:
         """The latest delivery of the message."""
         self.is_unacked = False
         self.ended = ""
-        """"settled", "rejected", "late" (it missed the window of timestamp ordering), or ""."""
+        """"settled", "rejected", "late" (for timestamp ordering), or ""."""
         self.ended_at = 0
         """The virtual time of its last ack or nack."""
         self.prefetched: set[int] = set()
@@ -186,6 +187,7 @@ class PartitionModel:
         self._unknown_expiry: set[int] = set()
         """Offsets that may expire at any time, because changes of options leave that open."""
         self._dedup = DedupWindow()
+        self.time_order = TimestampOrder()
 
     def is_live(self, delivery: int) -> bool:
         """Whether no tick has expired the delivery yet."""
@@ -202,6 +204,7 @@ class PartitionModel:
             return min(time, 1) if time <= self.ticked else shifted(time)
 
         self._published = list(map(shifted, self._published))
+        self.time_order.shift(micros)
         originals = self._dedup.originals
         originals.update(
             {hashed: first._replace(published=shifted(first.published)) for hashed, first in originals.items()}
@@ -363,7 +366,7 @@ class PartitionModel:
             self._match(body, base)
         if has_markers:
             self._withhold_foreign(body, base)
-        for position in stored.late(self.config):
+        for position in self.time_order.publish(stored, self.config, level):
             for subscription in self.subscriptions.values():
                 subscription.messages[base + position] = late = MessageState(0)
                 late.ended = "late"

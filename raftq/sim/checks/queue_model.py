@@ -376,6 +376,7 @@ class QueueModel:
                     )
                 message.count, message.delivery, message.is_unacked = count, number, True
                 state.offsets[offset] = count
+                partition.time_order.delivered(offset)
                 if taker.prefetch:
                     message.prefetched.add(number)
         state.held = len(state.offsets)
@@ -593,6 +594,7 @@ class QueueModel:
             self._locations.fenced(command)
             self._moved.pop(where, None)
             self._lateness.forget(where)
+            self.partitions[where].time_order.fenced()
             for state in self.partitions.pop(where).deliveries.values():
                 if state.session and state.session not in self._locations.clients:
                     state.session = self._locations.guest(command.origin, state.session, where)
