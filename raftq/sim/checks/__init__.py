@@ -15,7 +15,8 @@ appends.py          linearizability of conditional appends and reads by key
 status_calls.py     linearizability of `message_status`
 waits.py            no node keeps a request waiting for a message that has finished
 copies.py           a restored, promoted or recovered queue, against a committed prefix of its original
+plain_results.py    what programs with default options have processed
 queue_model.py      the reference model of the queue state machine, which uses
-                    partition_model.py, key_order.py, lateness.py and delivery_limits.py
+                    partition_model.py, key_order.py, time_order.py, lateness.py and delivery_limits.py
 allowances.py       a partition's share of the delivery limits, and a check of rates
 """
