@@ -170,7 +170,7 @@ async def rare_cases(client, world):
     """Each case has a queue of its own, and pauses of whole seconds."""
 
     async def start(name, bodies=1, **options):
-        await client.create_queue(name, partitions=1, **options)
+        await client.create_queue(name, partitions=1, **{"backoff": None} | options)
         receipts = await client.send_many(name, [b"x"] * bodies, keys=b"k")
         await asyncio.sleep(1)
         return receipts

@@ -56,7 +56,7 @@ class Site:
         self.world.carry_out(lambda client: getattr(client, method)(*arguments, **options))
 
     def queue(self, name, **options):
-        self.call("create_queue", name, **options)
+        self.call("create_queue", name, **{"delivery_limit": 5, "backoff": None} | options)
 
     def _start(self, coroutine):
         self._tasks.append(asyncio.create_task(coroutine))

@@ -44,7 +44,7 @@ class ShopWithHandovers(Shop):
         give_back = {"count": False}
         postpone = {"count": False, "delay": 20}
         fail = {}
-        await client.create_queue("handovers")
+        await client.create_queue("handovers", backoff=None)
         for nacks in ([give_back] * 3, [give_back, fail, give_back], [postpone]):
             await client.send("handovers", b"job")
             for options in [*nacks, None]:

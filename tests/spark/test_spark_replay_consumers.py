@@ -337,7 +337,7 @@ def test_commands(made_up, tmp_path):
 @pytest.mark.soak_cases("url", "data")
 @pytest.mark.parametrize("kind", ["archive", "url", "data"])
 def test_recorded_consumers_are_played_on_spark(cluster, spark, kind, tmp_path):
-    name = cluster.queue(partitions=2, delivery_limit=2)
+    name = cluster.queue(partitions=2, delivery_limit=2, backoff=None)
     client = cluster.client
     client.subscribe(name, "audit")
     begun = moment_between_sends()

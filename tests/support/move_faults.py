@@ -42,10 +42,10 @@ async def moved_once(client, world):
 def sending_state(change):
     encode = state_stream.encode
 
-    def changed(export):
+    def changed(export, **options):
         copy = finish(state_stream.decode(encode(export)))
         change(copy.partition)
-        return encode(copy)
+        return encode(copy, **options)
 
     with patch.object(state_stream, "encode", changed):
         yield

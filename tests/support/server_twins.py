@@ -20,7 +20,9 @@ class Twin:
 
     async def open(self):
         options = {"partitions": PARTITIONS, "visibility_timeout": HOUR}
-        await self.client.create_queue(self.name, retain="log", delivery_limit=3, dedup_window=HOUR, **options)
+        await self.client.create_queue(
+            self.name, retain="log", delivery_limit=3, backoff=None, dedup_window=HOUR, **options
+        )
         await self.client.create_queue(self.sink, colocate_with=self.name, **options)
         self.producer = await self.client.producer(self.name, name="named").open()
 

@@ -78,7 +78,7 @@ def test_the_pause_begins_within_a_second_and_stops_growing_at_a_minute(world):
 
     pauses = world.carry_out(scenario)
     assert 0.25 <= pauses[0] < 1
-    assert all(30 <= each < 60.2 for each in pauses[7:])
+    assert all(30 <= each < 60.2 for each in pauses[7:]), "the pause has not stopped at a minute"
 
 
 @pytest.mark.parametrize(

@@ -154,8 +154,8 @@ BUGS = (
     Bug(
         name="backoff_replaces_the_delay_of_a_nack",
         file="broker/queue/consuming/requeueing.py",
-        right="if not due and ending.counts and partition.config.backoff_us:",
-        wrong="if ending.counts and partition.config.backoff_us:",
+        right="if not due and backs_off:",
+        wrong="if backs_off:",
         chosen_by=Chooser.BLIND,
         breaks=Rule.DUE_TIMES,
         scenario=scenarios.nack_with_a_delay_beyond_the_backoff,
@@ -319,8 +319,8 @@ BUGS = (
     Bug(
         name="delivery_limit_is_one_too_high",
         file="broker/queue/state/partition.py",
-        right="return 0 if is_suspended else config.delivery_limit",
-        wrong="return 0 if is_suspended else config.delivery_limit + 1",
+        right="else config.delivery_limit",
+        wrong="else config.delivery_limit + 1",
         chosen_by=Chooser.INFORMED,
         breaks=Rule.DELIVERY_LIMITS,
         scenario=scenarios.fail_until_dead,

@@ -50,7 +50,7 @@ async def nack_the_neighbour_of_an_expired_message(client):
 
 async def fail_again_after_a_redrive(client):
     """Count the deliveries before the redrive and after it."""
-    await client.create_queue(QUEUE, delivery_limit=3)
+    await client.create_queue(QUEUE, delivery_limit=3, backoff=None)
     await client.send(QUEUE, b"poison")
     before = await nack_until_dead(client)
     await client.redrive(QUEUE)
@@ -240,6 +240,6 @@ async def receive_from_a_paused_queue(client):
 
 
 async def fail_until_dead(client):
-    await client.create_queue(QUEUE, delivery_limit=2)
+    await client.create_queue(QUEUE, delivery_limit=2, backoff=None)
     await client.send(QUEUE, b"poison")
     return await nack_until_dead(client)
