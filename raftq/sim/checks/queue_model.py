@@ -594,7 +594,6 @@ class QueueModel:
             self._locations.fenced(command)
             self._moved.pop(where, None)
             self._lateness.forget(where)
-            self.partitions[where].time_order.fenced()
             for state in self.partitions.pop(where).deliveries.values():
                 if state.session and state.session not in self._locations.clients:
                     state.session = self._locations.guest(command.origin, state.session, where)

@@ -30,9 +30,7 @@ class TimestampOrder:
         if self._delivered is not None:
             self._delivered = max(self._delivered, self._timestamps[offset])
 
-    def fenced(self) -> None:
-        """A partition that leaves its group forgets what it has delivered, even if it returns."""
-        self._delivered = None
-
     def shift(self, micros: int) -> None:
         self._timestamps = [time + micros for time in self._timestamps]
+        if self._delivered:
+            self._delivered += micros

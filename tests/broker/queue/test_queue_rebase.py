@@ -49,7 +49,7 @@ FIELDS = {
         ),
     ),
     "OffsetSchedule": ("_by_offset _by_time", "_clear_at _scanned waiting"),
-    "MessageTraits": ("times", "delivered_time is_stepped scan_budget keys levels"),
+    "MessageTraits": ("delivered_time times", "is_stepped scan_budget keys levels"),
     "DedupIndex": ("_batches", "_buckets _captures _first _first_batch _ids _indexed _mask _offsets _seed"),
     "KeyVersions": ("", "_bounds _length _pages _snapshots"),
     "EvictedProducers": ("periods", ""),

@@ -18,7 +18,7 @@ from raftq.broker.queue.ordering.fair import FairQueue
 from raftq.broker.queue.ordering.per_key import PerKeyQueue
 from raftq.broker.queue.ordering.priorities import PriorityQueue
 from raftq.broker.queue.ordering.ready_queue import FifoQueue, ReadyQueue
-from raftq.broker.queue.ordering.traits import MessageColumn
+from raftq.broker.queue.ordering.traits import NONE_DELIVERED, MessageColumn
 from raftq.broker.queue.state import deliveries, retries
 from raftq.broker.queue.state.dedup import DedupIndex
 from raftq.broker.queue.state.deliveries import Deliveries
@@ -53,6 +53,8 @@ class LogTimeShift:
             yield from self._schedule(schedule)
         if partition.traits.times is not None:  # The timestamps of a queue that is ordered by them.
             yield from self._timestamps(partition.traits.times)
+        if partition.traits.delivered_time > NONE_DELIVERED:
+            partition.traits.delivered_time = self._time(partition.traits.delivered_time)
         yield from self._dedup(partition.dedup)
         self._evicted(partition.evicted)
         for producers in batches(partition.producers.values()):

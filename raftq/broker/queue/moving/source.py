@@ -89,7 +89,6 @@ def detach(state: QueueGroupState, partition: Partition, origin: int, now: int) 
     state.remove_partition(partition)
     partition.bounds.change_group(passed=0)
     partition.folding = FoldProgress()  # Reducing old records to totals starts over.
-    partition.traits.delivered_time = 0  # An export lacks it, so a replica that loads this one would differ.
     return DetachedPartition(
         partition,
         guests=list(guests.values()),

@@ -22,6 +22,8 @@ from raftq.broker.queue.structures.spans import MessageSpan, SpanFields, as_span
 
 MOVED_VALUES = 1 << 20
 """The most values that one `fold` moves out of the array."""
+NONE_DELIVERED: Final = 1
+"""The `delivered_time` of a partition that has delivered nothing."""
 _PIECE: Final = 4_096
 """The values that a search copies at a time."""
 _MARK: Final = b"\xff"

@@ -27,6 +27,7 @@ from raftq.base.limits import DELAY_MICROS_MAX
 from raftq.broker.queue.config import BY_TIME, QueueConfig
 from raftq.broker.queue.consuming.requeueing import dead_letter, expire
 from raftq.broker.queue.effects import Effect
+from raftq.broker.queue.ordering.traits import NONE_DELIVERED
 from raftq.broker.queue.producing import filtering, foreign
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
@@ -37,7 +38,6 @@ from raftq.log.machine import NO_LEAD, ClockLead
 
 _OPTION_FLAGS = DUE | EXPIRE | PRIORITIES | DEDUP
 _SCANNED_MIN, _SCANNED_MAX = 64, 2_048
-_NONE_DELIVERED = 1
 
 _TimedRange = tuple[int, int, int]
 """(time, start, stop)"""
@@ -261,8 +261,8 @@ def _late(state: QueueGroupState, partition: Partition, base: int, end: int, now
     oldest = now - partition.config.reorder_window_us
     if state.has(levels.OVERTAKEN_ONLY):
         if not traits.delivered_time:
-            # After a move or a rise of the level, any message that was due may have been delivered.
-            traits.delivered_time = oldest if base else _NONE_DELIVERED
+            # In a copy, or after a rise of the level, any message that was due may have been delivered.
+            traits.delivered_time = oldest if base else NONE_DELIVERED
         oldest = min(oldest, traits.delivered_time)
     return [(start, stop) for start, stop, time in traits.times.runs(base, end) if time < oldest]
 

@@ -98,7 +98,7 @@ def tail(items: int) -> bytes:
 def capture(item: StateItem, level: int) -> CapturedItem:
     """Freeze the item as it is now, in the format of this feature level."""
     if isinstance(item, Partition):
-        return CapturedItem(_PARTITION, _partition(item, is_exported=False), level)
+        return CapturedItem(_PARTITION, _partition(item, extensions.PARTITION, item.subscriptions.values()), level)
     if isinstance(item, Session):
         return CapturedItem(_SESSION, _session(item), level)
     if isinstance(item, TransitRecord):
@@ -148,9 +148,9 @@ def _session(session: Session) -> list[Any]:
     return [*numbers, replies, *extensions.encode(extensions.SESSION, session)]
 
 
-def _partition(partition: Partition, *, is_exported: bool) -> list[Any]:
-    added = extensions.EXPORTED_PARTITION if is_exported else extensions.PARTITION
-    subscriptions = portable.exported_subscriptions(partition) if is_exported else partition.subscriptions.values()
+def _partition(
+    partition: Partition, added: dict[str, extensions.SnapshotField], subscriptions: Iterable[Subscription]
+) -> list[Any]:
     return [
         partition.queue,
         partition.number,
@@ -202,7 +202,8 @@ def _subscription(subscription: Subscription) -> list[Any]:
 def export_values(export: DetachedPartition, *, is_external: bool = False) -> list[Any]:
     # A partition that is frozen for a move, with the proxy sessions (guests) that move along.
     partition, guests, holders, next_delivery, lease_key, deleted, *times = export
-    values = _partition(partition, is_exported=True)
+    added = extensions.EXPORTED_PARTITION if is_external else extensions.MOVED_PARTITION
+    values = _partition(partition, added, portable.exported_subscriptions(partition))
     if is_external:
         # Another cluster may run the last release, and replaces the configuration with that of its own queue.
         values[_CONFIG] = last_release.without_newer_options(values[_CONFIG])

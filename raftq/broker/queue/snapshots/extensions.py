@@ -124,16 +124,18 @@ EXPORTED_PARTITION: Final[dict[str, SnapshotField]] = {
     ),
 }
 
-PARTITION: Final = EXPORTED_PARTITION | {
+MOVED_PARTITION: Final = EXPORTED_PARTITION | {"delivered_time": attribute("traits.delivered_time")}
+"""A move within a cluster has fields that a copy does without, because it must load at feature level 9 too."""
+
+PARTITION: Final = MOVED_PARTITION | {
     "aged": attribute("bounds.aged"),
     "passed": attribute("bounds.passed"),
     "audit_from": attribute("bounds.audit_from"),
-    "delivered_time": attribute("traits.delivered_time"),
     "is_folding": _of_folding("is_folding"),
     "fold_from": _of_folding("fold_from"),
     "refold_from": _of_folding("refold_from"),
 }
-"""The fields beyond `EXPORTED_PARTITION` do not move with the partition.
+"""The fields beyond `MOVED_PARTITION` do not move with the partition.
 
 They refer to one group's log, except "aged", which an import derives (`state.portable`).
 """
