@@ -93,6 +93,10 @@ class SubscriptionModel:
         self.start = start
         self.order = order
         self.used = now
+        self.is_asked_for = False
+        """Whether it has had a delivery or a renewal in this partition."""
+        self.unspared_below = 0
+        """Retention may have ended its messages below this offset."""
         self.expires = expires
         self.settled = 0
         self.messages: dict[int, MessageState] = {}
@@ -491,7 +495,18 @@ class PartitionModel:
         return True
 
     def may_end_unsettled(self, subscription: SubscriptionModel, offset: int) -> bool:
-        """Whether the message may have been dropped or dead-lettered instead of settled."""
+        """Whether the message may have been dropped or dead-lettered instead of settled, or may be soon."""
+        has_retention = bool(self.config.retain_seconds_us or self.config.retain_bytes)
+        return has_retention or self._may_end_otherwise(subscription, offset)
+
+    def may_have_ended_unsettled(self, subscription: SubscriptionModel, offset: int) -> bool:
+        """As `may_end_unsettled` at the end of a run, when retention excuses only what its commands could take."""
+        # A subscription that gets its backlog in steps misses what the floor passes meanwhile.
+        lost_below = max(subscription.unspared_below, min(subscription.inherited_end, self.trimmed))
+        is_taken = offset < lost_below and self.may_end_unsettled(subscription, offset)
+        return is_taken or self._may_end_otherwise(subscription, offset)
+
+    def _may_end_otherwise(self, subscription: SubscriptionModel, offset: int) -> bool:
         message, config = subscription.messages.get(offset), self.config
         return (
             offset in self.undeliverable
@@ -499,7 +514,6 @@ class PartitionModel:
             or offset in self.maybe_cancelled
             or self.may_have_expired(offset)
             or config.overflow != REJECT
-            or bool(config.retain_seconds_us or config.retain_bytes)
             or (message is not None and message.ended in {"late", "rejected"})
             or (message is not None and is_exhausted(message.count - len(message.prefetched), config.delivery_limit))
         )

@@ -42,10 +42,10 @@ from raftq.broker.queue.commands.lead import SetLead
 from raftq.broker.queue.commands.offsets import Cancel, SetCursor
 from raftq.broker.queue.commands.reader import decode
 from raftq.broker.queue.commands.removal import RemoveMessages
-from raftq.broker.queue.commands.retention import AgeOut, Expire
+from raftq.broker.queue.commands.retention import AgeOut, DiscardUnasked, Expire
 from raftq.broker.queue.commands.set_filter import SetFilter
 from raftq.broker.queue.commands.wake import Wake
-from raftq.broker.queue.config import BY_KEY, REJECT
+from raftq.broker.queue.config import BY_KEY, DEFAULT_SUBSCRIPTION, REJECT
 from raftq.broker.queue.consuming.leases import OK
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.replies import Delivery, DropWaits, Published, Range, Settled, SweepStep
@@ -136,6 +136,8 @@ class QueueModel:
             SetLead: self._set_lead,
             Expire: self._expire,
             AgeOut: self._expire,
+            DiscardUnasked: self._expire,
+            commands.core.RenewSubscription: self._renew,
             RemoveMessages: self._remove,
             ActivateLevel: self._activate,
             move.Move: self._move,
@@ -353,6 +355,7 @@ class QueueModel:
         partition = self.partitions[where]
         subscription = partition.subscriptions[name]
         subscription.used = now
+        subscription.is_asked_for = True
         state = partition.deliveries[number] = DeliveryState((where, name), taker.session, deadline)
         for start, stop, count in ranges:
             for offset in range(start, stop):
@@ -571,10 +574,19 @@ class QueueModel:
     def _wake(self, _: Meta, command: Wake, reply: Any) -> None:
         apply_wake(self.partitions[command.queue, command.partition], command, reply)
 
-    def _expire(self, _: Meta, command: Expire | AgeOut, _reply: object) -> None:
+    def _expire(self, _: Meta, command: Expire | AgeOut | DiscardUnasked, _reply: object) -> None:
         for queue, number, offset in command.bounds:
             if (partition := self.partitions.get((queue, number))) is not None:
                 partition.trimmed = max(partition.trimmed, offset)
+                for name, subscription in partition.subscriptions.items():
+                    is_unasked = name == DEFAULT_SUBSCRIPTION and not subscription.is_asked_for
+                    if is_unasked or isinstance(command, Expire):
+                        subscription.unspared_below = max(subscription.unspared_below, offset)
+
+    def _renew(self, _: Meta, command: commands.core.RenewSubscription, _reply: object) -> None:
+        for (queue, _number), partition in self.partitions.items():
+            if queue == command.queue and command.subscription in partition.subscriptions:
+                partition.subscriptions[command.subscription].is_asked_for = True
 
     def _remove(self, _: Meta, command: RemoveMessages, _reply: object) -> None:
         partition = self.partitions[command.queue, command.partition]
@@ -703,7 +715,7 @@ class QueueModel:
             for offset in range(found.start, stats.next_offset):
                 message = subscription.messages.get(offset)
                 is_settled = message is not None and message.ended == "settled"
-                if not is_settled and not partition.may_end_unsettled(subscription, offset):
+                if not is_settled and not partition.may_have_ended_unsettled(subscription, offset):
                     raise ViolationError(f"{where}: offset {offset} ended without a reason")
         self._locations.statuses.finish()
 
