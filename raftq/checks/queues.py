@@ -83,8 +83,13 @@ def beyond_retention(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
                 text = f"{who} holds {counted(held, 'message')} beyond retain_seconds, which stay on disk."
             else:
                 continue
-            command = remedies.raftq("queue unsubscribe --force", queue["name"], name)
-            yield Risk(f"{text} Start its consumer. If nobody needs it, delete it with its messages:", command)
+            # Deleting is no remedy for a consumer that is only slow, or for messages that are not due yet.
+            if subscription["consumers"] or subscription["in_flight"] or subscription["delayed"]:
+                command = remedies.raftq(f"queue why --subscription={shlex.quote(name)}", queue["name"])
+                yield Risk(f"{text} See what it waits for:", command)
+            else:
+                command = remedies.raftq("queue unsubscribe --force", queue["name"], name)
+                yield Risk(f"{text} Start its consumer. If nobody needs it, delete it with its messages:", command)
 
 
 def unmatched_messages(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
