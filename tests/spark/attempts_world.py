@@ -106,8 +106,10 @@ class Workload:
         assert self.held
 
     async def abandon(self):
-        for _, life, noted in await self.take(visibility_timeout=SHORT_VISIBILITY):
-            self.fail(life, noted, "expired", at=noted.delivered + SHORT_VISIBILITY)
+        taken = await self.take(visibility_timeout=SHORT_VISIBILITY)
+        for message, life, noted in taken:
+            oldest = min(each.offset for each, _, _ in taken if each.partition == message.partition)
+            self.fail(life, noted, "expired", at=noted.delivered + SHORT_VISIBILITY, counts=message.offset == oldest)
         await asyncio.sleep(SHORT_VISIBILITY)
 
     async def settle(self):
