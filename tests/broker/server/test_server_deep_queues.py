@@ -17,7 +17,7 @@ def world():
 
 @pytest.mark.parametrize(
     ("options", "way"),
-    [({"ordering": "key"}, "subscribe"), ({"fair": True}, "receive"), ({"max_messages": 200}, "without markers")],
+    [({"ordering": "key"}, "subscribe"), ({"fair": True}, "subscribe"), ({"max_messages": 200}, "without markers")],
     ids=str,
 )
 def test_a_subscription_joins_beside_scattered_reminders(world, monkeypatch, options, way):
@@ -32,8 +32,7 @@ def test_a_subscription_joins_beside_scattered_reminders(world, monkeypatch, opt
         while handled := await client.receive("jobs", max_messages=60, wait=1):
             await client.ack(handled)
         await client.subscribe("jobs", "recent", start="latest")
-        if way != "receive":
-            await client.subscribe("jobs", "billing")
+        await client.subscribe("jobs", "billing")
         received = []
         while len(received) < 30:
             received += await client.receive("jobs", subscription="billing", max_messages=60, wait=5)
