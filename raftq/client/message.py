@@ -169,6 +169,11 @@ class BatchSource:
         if self.state is not None:
             self.state.lose(offset, reason)
 
+    def withdraw_claim(self, offset: int) -> None:
+        """Make a message settleable in any way again, because its first settlement will not be sent."""
+        if self.state is not None:
+            self.state.claims.pop(offset, None)
+
     def bodies(self) -> list[bytes]:
         return self.batch.bodies(self.start - self.base_offset, self.stop - self.base_offset)
 

@@ -16,7 +16,7 @@ from raftq.base.env.threads import Promise
 from raftq.base.ids import DEFAULT_SUBSCRIPTION, GroupId, Micros, Offset, Partition, QueueId, SessionId
 from raftq.base.limits import SECOND
 from raftq.base.text.parsing import Duration
-from raftq.client.internal.messages import CopiedSource, NackOptions, Target, check_nack, nack_kind
+from raftq.client.internal.messages import CopiedSource, NackOptions, Target, check_nack
 from raftq.errors import StaleReceipt
 from raftq.worker.async_steps import AsyncSteps
 from raftq.worker.control import JobControl, Report
@@ -55,7 +55,7 @@ class RecordedMessage(BlockingMessage):
 
     def nack(self, *, delay: Duration = 0.0, reason: str = "", count: bool = True, reject: bool = False) -> None:
         check_nack(delay=delay, reason=reason, reject=reject)
-        self._settle(nack_kind(count=count, reject=reject))
+        self._settle("rejected" if reject else "nacked" if count else "requeued")
         self.nacked = self.nacked or NackOptions(delay=delay, reason=reason, count=count, reject=reject)
 
     def _settle(self, kind: str) -> None:

@@ -21,7 +21,7 @@ from raftq.base.task_groups import cancel_all
 from raftq.base.text.parsing import duration_us
 from raftq.client import tracing
 from raftq.client.internal.deliveries import MessageScheduler
-from raftq.client.internal.messages import BaseMessage, NackOptions, check_nack, withdraw_claims
+from raftq.client.internal.messages import BaseMessage, NackOptions, check_nack
 from raftq.errors import RaftqError, StaleReceipt
 from raftq.federation.internal.workers import PolledParts
 from raftq.worker import failures
@@ -569,7 +569,8 @@ class JobDispatcher:
             assert self._monitoring is not None
             log.info("%s was aborted", job.label, extra=job.label.extra())
             if job.own_nack is not None and consumer.is_unsettled(job.message):
-                withdraw_claims([job.message])  # The cancellation replaces the nack that was kept back.
+                # The cancellation replaces the nack that was kept back.
+                job.message.source.withdraw_claim(job.message.offset)
             await self._monitoring.cancel(job.message)
             return
         delay = self._next_delay(consumer, job, report, reason)

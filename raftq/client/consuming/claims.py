@@ -46,10 +46,8 @@ def is_claimed(message: BaseMessage) -> bool:
 
 
 def withdraw_claims(messages: Iterable[BaseMessage]) -> None:
-    """Make messages settleable in any way again, because their first settlement will not be sent."""
     for message in messages:
-        if (state := message.source.state) is not None:
-            state.claims.pop(message.offset, None)
+        message.source.withdraw_claim(message.offset)
 
 
 class ClaimBlock:
