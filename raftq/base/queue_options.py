@@ -302,7 +302,8 @@ _TABLE: Final = (
            help="Forget a key and its version once it has no message left. Needs index_keys.",
            needs=levels.REMOVAL, mirror="follows", replay=False),
     Option("max_backoff", "Longest retry delay", _DELIVERY, _duration(limits.BACKOFF_MICROS_MAX),
-           help="The delay at which the backoff stops doubling. Naming a backoff alone resets it to a day.",
+           help="The delay at which the backoff stops doubling. If you name a backoff and a limit on deliveries, "
+                "it is a day by default.",
            needs=levels.DEFAULT_RETRIES, mirror="follows", replay=True, unset="A day"),
     Option("implicit_limit", "Limit is the default", _DELIVERY, _FLAG,
            help="Use the default delivery limit, with its exceptions. Naming a limit switches this off.",

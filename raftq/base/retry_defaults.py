@@ -6,7 +6,8 @@ Rules:
 2. A node writes these values into a new queue's configuration. What a stored configuration means by leaving an
    option out (`queue_options.DEFAULTS`) is another thing, and never changes, or stored queues would change with it.
 3. A queue that names no `backoff` gets the pause, unless it has SQS semantics or was given `delivery_limit=None`.
-   A named `backoff` doubles up to the queue's `max_backoff`, or else up to a day.
+   A named `backoff` doubles up to the queue's `max_backoff`, or else up to a day. With the default limit it too
+   stops at a minute, or a poison message would take weeks to die.
    Leases do not wait for the default pause, because an SQS consumer chooses its own with the visibility timeout.
 4. A queue that names no `delivery_limit` gets the limit, marked with `implicit_limit`. Unless the queue has a
    dead-letter queue, such a limit spares leases, queues with SQS semantics, and keyed messages under order by key.
@@ -52,6 +53,8 @@ def with_defaults(options: Mapping[str, Any], level: int) -> dict[str, Any]:
         elif has_level:
             defaults["delivery_limit"] = DELIVERY_LIMIT
             defaults["implicit_limit"] = True
+            if options.get("backoff"):
+                defaults["max_backoff"] = max(MAX_BACKOFF_SECONDS, options["backoff"])
         else:
             defaults["delivery_limit"] = UNCAPPED_DELIVERY_LIMIT
     return {**defaults, **options}
@@ -65,9 +68,9 @@ def with_defaults_of(options: Mapping[str, Any], present: Mapping[str, Any]) -> 
     defaults: dict[str, Any] = {}
     first = present.get("backoff_us", 0)
     longest = present.get("max_backoff_us", 0)
-    is_cap_accepted = "max_backoff" in options or longest in {0, _MAX_BACKOFF_MICROS}
-    if "backoff" not in options and first in {0, _BACKOFF_MICROS} and is_cap_accepted:
+    if "backoff" not in options and first in {0, _BACKOFF_MICROS}:
         defaults["backoff"] = first / SECOND
+    if longest == default_cap_micros(first):
         defaults["max_backoff"] = longest / SECOND
     limit = present.get("delivery_limit", DEFAULTS["delivery_limit"])
     is_unnamed = limit in _UNNAMED_LIMITS if limit else _spares_messages(options)
@@ -75,6 +78,11 @@ def with_defaults_of(options: Mapping[str, Any], present: Mapping[str, Any]) -> 
         defaults["delivery_limit"] = limit
         defaults["implicit_limit"] = present.get("implicit_limit", False)
     return {**defaults, **options}
+
+
+def default_cap_micros(backoff_micros: int) -> int:
+    """The `max_backoff` that goes with this backoff and the default limit (rule 3)."""
+    return max(_MAX_BACKOFF_MICROS, backoff_micros) if backoff_micros else 0
 
 
 def _spares_messages(options: Mapping[str, Any]) -> bool:

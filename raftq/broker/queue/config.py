@@ -159,6 +159,8 @@ class QueueConfig:
             raise InvalidArgument(
                 "reorder_window can only become longer: shortening it would deliver waiting messages out of order"
             )
+        if "backoff" in options and "max_backoff" not in options and changed.get("implicit_limit", self.implicit_limit):
+            changed["max_backoff_us"] = retry_defaults.default_cap_micros(changed["backoff_us"])
         if changed.get("retain") == UNTIL_SETTLED:
             changed = dict.fromkeys(_LOG_BOUNDS, 0) | changed
         for rate, burst in _BURSTS.items():

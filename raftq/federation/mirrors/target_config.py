@@ -44,8 +44,8 @@ def changes_between(present: Mapping[str, Any], wanted: Mapping[str, Any]) -> di
     """The update that turns one set of options into another. Both include `RESETS`."""
     changes = {name: wanted.get(name) for name in {**wanted, **present} if wanted.get(name) != present.get(name)}
     for name, companion in _RESET_BY_NAMING.items():
-        if name in changes and wanted.get(companion):
-            changes[companion] = wanted[companion]
+        if name in changes and (wanted.get(companion) or wanted.get("implicit_limit")):
+            changes[companion] = wanted.get(companion)
     return changes
 
 

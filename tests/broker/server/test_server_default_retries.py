@@ -90,7 +90,13 @@ def test_the_pause_begins_within_a_second_and_stops_growing_at_a_minute(world):
         ({"delivery_limit": None}, {"delivery_limit": 0}),
         ({"delivery_limit": 0, "backoff": 2}, {"delivery_limit": 0, "backoff_us": 2_000_000}),
         ({"backoff": None}, {"delivery_limit": LIMIT, "implicit_limit": True}),
-        ({"backoff": 90}, {"delivery_limit": LIMIT, "implicit_limit": True, "backoff_us": 90_000_000}),
+        ({"backoff": 2}, RETRY_CONFIG | {"backoff_us": 2_000_000}),
+        ({"backoff": 90}, RETRY_CONFIG | {"backoff_us": 90_000_000, "max_backoff_us": 90_000_000}),
+        ({"backoff": 2, "delivery_limit": 5}, {"backoff_us": 2_000_000}),
+        (
+            {"backoff": 2, "max_backoff": None},
+            {"delivery_limit": LIMIT, "implicit_limit": True, "backoff_us": 2_000_000},
+        ),
         ({"max_backoff": 5}, RETRY_CONFIG | {"max_backoff_us": 5_000_000}),
         ({"semantics": "sqs"}, {"semantics": "sqs", "delivery_limit": 0}),
     ],
@@ -158,6 +164,16 @@ def test_a_program_starts_on_its_queue_whoever_has_created_it(held_back, options
     held_back.kill("n1")
     held_back.start("n1")
     held_back.carry_out(at_level_10)
+
+
+def test_a_new_backoff_stops_growing_unless_the_limit_is_named(world):
+    async def scenario(client):
+        await client.create_queue("q")
+        assert (await client.update_queue("q", backoff=2)).options["max_backoff"] == 60
+        assert (await client.update_queue("q", backoff=90)).options["max_backoff"] == 90
+        assert "max_backoff" not in (await client.update_queue("q", backoff=2, delivery_limit=9)).options
+
+    world.carry_out(scenario)
 
 
 def test_a_tuned_queue_still_differs_from_one_with_the_defaults(world):
