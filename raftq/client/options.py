@@ -12,7 +12,6 @@ from math import isfinite
 from typing import Any, Final, Literal, NamedTuple, TypedDict, cast
 
 from raftq.base.env.clock import mocked_offset
-from raftq.base.ids import Partition
 from raftq.base.limits import DELAY_MICROS_MAX, OFFSET_MAX, VISIBILITY_MICROS_MAX
 from raftq.base.queue_options import OPTIONS, options_of
 from raftq.base.text.parsing import (
@@ -196,20 +195,6 @@ def read_start(start: Start) -> str | int | dict[str, int]:
         "start must be 'earliest', 'latest', an offset, or a time (a datetime, or a float "
         f"with seconds since 1970), not {shown(start)}"
     )
-
-
-def only_partition(
-    queue: str, partitions: int, remedy: str = "name the offset's partition (partition=N, or --partition N)"
-) -> Partition:
-    """Return the partition of an offset that was given without one, in a queue with this many.
-
-    A guess among several would read, skip or delete the messages of another partition.
-
-    Raises: InvalidArgument.
-    """
-    if partitions > 1:
-        raise InvalidArgument(f"queue {queue!r} has {partitions} partitions, each with its own offsets; {remedy}")
-    return Partition(0)
 
 
 def read_acks(acks: object) -> int:

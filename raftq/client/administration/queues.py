@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, Unpack
 
 from raftq.base import last_release
+from raftq.base.bare_offsets import only_partition
 from raftq.base.batch import Batch
 from raftq.base.filters import Filter, decode_filter
 from raftq.base.filters.text import mistaken_patterns
@@ -41,7 +42,7 @@ from raftq.client.administration.subscribing import (
 from raftq.client.administration.trimming import trim_log
 from raftq.client.arguments import own_argument
 from raftq.client.encryption import Open
-from raftq.client.options import QueueOptions, Start, check_number, only_partition, read_queue_options
+from raftq.client.options import QueueOptions, Start, check_number, read_queue_options
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
 from raftq.client.reading.by_key import KeyDeletion

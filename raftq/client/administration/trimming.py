@@ -1,7 +1,7 @@
 """Trims a log. The request names the queue's id, or a retry could delete messages of a queue created again."""
 
+from raftq.base.bare_offsets import only_partition
 from raftq.base.wire import operations as ops
-from raftq.client.options import only_partition
 from raftq.client.transport.routing import Router
 from raftq.errors import QueueNotFound
 

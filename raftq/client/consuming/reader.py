@@ -24,13 +24,14 @@ from operator import index
 from types import TracebackType
 from typing import Any, Final, Generic, Literal, Self
 
+from raftq.base.bare_offsets import only_partition
 from raftq.base.ids import Partition
 from raftq.base.task_groups import cancel_all, finish_all, together
 from raftq.base.text.plurals import counted
 from raftq.base.wire.control import check_cursor
 from raftq.client.consuming.reconnect import Reconnector
 from raftq.client.message import AnyMessage
-from raftq.client.options import Start, only_partition, read_start
+from raftq.client.options import Start, read_start
 from raftq.client.ports import SECOND_US
 from raftq.client.reading.partition import PartitionReader, ReaderStart, UnpackSettings
 from raftq.client.reading.requests import QueueReads

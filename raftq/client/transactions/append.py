@@ -6,13 +6,14 @@ An append stores messages in one partition atomically, optionally only at an exp
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
+from raftq.base.bare_offsets import only_partition
 from raftq.base.batch import key_hash
 from raftq.base.batch.conditions import NONE, AppendCondition
 from raftq.base.ids import Partition
 from raftq.base.limits import MAX_KEY_BYTES
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.text.plurals import counted
-from raftq.client.options import check_number, only_partition
+from raftq.client.options import check_number
 from raftq.client.producing.encoding import MessageColumns
 from raftq.client.producing.producer import too_large_error
 from raftq.client.transport.queue_info import QueueInfo

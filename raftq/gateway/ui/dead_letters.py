@@ -8,9 +8,9 @@ from contextlib import suppress
 from urllib.parse import parse_qsl
 
 from raftq import DeadLetter
+from raftq.base.bare_offsets import only_partition
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.client.internal.serving import make_room
-from raftq.client.options import only_partition
 from raftq.errors import AccessDenied, InvalidArgument, RaftqError
 from raftq.gateway.sqs.moves import HISTORY
 from raftq.gateway.ui import pages, single_redrive

@@ -6,8 +6,8 @@ The replay runs on a thread, so that the gateway's other requests keep running.
 import asyncio
 from typing import Any, Final
 
+from raftq.base.bare_offsets import only_partition
 from raftq.client.internal.settings import parse_url
-from raftq.client.options import only_partition
 from raftq.errors import AccessDenied, Busy, Timeout
 from raftq.gateway.settings import Settings
 from raftq.gateway.ui.forms import integer

@@ -10,11 +10,12 @@ from typing import Final
 from urllib.parse import urlencode
 from uuid import uuid4
 
+from raftq.base.bare_offsets import only_partition
 from raftq.base.endings import FILTERED
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.limits import MIB
 from raftq.base.text.units import parse_duration_with_unit
-from raftq.client.options import MessageOptions, only_partition
+from raftq.client.options import MessageOptions
 from raftq.errors import InvalidArgument, JobNotFound
 from raftq.gateway.sqs.message_ids import message_id, original_id
 from raftq.gateway.sqs.sqs_queue import SqsQueue

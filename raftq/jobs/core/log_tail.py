@@ -16,7 +16,6 @@ from raftq.base.reserved_names import FIRST_JOB_HEADER
 from raftq.client.internal.message_walk import Choice, MessageWalker
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.state import outside_of
-from raftq.client.options import Start
 from raftq.errors import AccessDenied, Conflict, OffsetOutOfRange, ProtocolError, QueueNotFound, RaftqError
 from raftq.jobs.calls.job_logs import JobLog, JobRecord, Record, runnable_job
 from raftq.jobs.calls.progress import first_job
@@ -47,8 +46,9 @@ class LogTail(Generic[Record]):
             self._queue_id = found.id
             self._position = 0
         while True:
-            start: Start = self._position or "earliest"
-            reader = client.reader(found.name, partition=0, start=start, follow=follow, skip_duplicates=False)
+            reader = client.reader(
+                found.name, partition=0, start=self._position or "earliest", follow=follow, skip_duplicates=False
+            )
             try:
                 async for message in reader:
                     if (record := self._log.decode(message)) is not None:
