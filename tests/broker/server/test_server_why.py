@@ -435,9 +435,10 @@ def test_describe_queue_shows_waiting_consumers_holders_and_the_next_expiry(worl
 
 def test_every_code_is_explained_to_operators():
     root = Path(__file__).parents[3]
-    source = (root / "raftq" / "broker" / "server" / "admin" / "reasons.py").read_text(encoding="utf-8")
+    admin = root / "raftq" / "broker" / "server" / "admin"
+    source = "".join((admin / name).read_text(encoding="utf-8") for name in ("reasons.py", "retention_reasons.py"))
     page = (root / "docs/operating/why-is-my-queue-not-moving.md").read_text(encoding="utf-8")
     codes = set(re.findall(r'Reason\(\s*"(\w+)"', source))
-    assert len(codes) == 23
+    assert len(codes) == 25
     slow = [code for code, _ in _SLOW.values()]
     assert {*codes, "paused", *limit_reasons._CAUSES, *slow} == set(re.findall(r"^\| `(\w+)`", page, re.MULTILINE))

@@ -64,7 +64,7 @@ def _expire(state: QueueGroupState, partition: Partition, bound: int, now: int) 
     state.touch(partition)
     # What still waits below the old bound was redriven, or is left to a sweep that is running.
     start = bounds.trimmed if state.has(levels.SPARED_REDRIVES) else 0
-    _raise_floor(partition, max(bound, bounds.floor), trimmed=bound)
+    _raise_floor(partition, bounds.skip_expired(bound), trimmed=bound)
     messages = sum(_discard(state, partition, each, start, bound, now) for each in partition.subscriptions.values())
     partition.trim()
     return messages
@@ -86,7 +86,7 @@ def _discard_unasked(state: QueueGroupState, partition: Partition, bound: int, n
     if default is None:
         return 0
     state.touch(partition)
-    messages = _discard(state, partition, default, partition.bounds.trimmed, min(bound, partition.bounds.floor), now)
+    messages = _discard(state, partition, default, partition.bounds.trimmed, partition.bounds.expired_end(bound), now)
     partition.trim()
     return messages
 

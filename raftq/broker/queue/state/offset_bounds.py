@@ -195,6 +195,13 @@ class OffsetBounds:
         """The end of the truncated offsets below `stop`."""
         return min(self.released, stop)
 
+    def skip_expired(self, start: int) -> int:
+        return max(start, self.floor)
+
+    def expired_end(self, stop: int) -> int:
+        """The end of the offsets below `stop` that are below the floor."""
+        return min(self.floor, stop)
+
     def skip_trimmed(self, start: int, stop: int) -> int:
         """The first offset of [start, stop) that is not below `trimmed`, or else `stop`."""
         return min(stop, max(start, self.trimmed))

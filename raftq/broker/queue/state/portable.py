@@ -70,5 +70,5 @@ def _deliverable_in_flight(partition: Partition, subscription: Subscription, sta
     return [
         part
         for _, _, span in subscription.in_flight.overlapping(start, bounds.floor)
-        for part in bounds.receivable(max(span.start, start), min(span.stop, bounds.floor))
+        for part in bounds.receivable(max(span.start, start), bounds.expired_end(span.stop))
     ]

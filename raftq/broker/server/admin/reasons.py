@@ -22,6 +22,7 @@ stable code:
     read by readers           log, instead of no_consumer if "default" has never received
     slows the queue down      slow_disk, slow_link, starved_process
     harmless so far           replica_damaged, if another replica leads
+    behind a log's retention  beyond_retention, losing_messages, for any subscription (see retention_reasons.py)
 
 Nothing is guessed: if a node's status is missing, the reason says so.
 """
