@@ -205,6 +205,8 @@ def test_the_ledger_has_each_message_of_a_shared_commit_once(world, monkeypatch,
 async def test_a_stale_ack_aborts_only_its_transaction(pipeline):
     jobs = await pipeline.jobs(6)
     await pipeline.client.nack([jobs[2], jobs[4]], delay=60)
+    for job in (jobs[2], jobs[4]):
+        job.source.withdraw_claim(job.offset)  # As after an expiry, only the group knows.
     results = await outcomes(pipeline.start(jobs))
     for stale in (2, 4):
         assert type(results[stale]) is TransactionAborted
