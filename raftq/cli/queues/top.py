@@ -25,8 +25,8 @@ from raftq.cli.framework.tables import console
 from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
 from raftq.client.internal.requests import ControlRequests
-from raftq.client.results import is_possibly_incomplete
-from raftq.errors import RaftqError
+from raftq.client.results import POSSIBLY_INCOMPLETE, is_possibly_incomplete
+from raftq.errors import NoQuorum, RaftqError
 
 INTERVAL_SECONDS_MIN: Final = 0.1
 
@@ -88,11 +88,9 @@ def top(
         raise typer.BadParameter(f"--interval is at least {INTERVAL_SECONDS_MIN} s")
     screen = console()
     is_live = screen.is_terminal and not (once or as_json or screen.is_dumb_terminal)
-    keeps_watching = not once and (is_live or interval is not None)
 
     async def fetch(client: AsyncClient) -> ClusterSnapshot:
-        # A screen that stays open shows what the nodes know in an outage, with a mark.
-        listed = await (ControlRequests(client).known_stats() if keeps_watching else client.queue_stats())
+        listed = await ControlRequests(client).known_stats()  # An outage is when the screen is needed most.
         queues = [each for each in listed if fnmatchcase(each.name, pattern)]
         queues.sort(key=lambda each: (not each.unavailable_partitions, -_SORT_KEYS[sort](each)))
         nodes = (await client.status())["nodes"]
@@ -110,7 +108,9 @@ def top(
                     print_json(_snapshot_map(snapshot))
                 else:
                     screen.print(render(snapshot))
-                if not keeps_watching:
+                if once or (interval is None and not is_live):
+                    if snapshot.possibly_incomplete:
+                        raise NoQuorum(POSSIBLY_INCOMPLETE, outcome="not_applied")
                     return
                 await asyncio.sleep(interval or 2.0)
                 try:

@@ -132,9 +132,9 @@ def test_commands(tmp_path):
         assert key["id"] in run("user access-key list", url)
         run(f"user access-key delete {key['id']}", url)
         run("quota set --user shop --bytes-per-second 1MB", url)
-        changed = json.loads(run("quota set --user shop --connections 5 --json", url))
+        [changed] = json.loads(run("quota set --user shop --connections 5 --json", url))["quotas"]
         assert (changed["bytes_per_second"], changed["connections"]) == (1_000_000, 5)
-        changed = json.loads(run("quota set --user shop --bytes-per-second 0 --json", url))
+        [changed] = json.loads(run("quota set --user shop --bytes-per-second 0 --json", url))["quotas"]
         assert (changed["bytes_per_second"], changed["connections"]) == (None, 5)
         assert "shop" in run("quota list", url)
         run("user delete shop", url)

@@ -11,10 +11,11 @@ from raftq.errors import InvalidArgument, MessageTooLarge, NoQuorum, QueueFull, 
 
 @pytest.mark.parametrize("pause", [0, 1])
 def test_without_a_majority_questions_end_as_sends_do(pause):
-    """Names, and why it stands still, are known to every node; what a queue holds is its leader's to say."""
+    """Every node knows why a queue stands still. Which queues exist, and what one holds, is a leader's to say."""
 
     async def scenario(client):
-        assert [queue.name for queue in await client.list_queues()] == ["q"]
+        with pytest.raises(NoQuorum, match="possibly incomplete"):
+            await client.list_queues()
         (reason, *_) = await client.why("q")
         assert reason.code == "no_leader"
         for ask in (client.describe_queue, client.purge_queue, lambda name: client.send(name, b"x")):

@@ -385,8 +385,8 @@ def test_letters_wait_while_nobody_knows_whether_their_queue_stays(world, client
 
 
 def test_an_ordered_dead_letter_queue_has_each_key_in_its_own_partition(world, client):
-    graveyard = client.create("graveyard", partitions=3, ordering="key")
-    queue = client.create("orders", dead_letter_queue="graveyard")
+    graveyard = client.create("ordered-graveyard", partitions=3, ordering="key")
+    queue = client.create("keyed-orders", dead_letter_queue="ordered-graveyard")
     keys = [b"%d" % (number % 6) for number in range(18)]
     bodies = [b"%d" % number for number in range(18)]
     sentence(client, queue, bodies, keys=keys)

@@ -10,11 +10,12 @@ from support.server_world import ServerCluster
 from raftq import AccessDenied, Client, QueueNotFound
 from raftq.broker.server.admin import queue_stats
 from raftq.cli.queues.top import ClusterSnapshot, render
+from raftq.client.internal.requests import ControlRequests
 from raftq.embedded import Cluster
 
 
 async def screen(client, height):
-    snapshot = ClusterSnapshot(0, (await client.status())["nodes"], await client.queue_stats())
+    snapshot = ClusterSnapshot(0, (await client.status())["nodes"], await ControlRequests(client).known_stats())
     console = Console(width=80, color_system=None)
     with console.capture() as captured:
         console.print(render(snapshot, height=height))
@@ -39,7 +40,7 @@ def test_counts_rates_and_unavailable_partitions():
 
     async def without_quorum(client):
         await asyncio.sleep(2)
-        assert (await client.queue_stats())[0].unavailable_partitions == 3
+        assert (await client.queue_stats("jobs"))[0].unavailable_partitions == 3
         assert {"!jobs", "n2 DOWN"} <= set(await screen(client, 24))
 
     with ServerCluster() as world:
