@@ -21,9 +21,10 @@ def world():
 
 
 async def take(client, queue, seconds):
+    """Receive the messages one by one, because an expiry counts only for the oldest of a batch."""
     messages = []
     while len(messages) < COUNT:
-        messages += await client.receive(queue, max_messages=COUNT, wait=60, visibility_timeout=seconds)
+        messages += await client.receive(queue, max_messages=1, wait=60, visibility_timeout=seconds)
     return messages
 
 
