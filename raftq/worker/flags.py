@@ -15,7 +15,7 @@ from raftq.worker.schedule import Schedule
 
 
 def _interval(text: str) -> str:
-    """Return the text of `every`, which needs a unit. Raises: ValueError."""
+    """Check that the text of `every` has a unit, and return it. Raises: ValueError."""
     try:
         parse_duration_with_unit(text, "every")
     except InvalidArgument as error:

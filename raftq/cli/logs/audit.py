@@ -151,10 +151,7 @@ def audit(
 
     if not directories:
         url = url or os.environ.get("RAFTQ_URL")
-    if bool(directories) == bool(url):
-        raise typer.BadParameter("give either data directories (DIR) or --url")
-    if complete and not ledger:
-        raise typer.BadParameter("--complete needs --ledger; without one, no message can be found to be extra")
+    _check_sources(has_directories=bool(directories), has_url=bool(url), lacks_ledger=complete and not ledger)
     is_archive = find_archive(directories or ()) is not None
     write_html = _html_writer(html) if html else None
     try:
@@ -198,6 +195,13 @@ def _exit_unless_passed(report: "AuditReport") -> None:
         print_error("AuditFailed", f"{counted(report.violations, 'violation was', 'violations were')} found")
     if report.verdict != "passed":
         raise typer.Exit(FAILED)
+
+
+def _check_sources(*, has_directories: bool, has_url: bool, lacks_ledger: bool) -> None:
+    if has_directories == has_url:
+        raise typer.BadParameter("give either data directories (DIR) or --url")
+    if lacks_ledger:
+        raise typer.BadParameter("--complete needs --ledger; without one, no message can be found to be extra")
 
 
 def _html_writer(path: Path) -> Callable[["AuditReport"], object]:

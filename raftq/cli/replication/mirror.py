@@ -143,11 +143,7 @@ def mirror(
             "delete or promote its queues"
         )
     _check_target(to, target_queue, hold, shows=show, removes=remove)
-    is_service = not (once or audit or remove or show or resend)
-    if is_service:
-        survive_hangup()
-    buffer_output(stdout=is_service)
-    survive_broken_pipe()
+    _prepare_output(is_service=not (once or audit or remove or show or resend))
     origin = loop.run(_resolve(source, servers))
     if show:
         _list(origin, queue, as_json=as_json)
@@ -169,6 +165,13 @@ def mirror(
     else:
         copy = partial(_copy, allow_gaps=allow_gaps, once=once, as_json=as_json)
         loop.run(copy(sides, queue, target_queue, metrics))
+
+
+def _prepare_output(*, is_service: bool) -> None:
+    if is_service:
+        survive_hangup()
+    buffer_output(stdout=is_service)
+    survive_broken_pipe()
 
 
 def _check_target(to: str | None, target_queue: str | None, hold: str | None, *, shows: bool, removes: bool) -> None:

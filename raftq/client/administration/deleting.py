@@ -17,7 +17,7 @@ from raftq.errors import QueueNotFound
 
 
 async def delete_subscription(router: Router, seconds: float, queue: str, subscription: str, *, force: bool) -> None:
-    """Raises: QueueNotEmpty if it has messages and `force` is false; RaftqError."""
+    """Delete a subscription. Raises: QueueNotEmpty if it has messages and `force` is false; RaftqError."""
 
     async def attempt(deadline: RetryDeadline) -> None:
         connection = await router.to_any(deadline.left())

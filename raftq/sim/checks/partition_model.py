@@ -19,7 +19,7 @@ from raftq.base import levels
 from raftq.base.batch import Batch, Buffer, column
 from raftq.base.endings import FILTERED, FOREIGN
 from raftq.base.ids import Partition, QueueId
-from raftq.broker.queue.config import BY_KEY, DEFAULT_SUBSCRIPTION, REJECT, QueueConfig
+from raftq.broker.queue.config import BY_KEY, BY_TIME, DEFAULT_SUBSCRIPTION, REJECT, QueueConfig
 from raftq.past.accounting.duplicates import DedupWindow
 from raftq.past.accounting.filters import ValuesByHeader, addressees, wants
 from raftq.past.accounting.limits import is_exhausted
@@ -92,6 +92,7 @@ class SubscriptionModel:
     def __init__(self, start: int, order: KeyOrder | None, *, now: int, expires: int) -> None:
         self.start = start
         self.order = order
+        self.time_order = TimestampOrder(start)
         self.used = now
         self.is_asked_for = False
         """Whether it has had a delivery or a renewal in this partition."""
@@ -191,7 +192,8 @@ class PartitionModel:
         self._unknown_expiry: set[int] = set()
         """Offsets that may expire at any time, because changes of options leave that open."""
         self._dedup = DedupWindow()
-        self.time_order = TimestampOrder()
+        self.timestamps: list[int] = []
+        """Those of its messages, if it is ordered by them."""
 
     def is_live(self, delivery: int) -> bool:
         """Whether no tick has expired the delivery yet."""
@@ -208,7 +210,9 @@ class PartitionModel:
             return min(time, 1) if time <= self.ticked else shifted(time)
 
         self._published = list(map(shifted, self._published))
-        self.time_order.shift(micros)
+        self.timestamps = [time + micros for time in self.timestamps]
+        for subscription in self.subscriptions.values():
+            subscription.time_order.shift(micros)
         originals = self._dedup.originals
         originals.update(
             {hashed: first._replace(published=shifted(first.published)) for hashed, first in originals.items()}
@@ -370,8 +374,12 @@ class PartitionModel:
             self._match(body, base)
         if has_markers:
             self._withhold_foreign(body, base)
-        for position in self.time_order.publish(stored, self.config, level):
-            for subscription in self.subscriptions.values():
+        if self.config.ordering == BY_TIME:
+            # The cap keeps a producer's fast clock from making other messages late.
+            newest = stored.now + self.config.reorder_window_us
+            self.timestamps += [min(time, newest) for time in stored.timestamps()]
+        for subscription in self.subscriptions.values():
+            for position in subscription.time_order.late(stored, self.config, base=base, level=level):
                 subscription.messages[base + position] = late = MessageState(0)
                 late.ended = "late"
         for position, due in enumerate(each_time(stored.dues(self.config))):

@@ -379,7 +379,8 @@ class QueueModel:
                     )
                 message.count, message.delivery, message.is_unacked = count, number, True
                 state.offsets[offset] = count
-                partition.time_order.delivered(offset)
+                if partition.timestamps:
+                    subscription.time_order.delivered(partition.timestamps[offset])
                 if taker.prefetch:
                     message.prefetched.add(number)
         state.held = len(state.offsets)

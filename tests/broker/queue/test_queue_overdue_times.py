@@ -89,3 +89,15 @@ def test_deliveries_are_in_order_and_only_overtaken_messages_die(seed):
     assert delivered == sorted(delivered)
     assert dead(world) == overtaken
     assert len(delivered) + len(overtaken) == len(times)
+
+
+def test_a_message_is_late_only_for_the_subscriptions_that_have_passed_it():
+    world = timed()
+    world.subscribe("away")
+    client = Client(world)
+    world.publish(1, times=[NOON])
+    world.tick(30)
+    assert given(client) == [0]
+    world.publish(1, times=[NOON - 1])
+    assert dead(world) == [(1, "late")]
+    assert offsets(*client.take(subscription="away").ranges) == [1, 0]

@@ -49,7 +49,7 @@ FIELDS = {
         ),
     ),
     "OffsetSchedule": ("_by_offset _by_time", "_clear_at _scanned waiting"),
-    "MessageTraits": ("delivered_time times", "is_stepped scan_budget keys levels"),
+    "MessageTraits": ("times", "is_stepped scan_budget keys levels"),
     "DedupIndex": ("_batches", "_buckets _captures _first _first_batch _ids _indexed _mask _offsets _seed"),
     "KeyVersions": ("", "_bounds _length _pages _snapshots"),
     "EvictedProducers": ("periods", ""),
@@ -76,7 +76,7 @@ FIELDS = {
     "PriorityQueue": ("_fifos", "_chosen _priority_of _ready _scheduler _traits"),
     "PriorityFifo": ("", "_others _priority _priority_of _traits"),
     "PriorityScheduler": ("", "higher turn"),
-    "TimestampQueue": ("_by_offset _by_time _times", "_traits messages unsorted"),
+    "TimestampQueue": ("_by_offset _by_time _times delivered_time", "messages unsorted"),
     "PerKeyQueue": (
         "_fifos",
         (

@@ -156,11 +156,12 @@ def test_a_log_that_is_ahead_orders_and_finds_by_wall_time(ahead):
     async def scenario(client):
         await client.create_queue("events", ordering="timestamp", reorder_window=2)
         begun = now(ahead)
-        for age in (0, 1, 10, 0.5):
+        for age in (0, 1, 0.5):
             await client.send("events", b"%g" % age, timestamp=begun - age)
         await asyncio.sleep(2.5)
         messages = await client.receive("events", max_messages=10)
         assert [message.body for message in messages] == [b"1", b"0.5", b"0"]
+        await client.send("events", b"late", timestamp=begun - 10)
         assert (await client.describe_queue("events")).counts.dead == 1
 
         await client.create_queue("log")

@@ -13,12 +13,12 @@ from typing import Final
 
 from raftq.base.limits import UNNAMED_PRODUCER_EXPIRES_MICROS
 from raftq.broker.queue.moving.rewrite import SORT_COLUMN, STEP_ROWS, rewrite_column, rewritten
-from raftq.broker.queue.ordering.by_time import TimestampQueue
+from raftq.broker.queue.ordering.by_time import NONE_DELIVERED, TimestampQueue
 from raftq.broker.queue.ordering.fair import FairQueue
 from raftq.broker.queue.ordering.per_key import PerKeyQueue
 from raftq.broker.queue.ordering.priorities import PriorityQueue
 from raftq.broker.queue.ordering.ready_queue import FifoQueue, ReadyQueue
-from raftq.broker.queue.ordering.traits import NONE_DELIVERED, MessageColumn
+from raftq.broker.queue.ordering.traits import MessageColumn
 from raftq.broker.queue.state import deliveries, retries
 from raftq.broker.queue.state.dedup import DedupIndex
 from raftq.broker.queue.state.deliveries import Deliveries
@@ -53,8 +53,6 @@ class LogTimeShift:
             yield from self._schedule(schedule)
         if partition.traits.times is not None:  # The timestamps of a queue that is ordered by them.
             yield from self._timestamps(partition.traits.times)
-        if partition.traits.delivered_time > NONE_DELIVERED:
-            partition.traits.delivered_time = self._time(partition.traits.delivered_time)
         yield from self._dedup(partition.dedup)
         self._evicted(partition.evicted)
         for producers in batches(partition.producers.values()):
@@ -179,6 +177,8 @@ class LogTimeShift:
             yield from self._lists(queue._fifos._loose.values())
         else:
             assert isinstance(queue, TimestampQueue), "there is no other ordering"
+            if queue.delivered_time > NONE_DELIVERED:
+                queue.delivered_time = self._time(queue.delivered_time)
             queue._by_offset = yield from rewritten(queue._by_offset, SpanRows(), row)
             by_time = PackedRows(queue._by_time._key_bytes)
             timed_row = partial(self._timed_row, queue)

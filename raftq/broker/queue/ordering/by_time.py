@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Any, Final
 
-from raftq.broker.queue.ordering.traits import MessageTraits
+from raftq.broker.queue.ordering.traits import MessageColumn
 from raftq.broker.queue.structures.chunks import SnapshotChunks, Steps, batches
 from raftq.broker.queue.structures.combined import combine, separate
 from raftq.broker.queue.structures.packed_rows import PackedRows, Row
@@ -23,6 +23,8 @@ _SIGN: Final = 1 << 63
 """Added to a timestamp, so that its bytes sort correctly: -1 becomes 0x7f...ff, and 0 becomes 0x80...00."""
 _TIME_BYTES: Final = 8
 _END: Final = 1 << 64
+NONE_DELIVERED: Final = 1
+"""The `delivered_time` of a subscription that has delivered nothing."""
 
 
 def _spans(rows: Iterable[Row]) -> Iterator[MessageSpan]:
@@ -38,13 +40,13 @@ def _untimed(row: Row) -> Row:
 class TimestampQueue:
     """A subscription's ready messages, as spans of equal timestamp that are indexed by offset and by timestamp."""
 
-    __slots__ = ("_by_offset", "_by_time", "_times", "_traits", "messages", "unsorted")
+    __slots__ = ("_by_offset", "_by_time", "_times", "delivered_time", "messages", "unsorted")
 
-    def __init__(self, traits: MessageTraits) -> None:
-        assert traits.times is not None, "the partition is ordered by timestamp"
-        self._traits = traits
-        self._times = traits.times
+    def __init__(self, times: MessageColumn) -> None:
+        self._times = times
         """Each message's producer timestamp."""
+        self.delivered_time = 0
+        """No later timestamp has been delivered. 0 is unknown, as it is below `levels.OVERTAKEN_ONLY`."""
         self._by_offset = SpanRows()
         self._by_time = PackedRows(16)
         """The timestamp, followed by the span's row."""
@@ -158,9 +160,9 @@ class TimestampQueue:
             left -= span.stop - span.start
             if not left:
                 break
-        if self._traits.delivered_time:
+        if self.delivered_time:
             last_start, _ = bounds(_untimed(rows[-1]))
-            self._traits.delivered_time = max(self._traits.delivered_time, self._times[last_start])
+            self.delivered_time = max(self.delivered_time, self._times[last_start])
         self._by_time.discard(rows)
         self._by_offset.discard(map(_untimed, rows))
         self._by_offset.add(rest)

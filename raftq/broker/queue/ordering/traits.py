@@ -22,8 +22,6 @@ from raftq.broker.queue.structures.spans import MessageSpan, SpanFields, as_span
 
 MOVED_VALUES = 1 << 20
 """The most values that one `fold` moves out of the array."""
-NONE_DELIVERED: Final = 1
-"""The `delivered_time` of a partition that has delivered nothing."""
 _PIECE: Final = 4_096
 """The values that a search copies at a time."""
 _MARK: Final = b"\xff"
@@ -349,7 +347,7 @@ class MessageColumn:
 class MessageTraits:
     """The columns of one partition; None for those that its ordering does not use."""
 
-    __slots__ = ("delivered_time", "is_stepped", "keys", "levels", "scan_budget", "times")
+    __slots__ = ("is_stepped", "keys", "levels", "scan_budget", "times")
 
     def __init__(self, *, keys: bool, levels: bool, times: bool) -> None:
         self.keys = MessageColumn("Q") if keys else None
@@ -358,8 +356,6 @@ class MessageTraits:
         """Priorities, capped at the queue's highest."""
         self.times = MessageColumn("q") if times else None
         """Producer timestamps."""
-        self.delivered_time = 0
-        """No subscription has been given a later timestamp. 0 is unknown, as it is below `levels.OVERTAKEN_ONLY`."""
         self.is_stepped = False
         """Whether feature level 3 is active, which the ready queues need to know. Not in snapshots."""
         self.scan_budget: ScanBudget | None = None

@@ -27,10 +27,11 @@ from raftq.base.limits import DELAY_MICROS_MAX
 from raftq.broker.queue.config import BY_TIME, QueueConfig
 from raftq.broker.queue.consuming.requeueing import dead_letter, expire
 from raftq.broker.queue.effects import Effect
-from raftq.broker.queue.ordering.traits import NONE_DELIVERED
+from raftq.broker.queue.ordering.by_time import NONE_DELIVERED, TimestampQueue
 from raftq.broker.queue.producing import filtering, foreign
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.queue.structures.ranges import union
 from raftq.broker.queue.structures.spans import MessageSpan
 from raftq.errors import InvalidArgument
@@ -77,7 +78,9 @@ def apply_options(
     # `lead` is how far the group's log time is ahead of the wall clock.
     end, clock = base + header.count, _BatchClock(now, state.shared.lead, header.base_time)
     _note_traits(partition, header, body, clock)
-    late = _late(state, partition, base, end, now)
+    times = partition.traits.times
+    oldest = now - partition.config.reorder_window_us
+    overdue = [] if times is None else [run for run in times.runs(base, end) if run[2] < oldest]
     _forget_finished(state, partition, header.count)
     expiries = _expiries(partition.config, header, body, base, clock)
     arrivals = _arrivals(header, body, base, clock) if partition.config.is_sqs else []
@@ -118,7 +121,7 @@ def apply_options(
     for subscription in partition.subscriptions.values():
         for position, _ in repeated:
             partition.discard(subscription, base + position, base + position + 1, REPEATED)
-        for part in late:
+        for part in () if times is None else _late(state, subscription, overdue, base=base, oldest=oldest):
             for start, stop in list(subscription.finished.missing(*part)):
                 span = MessageSpan(start, stop, 0, 0, ())
                 effects[dead_letter(partition, subscription, span, LATE, "", now)] = None
@@ -253,18 +256,18 @@ def _note_traits(partition: Partition, header: Header, body: Buffer, clock: _Bat
     traits.times.append([min(time, now + window) for time in times])
 
 
-def _late(state: QueueGroupState, partition: Partition, base: int, end: int, now: int) -> list[tuple[int, int]]:
-    """The ranges of a new batch that can no longer be delivered in timestamp order."""
-    traits = partition.traits
-    if traits.times is None:
-        return []
-    oldest = now - partition.config.reorder_window_us
-    if state.has(levels.OVERTAKEN_ONLY):
-        if not traits.delivered_time:
-            # In a copy, or after a rise of the level, any message that was due may have been delivered.
-            traits.delivered_time = oldest if base else NONE_DELIVERED
-        oldest = min(oldest, traits.delivered_time)
-    return [(start, stop) for start, stop, time in traits.times.runs(base, end) if time < oldest]
+def _late(
+    state: QueueGroupState, subscription: Subscription, overdue: list[tuple[int, int, int]], *, base: int, oldest: int
+) -> list[tuple[int, int]]:
+    """The ranges that the subscription cannot deliver in timestamp order, of those that missed the reorder window."""
+    if not state.has(levels.OVERTAKEN_ONLY):
+        return [(start, stop) for start, stop, _ in overdue]
+    ready_queue = subscription.ready_queue
+    assert isinstance(ready_queue, TimestampQueue), "the partition is ordered by timestamp"
+    if not ready_queue.delivered_time:
+        # It has not counted from its start, so any message that was due may have been delivered.
+        ready_queue.delivered_time = NONE_DELIVERED if base == subscription.start else oldest
+    return [(start, stop) for start, stop, time in overdue if time < ready_queue.delivered_time]
 
 
 def _ready_until(state: QueueGroupState, partition: Partition, now: int) -> int:

@@ -61,6 +61,18 @@ def _of_folding(name: str) -> SnapshotField:
     return SnapshotField(attrgetter(f"folding.{name}"), restore)
 
 
+def _delivered_times(partition: Any) -> list[list[Any]]:
+    if partition.traits.times is None:
+        return []
+    times = ((name, each.ready_queue.delivered_time) for name, each in partition.subscriptions.items())
+    return [[name, time] for name, time in times if time]
+
+
+def _restore_delivered_times(partition: Any, rows: list[list[Any]]) -> None:
+    for name, time in rows:
+        partition.subscriptions[name].ready_queue.delivered_time = time
+
+
 SHARED: Final[dict[str, SnapshotField]] = {
     "deleted": SnapshotField(
         lambda shared: [[queue, list(counts.items())] for queue, counts in shared.deleted.items()],
@@ -124,7 +136,9 @@ EXPORTED_PARTITION: Final[dict[str, SnapshotField]] = {
     ),
 }
 
-MOVED_PARTITION: Final = EXPORTED_PARTITION | {"delivered_time": attribute("traits.delivered_time")}
+MOVED_PARTITION: Final = EXPORTED_PARTITION | {
+    "delivered_times": SnapshotField(_delivered_times, _restore_delivered_times)
+}
 """A move within a cluster has fields that a copy does without, because it must load at feature level 9 too."""
 
 PARTITION: Final = MOVED_PARTITION | {

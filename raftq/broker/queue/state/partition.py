@@ -420,7 +420,7 @@ class Partition:
                 return MessageGroups(traits, scheduled=waiting, finished=finished)
             return PerKeyQueue(traits, scheduled=waiting, finished=finished, levels=levels)
         if traits.times is not None:
-            return TimestampQueue(traits)
+            return TimestampQueue(traits.times)
         if traits.levels is not None:
             return PriorityQueue(traits, levels)
         is_shared = subscription.dead is empties.DEAD_LETTERS and not self.next_offset
