@@ -8,6 +8,7 @@
     rendering       templates and security headers
 
     pages           the queue list, a queue's overview and the cluster
+    subscription/   the page of one subscription
     banners         why a queue is not moving, with the buttons that help
     attention       ranks subscriptions by how much they need an operator
     many_queues     statistics in pages, for clusters with very many queues

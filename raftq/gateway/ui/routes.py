@@ -47,6 +47,7 @@ from raftq.gateway.ui.page_memory import PageMemory
 from raftq.gateway.ui.rendering import SECURITY_HEADERS, render
 from raftq.gateway.ui.sampler import StatsSampler
 from raftq.gateway.ui.sessions import SESSION_SECONDS, VisitorSessions
+from raftq.gateway.ui.subscription import page as subscription_page
 from raftq.gateway.ui.visit import Context, Params, SecretPage, Visit, visit_of
 
 # `Params` are the fields of the URL or form. A `Visit` is one request, with the visitor's user and client.
@@ -87,6 +88,7 @@ _DONE: Final = {
     "password": "The password was changed.",
     "token_revoked": "The token was revoked.",
     "key_deleted": "The access key was deleted.",
+    **subscription_page.CONFIRMATIONS,
 }
 """A URL selects a confirmation by name, so that a link cannot put words on a page."""
 
@@ -146,6 +148,7 @@ class Dashboard:
             return Route(root + path, partial(self._handle, handler, limit), methods=[method])
 
         queue, user = "/queues/{name}", "/users/{name}"
+        subscription = f"{queue}/subscription"
         front = _DashboardPage("queues", partial(pages.queues, self._sampler), works_without_quorum=True)
         shown = {
             "": front,
@@ -153,6 +156,7 @@ class Dashboard:
             "/cluster": _DashboardPage("cluster", pages.cluster, works_without_quorum=True),
             "/create": _DashboardPage("create", queue_forms.create_form),
             queue: _DashboardPage("queue", partial(pages.queue, self._sampler)),
+            subscription: _DashboardPage("subscription", subscription_page.load),
             f"{queue}/messages": _DashboardPage("messages", messages.page),
             f"{queue}/send": _DashboardPage("send", messages.send_form),
             f"{queue}/dead": _DashboardPage("dead", dead_letters.page),
@@ -183,6 +187,7 @@ class Dashboard:
             f"{queue}/move": (dead_letters.start_move, f"{queue}/move"),
             f"{queue}/move/one": (dead_letters.move_one, f"{queue}/messages"),
             f"{queue}/move/cancel": (dead_letters.cancel_move, f"{queue}/move"),
+            **{f"{subscription}/{path}": (act, subscription) for path, act in subscription_page.ACTIONS.items()},
             "/jobs/retry": (partial(job_actions.change_all, "retry"), "/jobs/list"),
             "/jobs/cancel": (partial(job_actions.change_all, "cancel"), "/jobs/list"),
             "/jobs/run": (job_run.run_all, "/jobs/list"),

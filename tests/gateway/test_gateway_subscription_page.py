@@ -1,0 +1,27 @@
+"""The dashboard's page of one subscription."""
+
+from contextlib import closing
+
+import pytest
+from dashboard_support import Visitor
+from gateway_support import Site
+
+import raftq
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    with closing(Site(tmp_path_factory.mktemp("data"))) as site:
+        site.visitor = Visitor(site.gateway())
+        with raftq.Client(site.url) as site.client:
+            yield site
+
+
+def test_a_queue_links_to_the_page_of_each_subscription(site):
+    site.client.create_queue("linked")
+    site.client.create_subscription("linked", "billing")
+    site.client.send_many("linked", [b"x"] * 3)
+    path = "/ui/queues/linked/subscription?subscription=billing"
+    assert f'href="{path}"' in site.visitor.get("/ui/queues/linked").text
+    assert "Ready 3 In flight 0" in site.visitor.read(path)
+    assert site.visitor.get(path + "s").status == 400
