@@ -54,7 +54,7 @@ ACTIONS = {
 """The outcome on the user's subscription, on another, and on the plain name."""
 
 ROUTES = {
-    ("GET", 200, 200, 200): "/ui /ui/ /ui/cluster /ui/account /ui/login QUEUE QUEUE/move",
+    ("GET", 200, 200, 200): "/ui /ui/ /ui/cluster /ui/account /ui/login QUEUE QUEUE/move QUEUE/subscription",
     ("GET", 200, 403, 200): "QUEUE/dead QUEUE/purge",
     ("GET", 403, 403, 403): """/ui/create QUEUE/messages QUEUE/send QUEUE/history QUEUE/edit
         QUEUE/delete /ui/jobs /ui/jobs/list /ui/jobs/job /ui/users USER""",

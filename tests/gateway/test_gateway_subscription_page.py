@@ -19,7 +19,7 @@ def site(tmp_path_factory):
 
 def test_a_queue_links_to_the_page_of_each_subscription(site):
     site.client.create_queue("linked")
-    site.client.create_subscription("linked", "billing")
+    site.client.subscribe("linked", "billing")
     site.client.send_many("linked", [b"x"] * 3)
     path = "/ui/queues/linked/subscription?subscription=billing"
     assert f'href="{path}"' in site.visitor.get("/ui/queues/linked").text
