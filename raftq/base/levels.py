@@ -215,3 +215,5 @@ DEFAULT_RETRIES: Final = Rule(10, "max_backoff and implicit_limit", is_plural=Tr
 """A queue's backoff can stop growing, and a limit that nobody has named spares ordered keys and leases."""
 OVERTAKEN_ONLY: Final = Rule(10, "delivering an overdue message in timestamp order")
 """A message that has missed the reorder window is late only if one with a later timestamp has been delivered."""
+SUBSCRIPTION_POLICIES: Final = Rule(10, "a subscription's own options", is_plural=True)
+"""A subscription can have its own pause, visibility timeout, retries and delivery limits."""

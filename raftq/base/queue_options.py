@@ -30,6 +30,18 @@ COUNT_MAX: Final = 1 << 50
 Kind = Literal["duration", "size", "count", "rate", "flag", "choice", "queue"]
 
 
+class SubscriptionPolicy(NamedTuple):
+    """The options that a subscription has of its own (`subscription_policy`). Of two, the greater is the newer."""
+
+    revision: int = 0
+    """It rises with each change; 0 if the subscription has never had any."""
+    text: str = ""
+    """The canonical text of a JSON object with the options as a configuration stores them; "" is none."""
+
+
+NO_POLICY: Final = SubscriptionPolicy()
+
+
 class SubscriptionSpec(NamedTuple):
     """A subscription's settings, which are the same in every partition. Each copy carries them whole."""
 
@@ -42,17 +54,23 @@ class SubscriptionSpec(NamedTuple):
     """It rises with each change of the filter (`raftq.base.filters.revisions`)."""
     former_filters: tuple[int, ...] = ()
     """The hashes of the filters that it has had before, oldest first."""
+    policy: SubscriptionPolicy = NO_POLICY
 
     @classmethod
     def of_row(cls, row: Sequence[Any]) -> "SubscriptionSpec":
         """The reverse of `row`."""
         spec = cls(*row)
-        return spec._replace(former_filters=tuple(spec.former_filters))
+        return spec._replace(former_filters=tuple(spec.former_filters), policy=SubscriptionPolicy(*spec.policy))
+
+    def without_policy(self) -> "SubscriptionSpec":
+        return self._replace(policy=NO_POLICY)
 
     def row(self) -> tuple[Any, ...]:
         """The form to store or send. It leaves out the unused fields, as the snapshots of released levels do."""
+        if self.policy.revision:
+            return (*self[:-1], tuple(self.policy))
         if self.revision:
-            return tuple(self)
+            return self[:-1]
         if self.filter:
             return (self.name, self.expires_us, self.filter)
         return (self.name, self.expires_us)

@@ -194,6 +194,7 @@ def _account(subscription: Subscription, end: int) -> Account:
         orders=_orders(subscription),
     )
     account.set_filter(subscription.filter)
+    account.policy = subscription.policy
     attempted = list(subscription.ready_queue.tried(0, end))
     for delivery, flight, span in subscription.in_flight.overlapping(0, end):
         account.held.put(span.start, span.stop, Hold(delivery, flight.deadline))

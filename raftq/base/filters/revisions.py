@@ -28,8 +28,10 @@ def has_had(spec: SubscriptionSpec, text: str) -> bool:
 
 
 def newest(specs: Iterable[SubscriptionSpec]) -> SubscriptionSpec:
-    """Choose among the settings that one subscription has in several partitions."""
-    return max(specs, key=lambda spec: (spec.revision, spec.filter))
+    """Choose among the settings that one subscription has in several partitions. Its policy changes by itself."""
+    found = list(specs)
+    latest = max(found, key=lambda spec: (spec.revision, spec.filter))
+    return latest._replace(policy=max(spec.policy for spec in found))
 
 
 def newest_of_each(specs: Iterable[SubscriptionSpec]) -> list[SubscriptionSpec]:

@@ -17,7 +17,7 @@ from numbers import Real
 from operator import attrgetter
 from typing import Any, Final
 
-from raftq.base import retry_defaults
+from raftq.base import retry_defaults, subscription_policy
 from raftq.base.ids import Partition
 from raftq.base.limits import BACKOFF_MICROS_MAX, MAX_QUEUE_NAME, SECOND
 from raftq.base.queue_options import (
@@ -30,7 +30,9 @@ from raftq.base.queue_options import (
     STORED,
     AllowedValues,
     Option,
+    SubscriptionPolicy,
 )
+from raftq.base.subscription_policy import POLICY_OPTIONS
 from raftq.base.text.rates import exact_rate, parse_rate
 from raftq.errors import InvalidArgument, InvalidQueueName
 
@@ -192,6 +194,12 @@ class QueueConfig:
                 raise InvalidArgument(f"a queue has no option {name!r}; upgrade raftq")
         return _consistent(cls(**values, labels=_checked_labels(labels)))
 
+    def for_subscription(self, policy: SubscriptionPolicy) -> "QueueConfig":
+        """The configuration as it applies to a subscription with this policy."""
+        if not policy.text:
+            return self
+        return replace(self, **subscription_policy.overrides(self.to_map(), policy))
+
     def differs_in_order(self, other: "QueueConfig") -> bool:
         """Whether the two configurations order messages differently."""
         return any(getattr(self, name) != getattr(other, name) for name in ORDER_OPTIONS)
@@ -309,6 +317,7 @@ _SHARED_LIMITS: Final = ("max_messages", "max_bytes", "retain_bytes")
 _SHARED_DELIVERY_LIMITS: Final = ("max_in_flight", "delivery_burst")
 _BURSTS: Final = {"delivery_rate": "delivery_burst", "delivery_rate_per_key": "delivery_burst_per_key"}
 _DAY_SECONDS: Final = 86_400
+_POLICY_FIELDS: Final = frozenset(OPTIONS[name].stored_name for name in POLICY_OPTIONS)
 
 
 def _read(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -335,6 +344,24 @@ def _read(options: Mapping[str, Any]) -> dict[str, Any]:
         is_default = values["delivery_limit"] == retry_defaults.DELIVERY_LIMIT
         values["implicit_limit"] = is_default and values.get("implicit_limit", False)
     return values
+
+
+def read_policy_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert a subscription's options from user units to their stored form. Raises: InvalidArgument."""
+    return {name: value for name, value in _read(options).items() if name in _POLICY_FIELDS}
+
+
+def check_policy_text(text: str) -> str:
+    """Return the text of a policy if it is canonical, and its options are in range. Raises: InvalidArgument."""
+    try:
+        options = subscription_policy.own_options(SubscriptionPolicy(text=text))
+    except (ValueError, RecursionError):
+        options = None
+    if isinstance(options, dict) and options.keys() <= _POLICY_FIELDS:
+        checked = {name: _checked(STORED[name], value) for name, value in options.items()}
+        if subscription_policy.policy_text(checked) == text:
+            return text
+    raise InvalidArgument(f"{text!r:.100} is not the policy of a subscription")
 
 
 def _check_growth(before: QueueConfig, after: QueueConfig) -> None:

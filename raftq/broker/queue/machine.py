@@ -19,6 +19,7 @@ from raftq.broker.queue.administration import (
     filter_changes,
     legacy,
     operations,
+    policy_changes,
     queries,
     reconfigure,
     removal,
@@ -123,6 +124,8 @@ _PLAIN: Final[dict[int, Callable[[QueueGroupState, Meta, Any], Result[object]]]]
     layout.FORGET_KEYS: removal.forget_keys,
     layout.SET_ERASURE: removal.set_erasure,
     layout.SET_FILTER: filter_changes.set_filter,
+    layout.SET_POLICY: policy_changes.set_policy,
+    layout.SUBSCRIBE_WITH_POLICY: operations.subscribe,
     layout.WAKE: waking.wake,
 }
 """Commands that are safe to retry as they are. DELIVER deduplicates each receive, and admission each COMMIT."""

@@ -15,7 +15,12 @@ def _is_done(command: Subscribe | Unsubscribe, found: Subscription | None) -> bo
 
 def is_repeat(machine: QueueMachine, header: bytes) -> bool:
     """Whether the command has no session, and creates a subscription that exists or deletes one that does not."""
-    if not header or header[0] not in {layout.SUBSCRIBE, layout.SUBSCRIBE_FILTERED, layout.UNSUBSCRIBE}:
+    if not header or header[0] not in {
+        layout.SUBSCRIBE,
+        layout.SUBSCRIBE_FILTERED,
+        layout.SUBSCRIBE_WITH_POLICY,
+        layout.UNSUBSCRIBE,
+    }:
         return False
     try:
         command = decode(header)

@@ -119,10 +119,10 @@ from raftq.broker.server.standby.partitions import StandbyPartitions
 from raftq.broker.server.standby.skipped import SkippedOffsets
 from raftq.broker.server.stats.group_health import GroupHealth
 from raftq.broker.server.stats.node_stats import NodeStats
-from raftq.broker.server.subscriptions import filter_changes
+from raftq.broker.server.subscriptions import filter_changes, policy_changes
 from raftq.broker.server.subscriptions.coordinator import SubscriptionCoordinator
 from raftq.broker.server.subscriptions.copies import SubscriptionCopies
-from raftq.broker.server.subscriptions.filter_upkeep import FilterUpkeep
+from raftq.broker.server.subscriptions.revision_upkeep import RevisionUpkeep
 from raftq.broker.server.subscriptions.unasked import UnaskedDefaults
 from raftq.log.host import Group, Host, Identity
 from raftq.log.host import identity as identities
@@ -150,6 +150,7 @@ _HANDLER_MODULES = (
     sessions,
     standby_queues,
     filter_changes,
+    policy_changes,
     waking,
 )
 """The modules whose CONTROL handlers are plain functions, which need no component."""
@@ -267,7 +268,7 @@ class Node:
         add(SubscriptionCopies(upkeep.is_idle))
         add(group_operations.GroupProposals())
         add(SubscriptionCoordinator(upkeep.renew))
-        FilterUpkeep(context, calls)
+        RevisionUpkeep(context, calls)
         UnaskedDefaults(context, calls)
         add(GuestOperations(relay, upkeep))  # Guests stand in for sessions of other groups.
         add(LeaseOperations(context, stats, relay, upkeep))

@@ -81,6 +81,7 @@ def _subscribe(step: Step, books: PartitionBooks, broker: Broker) -> None:
         step.violations.append(Violation(BALANCE, *books.key, name, start, text))
     account = Account(name, start, can_expire=command.expires_us > 0)
     account.set_filter(command.filter)
+    account.policy = command.policy
     account.unjoined = union([(start, books.next_offset)])
     account.ended[SETTLED_BEFORE] = books.next_offset - start
     books.accounts[name] = account
@@ -96,6 +97,12 @@ def _set_filter(step: Step, books: PartitionBooks, _: Broker) -> None:
     spec = step.command.spec
     if spec.name in books.accounts and not _is_refused(step):
         books.accounts[spec.name].set_filter(spec.filter)
+
+
+def _set_policy(step: Step, books: PartitionBooks, _: Broker) -> None:
+    command = step.command
+    if command.subscription in books.accounts and not _is_refused(step):
+        books.accounts[command.subscription].policy = command.policy
 
 
 def _purge(_: Step, books: PartitionBooks, broker: Broker) -> None:
@@ -139,6 +146,8 @@ ON_ONE_PARTITION: Final[dict[int, Callable[[Step, PartitionBooks, Broker], None]
     layout.UNSUBSCRIBE: _unsubscribe,
     layout.EXPIRE_SUBSCRIPTION: _unsubscribe,
     layout.SET_FILTER: _set_filter,
+    layout.SET_POLICY: _set_policy,
+    layout.SUBSCRIBE_WITH_POLICY: _subscribe,
     layout.PURGE: _purge,
     layout.SWEEP: _sweep,
     layout.SET_MISSING_TARGET: _set_missing_target,

@@ -295,6 +295,7 @@ class Bookkeeper:
         for spec in command.subscriptions:
             books.accounts[spec.name] = Account(spec.name, first_offset, can_expire=spec.expires_us > 0)
             books.accounts[spec.name].set_filter(spec.filter)
+            books.accounts[spec.name].policy = spec.policy
         self._open(books)
 
     def _drop(self, step: Step, broker: Broker) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
+from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy
 from raftq.broker.queue.commands.forward import DeadLetterShipment
 from raftq.broker.queue.config import BY_KEY, DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.broker.queue.structures.ranges import RangeSet, union
@@ -62,6 +63,7 @@ class Account:
     name: str
     start: int
     filter: ValuesByHeader = field(default_factory=dict)
+    policy: SubscriptionPolicy = NO_POLICY
     can_expire: bool = False
     """Whether the subscription is deleted when it is not used."""
     is_asked_for: bool = False
@@ -177,16 +179,19 @@ class PartitionBooks:
             for account in self.accounts.values():
                 account.by_key = KeyQueues()
 
-    @property
-    def delivery_limit(self) -> int:
+    def config_of(self, account: Account) -> QueueConfig:
+        """The options as they apply to this subscription."""
+        return self.config.for_subscription(account.policy)
+
+    def delivery_limit(self, account: Account) -> int:
         """The limit in force; 0 is none. An SQS queue has none while its dead-letter queue does not exist."""
-        config = self.config
+        config = self.config_of(account)
         lacks_target = self.missing_target and self.missing_target == config.dead_letter_queue
         return 0 if config.is_sqs and (lacks_target or config.is_limit_unasked) else config.delivery_limit
 
-    def under_limit(self, start: int, stop: int) -> list[tuple[int, int]]:
+    def under_limit(self, account: Account, start: int, stop: int) -> list[tuple[int, int]]:
         """The messages of the range that the limit applies to. One that nobody has named spares an ordered key."""
-        if not (self.config.is_limit_unasked and self.config.ordering == BY_KEY):
+        if not (self.config_of(account).is_limit_unasked and self.config.ordering == BY_KEY):
             return [(start, stop)]
         keyed = union((offset, offset + 1) for key, offset in self.keyed(start, stop) if key != NO_KEY)
         return list(keyed.missing(start, stop))

@@ -21,7 +21,7 @@ from raftq.broker.queue.journal import GIVEN_BACK, MessageChange
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.past.accounting.books import Account, Hold, PartitionBooks
 from raftq.past.accounting.key_order import blocker
-from raftq.past.accounting.limits import backoff_bounds, is_exhausted
+from raftq.past.accounting.limits import backoff_bounds, is_exhausted, share
 from raftq.past.accounting.step import BALANCE, RULES, Duty, Step
 
 _NACKS: Final = frozenset(("nacked", "rejected", GIVEN_BACK))
@@ -36,6 +36,8 @@ def deliver(step: Step, books: PartitionBooks, account: Account, change: Message
     for start, stop in account.waiting.missing(change.start, change.stop):
         step.report(BALANCE, books, account, start, stop, "were delivered, but did not wait")
     hold = Hold(change.delivery, step.deadlines.get(change.delivery, 0))
+    _, number = books.key
+    most_in_flight = share(books.config_of(account).max_in_flight, books.config.partitions, number)
     if step.kind == layout.LEASE and not step.first_lease:
         step.first_lease = change.delivery
     for start, stop in list(account.waiting.covered(change.start, change.stop)):
@@ -46,10 +48,9 @@ def deliver(step: Step, books: PartitionBooks, account: Account, change: Message
             _check_options(step, books, account, start, stop)
         account.retries.take(start, stop)
         account.held.put(start, stop, hold)
-        if account.held.count > books.limits.whole:
+        if account.held.count > most_in_flight:
             text = (
-                f"were delivered, which put {account.held.count} in flight; "
-                f"the partition's limit is {books.limits.whole}"
+                f"were delivered, which put {account.held.count} in flight; the partition's limit is {most_in_flight}"
             )
             step.report(RULES, books, account, start, stop, text)
         for key, offset in books.keyed(start, stop):
@@ -77,11 +78,11 @@ def _check_times(step: Step, books: PartitionBooks, account: Account, start: int
 
 
 def _check_options(step: Step, books: PartitionBooks, account: Account, start: int, stop: int) -> None:
-    if books.config.paused:
+    if books.config_of(account).paused:
         step.report(RULES, books, account, start, stop, "were delivered during a pause")
     for low, high, failures in account.failures.within(start, stop) if books.config.is_sqs else ():
-        if is_exhausted(failures, books.delivery_limit):
-            text = f"were delivered after {failures} failures; the limit is {books.delivery_limit}"
+        if is_exhausted(failures, books.delivery_limit(account)):
+            text = f"were delivered after {failures} failures; the limit is {books.delivery_limit(account)}"
             step.report(RULES, books, account, low, high, text)
 
 
@@ -112,8 +113,9 @@ def end_attempt(step: Step, books: PartitionBooks, account: Account, change: Mes
     nack: Nack | None = step.command if change.kind in _NACKS and step.kind == layout.NACK else None
     is_lease = not change.session
     # In an SQS queue, the next receive applies the limit to a lease.
-    meets_limit = not (is_lease and (books.config.is_sqs or books.config.is_limit_unasked))
-    backs_off = books.config.backoff_us and not (is_lease and books.config.has_default_pause)
+    config = books.config_of(account)
+    meets_limit = not (is_lease and (config.is_sqs or config.is_limit_unasked))
+    backs_off = config.backoff_us and not (is_lease and config.has_default_pause)
     for start, stop, hold in account.held.take(change.start, change.stop):
         if change.kind == _TIMED_OUT and step.now < hold.deadline:
             text = f"timed out {hold.deadline - step.now} microseconds before their deadline"
@@ -132,8 +134,8 @@ def end_attempt(step: Step, books: PartitionBooks, account: Account, change: Mes
                 text = "were rejected, but did not become dead letters"
                 step.duties.append(Duty(BALANCE, books, account, [(low, high)], text))
                 continue
-            is_at_limit = is_failure and meets_limit and is_exhausted(failures, books.delivery_limit)
-            spent = books.under_limit(low, high) if is_at_limit else []
+            is_at_limit = is_failure and meets_limit and is_exhausted(failures, books.delivery_limit(account))
+            spent = books.under_limit(account, low, high) if is_at_limit else []
             if spent:
                 text = f"have failed {failures} times, which is the limit, but still wait"
                 step.duties.append(Duty(RULES, books, account, spent, text))
@@ -143,7 +145,7 @@ def end_attempt(step: Step, books: PartitionBooks, account: Account, change: Mes
                 account.retries.put(low, high, step.now + nack.delay)
             elif is_failure and backs_off:
                 # The jitter is the state machine's choice, within the documented bounds.
-                shortest, longest = backoff_bounds(books.config, failures)
+                shortest, longest = backoff_bounds(config, failures)
                 wait = min(max((change.due or 0) - step.now, shortest), longest)
                 account.retries.put(low, high, step.now + wait)
 

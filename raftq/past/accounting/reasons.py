@@ -61,9 +61,9 @@ class _Claim(NamedTuple):
 
     def exhausted(self) -> _Ranges:
         failed = self.account.failures.within(*self.bounds)
-        limit = self.books.delivery_limit
+        limit = self.books.delivery_limit(self.account)
         at_limit = [(start, stop) for start, stop, failures in failed if is_exhausted(failures, limit)]
-        return [part for each in at_limit for part in self.books.under_limit(*each)]
+        return [part for each in at_limit for part in self.books.under_limit(self.account, *each)]
 
     def expired(self) -> _Ranges:
         if (self.books.config.on_expiry == DISCARD) != (self.change.kind == _DISCARDED):
@@ -117,7 +117,7 @@ class _Claim(NamedTuple):
 
     def returned(self) -> _Ranges:
         """An SQS queue takes back the dead letters of its limit while it has none."""
-        if not self.books.config.is_sqs or self.books.delivery_limit:
+        if not self.books.config.is_sqs or self.books.delivery_limit(self.account):
             return []
         return self._selected([Order(sweep.REDRIVE, self.change.stop, endings.DELIVERY_LIMIT)])
 

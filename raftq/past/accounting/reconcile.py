@@ -47,8 +47,12 @@ def _settings_that_differ(books: PartitionBooks, state: PartitionBooks) -> list[
     def subscriptions(partition: PartitionBooks) -> object:
         return {name: (each.start, each.filter) for name, each in partition.accounts.items()}
 
+    def policies(partition: PartitionBooks) -> object:
+        shared = [each for name, each in partition.accounts.items() if name in books.accounts.keys() & state.accounts]
+        return {each.name: (each.policy, partition.delivery_limit(each)) for each in shared}
+
     agrees = {
-        "options": (books.config, books.delivery_limit) == (state.config, state.delivery_limit),
+        "options": books.config == state.config and policies(books) == policies(state),
         "offsets": books.next_offset == state.next_offset and books.floor >= state.floor,
         "trims": books.trimmed >= state.trimmed,
         "subscriptions or filters": subscriptions(books) == subscriptions(state),

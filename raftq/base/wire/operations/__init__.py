@@ -3,6 +3,7 @@
     declaration   what an operation is, and the validation of a request
     queues        queues, subscriptions, cursors and dead letters
     filters       reading and changing the filter of a subscription
+    policies      reading and changing the options that a subscription has of its own
     sessions      consumer sessions, producers and leases
     cluster       routes, status and membership
     facts         what `raftq cluster check` examines
@@ -41,6 +42,7 @@ from raftq.base.wire.operations.guests import *
 from raftq.base.wire.operations.internal import *
 from raftq.base.wire.operations.logs import *
 from raftq.base.wire.operations.moves import *
+from raftq.base.wire.operations.policies import *
 from raftq.base.wire.operations.queues import *
 from raftq.base.wire.operations.sessions import *
 from raftq.base.wire.operations.standbys import *

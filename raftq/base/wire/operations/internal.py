@@ -18,6 +18,7 @@ from raftq.base.wire.operations.queues import (
     KeyCounts,
     Letter,
     PartitionStatus,
+    PolicyRow,
     QueueSample,
     Subscription,
     SubscriptionStatus,
@@ -183,6 +184,9 @@ _Spec = (
     Annotated[tuple[str, int], "name, expires_after"]
     | Annotated[tuple[str, int, str], "name, expires_after, filter"]
     | Annotated[tuple[str, int, str, int, list[int]], "name, expires_after, filter, revision, former"]
+    | Annotated[
+        tuple[str, int, str, int, list[int], PolicyRow], "name, expires_after, filter, revision, former, policy"
+    ]
 )
 
 

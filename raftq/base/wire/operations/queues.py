@@ -41,6 +41,7 @@ CursorName = Annotated[str, Field("cursor")]
 
 QueueRequest = TypedDict("QueueRequest", {"name": QueueName})
 OfSubscription = TypedDict("OfSubscription", {"name": QueueName, "subscription": SubscriptionName})
+PolicyRow = Annotated[tuple[int, str], "revision, options"]
 
 
 class StoredConfig(TypedDict, total=False):
@@ -323,6 +324,7 @@ class SubscriptionStatus(TypedDict):
 
     now: int
     expires_after_us: int
+    policy: NotRequired[PolicyRow]
     filter: NotRequired[str]
     waiting: int
     lease_holders: int
@@ -857,6 +859,7 @@ class Subscribe(OfSubscription):
     start: Annotated[str | int | dict[str, int], Field("start")]
     expires_after: NotRequired[Annotated[int, Field(low=1, high=DELAY_MICROS_MAX)] | None]
     filter: NotRequired[Annotated[str, Field(low=1, high=64 * KIB)] | None]
+    options: NotRequired[dict[str, Any] | None]
 
 
 def check_filtered(request: Subscribe) -> None:
@@ -875,6 +878,7 @@ def check_filtered(request: Subscribe) -> None:
 class Subscription(TypedDict):
     newer_filter: NotRequired[str]
     sooner_expiry: NotRequired[int]
+    other_policy: NotRequired[PolicyRow]
 
 
 SUBSCRIBE = Operation("subscribe", Subscribe, Subscription, "receive", "all group leaders")
@@ -883,7 +887,8 @@ without use. `filter` needs the `start` "latest" and no expiry. It is the text o
 that maps header names to lists of values: topic patterns, integers, booleans, `{"exact": text}` or `{"bytes":
 hex}`. The request fails with InvalidArgument if the subscription exists and has never had that filter. A former
 filter changes nothing, and the reply then has the `newer_filter`, unless a group is down. Likewise it has
-`sooner_expiry`, the `expires_after` of an existing subscription that expires sooner than requested."""
+`sooner_expiry`, the `expires_after` of an existing subscription that expires sooner than requested.
+`options` are as in `update_policy`. An existing subscription keeps its own; `other_policy` has them if they differ."""
 
 
 class Unsubscribe(OfSubscription):

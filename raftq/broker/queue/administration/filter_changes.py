@@ -19,7 +19,7 @@ def set_filter(state: QueueGroupState, _: Meta, command: SetFilter) -> Result[Fi
         return Applied(no_partition(command.queue, command.partition))
     spec = command.spec
     subscription = partition.subscriptions.get(spec.name)
-    if subscription is not None and subscription.spec == spec:
+    if subscription is not None and subscription.spec.without_policy() == spec:
         return Applied(FilterSet())
     if subscription is None or not _is_as_expected(subscription, command.expected):
         text = f"subscription {spec.name!r} of queue {command.queue} has changed meanwhile; retry"

@@ -110,7 +110,7 @@ def configure(state: QueueGroupState, meta: Meta, command: Configure) -> Result[
         return Applied(UnsupportedVersion(f"{levels.DEFAULT_RETRIES.requirement}; upgrade every node"))
     if not state.has(levels.FAIR_QUEUES) and any(name in DELIVERY_OPTIONS for name in config.to_map()):
         return Applied(UnsupportedVersion("delivery limits need feature level 3; upgrade every node"))
-    if refusal := _filters_unsupported(state, command):
+    if refusal := _settings_unsupported(state, command):
         return Applied(refusal)
     if not subscriptions and not may_be_bare(state.level, config):
         return Applied(InvalidArgument(f"a partition of queue {queue} needs a subscription"))
@@ -137,7 +137,7 @@ def configure(state: QueueGroupState, meta: Meta, command: Configure) -> Result[
             partition.origins.reconfigure(partition.next_offset, partition.config, config)
         old, limits = partition.config, partition.limits
         partition.configure(version, config, sealed=sealed, keeps_floor=state.has(levels.LASTING_FLOORS))
-        if partition.is_fair or partition.limits != limits:
+        if partition.is_fair or partition.limits != limits or partition.has_policy:
             effects = apply_limits(state, partition, meta.log_time, was_paused=old.paused)
         if old.is_sqs or config.is_sqs:
             effects = apply_to_backlog(state, partition, old, meta.log_time)
@@ -146,8 +146,9 @@ def configure(state: QueueGroupState, meta: Meta, command: Configure) -> Result[
     return Applied(Configured(partition.version), effects)
 
 
-def _filters_unsupported(state: QueueGroupState, command: Configure) -> UnsupportedVersion | None:
-    rule = rule_of_filters(command.subscriptions)
+def _settings_unsupported(state: QueueGroupState, command: Configure) -> UnsupportedVersion | None:
+    has_policy = any(spec.policy.revision for spec in command.subscriptions)
+    rule = levels.SUBSCRIPTION_POLICIES if has_policy else rule_of_filters(command.subscriptions)
     if rule is None or state.has(rule):
         return None
     return UnsupportedVersion(f"{rule.requirement}; upgrade every node")
@@ -156,7 +157,7 @@ def _filters_unsupported(state: QueueGroupState, command: Configure) -> Unsuppor
 def restart_partition(state: QueueGroupState, meta: Meta, command: RestartPartition) -> Result[Configured]:
     """Open an empty partition whose offsets and epochs are above those that it had before."""
     queue, number, version, config, _, subscriptions = command.partition
-    if refusal := _filters_unsupported(state, command.partition):
+    if refusal := _settings_unsupported(state, command.partition):
         return Applied(refusal)
     if not subscriptions:
         return Applied(InvalidArgument(f"a partition of queue {queue} needs a subscription"))
@@ -598,7 +599,7 @@ def forward(state: QueueGroupState, meta: Meta, command: Forward) -> Result[Forw
     dead.start_forwarding(chosen, command.shipment)
     reply, config = Forwarded(tuple(dead.forwarding)), partition.config
     # Admission does not defer publishes behind FORWARD, so it must not use up capacity.
-    if config.is_sqs and not (partition.delivery_limit or config.max_messages or config.max_bytes):
+    if config.is_sqs and not (partition.delivery_limit(subscription) or config.max_messages or config.max_bytes):
         return_dead_letters(partition, meta.log_time)
         state.watch_sweeps(partition)
         return Applied(reply, partition.available)

@@ -277,7 +277,7 @@ class _SweepRunner:
 
     def _return(self) -> None:
         partition, subscription = self._partition, self._subscription
-        if not receive_limit.returns_dead_letters(partition) or partition.config.is_bounded:
+        if not receive_limit.returns_dead_letters(partition, self._subscription) or partition.config.is_bounded:
             self._progress.stage = DONE
             return
         receive_limit.make_ready(partition, subscription, self._next_dead(), self._now)

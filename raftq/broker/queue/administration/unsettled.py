@@ -140,7 +140,7 @@ def _subscription_rows(partition: Partition, start: int) -> list[list[Any]]:
     """
     rows = []
     for subscription in partition.subscriptions.values():
-        spec = subscription.spec._replace(revision=0)
+        spec = subscription.spec.without_policy()._replace(revision=0)
         if start > partition.next_offset:
             spec = spec._replace(filter="")
         rows.append([subscription.lowest_needed(), *spec.row()])

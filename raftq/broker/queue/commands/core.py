@@ -12,7 +12,7 @@ import msgspec
 
 from raftq.base.ids import Partition, ProducerId, QueueId, SessionId
 from raftq.base.limits import FORMAT_VERSION, MAX_REASON_BYTES, MAX_RECEIVE_BYTES
-from raftq.base.queue_options import SubscriptionSpec
+from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy, SubscriptionSpec
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.origin import CommandSender, encode_named, session_prefix
 from raftq.broker.queue.commands.packing import NameTable, packed, packed_items, packed_names, packed_ranges
@@ -179,10 +179,11 @@ class Subscribe(NamedTuple):
     start: str | int
     expires_us: int = 0
     filter: str = ""
+    policy: SubscriptionPolicy = NO_POLICY
 
     @property
     def spec(self) -> SubscriptionSpec:
-        return SubscriptionSpec(self.subscription, self.expires_us, self.filter)
+        return SubscriptionSpec(self.subscription, self.expires_us, self.filter, policy=self.policy)
 
 
 class Unsubscribe(NamedTuple):
@@ -248,7 +249,9 @@ def encode_add_partition(
     queue: QueueId, partition: Partition, version: int, config: QueueConfig, subscriptions: Iterable[SubscriptionSpec]
 ) -> bytes:
     head = packed(layout.CONFIGURE_STRUCT, layout.ADD_PARTITION, FORMAT_VERSION, 0, queue, partition, version)
-    settings = {spec.name: spec.row()[1:] if spec.filter else spec.expires_us for spec in subscriptions}
+    settings = {
+        spec.name: spec.row()[1:] if spec.filter or spec.policy.revision else spec.expires_us for spec in subscriptions
+    }
     return head + msgspec.json.encode([config.to_map(), settings])
 
 

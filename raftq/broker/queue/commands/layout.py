@@ -79,6 +79,9 @@ Session commands start with:
     SET_FILTER     kind, version, checks limits u8, count u8 | queue u32 | partition u32 | expected start u64
                    | expected revision u64 | expected filter's hash u32 | revision u64
                    | count hashes of former filters u32 | subscription (a name) | the filter's canonical text
+    SET_POLICY     kind, version, two zeros | queue u32 | partition u32 | expected start u64 | expected policy
+                   | policy | subscription (a name); a policy is revision u64 | length u16 | canonical text
+    SUBSCRIBE_WITH_POLICY  kind, version, six zeros | policy | a command that subscribes, without a session
     WAKE           kind, version, count u16 | queue u32 | partition u32 | delivery count u64
                    | subscription (a name) | count ranges
     FORWARD        kind, version, two zeros | count u32 | queue u32 | partition u32 | to queue u32
@@ -152,6 +155,8 @@ SET_FILTER: Final = 74
 WAKE: Final = 75
 AGE_OUT: Final = 76
 DISCARD_UNASKED: Final = 77
+SET_POLICY: Final = 86
+SUBSCRIBE_WITH_POLICY: Final = 87
 
 NEEDS: Final[dict[int, levels.Rule]] = {
     CLAIM: levels.USERS,
@@ -183,6 +188,8 @@ NEEDS: Final[dict[int, levels.Rule]] = {
     WAKE: levels.WAKES,
     AGE_OUT: levels.SPARED_BACKLOGS,
     DISCARD_UNASKED: levels.SPARED_BACKLOGS,
+    SET_POLICY: levels.SUBSCRIPTION_POLICIES,
+    SUBSCRIBE_WITH_POLICY: levels.SUBSCRIPTION_POLICIES,
 }
 """The feature, and so the feature level, that a kind of command needs, if not `levels.BASE`."""
 
@@ -236,3 +243,5 @@ KEY_VERSION_STRUCT: Final = Struct("<QQ")
 SET_ERASURE_STRUCT: Final = Struct("<BB6xQ")
 WAKE_STRUCT: Final = Struct("<BBHIIQ")
 SET_FILTER_STRUCT: Final = Struct("<BBBBIIQQIQ")
+SET_POLICY_STRUCT: Final = Struct("<BB2xIIQ")
+POLICY_STRUCT: Final = Struct("<QH")

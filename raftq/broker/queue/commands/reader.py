@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import starmap
 from struct import Struct
-from typing import Annotated, Final, Literal, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
@@ -32,7 +32,7 @@ from raftq.base.limits import (
     RETENTION_MICROS_MAX,
     VISIBILITY_MICROS_MAX,
 )
-from raftq.base.queue_options import SubscriptionSpec
+from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy, SubscriptionSpec
 from raftq.broker.queue.commands import core, layout, leases, removal
 from raftq.broker.queue.commands.activate import ActivateLevel, read_activate_level
 from raftq.broker.queue.commands.claim import Claim, read_claim
@@ -46,7 +46,7 @@ from raftq.broker.queue.commands.lead import SetLead, read_set_lead
 from raftq.broker.queue.commands.losses import DiscardLost, read_discard_lost
 from raftq.broker.queue.commands.move import Move, OpenGuest, read_move, read_open_guest
 from raftq.broker.queue.commands.offsets import Cancel, SetCursor, mask_bytes
-from raftq.broker.queue.commands.origin import CommandSender
+from raftq.broker.queue.commands.origin import NO_SESSION, CommandSender
 from raftq.broker.queue.commands.packing import OFFSET_MAX, check_end, exactly, read_names, unpacked
 from raftq.broker.queue.commands.restart import RestartPartition
 from raftq.broker.queue.commands.retention import (
@@ -60,10 +60,11 @@ from raftq.broker.queue.commands.retention import (
     read_release_history,
 )
 from raftq.broker.queue.commands.set_filter import SetFilter, read_filter_text, read_set_filter
+from raftq.broker.queue.commands.set_policy import SetPolicy, read_set_policy, split_with_policy
 from raftq.broker.queue.commands.sweep import Sweep, read_sweep
 from raftq.broker.queue.commands.tenant import split_open_as
 from raftq.broker.queue.commands.wake import Wake, read_wake
-from raftq.broker.queue.config import check_subscription_name, shared_config
+from raftq.broker.queue.config import check_policy_text, check_subscription_name, shared_config
 from raftq.errors import Corrupted, InvalidArgument, ProtocolError, UnsupportedVersion
 
 Command = (
@@ -88,6 +89,7 @@ Command = (
     | Cancel
     | SetCursor
     | SetFilter
+    | SetPolicy
     | SetHold
     | Sweep
     | Wake
@@ -276,6 +278,14 @@ def _read_subscribe(header: bytes) -> core.Subscribe:
     return core.Subscribe(by, QueueId(queue), Partition(partition), name, start, expires, text)
 
 
+def _read_subscribe_with_policy(header: bytes) -> core.Subscribe:
+    policy, wrapped = split_with_policy(header)
+    command = decode(wrapped) if wrapped and wrapped[0] != layout.SUBSCRIBE_WITH_POLICY else None
+    if not isinstance(command, core.Subscribe) or command.by.session != NO_SESSION:
+        raise ProtocolError("a SUBSCRIBE_WITH_POLICY must wrap a command that subscribes, without a session")
+    return command._replace(policy=policy)
+
+
 def _read_cancel(header: bytes) -> Cancel:
     values = unpacked(layout.BY_STRUCT, header)
     queue, partition = unpacked(layout.WHERE_STRUCT, header, layout.BY_STRUCT.size)
@@ -368,21 +378,20 @@ def _read_configure(header: bytes) -> core.Configure:
     return core.Configure(QueueId(queue), Partition(partition), version, config, bool(sealed))
 
 
-class _FilteredSettings(NamedTuple):
-    """The settings of a filtered subscription in an ADD_PARTITION."""
+class _Settings(NamedTuple):
+    """The settings of a subscription with a filter or a policy in an ADD_PARTITION."""
 
-    expires_us: Literal[0]
+    expires_us: int
     text: str
-    revision: Annotated[int, msgspec.Meta(ge=1, le=OFFSET_MAX)] = 0
+    revision: Annotated[int, msgspec.Meta(ge=0, le=OFFSET_MAX)] = 0
     former_filters: tuple[Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)], ...] = ()
+    policy: tuple[Annotated[int, msgspec.Meta(ge=1, le=OFFSET_MAX)], str] = NO_POLICY
 
 
 def _read_add_partition(header: bytes) -> core.Configure:
     size = layout.CONFIGURE_STRUCT.size
     try:
-        config, settings = msgspec.json.decode(
-            header[size:], type=tuple[msgspec.Raw, dict[str, int | _FilteredSettings]]
-        )
+        config, settings = msgspec.json.decode(header[size:], type=tuple[msgspec.Raw, dict[str, int | _Settings]])
     except (ValueError, RecursionError) as error:
         raise ProtocolError(f"malformed ADD_PARTITION: {error}") from error
     specs = tuple(starmap(_spec, settings.items()))
@@ -392,11 +401,18 @@ def _read_add_partition(header: bytes) -> core.Configure:
     return command._replace(subscriptions=specs)
 
 
-def _spec(name: str, settings: int | _FilteredSettings) -> SubscriptionSpec:
+def _spec(name: str, settings: int | _Settings) -> SubscriptionSpec:
     if isinstance(settings, int):
         return SubscriptionSpec(name, settings)
-    read_filter_text(settings.text)
-    return SubscriptionSpec(name, *settings)
+    policy = SubscriptionPolicy(*settings.policy)
+    check_policy_text(policy.text)
+    if settings.text or settings.revision or not policy.revision:
+        read_filter_text(settings.text)
+        if settings.expires_us:
+            raise ProtocolError("ADD_PARTITION has a subscription with both a filter and an expiry")
+    return SubscriptionSpec(
+        name, settings.expires_us, settings.text, settings.revision, settings.former_filters, policy
+    )
 
 
 def _read_restart_partition(header: bytes) -> RestartPartition:
@@ -503,6 +519,8 @@ _READERS: Final[dict[int, Callable[[bytes], Command]]] = {
     layout.SET_HOLD: read_set_hold,
     layout.SET_MISSING_TARGET: read_missing_target,
     layout.SET_FILTER: read_set_filter,
+    layout.SET_POLICY: read_set_policy,
+    layout.SUBSCRIBE_WITH_POLICY: _read_subscribe_with_policy,
     layout.WAKE: read_wake,
     layout.SET_LEAD: read_set_lead,
     layout.ACTIVATE_LEVEL: read_activate_level,

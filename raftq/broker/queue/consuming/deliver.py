@@ -150,7 +150,7 @@ def _pick(
             if len(state.queues[taker.queue]) > 1:
                 state.shared.rotation[taker.queue, taker.subscription] = partition.number + 1
 
-        visibility = taker.visibility_us or partition.config.visibility_timeout_us
+        visibility = taker.visibility_us or subscription.config.visibility_timeout_us
         flight = _new_flight(session, held, now=meta.log_time, visibility=visibility)
         if taker.prefetch and state.has(levels.PREFETCH):
             flight.started = RangeSet()  # The messages that have reached a handler.
@@ -238,7 +238,7 @@ def _as_delivery(partition: Partition, subscription: Subscription, number: int, 
         return Delivery(number, *where, Micros(flight.deadline), ranges)
     suspicions: tuple[int, ...] = ()  # How likely each range has crashed a consumer.
     if flight.started is not None and any(span.history for span in flight.held):
-        suspicions = tuple([suspicion(span, partition.config.delivery_limit) for span in held])
+        suspicions = tuple([suspicion(span, subscription.config.delivery_limit) for span in held])
     failures: tuple[int, ...] = ()
     if any(span.failures != span.delivery_count - 1 for span in held):
         failures = tuple([span.failures for span in held])

@@ -48,7 +48,7 @@ def adapt(partition: Partition) -> None:
         make_fair(partition, partition.next_offset)
     revert_if_unused(partition)
     for subscription in partition.subscriptions.values():
-        subscription.limit(partition.limits)
+        subscription.limit(partition.limits_for(subscription))
 
 
 def make_fair(partition: Partition, first_keyed: int) -> None:

@@ -162,7 +162,7 @@ def _pick(
             state.shared.rotation[command.queue, command.subscription] = partition.number + 1
         visibility = command.visibility_us
         if visibility == QUEUE_VISIBILITY:
-            visibility = partition.config.visibility_timeout_us
+            visibility = subscription.config.visibility_timeout_us
         delivery = state.shared.next_delivery
         first = first_deliveries.setdefault(subscription, delivery)
         ready_queue = subscription.ready_queue

@@ -32,7 +32,7 @@ def predict_ack(state: QueueGroupState, command: Ack) -> Settled | None:
         return None
     (item,) = command.items
     held = find_delivery(state, item)
-    if held is None or not held.partition.config.is_predictable:
+    if held is None or not held.subscription.config.is_predictable:
         return None
     # `flight.held` has the delivery's unacknowledged ranges.
     is_held = any(span.start <= item.start and item.stop <= span.stop for span in held.flight.held)
@@ -68,7 +68,7 @@ def predict_deliver(
         rotation[key] = first_partition.number + 1
         deliveries = []
         for partition, found in picked:
-            visibility = taker.visibility_us or partition.config.visibility_timeout_us
+            visibility = taker.visibility_us or partition.subscriptions[taker.subscription].config.visibility_timeout_us
             where = (partition.queue, partition.number, taker.subscription)
             deadline = Micros(meta.log_time + visibility)
             deliveries.append(Delivery(number, *where, deadline, (found,)))
@@ -86,7 +86,7 @@ def _predict_pick(
     picked = []
     for partition in hosted:
         subscription = partition.subscriptions.get(taker.subscription)
-        if subscription is None or partition.is_fair or not partition.config.is_predictable:
+        if subscription is None or partition.is_fair or not subscription.config.is_predictable:
             return None
         # A throttle pauses deliveries, or limits their number or rate.
         if subscription.throttle or (subscription.sweeps and _is_sweeping(subscription)):

@@ -33,7 +33,7 @@ DEAD_SPANS_MAX: Final = 1_000
 
 def receivable(partition: Partition, subscription: Subscription, now: int, effects: list[Effect]) -> SpanSource:
     """The messages for one receive. Taking from it may dead-letter others, which adds to `effects`."""
-    if partition.config.is_sqs and partition.delivery_limit:
+    if partition.config.is_sqs and partition.delivery_limit(subscription):
         return _WithinLimitSource(subscription.ready_queue, partition, subscription, now, effects)
     return subscription.ready_queue
 
@@ -46,7 +46,7 @@ class _WithinLimitSource(CheckedSource):
     def head(self) -> MessageSpan | None:
         subscription = self.subscription
         while (head := self.source.head()) is not None:
-            if head.failures < self.partition.delivery_limit:
+            if head.failures < self.partition.delivery_limit(subscription):
                 return head
             if self.ended == DEAD_SPANS_MAX:  # `ended` counts the ranges that it has removed.
                 break
@@ -71,12 +71,12 @@ def set_missing_target(state: QueueGroupState, meta: Meta, command: SetMissingTa
     return Applied(Configured(partition.version), partition.available)
 
 
-def returns_dead_letters(partition: Partition) -> bool:
+def returns_dead_letters(partition: Partition, subscription: Subscription) -> bool:
     """Whether the limit's dead letters have nowhere to go."""
     config = partition.config
     has_target = config.dead_letter_queue not in {"", partition.missing_target}
     # A `sealed` queue is being deleted.
-    return config.is_sqs and not (partition.delivery_limit or has_target or partition.sealed)
+    return config.is_sqs and not (partition.delivery_limit(subscription) or has_target or partition.sealed)
 
 
 def return_dead_letters(partition: Partition, now: int) -> None:
@@ -84,10 +84,11 @@ def return_dead_letters(partition: Partition, now: int) -> None:
 
     Ticks return a large number in steps, so call `QueueGroupState.watch_sweeps` afterwards.
     """
-    if not returns_dead_letters(partition):
+    returning = [each for each in partition.subscriptions.values() if returns_dead_letters(partition, each)]
+    if not returning:
         return
     is_limited = partition.config.max_messages or partition.config.max_bytes
-    for subscription in partition.subscriptions.values():
+    for subscription in returning:
         if len(subscription.dead) > sweeps.STEP_SPANS and not is_limited:
             end = partition.next_offset
             subscription.start_sweep(sweeps.SweepProgress(sweeps.RETURN, now, end, DELIVERY_LIMIT))

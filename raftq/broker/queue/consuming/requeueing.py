@@ -18,7 +18,7 @@ Rules:
    The message of a deleted key is discarded even if it is rejected, or a redrive would bring it back.
    Only in an SQS queue does an expiry end a lease at once (`administration.expiry`).
    A redriven message is spared those that came before its redrive, and retention (`Subscription.spared`).
-4. A failed message waits for the nack's delay, or else for the queue's backoff, which doubles with
+4. A failed message waits for the nack's delay, or else for the subscription's backoff, which doubles with
    each failure up to `max_backoff`. A lease does not wait for the default backoff: SQS makes it visible at once.
 """
 
@@ -31,7 +31,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftq.base import levels
 from raftq.base.endings import DELIVERY_LIMIT, KEY_DELETED, REJECTED, RETENTION, TTL_EXPIRED
-from raftq.broker.queue.config import BY_KEY, DISCARD
+from raftq.broker.queue.config import BY_KEY, DISCARD, QueueConfig
 from raftq.broker.queue.consuming.delivery_lookup import FoundDelivery, end_delivery
 from raftq.broker.queue.effects import DeadLettered, Effect
 from raftq.broker.queue.journal import GIVEN_BACK
@@ -125,11 +125,11 @@ def requeue(
     flight = held.flight
     now = meta.log_time
     attempt = Attempt(held.delivery, flight.session, flight.since, now, ending.outcome, ending.error)
-    config = partition.config
+    config = subscription.config
     is_sqs = config.is_sqs
     is_lease = not flight.session
     # 0 is no limit here: for a lease of an SQS queue, the next receive applies it (rule 2).
-    limit = 0 if is_lease and (is_sqs or config.is_limit_unasked) else partition.delivery_limit
+    limit = 0 if is_lease and (is_sqs or config.is_limit_unasked) else partition.delivery_limit(subscription)
     spares_keyed = config.is_limit_unasked and config.ordering == BY_KEY
     if spares_keyed and ending.counts:
         taken = list(_split_at_limit(partition, taken, limit))
@@ -138,7 +138,7 @@ def requeue(
     dead_lettered: list[DeadLettered] = []
     reason = REJECTED if ending.reject else DELIVERY_LIMIT
     # With per-key ordering, finishing a message may unblock others.
-    wakes_receivers = bool(partition.freed)
+    wakes_receivers = bool(partition.freed_in(subscription))
     needs_timer = False
 
     for start, stop, delivery_count, failures, history in taken:
@@ -159,7 +159,7 @@ def requeue(
             continue
         due = ending.due
         if not due and backs_off:
-            due = now + _backoff(partition, span)
+            due = now + _backoff(partition, config, span)
         if partition.journal is not None:
             _record_end(held, span, ending, due=max(due, now))
         for piece in _still_deliverable(partition, subscription, span, now, dead_lettered):
@@ -212,12 +212,12 @@ def _record_end(held: FoundDelivery, span: MessageSpan, ending: AttemptEnd, due:
     held.partition.record(kind, held.subscription, span.start, span.stop, ending.error, ended, due)
 
 
-def _backoff(partition: Partition, span: MessageSpan) -> int:
+def _backoff(partition: Partition, config: QueueConfig, span: MessageSpan) -> int:
     """Exponential backoff in microseconds, less up to half as jitter.
 
     The jitter spreads out retries. It is a hash, because every replica must compute the same time.
     """
-    longest = min(partition.config.backoff_us << min(span.failures - 1, 40), partition.config.longest_pause_micros)
+    longest = min(config.backoff_us << min(span.failures - 1, 40), config.longest_pause_micros)
     attempt = _ATTEMPT.pack(partition.queue, partition.number, span.start, span.failures)
     return longest - xxh3_64_intdigest(attempt) % (longest // 2 + 1)
 

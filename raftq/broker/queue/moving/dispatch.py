@@ -33,6 +33,7 @@ from raftq.broker.queue.commands.move import Move, OpenGuest
 from raftq.broker.queue.commands.offsets import Cancel, SetCursor
 from raftq.broker.queue.commands.removal import ForgetKeys, RemoveMessages
 from raftq.broker.queue.commands.set_filter import SetFilter
+from raftq.broker.queue.commands.set_policy import SetPolicy
 from raftq.broker.queue.commands.sweep import Sweep
 from raftq.broker.queue.commands.wake import Wake
 from raftq.broker.queue.effects import Result
@@ -46,7 +47,7 @@ from raftq.log.machine import Applied, Meta
 _ON_ONE_PARTITION: Final = (
     Cancel, Claim, Configure, Drop, ForgetKeys, Forward, OpenGuest, OpenProducer, Purge, PurgeDead,
     Redrive, RemoveMessages, SetCursor, SetHold, SetMissingTarget, Subscribe, Sweep, Unsubscribe,
-    SetFilter, Wake,
+    SetFilter, SetPolicy, Wake,
 )  # fmt: skip
 SETTLES: Final = (Ack, Extend, Nack, Start)
 """The commands that name any number of partitions, so one in transit must not fail the whole command."""

@@ -6,6 +6,7 @@ The item has the partition and its guests (proxy sessions) as snapshots store th
 which feature level a group needs to load it, so that an older release refuses the state instead of dropping
 part of it:
 
+    7   level 10  a subscription has options of its own
     6   level 9   the partition `needs_level_9`
     5   level 8   it has a subscription whose filter has changed
     4   level 7   it has had a subscription with a filter
@@ -36,6 +37,7 @@ _RULES: Final = {
     4: levels.FILTERS,
     5: levels.FILTER_CHANGES,
     6: levels.SPARED_REDRIVES,
+    7: levels.SUBSCRIPTION_POLICIES,
 }
 """The feature that each version needs."""
 _KIND: Final = 1
@@ -43,6 +45,8 @@ _CHECKSUM_BYTES: Final = 8
 
 
 def _version_for(partition: Partition) -> int:
+    if partition.has_policy:
+        return 7
     if partition.needs_level_9:
         return 6
     if partition.has_changed_filter:

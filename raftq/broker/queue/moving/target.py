@@ -185,6 +185,9 @@ def verify(state: QueueGroupState, meta: Meta, command: Move) -> Result[MoveStep
 
 def lacks_level(state: QueueGroupState, partition: Partition) -> UnsupportedVersion | None:
     """The refusal of a state that needs a higher feature level. An older replica could not restore it."""
+    has_had_policy = any(each.policy.revision for each in partition.subscriptions.values())
+    if has_had_policy and not state.has(levels.SUBSCRIPTION_POLICIES):
+        return UnsupportedVersion(f"{levels.SUBSCRIPTION_POLICIES.requirement}; upgrade the target cluster")
     if partition.needs_level_9 and not state.has(levels.SPARED_REDRIVES):
         return UnsupportedVersion(
             f"the queue needs feature level {levels.SPARED_REDRIVES.level}; upgrade the target cluster"

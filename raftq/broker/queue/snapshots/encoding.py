@@ -71,8 +71,18 @@ _SUBSCRIPTION_EMPTIES: Final = slice(11, 16)
 DERIVED: Final[dict[type, set[str]]] = {
     SharedState: {"digest"},
     Session: {"digest", "held", "stored"},
-    Partition: {"available", "digest", "is_plain", "is_untouched", "journal", "limits", "saved", "strongest_codec"},
-    Subscription: {"available", "delayed_messages", "in_flight_messages", "slot"},
+    Partition: {
+        "available",
+        "digest",
+        "in_flight_limited",
+        "is_plain",
+        "is_untouched",
+        "journal",
+        "limits",
+        "saved",
+        "strongest_codec",
+    },
+    Subscription: {"available", "config", "delayed_messages", "in_flight_messages", "slot"},
     OffsetBounds: {"_sizes"},
     Backlog: {"_laggards", "_sizes", "_subscriptions", "unevictable"},
     PartitionTimers: set(),
@@ -203,7 +213,10 @@ def export_values(export: DetachedPartition, *, is_external: bool = False) -> li
     # A partition that is frozen for a move, with the proxy sessions (guests) that move along.
     partition, guests, holders, next_delivery, lease_key, deleted, *times = export
     added = extensions.EXPORTED_PARTITION if is_external else extensions.MOVED_PARTITION
-    values = _partition(partition, added, portable.exported_subscriptions(partition))
+    subscriptions = portable.exported_subscriptions(partition)
+    if is_external:
+        subscriptions = list(map(portable.without_empty_policy, subscriptions))
+    values = _partition(partition, added, subscriptions)
     if is_external:
         # Another cluster may run the last release, and replaces the configuration with that of its own queue.
         values[_CONFIG] = last_release.without_newer_options(values[_CONFIG])

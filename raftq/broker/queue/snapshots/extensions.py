@@ -10,6 +10,7 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from raftq.base.filters.periods import periods_of_rows
+from raftq.base.queue_options import SubscriptionPolicy
 from raftq.broker.queue.state.sessions import GuestIdentity, RequeueProgress
 from raftq.broker.queue.state.sweeps import SweepProgress
 from raftq.broker.queue.state.throttle import Throttle
@@ -174,6 +175,10 @@ SUBSCRIPTION: Final[dict[str, SnapshotField]] = {
     ),
     "filtered_from": attribute("filtered_from"),
     "folded": _ranges("folded"),
+    "policy": SnapshotField(
+        lambda owner: owner.policy.revision and list(owner.policy),
+        lambda owner, row: setattr(owner, "policy", SubscriptionPolicy(*row)),
+    ),
     "spared": _ranges("spared"),
     "sweep_at": attribute("sweep_at"),
     "throttle": SnapshotField(

@@ -20,8 +20,9 @@ from raftq.base.batch import CODECS
 from raftq.base.endings import KEY_DELETED, SETTLED_BEFORE, SUPERSEDED
 from raftq.base.ids import Partition as PartitionNumber
 from raftq.base.ids import QueueId
+from raftq.base.queue_options import SubscriptionPolicy
 from raftq.broker.queue.config import BY_KEY, BY_TIME, DEFAULT_SUBSCRIPTION, REJECT, QueueConfig
-from raftq.broker.queue.delivery_limits import limits_of
+from raftq.broker.queue.delivery_limits import DeliveryLimits, limits_of
 from raftq.broker.queue.effects import Available
 from raftq.broker.queue.journal import REMOVED, WAITING, MessageChange
 from raftq.broker.queue.ordering.by_time import TimestampQueue
@@ -80,6 +81,7 @@ class Partition:
         "filters",
         "folding",
         "holds",
+        "in_flight_limited",
         "is_fair",
         "is_opted_in",
         "is_plain",
@@ -125,7 +127,7 @@ class Partition:
         """Whether `config.is_plain` and not `is_fair`, which every publish reads."""
         self.is_fair = config.needs_keys
         """Whether its ready queues are `FairQueue`s; see `consuming.fairness`."""
-        self.limits = limits_of(config, number)  # The delivery limits: in flight, rate, pause.
+        self.limits = limits_of(config, number)  # The queue's delivery limits: in flight, rate, pause.
         self.sealed = False
         """The queue is being deleted: publishes are rejected until a new configuration unseals it."""
         self.missing_target = ""
@@ -135,6 +137,8 @@ class Partition:
         self.subscriptions: dict[str, Subscription] = {}
         self.available: tuple[Available, ...] = ()
         """The effects that wake waiting receives after a publish: one for each subscription."""
+        self.in_flight_limited: tuple[Available, ...] = ()
+        """Those of them whose subscription has a `max_in_flight`."""
         self.filters = NO_FILTERS
         self.cursors: dict[str, int] = {}
         """The offsets of readers' cursors, by name."""
@@ -289,13 +293,12 @@ class Partition:
     def next_offset(self) -> int:
         return self.sizes.end_offset
 
-    @property
-    def delivery_limit(self) -> int:
-        """The delivery limit in force; 0 is none.
+    def delivery_limit(self, subscription: Subscription) -> int:
+        """The delivery limit in force for the subscription; 0 is none.
 
         An SQS queue has none while its dead-letter queue does not exist, or if nobody has asked for one.
         """
-        config, missing = self.config, self.missing_target
+        config, missing = subscription.config, self.missing_target
         lacks_target = missing and missing == config.dead_letter_queue
         return 0 if config.is_sqs and (lacks_target or config.is_limit_unasked) else config.delivery_limit
 
@@ -319,11 +322,31 @@ class Partition:
     @property
     def freed(self) -> tuple[Available, ...]:
         """The effects that wake receives after messages finish, which may unblock a key or a limit in flight."""
-        return () if self.traits.keys is None and not self.config.max_in_flight else self.available
+        return self.in_flight_limited if self.traits.keys is None else self.available
 
     def freed_in(self, subscription: Subscription) -> tuple[Available, ...]:
         """Return `freed` for messages that only this subscription has finished, which unblocks no other."""
-        return subscription.available if self.freed else ()
+        return () if self.traits.keys is None and not subscription.config.max_in_flight else subscription.available
+
+    @property
+    def has_policy(self) -> bool:
+        """Whether a subscription has options of its own. A copy then needs `levels.SUBSCRIPTION_POLICIES`."""
+        return any(each.policy.text for each in self.subscriptions.values())
+
+    def limits_for(self, subscription: Subscription) -> DeliveryLimits:
+        """This partition's share of the subscription's delivery limits."""
+        return limits_of(subscription.config, self.number) if subscription.policy.text else self.limits
+
+    def set_policy(self, subscription: Subscription, policy: SubscriptionPolicy) -> None:
+        """Give the subscription this policy. Then call `QueueGroupState.watch_limits`."""
+        subscription.policy = policy
+        subscription.config = self.config.for_subscription(policy)
+        subscription.limit(self.limits_for(subscription))
+        self._note_in_flight_limits()
+
+    def _note_in_flight_limits(self) -> None:
+        limited = (each for each in self.subscriptions.values() if each.config.max_in_flight)
+        self.in_flight_limited = tuple(each.available[0] for each in limited)
 
     def set_fair(self, *, is_fair: bool) -> None:
         self.is_fair = is_fair
@@ -341,6 +364,9 @@ class Partition:
         self.config = config
         self.is_plain = config.is_plain and not self.is_fair
         self.limits = limits_of(config, self.number)
+        for subscription in self.subscriptions.values():
+            subscription.config = config.for_subscription(subscription.policy)
+        self._note_in_flight_limits()
         self.sealed = sealed
         if config.is_sqs:
             self.timers.retention_us = config.message_ttl_us
@@ -561,7 +587,8 @@ class Partition:
     def add(self, subscription: Subscription) -> None:
         """Register a restored or new subscription."""
         self.subscriptions[subscription.name] = subscription
-        subscription.limit(self.limits)
+        subscription.config = self.config.for_subscription(subscription.policy)
+        subscription.limit(self.limits_for(subscription))
         if subscription.filter or self.has_filtered:
             self.own_filters().note_created(subscription.name)
         self._note_subscriptions()
@@ -586,6 +613,7 @@ class Partition:
 
     def _note_subscriptions(self) -> None:
         self.available = tuple(each.available[0] for each in self.subscriptions.values())
+        self._note_in_flight_limits()
         self.backlog.forget_laggards()
         if self.has_filtered:
             self.filters.follow(self.subscriptions.values())

@@ -9,7 +9,7 @@ from copy import copy
 
 from raftq.base.endings import FAILOVER
 from raftq.base.limits import SECOND
-from raftq.base.queue_options import SubscriptionSpec
+from raftq.base.queue_options import NO_POLICY, SubscriptionSpec
 from raftq.base.reserved_names import STAND_IN_SUBSCRIPTION
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
@@ -34,6 +34,15 @@ def _with_spared_deliveries(partition: Partition, subscription: Subscription) ->
         return subscription
     exported = copy(subscription)
     exported.spared = union((*subscription.spared, *in_flight))
+    return exported
+
+
+def without_empty_policy(subscription: Subscription) -> Subscription:
+    """Leave out the revision of a policy without options. Else one pause would keep all later copies from level 9."""
+    if subscription.policy.text or not subscription.policy.revision:
+        return subscription
+    exported = copy(subscription)
+    exported.policy = NO_POLICY
     return exported
 
 

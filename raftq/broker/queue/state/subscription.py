@@ -16,7 +16,8 @@ from typing import Final
 from raftq.base.endings import FILTERED
 from raftq.base.filters.periods import FilterHistory, FilterPeriod, with_period
 from raftq.base.ids import QueueId
-from raftq.base.queue_options import SubscriptionSpec
+from raftq.base.queue_options import NO_POLICY, SubscriptionSpec
+from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.delivery_limits import DeliveryLimits
 from raftq.broker.queue.effects import Available
 from raftq.broker.queue.ordering.fair import FairQueue
@@ -47,6 +48,7 @@ class Subscription:
     __slots__ = (
         "available",
         "check_at",
+        "config",
         "dead",
         "delayed",
         "delayed_messages",
@@ -65,6 +67,7 @@ class Subscription:
         "in_flight_messages",
         "lease_requests",
         "name",
+        "policy",
         "ready_queue",
         "released",
         "settled",
@@ -79,6 +82,8 @@ class Subscription:
 
     ready_queue: ReadyQueue
     """Set by the partition, whose configuration determines the ordering."""
+    config: QueueConfig
+    """The queue's options with its `policy` applied. Set by the partition. Read every option of a policy from here."""
 
     def __init__(self, queue: QueueId, name: str, start: int, *, shares: bool = False) -> None:
         """Create a subscription. With `shares`, it starts with the shared `empties`; its partition must too."""
@@ -86,6 +91,8 @@ class Subscription:
         self.start = start
         self.expires_us = 0
         """The subscription is deleted after this long without use; 0 is never."""
+        self.policy = NO_POLICY
+        """The options that it has of its own."""
         self.filter = ""
         """The canonical text of its filter; "" is none."""
         self.filter_revision = 0
@@ -134,7 +141,7 @@ class Subscription:
         self.sweep_at = 0
         """The log time of their next step; 0 is none."""
         self.throttle: Throttle | None = None
-        """None unless the queue is paused, or limits messages in flight or their rate."""
+        """None unless it is paused, or limits messages in flight or their rate."""
         self.available = (Available(queue, name),)
         """The effect that wakes this subscription's waiting receives."""
         self.slot = 0
@@ -150,13 +157,16 @@ class Subscription:
 
     @property
     def spec(self) -> SubscriptionSpec:
-        return SubscriptionSpec(self.name, self.expires_us, self.filter, self.filter_revision, self.former_filters)
+        return SubscriptionSpec(
+            self.name, self.expires_us, self.filter, self.filter_revision, self.former_filters, self.policy
+        )
 
     @classmethod
     def of(cls, queue: QueueId, spec: SubscriptionSpec, start: int, *, shares: bool = False) -> "Subscription":
         """Create a subscription with the settings of `spec`."""
         subscription = cls(queue, spec.name, start, shares=shares)
         subscription.expires_us = spec.expires_us
+        subscription.policy = spec.policy
         subscription.set_filter(spec, since=0)
         return subscription
 
@@ -204,7 +214,7 @@ class Subscription:
         return bool(self.ready_queue.messages and self.deliverable)
 
     def limit(self, limits: DeliveryLimits) -> None:
-        """Apply the partition's delivery limits."""
+        """Apply its delivery limits in this partition."""
         self.throttle = (self.throttle or Throttle()) if limits.limits_all else None
         if self.throttle is not None:
             self.throttle.configure(limits)

@@ -29,6 +29,7 @@ from raftq.broker.server.subscriptions.backlog import check_no_backlog
 from raftq.broker.server.subscriptions.coordinator import change_subscription, check_reachable
 from raftq.broker.server.subscriptions.existing import renew_if_complete
 from raftq.broker.server.subscriptions.filtered import canonical_filter
+from raftq.broker.server.subscriptions.policy_changes import first_policy
 from raftq.errors import Busy, InvalidArgument, NoQuorum, OffsetOutOfRange, QueueNotFound
 
 PAGE_REMOVED_RANGES = ops.REMOVED_OFFSETS.page_bytes // RANGE_BYTES
@@ -79,6 +80,8 @@ async def _removed_offsets(call: ServerCall, fields: ops.GetRemoved) -> ops.Remo
 async def _subscribe(call: ServerCall, fields: ops.Subscribe) -> ops.Subscription:
     queue = call.queue(fields["name"])
     spec = SubscriptionSpec(fields["subscription"], fields.get("expires_after") or 0)
+    if options := fields.get("options"):
+        spec = spec._replace(policy=first_policy(call, queue, options))
     if filter_text := fields.get("filter"):
         check_filtered(fields)
         spec = spec._replace(filter=canonical_filter(filter_text))

@@ -49,6 +49,7 @@ from raftq.broker.server.routing.request import Request
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.broker.server.stats.group_health import GroupHealth
 from raftq.broker.server.subscriptions import filter_label
+from raftq.broker.server.subscriptions.policy_changes import check_growth
 from raftq.errors import AccessDenied, Busy, InvalidArgument, QueueExists, QueueNotEmpty
 
 
@@ -162,6 +163,7 @@ class QueueOperations:
             await _check_withholding(call, present)
         command: Command = UpdateQueue(name, config, present.version, user)
         if config.get("partitions") != present.config.get("partitions"):
+            await check_growth(call, present)
             avoid = await self._to_avoid(call, config)
             # Colocated queues that must not keep it from growing.
             guests = colocation.guests(call.metadata, call.request.principal, present)

@@ -7,6 +7,7 @@ that got the client's request merges those of the groups.
 from collections.abc import Callable, Iterable
 
 from raftq.base.ids import GroupId, QueueId
+from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.administration.queries import HOLDERS_MAX, PartitionStats
 from raftq.broker.queue.machine import QueueMachine
@@ -57,6 +58,7 @@ def subscription_statuses(
                 {
                     "now": now,
                     "expires_after_us": subscription.expires_us if subscription else 0,
+                    "policy": subscription.policy if subscription else NO_POLICY,
                     "filter": subscription.filter if subscription else "",
                     "waiting": waiting(group.group, stats.queue, counts.name),
                     # SQS-style clients, which have no session, with a message in flight.
@@ -141,6 +143,9 @@ def _joined(parts: list[ops.SubscriptionStatus]) -> ops.SubscriptionStatus:
     }
     if filter_text := max(part.get("filter", "") for part in parts):
         joined["filter"] = filter_text
+    policy = max(SubscriptionPolicy(*part.get("policy", NO_POLICY)) for part in parts)
+    if policy.revision:
+        joined["policy"] = policy
     if unscanned := sum(part.get("unscanned", 0) for part in parts):
         joined["unscanned"] = unscanned
     return joined

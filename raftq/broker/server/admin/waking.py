@@ -83,7 +83,7 @@ async def _describe(call: ServerCall, name: str, offsets: list[int]) -> ops.Wake
         "messages": [
             (offset, states[offset], each.delivery_count, offset in behind) for offset, each in standings.items()
         ],
-        "paused": partition.config.paused,
+        "paused": subscription.config.paused,
         "group": call.group.group,
         "level": call.machine.level,
     }

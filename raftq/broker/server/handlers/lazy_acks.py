@@ -36,7 +36,7 @@ def defer_micros(group: Group, settle: requests.Settle) -> Micros:
         if not partition or not subscription or not flight or flight.deadline <= safe_until:
             return Micros(0)
         # With `freed`, acks unblock messages. An entry in flight may add such a message, or fill the queue.
-        if partition.freed and (subscription.ready_queue.messages or not is_applied):
+        if partition.freed_in(subscription) and (subscription.ready_queue.messages or not is_applied):
             return Micros(0)
         is_bounded = partition.config.max_messages or partition.config.max_bytes
         if is_bounded and (_is_half_full(partition) or not is_applied):

@@ -42,7 +42,7 @@ class QueuesInUse:
 
 def _has_figures(partitions: Iterable[Partition]) -> bool:
     for partition in partitions:
-        if partition.backlog.message_bytes or partition.arrival or partition.config.paused:
+        if partition.backlog.message_bytes or partition.arrival or partition.config.paused or partition.has_policy:
             return True
         if partition.filters is not None and partition.filters.unmatched:
             return True

@@ -13,7 +13,8 @@ partition has a copy, keep them, and otherwise delete the pending ones. See deci
     filtered        checks a requested filter
     filter_label    remembers in the metadata which names have had a filter
     filter_changes  replaces a filter, without making any copy pending
-    filter_upkeep   finishes such a change if it was interrupted
+    policy_changes  changes the options that a subscription has of its own, likewise
+    revision_upkeep finishes such changes if they were interrupted
     cancels         tells a cancel which subscriptions have filtered its messages
     copies          a group's part in a change
     plan            chooses the next step; pure

@@ -188,7 +188,7 @@ class _SubscriptionChange:
             step = plan.next_step(copies, goal, self._token, is_idle=is_idle)
             if goal == "create":
                 self._check_filter(step, reports)
-                self._note_sooner_expiry(step, reports)
+                self._note_kept_settings(step, reports)
             if step is None:
                 return
             if step.action == "create" and self.spec.filter:
@@ -239,13 +239,15 @@ class _SubscriptionChange:
                 reason="no_subscription",
             )
 
-    def _note_sooner_expiry(self, step: ChangeStep | None, reports: Sequence[ops.SubscriptionSurvey]) -> None:
-        """Tell the caller if the subscription keeps a shorter `expires_after` than it has asked for."""
+    def _note_kept_settings(self, step: ChangeStep | None, reports: Sequence[ops.SubscriptionSurvey]) -> None:
+        """Tell the caller if the subscription keeps other options than it has asked for, or a shorter expiry."""
         if step is not None and step.action in {"mark", "delete"}:
             return
         existing = _existing_spec(reports)
         if existing is not None and existing.expires_us and not 0 < self.spec.expires_us <= existing.expires_us:
             self.reply["sooner_expiry"] = existing.expires_us
+        if existing is not None and self.spec.policy.text not in {"", existing.policy.text}:
+            self.reply["other_policy"] = existing.policy
 
     def _check_room(self) -> None:
         """Refuse a filter past the queue's limits before it changes the label for good."""

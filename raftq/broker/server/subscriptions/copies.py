@@ -34,6 +34,7 @@ from raftq.base.wire import operations as ops
 from raftq.broker.queue.administration.operations import last_subscription, may_be_bare
 from raftq.broker.queue.commands import SESSIONLESS, encode_subscribe, encode_unsubscribe
 from raftq.broker.queue.commands.offsets import encode_set_cursor
+from raftq.broker.queue.commands.set_policy import with_policy
 from raftq.broker.queue.state import sweeps
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.server.routing.dispatcher import serves
@@ -186,14 +187,17 @@ def _subscription_commands(step: ops.SubscriptionStep, partitions: Iterable[Part
     action = step["action"]
     if action == "create":
         return [
-            encode_subscribe(
-                SESSIONLESS,
-                queue=step["queue"],
-                partition=partition.number,
-                subscription=spec.name,
-                start=start,
-                expires_us=spec.expires_us,
-                filter=spec.filter,
+            with_policy(
+                encode_subscribe(
+                    SESSIONLESS,
+                    queue=step["queue"],
+                    partition=partition.number,
+                    subscription=spec.name,
+                    start=start,
+                    expires_us=spec.expires_us,
+                    filter=spec.filter,
+                ),
+                spec.policy,
             )
             for partition, start in zip(partitions, step["starts"], strict=True)
         ]

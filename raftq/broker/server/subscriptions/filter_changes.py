@@ -5,7 +5,7 @@ Rules:
 1. A change begins only if every group responds, so that partitions seldom disagree for long.
 2. The first partition changes before the others. It thereby orders concurrent changes, and decides alone
    whether the filter is within the queue's limits. From then on the change is never undone: if its
-   coordinator fails, a leader finishes it (`filter_upkeep.py`).
+   coordinator fails, a leader finishes it (`revision_upkeep.py`).
 3. Each command names the filter that the coordinator found in its partition, and replaces no other.
 4. A change ends by querying all groups again, which fails if the queue has begun to grow. A new partition could
    otherwise inherit the former filter after the change was confirmed.
@@ -138,7 +138,7 @@ async def _report_filter(call: ServerCall, fields: ops.SurveyFilter) -> ops.Filt
         checks_limits = partition.number == 0 and wanted
         if checks_limits and (refusal := over_limits(partition, wanted, replacing=name)):
             raise refusal
-        index = indexes.setdefault(subscription.spec, len(indexes))
+        index = indexes.setdefault(subscription.spec.without_policy(), len(indexes))
         copies.append((partition.number, subscription.start, index))
     return {"specs": [spec.row() for spec in indexes], "copies": copies, "level": call.machine.level}
 

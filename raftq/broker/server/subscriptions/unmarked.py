@@ -12,6 +12,7 @@ from raftq.base.queue_options import SubscriptionSpec
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Queue
 from raftq.broker.queue.commands import SESSIONLESS, encode_subscribe, encode_unsubscribe
+from raftq.broker.queue.commands.set_policy import with_policy
 from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.fan_out import by_group, each_partition
 
@@ -24,10 +25,11 @@ async def change_directly(
 
     def header(partition: Partition) -> bytes:
         if goal in {"create", "complete"}:
-            return encode_subscribe(
+            subscribe = encode_subscribe(
                 SESSIONLESS, queue=queue.queue, partition=partition, subscription=spec.name,
                 start=change["starts"][partition], expires_us=spec.expires_us, filter=spec.filter,
             )  # fmt: skip
+            return with_policy(subscribe, spec.policy)
         return encode_unsubscribe(
             SESSIONLESS, queue=queue.queue, partition=partition, subscription=spec.name,
             has_expired=goal == "expire",

@@ -250,8 +250,8 @@ class SubscriptionUpkeep:
         for partition in _with_copy(group, queue, name):
             subscription = partition.subscriptions[name]
             # It is busy while it has messages in flight, or some that wait for the delivery rate.
-            # While it is joining or its queue is paused, even live consumers get nothing from it.
-            if subscription.is_busy or subscription.is_joining or partition.config.paused:
+            # While it is joining or paused, even live consumers get nothing from it.
+            if subscription.is_busy or subscription.is_joining or subscription.config.paused:
                 return True
         return False
 

@@ -1,17 +1,18 @@
-"""Finishes the changes of filters that have reached only some partitions.
+"""Finishes the changes of filters and policies that have reached only some partitions.
 
-Each partition has its own copy of a subscription's filter. The node that changes them (`filter_changes.py`)
-can fail midway, a backup can be taken midway, and a forced recovery can undo a change in one group. Nothing
-records that. So a leader compares a changed filter with those of the other partitions once, whenever it first
-sees it: after a change, an election, a move, a restore or a standby's promotion. A group that may have lost
-entries compares its other filters too.
+Each partition has its own copy of a subscription's filter and policy. The node that changes them (`filter_changes.py`,
+`policy_changes.py`) can fail midway, a backup can be taken midway, and a forced recovery can undo a change in one
+group. Nothing records that. So a leader compares a changed one with those of the other partitions once, whenever it
+first sees it: after a change, an election, a move, a restore or a standby's promotion. A group that may have lost
+entries compares the others too.
 """
 
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
+from raftq.base import levels
 from raftq.base.ids import RECOVERY_TERMS, Micros, QueueId
 from raftq.base.limits import SECOND
 from raftq.base.wire.errors import WIRE_ERRORS
@@ -19,6 +20,7 @@ from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.server.context import NodeContext, machine_of
 from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.subscriptions.filter_changes import finish_change
+from raftq.broker.server.subscriptions.policy_changes import finish_policy_change
 from raftq.log.host import Group
 
 _DELAY_MICROS: Final = 2 * SECOND
@@ -26,34 +28,35 @@ _DELAY_MICROS: Final = 2 * SECOND
 _SCANNED_PER_TICK: Final = 500
 """A new leader looks at this many queues in each tick, so that thousands do not stall the node."""
 _RUNNING_MAX: Final = 8
-"""A leader compares the filters of at most this many queues at once."""
+"""A leader compares the settings of at most this many queues at once."""
 
 
-class _FilterVersion(NamedTuple):
-    """What tells one filter in one partition from any earlier one."""
+class _Revision(NamedTuple):
+    """What tells one filter or policy in one partition from any earlier one."""
 
     subscription: str
+    setting: Literal["filter", "policy"]
     partition: int
     arrival: int  # Rises when the partition moves into this group again.
     start: int
     revision: int
-    filter: str
+    text: str
 
 
 @dataclass(slots=True)
 class _GroupComparisons:
-    """Which filters of a group have been compared since this node became its leader, and which are due."""
+    """Which settings of a group have been compared since this node became its leader, and which are due."""
 
     unseen: list[QueueId]
     """The queues that have not been looked at since the election."""
-    compared: dict[QueueId, set[_FilterVersion]] = field(default_factory=dict)
+    compared: dict[QueueId, set[_Revision]] = field(default_factory=dict)
     due: dict[QueueId, int] = field(default_factory=dict)
     """The monotonic time of each queue's next comparison, earliest first."""
     running: int = 0
 
 
-class FilterUpkeep:
-    """Compares the filters in the groups that this node leads."""
+class RevisionUpkeep:
+    """Compares the filters and policies in the groups that this node leads."""
 
     def __init__(self, context: NodeContext, calls: NodeCalls) -> None:
         self._context = context
@@ -68,7 +71,7 @@ class FilterUpkeep:
             if not isinstance(machine, QueueMachine):
                 continue
             # Followers take the changes too, so that they do not accumulate.
-            changed = machine.take_changed("filters")
+            changed = machine.take_changed("revisions")
             if not group.leading:
                 continue
             if changed is None or group not in self._comparisons:
@@ -93,25 +96,31 @@ class FilterUpkeep:
             comparisons.running += 1
             self._calls.spawn(self._compare(comparisons, queue, _copies_to_compare(group, queue)))
 
-    async def _compare(self, comparisons: _GroupComparisons, queue_id: QueueId, copies: set[_FilterVersion]) -> None:
+    async def _compare(self, comparisons: _GroupComparisons, queue_id: QueueId, copies: set[_Revision]) -> None:
         metadata = self._context.metadata.machine
         queue = None if metadata is None else metadata.queue_by_id(queue_id)
         new_copies = copies - comparisons.compared.get(queue_id, set())
         if queue is not None:
             with suppress(*WIRE_ERRORS):
-                for name in sorted({copy.subscription for copy in new_copies}):
-                    await finish_change(self._calls, queue, name)
+                for name, setting in sorted({(copy.subscription, copy.setting) for copy in new_copies}):
+                    finish = finish_change if setting == "filter" else finish_policy_change
+                    await finish(self._calls, queue, name)
                 comparisons.compared[queue_id] = copies
         comparisons.running -= 1
         comparisons.unseen.append(queue_id)  # The next look schedules whatever is left.
 
 
-def _copies_to_compare(group: Group, queue: QueueId) -> set[_FilterVersion]:
+def _copies_to_compare(group: Group, queue: QueueId) -> set[_Revision]:
+    machine = machine_of(group)
     may_have_lost_entries = group.raft.term >= RECOVERY_TERMS
-    return {
-        _FilterVersion(name, partition.number, partition.arrival, each.start, each.filter_revision, each.filter)
-        for partition in machine_of(group).partitions_of(queue)
-        if partition.has_filtered
-        for name, each in partition.subscriptions.items()
-        if each.filter_revision or (each.filter and may_have_lost_entries)
-    }
+    may_have_lost_policy = may_have_lost_entries and levels.SUBSCRIPTION_POLICIES.at(machine.level)
+    copies = set()
+    for partition in machine.partitions_of(queue):
+        for name, each in partition.subscriptions.items():
+            if each.filter_revision or (each.filter and may_have_lost_entries):
+                where = (partition.number, partition.arrival, each.start)
+                copies.add(_Revision(name, "filter", *where, each.filter_revision, each.filter))
+            if each.policy.revision or may_have_lost_policy:
+                where = (partition.number, partition.arrival, each.start)
+                copies.add(_Revision(name, "policy", *where, *each.policy))
+    return copies
